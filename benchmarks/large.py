@@ -1,6 +1,7 @@
 """What a large state costs: pauses, time, memory, checkpoints and recovery. Side by side in one run.
 
-python benchmarks/large.py [graphs] [run] [recovery] [checkpoint] [ranks] [objects] [numpy|torch] [100|1000] [short]
+python benchmarks/large.py [graphs] [disk] [run] [recovery] [checkpoint] [ranks] [objects]
+                           [numpy|torch] [100|1000] [short]
 
 The program is `large_program.py`, with two tasks. `short` runs it for 15 s and not for 60 s. It needs 16 GB of memory.
 
@@ -18,14 +19,19 @@ The state is ten NumPy arrays, or a PyTorch model with AdamW. The baseline is th
 - `ranks` resumes on two ranks what one, two or four have written. Time runs from the call of `tg.steps` to the next
   step, and memory is the whole job's peak until then. From one rank's checkpoint, rank 0 reads everything and sends
   half to rank 1, which waits meanwhile.
-- `graphs` runs `large_graphs.py` on four simulated hosts with 256 MiB of state each. A figure is the highest sum of a
+- `graphs` runs `large_graphs.py` on four simulated hosts with 128 MiB of state each. A figure is the highest sum of a
   host's private memory and slots, sampled every 5 ms, less that of the same job without state, over the state that the
   host began with.
+- `disk` has the same graph, with 256 MiB for each task, write a snapshot to disk and, in turn, its arrays with `write`
+  and `fsync`. The first is the whole pause of the job. It then reads a task's file into an array, in turn as a restore
+  does and with `readinto`, each time without the page cache. The figures are medians of the ratios. TMPDIR chooses the
+  disk.
 """
 
 import collections
 import contextlib
 import functools
+import os
 import re
 import shutil
 import statistics
@@ -35,9 +41,11 @@ import tempfile
 import time
 from pathlib import Path
 
+import numpy as np
 import psutil
 from launch import report
 
+from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.testing import mpirun
 
 PROGRAM = str(Path(__file__).resolve().with_name("large_program.py"))
@@ -244,7 +252,7 @@ def peak_of_hosts(size, **options):
         command = [sys.executable, "-m", "taskgraph", "run", "-n", "4", "--oversubscribe", "--no-replace", GRAPH]
         log, most, deadline = Path(folder, "log"), 0, time.monotonic() + 600
         with log.open("w") as output:
-            job = subprocess.Popen([*command, str(size), "40"], cwd=folder, env=environ, stdout=output, stderr=output)
+            job = subprocess.Popen([*command, str(size), "30"], cwd=folder, env=environ, stdout=output, stderr=output)
         while job.poll() is None and time.monotonic() < deadline:
             for host, pid in re.findall(r"^host(\d) (\d+)$", log.read_text(), re.MULTILINE):
                 most = max(most, memory_of_host(int(pid), Path(directory), host))
@@ -255,18 +263,64 @@ def peak_of_hosts(size, **options):
     return most
 
 
-def graphs(figures, size=256):
+def graphs(figures, size=128):
     saving = {"checkpoint": "saved", "checkpoint_every": "2s"}
     settings = [
         ("no backups", 3.1, {}),
         ("no backups, checkpoints", 3.1, saving),
         ("one backup", 5.2, {"backups": "1"}),
         ("one backup, a snapshot in each epoch", 5.2, {"backups": "1", "protect_every": "1"}),
-        ("one backup, checkpoints, a lost host", 8.2, saving | {"backups": "1", "faults": "kill-host host=1 epoch=20"}),
+        ("one backup, checkpoints, a lost host", 8.2, saving | {"backups": "1", "faults": "kill-host host=1 epoch=12"}),
+        ("snapshots on disk", 1.1, saving | {"snapshots": "disk"}),
     ]
     fixed = peak_of_hosts(0)
     for name, aim, options in settings:
         show(figures, f"graph, {name}", (peak_of_hosts(size, **options) - fixed) / (size * MIB), aim)
+
+
+def show_ratios(figures, name, ours_s, plain_s, aim):
+    ratios = [ours / plain for ours, plain in zip(ours_s, plain_s, strict=True)]
+    detail = f"{min(ratios):.2f} to {max(ratios):.2f}; plain {statistics.median(plain_s):.2f} s"
+    show(figures, name, statistics.median(ratios), aim, detail)
+
+
+def read_s(path, read):
+    with open(path, "rb") as file:
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    began = time.perf_counter()
+    read()
+    return time.perf_counter() - began
+
+
+def disk(figures, size=256, rounds=7):
+    with tempfile.TemporaryDirectory() as folder:
+        environ = mpirun.environment(os.environ, Path(folder)) | {"COMPARE": "1", "TASKGRAPH_SNAPSHOTS": "disk"}
+        environ |= {"TASKGRAPH_CHECKPOINT_EVERY": "2", "TASKGRAPH_KEEP_CHECKPOINTS": "100"}
+        command = [sys.executable, "-m", "taskgraph", "run", "-n", "4", "--oversubscribe", "--checkpoint", "saved"]
+        command += [GRAPH, str(size), str(2 * rounds + 1)]
+        text = subprocess.check_output(command, cwd=folder, env=environ, text=True, timeout=900)
+        at = collections.defaultdict(list)
+        for name, when in map(str.split, text.splitlines()):
+            at[name].append(float(when))
+        epochs = range(1, 2 * rounds, 2)
+        paused_s = [min(at[f"began{epoch + 1}"]) - max(at[f"ended{epoch}"]) for epoch in epochs]
+        plain_s = [max(at[f"written{epoch}"]) - min(at[f"began{epoch}"]) for epoch in epochs]
+        show_ratios(figures, "graph, a snapshot on disk over a plain write", paused_s, plain_s, 1.2)
+
+        store, array = CheckpointStore(f"{folder}/saved", "large"), np.ones(size << 20, np.uint8)
+        manifest = store.survey().complete[0]
+        path = f"{store.path}/{manifest.name}/task-0"
+
+        def restore():
+            with store.open_task(manifest, 0) as reader:
+                reader.fill([array.data])
+
+        def plain():
+            with open(path, "rb", buffering=0) as file:
+                file.readinto(array)
+
+        restored_s, plain_s = zip(*[(read_s(path, restore), read_s(path, plain)) for _ in range(rounds)], strict=True)
+        show_ratios(figures, "graph, a restore from disk over a plain read", restored_s, plain_s, 1.3)
 
 
 def scales(figures):
@@ -283,8 +337,8 @@ def chosen(*choices):
 
 def main():
     figures = {}
-    for part in chosen(graphs, checkpoint, ranks, recovery, objects, run):
-        if part in (graphs, objects):
+    for part in chosen(graphs, disk, checkpoint, ranks, recovery, objects, run):
+        if part in (graphs, disk, objects):
             part(figures)
             continue
         for kind in chosen("numpy", "torch"):

@@ -27,6 +27,7 @@ ProgressMode = Literal["auto", "bar", "lines", "off"]
 Waiting = Literal["auto", "spin", "yield"]
 Resuming = Literal["auto", "never", "require", "changed", "keep", "idempotent"]
 ResultPlace = Literal["all", "main"]
+SnapshotPlace = Literal["auto", "memory", "disk"]
 ArrayUse = Literal["sweep", "chain"]
 Inputs: TypeAlias = tuple[tuple[str, str], ...]
 """What the results of a driver depend on: the path of each entry, and a text that is the same for equal values."""
@@ -105,7 +106,7 @@ class CheckPlan(NamedTuple):
 
     def options(self) -> dict[str, object]:
         """Return the options that take the place of the program's own."""
-        store = {"checkpoint": self.store, "checkpoint_every": "auto", "checkpoint_every_s": None}
+        store = {"checkpoint": self.store, "checkpoint_every": "auto", "checkpoint_every_s": None, "snapshots": "auto"}
         silent = {"progress": "off", "record": None, "log": None, "replay": "off"}
         return store | silent | {"strict": 0, "resume": "auto", "rehearse": 0, "faults": ""}
 
@@ -157,6 +158,9 @@ class Config:
     """Names the job and its checkpoints; `tg.steps` defaults to the script's name."""
     backups: Annotated[int, takes.integer(0, 1024)] = 0
     """Copies of each snapshot on other hosts."""
+    snapshots: Annotated[SnapshotPlace, takes.choice(*get_args(SnapshotPlace))] = "auto"
+    """Where snapshots are kept. With `'auto'`, a graph keeps them [on disk](large-state.md#on-disk) if they do not fit
+    into memory."""
     max_lost_s: Annotated[float | None, takes.seconds(0.1, 1e9)] = None
     """The [most work that a failure may cost](failures.md#what-a-failure-costs)."""
     strict: Annotated[int, takes.FLAG] = 0
@@ -196,7 +200,7 @@ class Config:
     inputs: Annotated[Inputs, _INPUTS] = ()
     """[What the results depend on](resuming.md#other-inputs); keyword only."""
     checkpoint_timeout_s: Annotated[float, takes.seconds(0, 86400)] = 60.0
-    """How long to retry a store that cannot be read."""
+    """How long to retry a store that cannot be read, and to wait for a write that makes no progress."""
     stop_timeout_s: Annotated[float, takes.seconds(0, 86400)] = 60.0
     """How long [a stop](checkpoints.md#stopping-a-job) waits for the next step."""
 
@@ -283,6 +287,8 @@ class Config:
                 f"checkpoint_every={self.checkpoint_every} is not a multiple of "
                 f"protect_every={self.protect_every}: a checkpoint consists of snapshots of the protected state"
             )
+        if self.snapshots == "disk" and self.checkpoint is None:
+            raise UsageError("snapshots='disk' needs a place for them: set checkpoint= to a directory or URL")
         if self.resume == "require" and self.checkpoint is None:
             raise UsageError("resume='require' needs a checkpoint to resume from: set checkpoint= to its URL")
 

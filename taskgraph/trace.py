@@ -16,6 +16,9 @@ point                       reached
 ``send.middle``             the header of a large value was sent, the payload was not
 ``send.pending``            all processors have run, large values may still be in transit
 ``snapshot.middle``         a slot is filled, but not marked as complete
+``snapshot.writing``        on disk: a piece of a file is about to be written (checkpoint thread)
+``snapshot.written``        on disk: the files of this rank are in the store (checkpoint thread)
+``snapshot.listed``         on disk: the manifest is written, and etcd does not know it (checkpoint thread of the root)
 ``snapshot.complete``       all slots of a snapshot are complete, no other rank has been notified
 ``replicate.begin``         a copy of a snapshot is about to be sent
 ``replicate.middle``        the header of a copy was sent, the payload was not
@@ -55,6 +58,8 @@ PHASES = {
 """The points where failures may be injected, by phase."""
 
 POINTS = tuple(f"{phase}.{point}" for phase, points in PHASES.items() for point in points)
+DISK_POINTS = ("snapshot.writing", "snapshot.written", "snapshot.listed")
+"""Further points, which only a job with snapshots on disk reaches. Random faults never choose them."""
 
 Hook = Callable[[str, object], None]
 """Called as ``hook(point, subject)``."""

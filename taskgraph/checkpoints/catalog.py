@@ -24,6 +24,7 @@ from taskgraph.protocol.checkpoints import (
 )
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.history import History
+from taskgraph.protocol.inventory import NO_END
 from taskgraph.protocol.numerics import Numerics
 
 log = logging.getLogger(__name__)
@@ -65,6 +66,8 @@ class ResumePoint:
     ) -> ResumePoint:
         """Return the resume point of a run that continues from a checkpoint."""
         origin = run if is_extended else manifest.origin  # a finished run stays marked as finished
+        if decision.checkpoint is not None:
+            decision = replace(decision, exit_status=manifest.exit_status)
         return cls(
             decision=decision,
             run=run,
@@ -154,6 +157,7 @@ class CheckpointCatalog:
         *,
         base: Name | None = None,
         final: bool = False,
+        exit_status: int = NO_END,
     ) -> None:
         """Complete a checkpoint whose files are all written: write its manifest."""
         if self._number is None:
@@ -169,6 +173,7 @@ class CheckpointCatalog:
             base=base if base is not None and self.store.has_changes(name) else None,
             was_shut_down=final and self.was_shut_down,
             after_error=self.is_after_error,
+            exit_status=exit_status,
         )
         self.store.complete(manifest)
         self._complete[name] = manifest
@@ -192,6 +197,19 @@ class CheckpointCatalog:
             arguments=self._arguments,
             numerics=self._resume_point.numerics,
         )
+
+    def resumes_from(self, name: Name) -> None:
+        """Note the checkpoint from which a generation resumes."""
+        self._written = name
+
+    def make_final(self) -> None:
+        """Declare the newest checkpoint to be the final state of the job."""
+        assert self._written is not None
+        if (manifest := self.store.manifest(self._written)) is None:
+            raise CheckpointError(f"{self.store.url}: checkpoint {self._written} no longer has a manifest")
+        manifest = replace(manifest, final=True, was_shut_down=self.was_shut_down, exit_status=NO_END)
+        self.store.complete(manifest)
+        self._complete[manifest.name] = manifest
 
     def take_back(self, name: Name) -> None:
         """Remove the checkpoint that was completed last."""

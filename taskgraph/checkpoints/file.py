@@ -61,6 +61,9 @@ class Stream(Protocol):
     def read(self, size: int = -1, /) -> bytes:
         """Return up to `size` bytes; an empty string at the end of the file."""
 
+    def readinto(self, buffer: Any, /) -> int:
+        """Read into a buffer. Return the number of bytes; 0 at the end of the file."""
+
     def seek(self, position: int, /) -> Any:
         """Go to a position, counted from the beginning."""
 
@@ -347,9 +350,7 @@ class Reader:
         """Copy each part into a target of its length. After CheckpointDamaged the content of the targets is invalid."""
         views = [memoryview(target) for target in targets]
         for part, start, stop in self._ranges:
-            for chunk in self._chunks(stop - start):
-                views[part][start : start + len(chunk)] = chunk
-                start += len(chunk)
+            self._take_into(views[part][start:stop])
         self._finish()
         if self.base is not None and self.head.format < 3:  # its blocks have no digests
             self.base.verify()
@@ -379,6 +380,14 @@ class Reader:
             chunk = self._take(min(length, _CHUNK))
             length -= len(chunk)
             yield chunk
+
+    def _take_into(self, target: memoryview) -> None:
+        while target:
+            count = self._stream.readinto(target[:_CHUNK])
+            if not count:
+                raise CheckpointDamaged("it is truncated")
+            self._check.update(target[:count])
+            target = target[count:]
 
     def _take(self, length: int) -> bytes:
         pieces = []

@@ -6,6 +6,9 @@ the manifest, and announces the checkpoint in etcd. Only one round is in progres
 number, all ranks know the first boundary of a generation without a request.
 
 A job that is about to end, after a signal (`protocol.stopping`) or an error, does not wait until the boundary is safe.
+
+With snapshots on disk nothing is requested. The root votes for a boundary instead, and the round begins when its main
+thread has paused there (`taskgraph.checkpoints.live_writer`).
 """
 
 from __future__ import annotations
@@ -16,8 +19,10 @@ import math
 import time
 from collections.abc import Callable
 
+from taskgraph import trace
 from taskgraph.checkpoints.catalog import CheckpointCatalog
 from taskgraph.checkpoints.gate import Gate
+from taskgraph.checkpoints.loan import Loan
 from taskgraph.checkpoints.schedule import LIMIT_S, CheckpointSchedule
 from taskgraph.config import Config
 from taskgraph.errors import CheckpointError, CoordinatorError
@@ -29,8 +34,10 @@ from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.etcd_keys import CheckpointFailed, CheckpointWanted, SaveRequested, StopRequested
 from taskgraph.protocol.history import History
-from taskgraph.protocol.inventory import CommitPoint
-from taskgraph.protocol.stopping import PATIENCE_S, Amend, Locate, Stop, StopAction, as_it_is, epoch_at
+from taskgraph.protocol.inventory import NO_END, CommitPoint
+from taskgraph.protocol.on_disk import longest_interval_s
+from taskgraph.protocol.snapshot_plan import Vote
+from taskgraph.protocol.stopping import PATIENCE_S, Amend, Locate, Stop, StopAction, StopOrder, as_it_is, epoch_at
 
 log = logging.getLogger(__name__)
 
@@ -86,6 +93,8 @@ class CheckpointRounds:
         A boundary that the program wants written, or None. Its main thread sets it.
     on_written, on_failed
         Called with each complete checkpoint, its cost in seconds and its size; and with why one was given up.
+    is_on_disk
+        Whether the snapshots of the job are on disk. The main thread sets it.
     """
 
     def __init__(
@@ -127,6 +136,11 @@ class CheckpointRounds:
         self.on_written: Callable[[Name, float, int], None] = lambda name, cost_s, nbytes: None
         self.on_failed: Callable[[str], None] = lambda why: None
         self._is_hurried = self._is_round_hurried = False
+        self.is_on_disk = False
+        self._loan: Loan | None = None
+        self._early_failure: CheckpointFailed | None = None
+        self._exit_status = NO_END
+        self._saved_at = self._own_s = 0.0
 
     @property
     def busy(self) -> Name | None:
@@ -167,13 +181,16 @@ class CheckpointRounds:
     def _shut_gate(self) -> None:
         """Stop the main thread, and drop the current round. The next one writes the last boundary."""
         self.gate.shut()
-        self._round, self.schedule.due, self._patient_until = None, 0.0, self._clock() + PATIENCE_S
+        self.schedule.due, self._patient_until = 0.0, self._clock() + PATIENCE_S
+        if self._loan is None:  # else the job has paused for it, and can stop right there
+            self._round = None
 
     def _failed(self, failed: CheckpointFailed) -> None:
         if self._round is None or (self._round.boundary, self._round.generation) != (
             failed.boundary,
             failed.generation,
         ):
+            self._early_failure = failed
             return
         if failed.why:
             self._give_up(f"rank {failed.rank}: {failed.why}")
@@ -193,7 +210,9 @@ class CheckpointRounds:
         try:
             if self._unannounced is not None:
                 self._announce(self._unannounced)
-            if self._round is None and (boundary := self.asked_for) != self._served and not self.schedule.failures:
+            if self.is_on_disk and self._round is None and self._stop is None:
+                return self._ask_for_boundary(now)
+            if self._round is None and (boundary := self.asked_for) != self._served and self._may_serve:
                 self._served = boundary
                 if boundary is not None and self._stop is None and self._save is None:
                     return self._want(CheckpointWanted(boundary, self._generation, base=self._catalog.base()))
@@ -203,10 +222,16 @@ class CheckpointRounds:
         except CoordinatorError as error:
             log.debug("checkpoints are waiting for etcd: %s", error)
             self.gate.open()
+            if self._round is None:
+                self._give_back()
             return _AGAIN_S
         except CheckpointError as error:
             self._give_up(str(error))
             return _AGAIN_S
+
+    @property
+    def _may_serve(self) -> bool:
+        return not self.schedule.failures and not self.is_on_disk
 
     def enter(self, decision: Decision) -> None:
         """Begin the rounds of a generation, unless it is the current one."""
@@ -214,11 +239,15 @@ class CheckpointRounds:
             return
         self._generation, self._root = decision.generation, decision.live[0]
         self._safe_at = self._save = None
+        self._saved_at = self._clock()
+        self._give_back()
+        if self.is_on_disk and decision.checkpoint is not None:  # an earlier root may have written it
+            self._catalog.resumes_from(decision.checkpoint)
         if self._stop is not None:
             self._shut_gate()
             return
         self.gate.open()
-        self._round, self._known_at = first_wanted(decision, self._config), math.inf
+        self._round, self._known_at = None if self.is_on_disk else first_wanted(decision, self._config), math.inf
         self._requested = set() if self._round is None else {self._round.boundary}
         self.schedule.begin()
         if self._is_hurried:
@@ -230,6 +259,48 @@ class CheckpointRounds:
         if now - at >= 4 * POLL_S:
             reached = self.progress()
             self._rate = (now, reached, max(reached - epoch, 0) / (now - at))
+
+    # ---- snapshots on disk ----
+
+    def vote(self, boundary: Epoch, generation: int) -> Vote:
+        """Return the vote on a checkpoint of the boundary that the root has just reached. For the main thread."""
+        now, every = self._clock(), self._config.checkpoint_every
+        if self.schedule.failures and now < self.schedule.due:
+            return Vote.TOO_SOON
+        is_wanted = self.gate.is_shut or self.gate.is_paused or boundary == self.asked_for
+        is_due = generation == self._generation and now >= self._due_on_disk
+        return Vote.NEEDED if is_wanted or is_due or (every != "auto" and boundary % every == 0) else Vote.LATER
+
+    @property
+    def _due_on_disk(self) -> float:
+        config = self._config
+        due = self.schedule.due if config.checkpoint_every == "auto" or self._is_hurried else math.inf
+        if config.max_lost_s is None or self.schedule.failures:
+            return due
+        return min(due, self._saved_at + longest_interval_s(config.max_lost_s, self.schedule.cost_s or 0.0))
+
+    def _ask_for_boundary(self, now: float) -> float:
+        """Make a loop take a boundary once a checkpoint is due. Return when to look again."""
+        due = self._due_on_disk
+        self.gate.is_awaited = now >= due or self._config.checkpoint_every != "auto"
+        return min(max(due - now, POLL_S), _AGAIN_S)
+
+    def await_files(self, loan: Loan) -> None:
+        """Begin the round of the boundary at which the job has paused. The loan is given back when it ends."""
+        self._give_back()
+        self._round, self._loan = CheckpointWanted(loan.name.boundary, loan.name.generation, at_once=True), loan
+        self._safe_at, self._sizes, self._is_round_hurried = self._clock(), {}, self._is_hurried
+        if self._early_failure is not None:
+            self._failed(self._early_failure)
+
+    def has_written(self) -> None:
+        """Note that this rank is done with its own files. The others have about as much to write."""
+        self._own_s = self._clock() - (self._safe_at or 0.0)
+
+    def _give_back(self, *, is_complete: bool = False) -> None:
+        loan, self._loan = self._loan, None
+        if loan is not None:
+            loan.give_back(is_complete=is_complete)
 
     # ---- a round ----
 
@@ -279,13 +350,27 @@ class CheckpointRounds:
         boundary = waiting = self.gate.waiting
         if waiting is None and now >= self._patient_until:
             boundary = self.gate.last
+        if self.is_on_disk and waiting is None and boundary is not None:
+            return self._wait_for_pause(stop, now)
         if boundary is None:
             return POLL_S
         order = stop.decide(boundary, self._catalog.newest, now, is_there=waiting is not None)
-        if order.action is StopAction.WRITE:
+        if order.action is StopAction.WRITE and not self.is_on_disk:
             return self._want_at_once(boundary)
-        if order.action is StopAction.GO_ON:
+        if order.action in (StopAction.GO_ON, StopAction.WRITE):  # on disk, the other ranks may have left it
             self.gate.let_pass(boundary)
+        return self._follow(order)
+
+    def _wait_for_pause(self, stop: Stop, now: float) -> float:
+        """Wait for the next boundary of a job that has nothing else to write, as long as the stop allows."""
+        newest = self._catalog.newest
+        if newest is not None:
+            return self._follow(stop.decide(newest.boundary, newest, now, is_there=False))
+        if stop.is_repeated:
+            return self._follow(StopOrder(StopAction.END, stop.ending_without_checkpoint(stop.why, None)))
+        return POLL_S
+
+    def _follow(self, order: StopOrder) -> float:
         if order.news is not None:
             log.warning("%s", order.news)
         if order.ending is not None:
@@ -298,19 +383,22 @@ class CheckpointRounds:
         if not wanted.at_once and (commit_point.generation != wanted.generation or commit_point.safe < wanted.boundary):
             self.gate.is_awaited = now >= self._known_at
             return POLL_S
-        if commit_point.end_boundary == wanted.boundary:  # the job ends at this boundary, and `end` writes it
+        if self._loan is None and commit_point.end_boundary == wanted.boundary:  # `end` writes the final state
             self._round, self.schedule.due = None, math.inf
             return _AGAIN_S
         if self._safe_at is None:
             self._safe_at, self._sizes = now, {}
         name = Name(wanted.boundary, self._run, wanted.generation)
         sizes, took_s = self._sizes, now - self._safe_at
-        if self._are_written(name, sizes, has_base=wanted.base is not None):
+        are_written = self._are_written(name, sizes, has_base=wanted.base is not None)
+        if self._loan is not None and not self._loan.is_good():
+            raise CheckpointError("the job has stopped waiting for it")
+        if are_written:
             self._finish(name, wanted.base, history, tuple(sizes[task] for task in range(self._config.num_tasks)))
             return 0.0
-        if took_s > LIMIT_S:
+        if took_s > LIMIT_S + 3 * self._own_s:
             raise CheckpointError(f"the files of tasks {self._missing(name)} were not written within {LIMIT_S:.0f} s")
-        return _pause_s(took_s)
+        return _pause_s(took_s) if self._loan is None else _pause_s(took_s) / 10  # the whole job is waiting
 
     def _are_written(self, name: Name, sizes: dict[TaskId, int], *, has_base: bool) -> bool:
         """Add the files that have come to `sizes`. Return True if all are there."""
@@ -323,11 +411,15 @@ class CheckpointRounds:
 
     def _finish(self, name: Name, base: Name | None, history: History, sizes: tuple[int, ...]) -> None:
         self._catalog.is_after_error = self._save is not None
-        self._catalog.complete(name, history, sizes, base=base)
+        self._exit_status = NO_END if self._loan is None else self._loan.exit_status
+        self._catalog.complete(name, history, sizes, base=base, exit_status=self._exit_status)
+        if self._loan is not None:
+            trace.reached("snapshot.listed")
         assert self._safe_at is not None
         if self.schedule.failures:
             log.warning("checkpoints are working again: %s is complete", name)
         self.schedule.completed(self._safe_at)
+        self._saved_at = self._clock()
         self._round = None
         self._is_hurried, self._is_round_hurried = self._is_hurried and not self._is_round_hurried, False
         if self._stop is not None or self._save is not None or self._is_hurried:
@@ -335,12 +427,13 @@ class CheckpointRounds:
         log.info("checkpoint=%s bytes=%d ms=%.1f", name, sum(sizes), 1000 * (self.schedule.cost_s or 0.0))
         self._unannounced = name
         self._announce(name)
+        self._give_back(is_complete=self._catalog.newest == name)
         if self._catalog.newest == name:
             self.on_written(name, self.schedule.cost_s or 0.0, sum(sizes))
         self._catalog.prune(self.busy)
 
     def _announce(self, name: Name) -> None:
-        write = etcd_keys.complete_checkpoint(name)
+        write = etcd_keys.complete_checkpoint(name, self._exit_status)
         was_written = self._coordinator.write(write.entries, absent=write.absent)
         self._unannounced = None
         if not was_written:  # the next generation has begun without this checkpoint, perhaps from an older boundary
@@ -358,6 +451,7 @@ class CheckpointRounds:
         boundary = None if failed is None else failed.boundary
         self.schedule.failed(boundary, why, self._catalog.newest, stops=self._stop is not None)
         self.gate.open()
+        self._give_back()
 
     def report(self, failed: CheckpointFailed) -> None:
         """Tell all ranks that a checkpoint is not written. Any rank may call this."""
@@ -368,6 +462,15 @@ class CheckpointRounds:
             log.debug("the failure of a checkpoint was not reported: %s", error)
 
     # ---- the end ----
+
+    def end_on_disk(self, boundary: Epoch, *, was_shut_down: bool) -> None:
+        """Mark the job as finished. Its final state was written before ``exit``, if the store worked."""
+        if self._catalog.has(boundary):
+            self._catalog.was_shut_down = was_shut_down
+            self._catalog.make_final()
+        else:
+            log.warning("THE FINAL STATE WAS NOT SAVED: it could not be written to %s", self._catalog.store.url)
+        self._catalog.end(None)
 
     def announce_final_base(self, last: Name) -> Name | None:
         """Choose the base of the final state, and tell the other ranks through the store: etcd may be gone."""

@@ -43,11 +43,12 @@ Note: TypeAlias = dict[TaskId, bytes]
 
 
 class TaskFile(NamedTuple):
-    """What `CheckpointStore.write_task` needs for one file."""
+    """What `CheckpointStore.write_task` needs for one file. Without `may_share` it counts as a small task."""
 
     head: Head
     parts: Sequence[Memory]
     is_good: Callable[[], bool]
+    may_share: bool = True
 
 
 class Neighbors(NamedTuple):
@@ -71,16 +72,16 @@ def write_tasks(
     """
     known = {} if known is None else known
     began = time.monotonic()
-    large = {file.head.task: _cut(file, known) for file in files if _is_large(file.head)}
+    large = {file.head.task: _cut(file, known) for file in files if file.may_share and _is_large(file.head)}
     own: dict[range, Note] = {}
-    for head, _, _ in files:
+    for head, *_ in files:
         first, pieces = head.task // GROUP * GROUP, large[head.task][1] if head.task in large else []
         group = range(first, min(first + GROUP, head.num_tasks))
         own.setdefault(group, {})[head.task] = b"".join(one.digest for one in pieces)
     deadline = time.monotonic() + PATIENCE_S + 3 * (time.monotonic() - began)
     exchange = _Exchange(store, name, neighbors, lambda: time.monotonic() < deadline and files[0].is_good())
     holders = {group.start: holders_of(note) for group, note in exchange.run(own).items()}
-    for head, parts, is_good in files:
+    for head, parts, is_good, _ in files:
         blocks, pieces = large.get(head.task, (None, []))
         shares = shares_of(head.task, pieces, holders[head.task // GROUP * GROUP])
         if not store.write_task(replace(head, shares=shares), parts, is_good, base, blocks):

@@ -2,6 +2,8 @@
 
 Such a job has no snapshots in shared memory. So it keeps a recent copy, which it writes if an error ends the job, or if
 the next boundary after a signal takes long (`protocol.stopping`).
+
+With ``snapshots="disk"`` it keeps no copy. It waits while the thread writes its live state (`protocol.on_disk`).
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from greenlet import getcurrent
 from taskgraph.checkpoints.blocks import Memory
 from taskgraph.checkpoints.catalog import CheckpointCatalog
 from taskgraph.checkpoints.file import Head, describe, parts_of_file
+from taskgraph.checkpoints.loan import Loan, borrowed
 from taskgraph.checkpoints.private_copies import PrivateCopies
 from taskgraph.checkpoints.schedule import END_S, JOIN_S, CheckpointSchedule
 from taskgraph.checkpoints.sharing import TaskFile, write_tasks
@@ -90,6 +93,8 @@ class SingleProcessCheckpoints(NoSnapshots):
         self._thread: threading.Thread | None = None
         self._progress_at = 0.0
         self._last: tuple[Name, Tasks] | None = None
+        self._to_mark: list[TaskId] | None = None
+        """The tasks with callbacks, once the final state has been written from the live one."""
         self._locate = locate
         self._recent: tuple[Name, Tasks] | None = None
         self._copies = PrivateCopies()
@@ -239,15 +244,46 @@ class SingleProcessCheckpoints(NoSnapshots):
             self._boundary = order.boundary
             self._wait_before_stop()
             self._catalog.was_shut_down = any(one.exit_status != NO_END for one in order.snapshots)
-            if self._ends(order):  # `close` writes the copy, after `exit` may have changed the original
+            if self._config.snapshots == "disk":
+                self._write_live(order, replicas)
+                if self._ends(order):
+                    return
+            elif self._ends(order):  # `close` writes the copy, after `exit` may have changed the original
                 self._recent = None
                 self._last = self._copy_all(order, replicas, final=True)
                 return
-            if order.boundary != self._first and not (self._thread is not None and self._thread.is_alive()):
+            elif order.boundary != self._first and not self._is_writing:
                 self._keep(order, replicas)
             if (ending := self._ending(order.boundary)) is not None:
                 self._closed.set()
                 raise JobEnded(ending)
+
+    @property
+    def _is_writing(self) -> bool:
+        return self._thread is not None and self._thread.is_alive()
+
+    def _write_live(self, order: do.TakeSnapshot, replicas: Replicas) -> None:
+        """Write the live state if a checkpoint is due or the job ends here, and wait for that."""
+        name = Name(order.boundary, self._run, 0)
+        if order.boundary == self._first or self._is_writing or not (self._ends(order) or self._is_due(name.boundary)):
+            return
+        # A loop that is restored at its end finishes by itself.
+        exit_status = NO_END if self._config.needs.saves_process else max(one.exit_status for one in order.snapshots)
+        views: dict[int, tuple[Memory, object]] = {}
+        tasks = [
+            self._file(name, replicas, one.task, called, borrowed(replicas.parts(one.task), views), final=False)
+            for one, called in zip(order.snapshots, order.committed_called, strict=True)
+        ]
+        loan = Loan(name, {}, exit_status)
+        self._start(partial(self._write, name, tasks, loan))
+        if not loan.wait(self._config.checkpoint_timeout_s, sum(sum(head.lengths) for head, _ in tasks)):
+            log.warning(
+                "NO CHECKPOINT of snapshot %s: %s does not respond. The job continues",
+                name.boundary,
+                self._catalog.store.url,
+            )
+        if self._ends(order) and self._catalog.newest == name:
+            self._to_mark = [one.id for one in replicas.primaries if one.calls or one.overrides_committed]
 
     def _ends(self, order: do.TakeSnapshot) -> bool:
         """Return True if the job ends at this boundary."""
@@ -304,21 +340,27 @@ class SingleProcessCheckpoints(NoSnapshots):
         name = Name(order.boundary, self._run, 0)
         copies: dict[int, tuple[Memory, object]] = {}
         return name, [
-            self._copy(name, replicas, snapshot.task, committed_called, copies, final=final)
-            for snapshot, committed_called in zip(order.snapshots, order.committed_called, strict=True)
+            self._file(
+                name,
+                replicas,
+                one.task,
+                called,
+                self._copies.of(one.task, replicas.parts(one.task), copies),
+                final=final,
+            )
+            for one, called in zip(order.snapshots, order.committed_called, strict=True)
         ]
 
-    def _copy(
+    def _file(
         self,
         name: Name,
         replicas: Replicas,
         task: TaskId,
         committed_called: Epoch,
-        copies: dict[int, tuple[Memory, object]],
+        parts: list[Memory],
         *,
         final: bool,
     ) -> tuple[Head, list[Memory]]:
-        parts = self._copies.of(task, replicas.parts(task), copies)
         kept, contents = parts_of_file(describe(replicas[task].state), parts, final=final)
         head = Head(
             job=self._config.name,
@@ -334,10 +376,10 @@ class SingleProcessCheckpoints(NoSnapshots):
         )
         return head, contents
 
-    def _write(self, name: Name, tasks: Tasks) -> None:
+    def _write(self, name: Name, tasks: Tasks, loan: Loan | None = None) -> None:
         began = self._clock()
         try:
-            self._write_files(name, tasks)
+            self._write_files(name, tasks, loan=loan)
             self._catalog.prune(None)
         except CheckpointError as error:
             if self._stop is not None:
@@ -347,16 +389,24 @@ class SingleProcessCheckpoints(NoSnapshots):
             self._schedule.completed(began)
             if self._stop is not None:  # the signal came during the write
                 self._schedule.due = 0.0
+        finally:
+            if loan is not None:
+                loan.give_back()
 
-    def _write_files(self, name: Name, tasks: Tasks, *, final: bool = False) -> None:
+    def _write_files(self, name: Name, tasks: Tasks, *, final: bool = False, loan: Loan | None = None) -> None:
         self._prepare()
         store = self._catalog.store
         base = None if self._catalog.newest == name else self._catalog.base(final=final)
         store.prepare(name)
-        write_tasks(store, name, [TaskFile(head, parts, self._on_progress) for head, parts in tasks], base)
+        is_good = self._on_progress if loan is None else loan.is_good
+        if not write_tasks(store, name, [TaskFile(head, parts, is_good) for head, parts in tasks], base):
+            raise CheckpointError("the job has stopped waiting for it")
         sizes = store.sizes(name)
         history: Mapping[int, Epoch] = {0: self._first}
-        self._catalog.complete(name, history, tuple(sizes[head.task] for head, _ in tasks), base=base, final=final)
+        exit_status = NO_END if loan is None else loan.exit_status
+        self._catalog.complete(
+            name, history, tuple(sizes[head.task] for head, _ in tasks), base=base, final=final, exit_status=exit_status
+        )
 
     def _on_progress(self) -> bool:
         self._progress_at = self._clock()
@@ -367,6 +417,10 @@ class SingleProcessCheckpoints(NoSnapshots):
         try:
             if self._last is not None:
                 self._write_files(*self._last, final=True)
+            elif self._to_mark is not None and (newest := self._catalog.newest) is not None:
+                for task in self._to_mark:
+                    self._catalog.store.mark_called(newest, task)
+                self._catalog.make_final()
             self._catalog.end(None)
         except CheckpointError as error:
             log.warning("%s; the next run of this job may resume from its last checkpoint", error)

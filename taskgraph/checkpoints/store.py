@@ -5,6 +5,7 @@
     <url>/<job>/<boundary>.<run>.<generation>/task-<id>     one file for each task (`taskgraph.checkpoints.file`)
     <url>/<job>/<boundary>.<run>.<generation>/changes-<id>  instead, if it builds on the file of an earlier checkpoint
     <url>/<job>/<boundary>.<run>.<generation>/digests-<id>  only during the write (`taskgraph.checkpoints.sharing`)
+    <url>/<job>/<boundary>.<run>.<generation>/called-<id>   added later: the callbacks that its file awaits have run
     <url>/<job>/<boundary>.<run>.<generation>/manifest      put in place last (`taskgraph.protocol.checkpoints`)
     <url>/<job>/finished.<run>                              the job that began with this run has finished
     <url>/<job>/verdict.json                                the result of the last check (`taskgraph.protocol.verdict`)
@@ -50,6 +51,7 @@ from taskgraph.ids import TaskId
 from taskgraph.protocol.checkpoints import Manifest, Name, Survey, few
 from taskgraph.protocol.single_run import Heartbeat
 from taskgraph.system.once import shared_logger
+from taskgraph.system.write_behind import WriteBehind
 
 log = shared_logger(__name__)
 
@@ -67,6 +69,7 @@ _READS = 5
 _WHOLE = "task-"
 _CHANGES = "changes-"
 _DIGESTS = "digests-"
+_CALLED = "called-"
 _TASK = re.compile(r"(?:task|changes)-(0|[1-9][0-9]{0,9})")
 _PATTERN = re.compile(r"[*?\[]")
 _LASTING = (PermissionError, NotADirectoryError, IsADirectoryError, FileExistsError, FileNotFoundError, RecursionError)
@@ -298,6 +301,13 @@ class CheckpointStore:
         except FileNotFoundError as error:
             raise CheckpointDamaged(f"the file of task {task} is missing") from error
 
+    def was_called(self, name: Name, task: TaskId) -> bool:
+        """Return True if `mark_called` has been called."""
+        with self._converted_errors(f"read task {task} of {name}"), contextlib.suppress(FileNotFoundError):
+            self._read(f"{self._directory(name)}/{_CALLED}{task}", _MOST_HEARTBEAT)
+            return True
+        return False
+
     def finished(self, *, own: bool = False) -> set[str]:
         """Return the origins (first runs) of the jobs that are marked as finished; `own` as in `names`."""
         return {entry.removeprefix(_FINISHED) for entry in self._file_names(own) if entry.startswith(_FINISHED)}
@@ -399,7 +409,7 @@ class CheckpointStore:
                 head = based
         with self._converted_errors(f"write task {head.task} of {name}"):
             path = self._file(name, f"{_CHANGES if head.base else _WHOLE}{head.task}")
-            is_written = self._put(path, lambda stream: write(stream, head, parts, is_good, now))
+            is_written = self._put(path, lambda stream: write(stream, head, parts, is_good, now), is_long=True)
         if is_written and not head.base:
             self._indices[head.task] = {**known, name: now}
         return is_written
@@ -439,6 +449,11 @@ class CheckpointStore:
             for file in self._files(manifest.name):
                 if file.startswith(leftovers):
                     self._fs.rm_file(self._file(manifest.name, file))
+
+    def mark_called(self, name: Name, task: TaskId) -> None:
+        """Record that the `on_commit` calls in the file of a task, and ``committed`` up to its boundary, have run."""
+        with self._converted_errors(f"mark the callbacks of task {task} in {name} as done"):
+            self._put_bytes(self._file(name, f"{_CALLED}{task}"), b"called\n")
 
     def finish(self, origin: str, note: bytes = b"") -> None:
         """Mark a job as finished, so that no run resumes from its checkpoints. `note_of_finish` returns the note."""
@@ -656,6 +671,7 @@ class CheckpointStore:
         if not stat.S_ISREG(os.fstat(descriptor).st_mode):
             os.close(descriptor)
             raise FileNotFoundError(f"{path} is not a regular file")
+        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_SEQUENTIAL)  # the disk reads on while we compute checksums
         return open(descriptor, "rb")
 
     def _refresh(self, name: Name | str) -> None:
@@ -696,14 +712,14 @@ class CheckpointStore:
             self._make(os.path.dirname(path))
             return self._fs.open(path, "wb")
 
-    def _put(self, path: str, fill: Callable[[Any], bool]) -> bool:
+    def _put(self, path: str, fill: Callable[[Any], bool], *, is_long: bool = False) -> bool:
         """Write a file that appears only when it is complete, and only if `fill` returns True."""
         if self._has_objects:
             return self._upload(path, fill)
         draft = f"{path}.{secrets.token_hex(4)}.part"
         try:
             with self._create(draft) as stream:
-                good = fill(stream)
+                good = fill(WriteBehind(stream) if self._is_local and is_long else stream)
                 if self._is_local:
                     stream.flush()
                     os.fsync(stream.fileno())

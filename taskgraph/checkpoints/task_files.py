@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
+from taskgraph import trace
 from taskgraph.checkpoints.beginning import differences
 from taskgraph.checkpoints.blocks import Memory
 from taskgraph.checkpoints.descriptions import TaskDescription, encode_descriptions, kept_descriptions
 from taskgraph.checkpoints.file import LOOP, OBJECTS, WAITING, Head, describe, memory_of, parts_of_file
+from taskgraph.checkpoints.loan import Loan
 from taskgraph.checkpoints.reading import read_summary
 from taskgraph.checkpoints.sharing import Neighbors, TaskFile, write_tasks
 from taskgraph.checkpoints.store import CheckpointStore
@@ -44,6 +47,10 @@ class TaskFiles:
         The snapshots that a relaunch has brought from other hosts, while they are in no slot yet.
     is_needed
         Returns True while this rank has yet to write the snapshots that its host holds back.
+    before_write
+        Called before the files of a checkpoint are written.
+    called
+        See `CheckpointReader`.
     """
 
     def __init__(self, store: CheckpointStore, slots: SlotDir, num_tasks: int) -> None:
@@ -56,6 +63,8 @@ class TaskFiles:
         self.handed_over: Mapping[TaskId, HandedOver] = {}
         self.is_needed: Callable[[], bool] = bool
         self._reader = CheckpointReader(store, num_tasks)
+        self.before_write: Callable[[], None] = lambda: None
+        self.called, self.url = self._reader.called, store.url
 
     def declare(self, replica: Replica) -> None:
         """Remember the names and types of a task's protected state: its snapshots do not contain them."""
@@ -80,6 +89,7 @@ class TaskFiles:
 
     def prepare(self, name: Name) -> None:
         """Get ready to write files of a checkpoint."""
+        self.before_write()
         self._store.expect(name)
 
     def are_whole(self, boundary: Epoch, tasks: Iterable[TaskId]) -> bool:
@@ -133,6 +143,29 @@ class TaskFiles:
             self._blocks_of_pieces = {digest: known[key] for digest, key in ids.items() if key in known}
         return is_written
 
+    def write_lent(self, loan: Loan, of_host: Collection[TaskId]) -> None:
+        """Write the files of tasks from their live state, like `write`. Each file is whole, and has no base."""
+
+        def is_good() -> bool:
+            trace.reached("snapshot.writing")
+            return loan.is_good()
+
+        self.prepare(loan.name)
+        files = [
+            TaskFile(
+                *self._content(loan.name, self._declared[task], lent.parts, lent.committed_called, 0, False),
+                is_good,
+                may_share=lent.has_shared,  # the job would wait while its hosts compare their digests in vain
+            )
+            for task, lent in loan.tasks.items()
+        ]
+        write_tasks(self._store, loan.name, files, None, Neighbors(of_host, self._slots.path))
+        trace.reached("snapshot.written")
+
+    def mark_called(self, name: Name, task: TaskId) -> None:
+        """See `CheckpointStore.mark_called`."""
+        self._store.mark_called(name, task)
+
     def _file(
         self, name: Name, task: TaskId, may_go_on: Callable[[], bool], final: bool, pieces: dict[Digest, StoredPiece]
     ) -> TaskFile | None:
@@ -184,13 +217,20 @@ class TaskFiles:
 
 
 class CheckpointReader:
-    """Restores the tasks of a job, which has so many, from the files of checkpoints."""
+    """Restores the tasks of a job, which has so many, from the files of checkpoints.
+
+    Attributes
+    ----------
+    called
+        What this process has passed to `CheckpointStore.mark_called`, or is about to.
+    """
 
     def __init__(self, store: CheckpointStore, num_tasks: int) -> None:
         self._store = store
         self._num_tasks = num_tasks
         self._manifest: Manifest | None = None
         self._has_warned = False
+        self.called: set[tuple[Name, TaskId]] = set()
 
     def restore(self, name: Name, replica: Replica) -> Epoch:
         """Restore a task from a checkpoint. Return the epoch up to which ``committed`` had been called.
@@ -202,6 +242,16 @@ class CheckpointReader:
         UsageError
             The task protects other state than the checkpoint contains.
         """
+        committed_called = self._restore(name, replica)
+        if (replica.calls or replica.overrides_committed) and self._was_called(name, replica.id):
+            replica.calls.forget(sys.maxsize)
+            return name.boundary
+        return committed_called
+
+    def _was_called(self, name: Name, task: TaskId) -> bool:
+        return (name, task) in self.called or self._store.patiently(lambda: self._store.was_called(name, task))
+
+    def _restore(self, name: Name, replica: Replica) -> Epoch:
         if replica.read_checkpoint is not None:
             return replica.read_checkpoint(replica, self._store, self._store.patiently(lambda: self._manifest_of(name)))
         head, strings = self._store.patiently(lambda: self._read(name, replica))

@@ -1,8 +1,10 @@
-"""The checkpoint thread of a rank: it writes files from the snapshots in shared memory, never from the arrays.
+"""The checkpoint thread of a rank: it writes files from the snapshots in shared memory.
 
 A slow or missing store delays only this thread. The main thread only reports which generation it has adopted, and the
 sidecar only passes on events from etcd. The host keeps the snapshots of the requested boundary until its checkpoint is
 complete, or another one is requested. They are read once that boundary is safe.
+
+A job without snapshots in memory lends its live state instead (`taskgraph.checkpoints.live_writer`).
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from dataclasses import astuple
 
 from taskgraph.checkpoints.blocks import PIECE_BYTES
 from taskgraph.checkpoints.heartbeat import HeartbeatWriter
+from taskgraph.checkpoints.live_writer import LiveWriter
 from taskgraph.checkpoints.rounds import POLL_S, CheckpointRounds, first_wanted
 from taskgraph.checkpoints.schedule import END_S, JOIN_S
 from taskgraph.checkpoints.stop_signals import StopSignals
@@ -66,6 +69,11 @@ class CheckpointThread:
         Runs the rounds of checkpoints, if this rank is the root.
     heartbeat
         Shows in the store that the run is alive, if this rank is the root.
+
+    Attributes
+    ----------
+    live
+        Writes the checkpoints if the snapshots of the job are on disk.
     """
 
     def __init__(
@@ -92,6 +100,7 @@ class CheckpointThread:
         self._heartbeat = heartbeat
         self._changing = threading.Lock()
         self._news = threading.Event()
+        self.live = LiveWriter(config, run, rank, files, rounds, self._wake)
         self._decision: Decision | None = None
         self._history: History = {}
         self._restoring: tuple[Decision, History] | None = None
@@ -104,7 +113,6 @@ class CheckpointThread:
         self._complete = rounds.newest
         self._failed: CheckpointFailed | None = None
         self._writing_s = 0.0
-        self._prepare: Callable[[], None] = lambda: None
         self._discard_epoch: Callable[[], None] = lambda: None
         self._signals = StopSignals(self._request_stop)
         self._stop_request: StopRequested | None = None
@@ -113,6 +121,9 @@ class CheckpointThread:
         self._finished = self._was_shut_down = False
         self._moved_at = math.inf
         self._thread = threading.Thread(target=self._run_thread, name="taskgraph-checkpoints", daemon=True)
+
+    def _wake(self) -> None:
+        self._news.set()
 
     # ---- called by the main thread ----
 
@@ -160,7 +171,8 @@ class CheckpointThread:
         self._decision, self._history = decision, history
         requested = self._requested
         is_current = requested is not None and requested.generation == decision.generation
-        self._want(requested if is_current else first_wanted(decision, self._config))
+        first = None if self._rounds.is_on_disk else first_wanted(decision, self._config)
+        self._want(requested if is_current else first)
         self._news.set()
 
     def on_damage(self, discard_epoch: Callable[[], None]) -> None:
@@ -178,7 +190,7 @@ class CheckpointThread:
 
     def before_each(self, prepare: Callable[[], None]) -> None:
         """See `Requests`."""
-        self._prepare = prepare
+        self._files.before_write = prepare
 
     def ask(self, boundary: Epoch, *, goes_on: bool = False) -> None:
         """See `Requests`."""
@@ -209,6 +221,8 @@ class CheckpointThread:
         str or None
             What the user has to know of the checkpoint. None: there was nothing to save.
         """
+        if self._rounds.is_on_disk:  # the error has left the live state between two boundaries
+            return self._complete and saved_before_error(self._complete, self._rounds.locate)
         commit_point, _ = self._commits.read()
         decision, boundary = self._decision, self._rounds.gate.last
         if self._restoring is not None:
@@ -315,6 +329,7 @@ class CheckpointThread:
                 log.exception("internal error while writing checkpoints; the job continues")
                 self._rounds.gate.open()
                 self._news.wait(60.0)
+        self.live.write_marks()
         if self._finished and self._decision is not None:
             self._write_end(self._decision)
 
@@ -331,6 +346,7 @@ class CheckpointThread:
         if decision is None or self._closing:
             return math.inf
         wait_s = math.inf if self._stop_request is None else self._send_stop_request(self._stop_request)
+        self.live.run_once()
         if decision.live[0] == self._rank:  # before the write, so that the measured cost of a checkpoint includes it
             self._rounds.enter(decision)
             if is_asked:
@@ -367,12 +383,10 @@ class CheckpointThread:
         self, name: Name, base: Name | None, decision: Decision, may_go_on: Callable[[], bool]
     ) -> str | None:
         """Write the files of this rank's tasks. Return None, or why it failed: empty if the snapshots are gone."""
-        self._prepare()
         try:
             self._files.prepare(name)
             tasks = decision.layout.primaries_of(self._rank)
-            ranks = decision.ranks_of[decision.host_of[self._rank]]
-            of_host = {task for rank in ranks for task in decision.layout.primaries_of(rank)}
+            of_host = decision.tasks_on(decision.host_of[self._rank])
             is_written = self._files.write(name, tasks, may_go_on, base=base, final=self._finished, of_host=of_host)
             return None if is_written else ""
         except CheckpointError as error:
@@ -382,6 +396,9 @@ class CheckpointThread:
         """Write the final state of the job. Its snapshots are safe, and no commit will free them."""
         commit_point, _ = self._commits.read()
         name = Name(commit_point.end_boundary, self._run, decision.generation)
+        if self._rounds.is_on_disk:
+            self._end_on_disk(decision, name.boundary)
+            return
         began = time.monotonic()
         base = self._final_base(name)
         why = self._write_files(name, base, decision, self._moves)
@@ -402,6 +419,14 @@ class CheckpointThread:
             )
         except CheckpointError as error:
             log.warning("%s; the next run of this job may resume from its last checkpoint", error)
+
+    def _end_on_disk(self, decision: Decision, boundary: Epoch) -> None:
+        if self._is_root:
+            try:
+                self._rounds.enter(decision)
+                self._rounds.end_on_disk(boundary, was_shut_down=self._was_shut_down)
+            except CheckpointError as error:
+                log.warning("%s; the next run of this job may resume from its last checkpoint", error)
 
     def _final_base(self, name: Name) -> Name | None:
         """Return the checkpoint that the final files may build on. A host with little state does not ask for it."""

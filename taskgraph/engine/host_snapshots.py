@@ -22,7 +22,7 @@ from taskgraph.protocol.history import History, in_current_history
 from taskgraph.protocol.inventory import CommitPoint, SnapshotId
 from taskgraph.protocol.memory import Level, Room
 from taskgraph.protocol.shared_pieces import Digest
-from taskgraph.protocol.snapshot_plan import SLOTS
+from taskgraph.protocol.snapshot_plan import ON_DISK, SLOTS
 from taskgraph.snapshots import copies
 from taskgraph.snapshots.commit_record import CommitRecords
 from taskgraph.snapshots.notes import END_BITS, REFERENCES, committed_called_of, exit_status_of, has_references, note
@@ -54,6 +54,8 @@ class HostSnapshots:
         The tasks' files in checkpoints; None if the job has no checkpoints.
     room
         See `SnapshotStore`.
+    is_on_disk
+        Whether the options say that snapshots are kept on disk.
     """
 
     def __init__(
@@ -63,9 +65,11 @@ class HostSnapshots:
         index: int,
         checkpoints: TaskFiles | None = None,
         room: Room | None = None,
+        *,
+        is_on_disk: bool = False,
     ) -> None:
         self.room = room
-        self._level = Level()
+        self._level = Level(ON_DISK) if is_on_disk else Level()
         self._slots = slots
         self.admits = slots.admits
         self._commits, self._line = commits, commits.line(index)
@@ -104,7 +108,7 @@ class HostSnapshots:
             form = replace(form, is_open=True)
             self._declared[replica.id] = list(shared.values())
         writer = self._snapshot_writers[replica.id] = SnapshotWriter(self._slots, replica.id, form, reserves=False)
-        if replica.framework.parts is not None:
+        if replica.framework.parts is not None and self._level.slots != ON_DISK:
             replica.framework.parts.memory = writer.pool
             replica.framework.parts.shared_memory = PackMemory(self._packs, replica.id, self._generation)
         if self._checkpoints is not None:
@@ -116,6 +120,10 @@ class HostSnapshots:
         count = level.slots if self._is_large else self._slots.room
         at_once = not generations_before(self._generation)
         declared, self._declared = self._declared, {}
+        if level.slots == ON_DISK:
+            for writer in self._snapshot_writers.values():
+                writer.close()
+            return
         for task, shared in declared.items():
             if at_once and shared:
                 self._packs.reserve(shared, self._generation, count)
@@ -188,7 +196,7 @@ class HostSnapshots:
 
     def _drop_orphans(self) -> None:
         """Give back the slots that a recovery has left over, once commits have freed them."""
-        for task in self._found - self._snapshot_writers.keys() - {SHARED}:
+        for task in self._found - (set() if self._level.slots == ON_DISK else {*self._snapshot_writers, SHARED}):
             if not self._slots.inventory(task):
                 self._found.discard(task)
             self._slots.drop_orphans(task)
@@ -278,6 +286,8 @@ class HostSnapshots:
         """Record a commit, and free the snapshots below its safe boundary."""
         self._line.record(*commit_point)
         self._slots.free_below(commit_point.safe, self._generation)
+        if self._level.slots == ON_DISK:
+            self._drop_orphans()
         for taken in self._taken.values():
             for key in [key for key in taken if key[0] < commit_point.safe]:
                 del taken[key]

@@ -35,7 +35,7 @@ from taskgraph.snapshots.replica import Replica
 from taskgraph.state import own_device
 from taskgraph.system.launcher import Launched
 from taskgraph.system.once import shared_logger
-from taskgraph.tasks.framework import Framework, ReplicatedState, Saved, SavedObjects
+from taskgraph.tasks.framework import LARGE_STATE, Framework, ReplicatedState, Saved, SavedObjects
 from taskgraph.tasks.linkage import Linkage
 from taskgraph.tasks.task import Task
 from taskgraph.watch.console.reporter import Reporter
@@ -127,6 +127,7 @@ class Job(BaseJob):
     _encoded: Mapping[TaskId, Encoded] | None = None
     _results: list[Any] | None = None
     _is_main: bool | None = None
+    _refusal = ""
     _position = 0
 
     def __init__(
@@ -173,8 +174,11 @@ class Job(BaseJob):
         Raises
         ------
         UsageError
-            The job has not finished: it was not started, has failed, or was stopped.
+            The job has not finished: it was not started, has failed, or was stopped. Or its results did not fit into
+            memory.
         """
+        if self._refusal:
+            raise UsageError(self._refusal)
         if self._results is None:
             if self._encoded is None and self.config.results == "main":
                 raise UsageError(
@@ -187,7 +191,10 @@ class Job(BaseJob):
                     "under 'if job.is_main:'"
                 )
             codec = GraphCodec()
-            self._results = [codec.decode(frames) if frames else None for _, frames in sorted(self._encoded.items())]
+            self._results = [
+                codec.decode(frames, copies=sum(map(len, frames)) <= LARGE_STATE) if frames else None
+                for _, frames in sorted(self._encoded.items())
+            ]
             self._encoded = None
         return self._results
 
@@ -263,6 +270,7 @@ class GraphDefinition(JobDefinition):
 
     def __init__(self, job: Job, build: Callable[[TaskId], object]) -> None:
         job._encoded, job._results, job._is_main, job._number = None, None, False, None
+        job._refusal = ""
         config = job.config
         super().__init__(config, partial(build_seeded, config.seed, build) if config.random_streams else build)
         self._job, self.linkages = job, dict(job._linkages)
@@ -326,7 +334,7 @@ class GraphDefinition(JobDefinition):
             state[", ".join(objects)] = saved
         return Replica(framework.task_id, task, framework, state, saved)
 
-    def take_results(self, results: Mapping[TaskId, Encoded], *, is_main: bool) -> None:
-        self._job._encoded = results
+    def take_results(self, results: Mapping[TaskId, Encoded], *, is_main: bool, refusal: str = "") -> None:
+        self._job._encoded, self._job._refusal = results, refusal
         if is_main:  # `taskgraph.testing.run` has all ranks in one process
             self._job._is_main = True

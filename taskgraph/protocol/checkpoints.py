@@ -31,6 +31,7 @@ from taskgraph.ids import Epoch, Generation, TaskId
 from taskgraph.protocol import typed_json
 from taskgraph.protocol.attempts import are_of_one_run
 from taskgraph.protocol.history import History, in_current_history
+from taskgraph.protocol.inventory import NO_END
 from taskgraph.protocol.numerics import Numerics
 from taskgraph.protocol.paths import listed
 
@@ -110,6 +111,8 @@ class Manifest:
         The command line of a job without inputs, after the name of its program. None: it was not recorded.
     numerics
         The threads and numeric libraries of rank 0. None: they were not recorded.
+    exit_status
+        The status with which a task has ended the job in this state, if ``exit`` has yet to be called; else `NO_END`.
     """
 
     job: str
@@ -130,6 +133,7 @@ class Manifest:
     after_error: bool = False
     arguments: tuple[str, ...] | None = None
     numerics: Numerics | None = None
+    exit_status: int = NO_END
 
     def encode(self) -> bytes:
         """Return the content of the manifest file."""
@@ -153,6 +157,7 @@ class Manifest:
                 "after_error": self.after_error,
                 "arguments": self.arguments,
                 "numerics": self.numerics and asdict(self.numerics),
+                "exit_status": self.exit_status,
             },
             separators=(",", ":"),
         ).encode()
@@ -213,6 +218,7 @@ def _read(fields: dict[str, Any]) -> Manifest:
         after_error=bool(fields.get("after_error")),
         arguments=None if fields.get("arguments") is None else tuple(map(str, fields["arguments"])),
         numerics=None if fields.get("numerics") is None else typed_json.convert(Numerics, fields["numerics"]),
+        exit_status=int(fields.get("exit_status", NO_END)),
     )
 
 

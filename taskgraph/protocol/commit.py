@@ -29,7 +29,7 @@ from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.inventory import NO_END, CommitPoint
 from taskgraph.protocol.messages import ExplainMismatch, RankAction, RecordCommit, Send, Topic
 from taskgraph.protocol.replication import OwnSnapshots
-from taskgraph.protocol.snapshot_plan import SnapshotPlan, Vote
+from taskgraph.protocol.snapshot_plan import ON_DISK, SnapshotPlan, Vote
 from taskgraph.protocol.strides import UNBOUNDED, Strides
 from taskgraph.protocol.tree import tree_place
 
@@ -435,6 +435,12 @@ class CommitProgress:
         self.committed, self.safe, self.committed_called = committed, safe, committed_called
         self.acted, self._awaits_first = True, False
 
+    def go_on_disk(self, snapshots: OwnSnapshots) -> None:
+        """Keep the snapshots of this generation on disk. Call this before its first epoch."""
+        self._snapshots = snapshots
+        self.plan = SnapshotPlan(None, (self.committed,), self.plan.choices, ON_DISK)
+        self.strides = Strides()
+
     # ---- commits ----
 
     def contribute(self, own: Contribution, actions: list[RankAction]) -> None:
@@ -469,7 +475,8 @@ class CommitProgress:
         if not self.tree.is_leaf:
             self.tree.down(Topic.COMMIT, commit.encode(), actions)
         self.committed = commit.epoch + commit.length
-        self.plan = self.plan.after(self.strides.after(self.committed), commit.vote)
+        is_on_disk = self.plan.slots == ON_DISK
+        self.plan = self.plan.after(self.committed if is_on_disk else self.strides.after(self.committed), commit.vote)
         if commit.needs_lockstep:
             self.strides = self.strides.stopped_after(self.committed)
         self._awaits_first = False
@@ -478,8 +485,8 @@ class CommitProgress:
         self.advance(commit.safe, commit.committed_called, actions)
 
         # `exit` waits until the last boundary is safe, so that boundary needs a snapshot whatever the plan says.
-        if commit.last:
-            self._snapshots.must_have(self.end_boundary)
+        if commit.last or (is_on_disk and self.plan.is_due(self.committed)):
+            self._snapshots.must_have(self.committed)
 
     def advance(self, safe: Epoch, committed_called: Epoch, actions: list[RankAction]) -> None:
         """Raise the watermarks of the job. Only this frees snapshots."""

@@ -84,6 +84,8 @@ class Decision:
         Number and resume boundary of each generation of earlier attempts. See `taskgraph.protocol.attempts`.
     why
         The reason for this boundary, or for the move. The log and the user see this text.
+    warning
+        What the layout lacks for want of room, for the user. Usually empty.
     by
         The sidecar that decided.
     """
@@ -114,6 +116,7 @@ class Decision:
     gone: tuple[Rank, ...] = ()
     earlier: tuple[tuple[Generation, Epoch], ...] = ()
     why: str = ""
+    warning: str = ""
     by: str = ""
     live: tuple[Rank, ...] = field(init=False, repr=False, compare=False)
     """The live ranks, ascending."""
@@ -140,6 +143,10 @@ class Decision:
     def hosts_of(self, task: TaskId) -> set[Host]:
         """Return the hosts of a task's replicas."""
         return {self.host_of[rank] for rank in self.layout.replicas[task]}
+
+    def tasks_on(self, host: Host) -> set[TaskId]:
+        """Return the tasks that the ranks of a host run."""
+        return {task for rank in self.ranks_of[host] for task in self.layout.primaries_of(rank)}
 
     def encode(self) -> bytes:
         """Return the value of the key ``gen/<g>/decision``. Each sidecar gets it, so it is compressed."""
@@ -175,6 +182,7 @@ class Decision:
                 "gone": self.gone,
                 "earlier": self.earlier,
                 "why": self.why,
+                "warning": self.warning,
                 "by": self.by,
             },
             separators=(",", ":"),
@@ -218,6 +226,7 @@ class Decision:
                 gone=tuple(read["gone"]),
                 earlier=tuple((int(generation), int(boundary)) for generation, boundary in read["earlier"]),
                 why=str(read["why"]),
+                warning=str(read.get("warning", "")),
                 by=str(read["by"]),
             )
         except (KeyError, IndexError, TypeError, ValueError, AttributeError, zlib.error) as error:

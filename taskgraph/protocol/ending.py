@@ -42,6 +42,8 @@ class Ending:
         `epoch` the job has paused before that one.
     is_of_device
         Whether a device on the host of `rank` has failed.
+    hosts_needed
+        If the remaining hosts lack the memory for all tasks: on how many the job has run. Otherwise 0.
     rank, task, epoch, channel
         Where the cause lies, if known.
     """
@@ -53,6 +55,7 @@ class Ending:
     lost: bool = False
     is_asked_for: bool = False
     is_of_device: bool = False
+    hosts_needed: int = 0
     rank: Rank | None = None
     task: TaskId | None = None
     epoch: Epoch | None = None

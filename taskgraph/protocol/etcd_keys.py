@@ -17,7 +17,8 @@ from taskgraph.ids import Epoch, Generation, Host, Rank
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending
-from taskgraph.protocol.inventory import HostInventory
+from taskgraph.protocol.inventory import NO_END, HostInventory
+from taskgraph.protocol.memory import Footprint
 from taskgraph.protocol.reasons import Reason, decode_reason, encode_reason
 from taskgraph.protocol.tombstone import Evidence, Tombstone
 
@@ -140,9 +141,10 @@ class CheckpointFailed:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointComplete:
-    """A checkpoint is complete."""
+    """A checkpoint is complete. `exit_status` is that of its `Manifest`."""
 
     name: Name
+    exit_status: int = NO_END
 
 
 class JobRequest(Enum):
@@ -158,7 +160,16 @@ class JobRequest(Enum):
 
 Checkpoints: TypeAlias = CheckpointWanted | CheckpointFailed | CheckpointComplete | StopRequested | SaveRequested
 JobEvent: TypeAlias = (
-    RankDead | HostKnown | HostSilent | InventoryPublished | MoveRequested | Decided | Ended | Checkpoints | JobRequest
+    RankDead
+    | HostKnown
+    | HostSilent
+    | InventoryPublished
+    | MoveRequested
+    | Decided
+    | Ended
+    | Checkpoints
+    | JobRequest
+    | Footprint
 )
 
 
@@ -179,6 +190,8 @@ def decode_key(key: str, value: bytes) -> JobEvent | None:
             return Ended(Ending.decode(value))
         case ["checkpoint", what, *_]:
             return _read_checkpoint(what, value)
+        case ["footprint"]:
+            return Footprint.decode(value)
         case ["request", what]:
             return JobRequest(what)
     return None
@@ -202,7 +215,8 @@ def _read_checkpoint(what: str, value: bytes) -> JobEvent | None:
                 boundary, generation, rank, why = json.loads(value)
                 return CheckpointFailed(int(boundary), int(generation), int(rank), str(why))
             case "newest":
-                return CheckpointComplete(Name.read(value.decode()))
+                name, _, exit_status = value.decode().partition(" ")
+                return CheckpointComplete(Name.read(name), int(exit_status or NO_END))
     except TypeError as error:
         raise ValueError(f"not a checkpoint record: {value[:80]!r}") from error
     return None
@@ -408,13 +422,19 @@ def fail_checkpoint(failed: CheckpointFailed) -> Write:
     return Write({key: value}, (key, *excluded_by_decision(failed.generation)))
 
 
-def complete_checkpoint(name: Name) -> Write:
+def publish_footprint(footprint: Footprint, generation: Generation) -> Write:
+    """Return the transaction that tells those who decide the next generation what fits where."""
+    return Write({"footprint": footprint.encode()}, excluded_by_decision(generation))
+
+
+def complete_checkpoint(name: Name, exit_status: int = NO_END) -> Write:
     """Return the transaction that records that a checkpoint is complete, if its generation is still the newest.
 
     Otherwise the next generation, which did not know of the checkpoint, may have resumed below it. The checkpoint then
     belongs to an abandoned history.
     """
-    return Write({NEWEST: str(name).encode()}, excluded_by_decision(name.generation))
+    value = str(name) if exit_status == NO_END else f"{name} {exit_status}"
+    return Write({NEWEST: value.encode()}, excluded_by_decision(name.generation))
 
 
 def excluded_by_status() -> tuple[str, ...]:

@@ -35,11 +35,11 @@ from taskgraph.config import Placement
 from taskgraph.ids import Epoch, Generation, Host, Rank, SidecarId
 from taskgraph.program_needs import OF_RUN, ProgramNeeds
 from taskgraph.protocol import crowds, etcd_keys
-from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import ALONE_S, Ending, status_of_dead
 from taskgraph.protocol.etcd_keys import Write, declare_dead, reports_silent_host
-from taskgraph.protocol.inventory import NO_COMMIT, CommitPoint, HostInventory, SnapshotRange
+from taskgraph.protocol.inventory import NO_COMMIT, NO_END, CommitPoint, HostInventory, SnapshotRange
+from taskgraph.protocol.memory import Footprint
 from taskgraph.protocol.reasons import Reason
 from taskgraph.protocol.resume import decide
 from taskgraph.protocol.tombstone import Evidence, RunningCode, Tombstone
@@ -361,7 +361,8 @@ class Failover:
         self._decision_scheduled: Generation = -1
         self._end_scheduled: Generation = -1
         self._is_leaving = False
-        self._checkpoint: Name | None = None
+        self._checkpoint: etcd_keys.CheckpointComplete | None = None
+        self._footprint: Footprint | None = None
         self._ending: Ending | None = None
         self._dead_before_end: frozenset[Rank] | None = None
         self._lease_waits = 0  # expired leases do not count until all of these have passed
@@ -455,8 +456,10 @@ class Failover:
                     if host == self._sidecar_id.host and host in self._silent:
                         actions += self.after_suspension()
                     self._silent.discard(host)
-                case etcd_keys.CheckpointComplete(name):
-                    self._checkpoint = name
+                case etcd_keys.CheckpointComplete():
+                    self._checkpoint = item
+                case Footprint():
+                    self._footprint = item
                 case etcd_keys.Ended(ending):
                     self._ending = ending
                     self._dead_before_end = frozenset(self._dead)
@@ -786,7 +789,9 @@ class Failover:
             backups=self._backups,
             placement=self._placement,
             by=str(self._sidecar_id),
-            checkpoint=self._checkpoint,
+            checkpoint=None if self._checkpoint is None else self._checkpoint.name,
+            checkpoint_status=NO_END if self._checkpoint is None else self._checkpoint.exit_status,
+            footprint=self._footprint,
             reason=self._moves.get(before.generation + 1),
         )
         if isinstance(result, Ending):

@@ -13,7 +13,7 @@ from typing import Literal, get_args
 
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, Rank
-from taskgraph.trace import PHASES, POINTS
+from taskgraph.trace import DISK_POINTS, PHASES, POINTS
 
 Action = Literal["kill", "kill-host", "kill-keeper", "stop", "exit", "raise"]
 
@@ -68,7 +68,7 @@ class Fault:
                 raise UsageError(f"a fault has {name}={value!r}: it must be an integer of at least {least}")
         if isinstance(self.nth, bool) or not isinstance(self.nth, int) or self.nth < 1:
             raise UsageError(f"a fault has nth={self.nth!r}: it must be an integer of at least 1")
-        if self.phase not in PHASES and self.phase not in POINTS:
+        if self.phase not in (*PHASES, *POINTS, *DISK_POINTS):
             raise UsageError(
                 f"a fault has phase={self.phase!r}: use one of {', '.join(PHASES)}, or a point of one, as 'send.middle'"
             )

@@ -20,7 +20,7 @@ from collections.abc import Collection, Iterable, Mapping
 from enum import Enum, auto
 
 from taskgraph.ids import Epoch, Host, Rank, ReplicatedId, TaskId
-from taskgraph.protocol import replication
+from taskgraph.protocol import on_disk, replication
 from taskgraph.protocol.agreement import ReplicaAgreement
 from taskgraph.protocol.commit import Commit, CommitProgress, Contribution, Watermarks
 from taskgraph.protocol.contacts import group_contacts, layout_contacts
@@ -35,6 +35,7 @@ from taskgraph.protocol.messages import (
     Conclude,
     Copy,
     DigestReplicas,
+    DiskOutcome,
     Leave,
     MarkOver,
     Purge,
@@ -45,9 +46,10 @@ from taskgraph.protocol.messages import (
     Send,
     TakeSnapshot,
     Topic,
+    WriteCheckpoint,
 )
 from taskgraph.protocol.replication import OwnSnapshots, Sending, arrived
-from taskgraph.protocol.snapshot_plan import SLOTS, SnapshotPlan, Vote
+from taskgraph.protocol.snapshot_plan import ON_DISK, SLOTS, SnapshotPlan, Vote
 from taskgraph.protocol.strides import UNBOUNDED, Strides, may_finish
 
 
@@ -269,7 +271,8 @@ class Member:
         self._epochs = self._job_epochs if repeat is None or repeat.status == NO_END else repeat.until
         strides = Strides.of_generation(decision.lookahead, self._grid, decision.boundary, repeat, self._epochs)
         ran_out = self.decision is not None and self.ran_out
-        self._progress = CommitProgress(decision, self._rank, self._snapshots, self._epochs, self.plan, strides)
+        plan = self._first_plan._replace(choices=self.plan.choices)
+        self._progress = CommitProgress(decision, self._rank, self._snapshots, self._epochs, plan, strides)
         self._progress.ran_out |= ran_out
 
         self.decision, self.generation = decision, decision.generation
@@ -304,8 +307,12 @@ class Member:
             See `SnapshotPlan`.
         """
         assert self.decision is not None
-        self._snapshots.slots = slots
-        self._progress.plan = self._progress.plan._replace(slots=slots)
+        if slots == ON_DISK:
+            self._snapshots = on_disk.SnapshotsOnDisk(self.decision, self._rank, self._host)
+            self._progress.go_on_disk(self._snapshots)
+        else:
+            self._snapshots.slots = slots
+            self._progress.plan = self._progress.plan._replace(slots=slots)
         for task in self._tasks:
             self._callbacks.restored(
                 task, committed_called.get(task, self.decision.committed_called), self._progress.safe
@@ -378,6 +385,15 @@ class Member:
             self._send_watermarks(actions)
         return self._advance(actions)
 
+    def written(self, *, is_complete: bool) -> RankActions:
+        """Continue after `WriteCheckpoint`. Only the root knows whether the checkpoint is complete."""
+        self._snapshots.taken()
+        actions: list[RankAction] = []
+        if self._tree.is_root:
+            is_safe = on_disk.is_safe(is_complete=is_complete, is_last=self.boundary == self._progress.end_boundary)
+            self._on_written(self._rank, DiskOutcome(self.boundary, is_safe).encode(), actions)
+        return self._advance(actions)
+
     def _advance(self, actions: list[RankAction]) -> RankActions:
         """Add the next actions between two epochs, as far as they are possible now."""
         snapshots, progress = self._snapshots, self._progress
@@ -424,8 +440,11 @@ class Member:
             actions.append(DigestReplicas(tuple(objects)))
         return True
 
-    def _take_snapshot(self) -> TakeSnapshot:
+    def _take_snapshot(self) -> TakeSnapshot | WriteCheckpoint:
         progress = self._progress
+        if progress.plan.slots == ON_DISK:
+            status = on_disk.recorded_status(progress.exit_status, ran_out=progress.ran_out)
+            return WriteCheckpoint(self.boundary, self._tasks, tuple(map(self._callbacks.next_of, self._tasks)), status)
 
         # The snapshot records a request to end the job. The task will not repeat that request after a restore from this
         # boundary, and the job would run on.
@@ -559,6 +578,14 @@ class Member:
     def _on_watermarks_down(self, source: Rank, data: bytes, actions: list[RankAction]) -> None:
         self._progress.reached(Watermarks.decode(data), actions)
 
+    def _on_written(self, source: Rank, data: bytes, actions: list[RankAction]) -> None:
+        assert isinstance(self._snapshots, on_disk.SnapshotsOnDisk)
+        boundary, is_safe = DiskOutcome.decode(data)
+        self._tree.down(Topic.WRITTEN, data, actions)
+        self._snapshots.settle(boundary, is_safe=is_safe)
+        if is_safe:
+            self._progress.advance(boundary, self._progress.committed_called, actions)
+
     def _on_ack(self, source: Rank, data: bytes, actions: list[RankAction]) -> None:
         for copy in Copy.decode_all(data):
             self._acked(source, *copy)
@@ -637,6 +664,7 @@ _HANDLERS = {
     Topic.COMMIT: Member._on_commit,
     Topic.WATERMARKS_UP: Member._on_watermarks_up,
     Topic.WATERMARKS_DOWN: Member._on_watermarks_down,
+    Topic.WRITTEN: Member._on_written,
     Topic.ACK: Member._on_ack,
     Topic.WANT_FULL_COPY: Member._on_want_full_copy,
     Topic.OVER: Member._on_over,

@@ -1,20 +1,24 @@
 """How much memory the hosts of a graph need, and how the job keeps its snapshots so that they fit.
 
 At the start of a generation, each rank reports the sizes of its tasks and the room of its host. The root chooses a
-`Level` for all of them: three slots for a small state, and two for a large one.
+`Level` for all of them: three slots for a small state, two for a large one, and the disk if even those do not fit. It
+also publishes the `Footprint`, by which a recovery places the tasks (`taskgraph.protocol.fitting`).
 """
 
 from __future__ import annotations
 
+import json
+import zlib
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
+from taskgraph.config import SnapshotPlace
 from taskgraph.ids import Host, Rank
 from taskgraph.protocol.decision import Decision
-from taskgraph.protocol.snapshot_plan import FEW_SLOTS, SLOTS
-from taskgraph.protocol.task_ranges import runs, spread
+from taskgraph.protocol.snapshot_plan import FEW_SLOTS, ON_DISK, SLOTS
+from taskgraph.protocol.task_ranges import counted, runs, spread
 from taskgraph.spelling import size
 
 LARGE_STATE = 16 << 20
@@ -68,6 +72,8 @@ class RankSizes(NamedTuple):
         Whether its backups run ``init`` even if the state is large.
     is_forced
         Whether the program decides when snapshots are taken, so that they cannot wait for a checkpoint.
+    is_on_disk
+        Whether an earlier generation has chosen the disk.
     """
 
     rank: Rank
@@ -77,6 +83,7 @@ class RankSizes(NamedTuple):
     replicated: int = 0
     builds_backups: bool = False
     is_forced: bool = False
+    is_on_disk: bool = False
 
     @property
     def nbytes(self) -> int:
@@ -105,16 +112,18 @@ class Footprint:
 
     Attributes
     ----------
+    sizes, rooms
+        By task, and by host. Empty: they are not known.
     slots, own_slots
         The number of snapshots of a task on the host of a backup, and on that of its primary.
     shared, replicated, builds_backups
         The largest values of all `RankSizes`.
     """
 
-    sizes: tuple[TaskSize, ...]
-    rooms: Mapping[Host, Room]
-    slots: int
-    own_slots: int
+    sizes: tuple[TaskSize, ...] = ()
+    rooms: Mapping[Host, Room] = field(default_factory=dict)
+    slots: int = ON_DISK
+    own_slots: int = ON_DISK
     shared: int = 0
     replicated: int = 0
     builds_backups: bool = False
@@ -138,6 +147,22 @@ class Footprint:
             replicated=max(report.replicated for report in reports),
             builds_backups=any(report.builds_backups for report in reports),
         )
+
+    def encode(self) -> bytes:
+        """Return the value of the key ``footprint``. Each sidecar gets it, so it is compressed."""
+        fields = {name: getattr(self, name) for name in self.__slots__} | {"sizes": counted(self.sizes)}
+        return zlib.compress(json.dumps(fields, separators=(",", ":")).encode())
+
+    @classmethod
+    def decode(cls, value: bytes) -> Footprint:
+        """Read the value of that key. Raises ValueError if it is invalid."""
+        try:
+            fields = json.loads(zlib.decompress(value))
+            fields["sizes"] = spread((count, TaskSize(*one)) for count, one in fields["sizes"])
+            fields["rooms"] = {host: Room(*room) for host, room in fields["rooms"].items()}
+            return cls(**fields)
+        except (KeyError, TypeError, AttributeError, zlib.error) as error:
+            raise ValueError(f"not a footprint: {value[:80]!r}") from error
 
 
 class Usage:
@@ -187,52 +212,85 @@ class Usage:
         """Whether every host has room."""
         return self.left(self.tightest) >= 0
 
-    def shortage(self) -> str:
+    def proven(self) -> Footprint:
+        """Return the footprint with at least the room that each host uses. A job that runs has refuted the estimate."""
+        rooms = {
+            host: room._replace(
+                memory=max(room.memory, room.needed_memory(self.live[host], self.slots[host])),
+                directory=max(room.directory, self.slots[host]),
+            )
+            for host, room in self._footprint.rooms.items()
+        }
+        return replace(self._footprint, rooms=rooms)
+
+    def shortage(self) -> tuple[str, str]:
         """Say what the tightest host needs and has, and how it gets more."""
         host = self.tightest
         room, live, slots = self._footprint.rooms[host], self.live[host], self.slots[host]
         if (needed := room.needed_memory(live, slots)) <= room.memory:
             return (
-                f"host {host} needs {size(slots)} of shared memory for snapshots, and has {size(room.directory)}. "
-                "Enlarge /dev/shm (docker run --shm-size, mount -o remount,size=)"
+                f"host {host} needs {size(slots)} of shared memory for snapshots, and has {size(room.directory)}",
+                "enlarge /dev/shm (docker run --shm-size, mount -o remount,size=)",
             )
         parts = f" ({size(live)} for its tasks and {size(slots)} for snapshots)" * (needed > live)
         return (
-            f"host {host} needs {size(needed)} of memory{parts}, and has {size(max(room.memory, 0))}. "
-            "Ask for more (sbatch --mem, the limit of the container)"
+            f"host {host} needs {size(needed)} of memory{parts}, and has {size(max(room.memory, 0))}",
+            "ask for more memory (sbatch --mem, the limit of the container)",
         )
 
 
-class Choice(NamedTuple):
+class LevelChoice(NamedTuple):
     """The outcome of `choose`.
 
     Attributes
     ----------
     footprint
         None: the state is so small that it fits anywhere.
-    warning
-        What the user has to know, or an empty string.
+    news, warning
+        Why the job has chosen the disk, and why it may not fit. Usually empty.
     """
 
     level: Level
     footprint: Footprint | None = None
+    news: str = ""
     warning: str = ""
 
 
-def choose(decision: Decision, reports: Sequence[RankSizes], *, has_store: bool) -> Choice:
-    """Choose the level of a generation, given the reports of all its ranks and whether it writes checkpoints."""
-    if sum(report.nbytes for report in reports) <= LARGE_STATE:
-        return Choice(Level())
+def choose(decision: Decision, reports: Sequence[RankSizes], place: SnapshotPlace, *, has_store: bool) -> LevelChoice:
+    """Choose the level of a generation, given the reports of all its ranks and the option ``snapshots``."""
+    is_on_disk = place == "disk" or any(report.is_on_disk for report in reports)
+    if not is_on_disk and sum(report.nbytes for report in reports) <= LARGE_STATE:
+        return LevelChoice(Level())
 
     few = Footprint.of(decision, reports)
-    all_slots = replace(few, slots=SLOTS + has_store, own_slots=SLOTS + has_store, builds_backups=True)
-    if max(report.nbytes for report in reports) <= LARGE_STATE and Usage.of(all_slots, decision).fits:
-        return Choice(Level())
 
-    with_spare = replace(few, own_slots=FEW_SLOTS + 1)
-    level = Level(FEW_SLOTS, has_spare=Usage.of(with_spare, decision).fits)
-    footprint = with_spare if has_store and any(report.is_forced for report in reports) else few
-    usage = Usage.of(footprint, decision)
-    if usage.fits:
-        return Choice(level, footprint)
-    return Choice(level, footprint, f"the job may run out of memory: {usage.shortage()}, or use more hosts")
+    def usage(slots: int, own_slots: int) -> Usage:
+        return Usage.of(replace(few, slots=slots, own_slots=own_slots), decision)
+
+    if is_on_disk:
+        return LevelChoice(Level(ON_DISK), usage(ON_DISK, ON_DISK).proven())
+    if max(report.nbytes for report in reports) <= LARGE_STATE:
+        small = replace(few, slots=SLOTS + has_store, own_slots=SLOTS + has_store, builds_backups=True)
+        if Usage.of(small, decision).fits:
+            return LevelChoice(Level(), small)
+
+    with_spare = usage(FEW_SLOTS, FEW_SLOTS + 1)
+    level = Level(FEW_SLOTS, has_spare=with_spare.fits)
+    needed = with_spare if has_store and any(report.is_forced for report in reports) else Usage.of(few, decision)
+    if needed.fits:
+        return LevelChoice(level, needed.proven())
+
+    lack, remedy = needed.shortage()
+    if has_store and place == "auto":
+        news = (
+            f"snapshots do not fit into memory, so the job writes them to disk as its checkpoints: {lack}. A failure "
+            f"costs the work since the last one. To keep them in memory, {remedy} or use more hosts"
+        )
+        return LevelChoice(Level(ON_DISK), usage(ON_DISK, ON_DISK).proven(), news=news)
+    option = (
+        "snapshots='disk'" if has_store else "checkpoint=" if place == "auto" else "checkpoint= and snapshots='disk'"
+    )
+    warning = (
+        f"the job may run out of memory: {lack}. Set {option} to keep snapshots on disk, {remedy}, or use more hosts"
+    )
+    return LevelChoice(level, needed.proven(), warning=warning)

@@ -25,6 +25,7 @@ from taskgraph.protocol.history import History
 from taskgraph.protocol.inventory import CommitPoint, SnapshotId
 
 _COPY = struct.Struct("<qq")
+_WRITTEN = struct.Struct("<q?")
 
 
 class Topic(IntEnum):
@@ -81,6 +82,8 @@ class Topic(IntEnum):
     """To the children: how this generation keeps its snapshots (`memory.Level`)."""
     COPY_AHEAD = 26
     """To a backup: the header of a long copy, whose blocks follow (`snapshots.long_copies`)."""
+    WRITTEN = 27
+    """To the children: the job has tried to write a boundary to disk (`DiskOutcome`)."""
     REPLICATES = 30
     """Along the commit tree to a neighbor among the ranks with a replicated object: it must have that (`agreement`)."""
     DIGESTS = 31
@@ -108,6 +111,22 @@ class Copy(NamedTuple):
     def decode_all(cls, data: bytes) -> list[Copy]:
         """Decode a message that names any number of snapshots. Raises struct.error if it is malformed."""
         return [cls(*fields) for fields in _COPY.iter_unpack(data)]
+
+
+class DiskOutcome(NamedTuple):
+    """The outcome of a snapshot on disk."""
+
+    boundary: Epoch
+    is_safe: bool
+
+    def encode(self) -> bytes:
+        """Encode the message."""
+        return _WRITTEN.pack(*self)
+
+    @classmethod
+    def decode(cls, data: bytes) -> DiskOutcome:
+        """Decode the message. Raises struct.error if it is malformed."""
+        return cls(*_WRITTEN.unpack(data))
 
 
 class Fate(Enum):
@@ -205,6 +224,23 @@ class TakeSnapshot(NamedTuple):
     boundary: Epoch
     snapshots: tuple[SnapshotId, ...]
     committed_called: tuple[Epoch, ...]
+
+
+class WriteCheckpoint(NamedTuple):
+    """Write the live state of tasks to a checkpoint, which the root also completes. Then call `Member.written`.
+
+    Attributes
+    ----------
+    tasks, committed_called
+        The tasks of this rank and, for each, the first epoch for which ``committed`` has not been called.
+    exit_status
+        The status with which a task has ended the job at this boundary, or `NO_END`.
+    """
+
+    boundary: Epoch
+    tasks: tuple[TaskId, ...]
+    committed_called: tuple[Epoch, ...]
+    exit_status: int
 
 
 class DigestReplicas(NamedTuple):
@@ -316,6 +352,7 @@ RankAction: TypeAlias = (
     | Purge
     | Restore
     | TakeSnapshot
+    | WriteCheckpoint
     | DigestReplicas
     | Dispute
     | Replicate

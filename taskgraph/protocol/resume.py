@@ -27,12 +27,15 @@ from taskgraph.config import Placement
 from taskgraph.ids import Epoch, Host, Rank, TaskId
 from taskgraph.protocol.checkpoints import Name, few
 from taskgraph.protocol.decision import Decision
-from taskgraph.protocol.ending import Ending
+from taskgraph.protocol.ending import STOPPED_EARLY, Ending
+from taskgraph.protocol.fitting import Fitted, NoRoom, fitted
 from taskgraph.protocol.history import History, current_of, in_current_history, still_true
 from taskgraph.protocol.inventory import NO_END, CommitPoint, HostInventory, SnapshotRange
+from taskgraph.protocol.memory import Footprint
 from taskgraph.protocol.moves import is_ready, may_move, moved, oldest_for_move
-from taskgraph.protocol.placement import relocate
+from taskgraph.protocol.placement import Layout, relocate
 from taskgraph.protocol.reasons import Disagreement, Reason, Rebalance, ReplayRun, Retry, Shorten
+from taskgraph.protocol.snapshot_plan import ON_DISK
 from taskgraph.protocol.strides import Repeat, known_committed
 from taskgraph.protocol.task_ranges import spread, tasks_of, to_ranges
 
@@ -94,6 +97,8 @@ def resume(
     history: History,
     checkpoint: Name | None = None,
     below: Epoch | None = None,
+    *,
+    is_on_disk: bool = False,
 ) -> Resume:
     """Choose the boundary to resume from, given the inventories of all live hosts.
 
@@ -103,6 +108,8 @@ def resume(
         The newest complete checkpoint.
     below
         Leave out the snapshots from this boundary on.
+    is_on_disk
+        Whether the snapshots are on disk, so that no task is lost with its hosts.
     """
     if checkpoint is not None and not counts(checkpoint, history):
         checkpoint = None
@@ -111,6 +118,7 @@ def resume(
         safe = max(safe, checkpoint.boundary)
     held = _held(before, inventories, history)
     lost = tasks_of(group.tasks for group in held if is_lost(before.hosts_of(group.tasks[0]), inventories.keys()))
+    lost = () if is_on_disk else lost
     committed = newest_committed(before, inventories.values(), safe)
     cuts = _Cuts(before, held, safe, committed if below is None else min(committed, below - 1))
     boundary = newer(cuts.newest(safe), checkpoint)
@@ -118,7 +126,7 @@ def resume(
         return _no_cut(held, cuts.candidates, lost, safe, committed_called)
     rebuild = tasks_of(group.tasks for group in held if boundary not in group.snapshots)
     # Tasks without protected state may have committed epochs beyond `boundary`.
-    beyond = cuts.newest(max(cuts.candidates)) != boundary
+    beyond = not is_on_disk and cuts.newest(max(cuts.candidates)) != boundary
     undoes = beyond or may_undo(boundary, safe, before, [task for task in lost if task not in before.stateless])
     source = checkpoint if checkpoint is not None and checkpoint.boundary == boundary else None
     num_tasks = len(before.layout.replicas)
@@ -301,7 +309,9 @@ def decide(
     placement: Placement,
     by: str,
     checkpoint: Name | None = None,
+    checkpoint_status: int = NO_END,
     reason: Reason | None = None,
+    footprint: Footprint | None = None,
 ) -> Decision | Ending:
     """Propose the generation after `before`.
 
@@ -317,31 +327,52 @@ def decide(
         The sidecar that decides.
     checkpoint
         The newest complete checkpoint that the sidecar knows, or None.
+    checkpoint_status
+        The `Manifest.exit_status` of that checkpoint.
     reason
         Why a rank has asked for this generation, or None.
+    footprint
+        The sizes of the tasks and the room of the hosts. None: they fit anywhere.
 
     Returns
     -------
     Decision or Ending
-        The ending if no boundary is held by every task and there is no checkpoint.
+        The ending if no boundary is held by every task and there is no checkpoint, or if the tasks do not fit.
     """
     host_of = {rank: host for rank, host in before.host_of.items() if rank not in dead}
     live = {host: inventories[host] for host in dict.fromkeys(host_of.values())}
-    found = resume(before, live, history, checkpoint)
+    if checkpoint is None or not counts(checkpoint, history):  # `before` was decided in ignorance of it
+        checkpoint, checkpoint_status = before.checkpoint, NO_END
+    is_on_disk = footprint is not None and footprint.slots == ON_DISK
+    find = partial(resume, before, live, history, checkpoint, is_on_disk=is_on_disk)
+    found = find()
     if found.boundary is None:
         return _lost(before, found, backups)
     newly_dead = tuple(rank for rank in before.live if rank in dead)
     weights = reason.weights if isinstance(reason, Rebalance) else before.weights
-    if not isinstance(reason, Rebalance) or newly_dead or not may_move(found.exit_status):
-        layout = relocate(before.layout, host_of, found.holders, backups, placement, weights)
-    else:
-        found = _for_move(reason, found, before, partial(resume, before, live, history, checkpoint))
-        layout = moved(before.layout, reason, host_of, found.holders, backups, placement)
+    if found.checkpoint is not None:  # no slot says that the job ends there
+        known = before.exit_status if found.boundary == before.boundary else NO_END
+        found = replace(found, exit_status=max(found.exit_status, checkpoint_status, known))
+
+    def fit(layout: Layout, resumed: Resume) -> Fitted | NoRoom:
+        return fitted(layout, before.layout, host_of, resumed.holders, live, footprint)
+
+    placed = fit(relocate(before.layout, host_of, found.holders, backups, placement, weights), found)
+    if isinstance(reason, Rebalance) and not newly_dead and may_move(found.exit_status):
+        for_move = _for_move(reason, found, before, find)
+        wanted = moved(before.layout, reason, host_of, for_move.holders, backups, placement)
+        after = fit(wanted, for_move)
+        if isinstance(after, Fitted) and not after.warning and after.layout.primaries == wanted.primaries:
+            placed, found = after, for_move
+        elif isinstance(placed, Fitted):
+            placed = placed._replace(warning="balance=True moves no task, because the hosts have no room for that")
+    if isinstance(placed, NoRoom):
+        return _without_room(before, placed, checkpoint)
     assert found.boundary is not None
     return Decision(
         generation=before.generation + 1,
         host_of=host_of,
-        layout=layout,
+        layout=placed.layout,
         weights=weights,
         is_move=not newly_dead,
         reason=reason,
@@ -364,6 +395,7 @@ def decide(
         dead=newly_dead,
         gone=(*before.gone, *newly_dead),
         why=found.why,
+        warning=placed.warning,
         by=by,
     )
 
@@ -378,6 +410,14 @@ def _for_move(move: Rebalance, newest: Resume, before: Decision, below: Callable
             break
         found = older
     return newest
+
+
+def _without_room(before: Decision, lack: NoRoom, checkpoint: Name | None) -> Ending:
+    """Return the ending of a job whose tasks do not fit on the remaining hosts. A supervisor may find others."""
+    hosts = len(before.ranks_of)
+    resumes = "" if checkpoint is None else f" to resume from its checkpoint at epoch {checkpoint.boundary}"
+    message = f"{lack}. The job needs {hosts} hosts{resumes}"
+    return Ending(status=1 if checkpoint is None else STOPPED_EARLY, message=message, lost=True, hosts_needed=hosts)
 
 
 def _lost(before: Decision, found: Resume, backups: int) -> Ending:

@@ -17,6 +17,8 @@ SLOTS = 3
 """The most snapshots of a task that a host keeps, the safe one included."""
 FEW_SLOTS = 2
 """The same for a large state. The third slot only lets a rank save again before its last snapshot is safe."""
+ON_DISK = 0
+"""The number of slots of a job whose snapshots are its checkpoints (`taskgraph.protocol.on_disk`)."""
 
 REMEMBERED = SLOTS + 1
 """So many chosen boundaries can lie above the safe one: a rank that waits for a slot still contributes."""
@@ -111,6 +113,8 @@ class SnapshotPlan(NamedTuple):
 
     def may_lack_slot(self, safe: Epoch, committed: Epoch) -> bool:
         """Return True if a rank may lack a free slot at the boundary after `committed`. No rank can be further."""
+        if self.slots == ON_DISK:
+            return False
         if self.every:
             return committed - safe >= (self.slots - 1) * self.every
         return fills_slots(self.chosen, safe, committed, self.slots)

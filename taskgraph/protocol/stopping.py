@@ -194,6 +194,11 @@ class Stop:
         return Ending(status=1 if newest is None else STOPPED_EARLY, message=message)
 
     @property
+    def why(self) -> str:
+        """The reason of the first request."""
+        return self._request.why
+
+    @property
     def _told(self) -> str:
         return f"rank {self._request.rank} was asked to stop the job: {self._request.why}"
 

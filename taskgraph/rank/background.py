@@ -13,6 +13,7 @@ from functools import partial
 from typing import NamedTuple
 
 from taskgraph.checkpoints.gate import Gate
+from taskgraph.checkpoints.live_writer import LiveWriter
 from taskgraph.checkpoints.writer import CheckpointThread
 from taskgraph.engine.host.roster import leave
 from taskgraph.engine.host.stacks import StacksOnRequest, stacks_on_demand
@@ -26,15 +27,18 @@ from taskgraph.engine.site import ROOT, Site
 from taskgraph.errors import CoordinatorError
 from taskgraph.etcd.client import EtcdCoordinator
 from taskgraph.ids import Epoch, Generation, Rank, SidecarId
-from taskgraph.protocol import crowds
+from taskgraph.notices import say
+from taskgraph.protocol import crowds, etcd_keys
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending, without_result
 from taskgraph.protocol.etcd_keys import PRINTED_BY, Checkpoints
 from taskgraph.protocol.failover import Failover
 from taskgraph.protocol.history import History
 from taskgraph.protocol.lost_time import Ledger
+from taskgraph.protocol.memory import Footprint
 from taskgraph.protocol.pulse import JobPosition
 from taskgraph.protocol.rollback import has_effects
+from taskgraph.protocol.snapshot_plan import ON_DISK
 from taskgraph.protocol.tombstone import Evidence, RunningCode, Tombstone
 from taskgraph.rank.account import Account
 from taskgraph.rank.directory_watch import DirectoryWatch
@@ -116,7 +120,7 @@ class BackgroundThreads:
         self._directory = directory
         self._decision = decision
         self._observer = observer
-        self._checkpointing = checkpointing
+        self._checkpointing, self._checkpoint = checkpointing, config.checkpoint
         self._rank_status = shared.rank_status
         self._slots = shared.slots
         self._gate = gate
@@ -207,6 +211,12 @@ class BackgroundThreads:
         """The newest decision that this rank knows of."""
         return self._failover.newest or self._decision
 
+    @property
+    def ranks_here(self) -> int:
+        """The number of live ranks on this machine."""
+        machines = self._site.machines
+        return sum(machines[rank] == machines[self._site.rank] for rank in self.decision.live) or 1
+
     def reached(self) -> tuple[Epoch, float] | None:
         """Return the epoch that this rank entered last, and when."""
         return self._rank_status.reached(self._site.index)
@@ -262,6 +272,28 @@ class BackgroundThreads:
         if self._site.attempt is not None and self._recovers_in_place:
             self._site.attempt.expects_result()
 
+    def publish(self, footprint: Footprint, generation: Generation) -> None:
+        """Write the footprint to etcd. If that fails, a recovery places the tasks without regard to their sizes."""
+        write = etcd_keys.publish_footprint(footprint, generation)
+        with suppress(CoordinatorError):
+            self._coordinator.write(write.entries, absent=write.absent)
+
+    def announce_disk(self, text: str) -> None:
+        """Tell the user why the job keeps its snapshots on disk, unless an earlier attempt has."""
+        if self._site.attempt is None or self._site.attempt.goes_on_disk():
+            say(text)
+
+    def lacks_room(self, ending: Ending) -> None:
+        """Tell the supervisor that the attempt has ended because the remaining hosts cannot hold the tasks."""
+        if (attempt := self._site.attempt) is not None:
+            attempt.lacks_room(ending.hosts_needed, self._checkpoint)
+            attempt.lost("the remaining ranks have no room for the lost tasks")
+
+    @property
+    def live_writer(self) -> LiveWriter | None:
+        """What writes the snapshots of this rank to disk, if the job has a place for them."""
+        return None if self._checkpointing is None else self._checkpointing.live
+
     def unwritten_checkpoint(self) -> Epoch | None:
         """Return the boundary whose checkpoint files this rank has yet to write, or None."""
         return None if self._checkpointing is None else self._checkpointing.unwritten()
@@ -312,7 +344,7 @@ class BackgroundThreads:
     def _make_way(self, ending: Ending) -> None:
         """Exit for the next attempt. The program does not go on, since its job is not over."""
         if (boundary := ending.epoch) is not None:
-            tasks = self.decision.layout.primaries_of(self._site.rank)
+            tasks = () if self._gate.plan().slots == ON_DISK else self.decision.layout.primaries_of(self._site.rank)
             deadline = time.monotonic() + _SNAPSHOT_S
             while not all(self._slots.find(task, boundary) for task in tasks) and time.monotonic() < deadline:
                 time.sleep(0.001)

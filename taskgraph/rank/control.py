@@ -14,6 +14,7 @@ from taskgraph.ids import Epoch, Generation, Rank, TaskId
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.history import History
+from taskgraph.protocol.memory import Footprint
 from taskgraph.protocol.pulse import JobPosition
 from taskgraph.protocol.reasons import Reason, ReplayRun
 from taskgraph.protocol.rollback import End, GoBack, SaveAndRecord, Verdict, first_error
@@ -165,9 +166,26 @@ class RankControl(Control):
         """Ask for a move that ends a generation."""
         self._background.sidecar.ask_move(generation, reason)
 
+    def free_memory(self, *, is_shared: bool) -> int:
+        """Return how many more bytes this rank may use. `is_shared`: all ranks of its machine need as many."""
+        return super().free_memory(is_shared=is_shared) // (self._background.ranks_here if is_shared else 1)
+
+    def publish(self, footprint: Footprint, generation: Generation) -> None:
+        """Tell those who decide the next generation what fits where."""
+        self._background.publish(footprint, generation)
+
+    def announce_disk(self, text: str) -> None:
+        """Tell the user why the job keeps its snapshots on disk, unless an earlier attempt has."""
+        self._background.announce_disk(text)
+
     def beat(self) -> None:
         """Note that some rank has finished an epoch."""
         self._background.account.beat()
+
+    def writing(self) -> None:
+        """Keep a long write from being taken for a hang."""
+        self._background.account.beat()
+        self._background.stall.excuse()
 
     def advise(self, text: str) -> None:
         """Tell the user how the job could be faster."""

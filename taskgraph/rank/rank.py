@@ -463,8 +463,12 @@ def _worker(
     )
     if files is not None:
         files.handed_over = handed_over
-    snapshots = HostSnapshots(shared.slots, shared.commits, site.index, files, room)
-    worker = Worker(definition, site.rank, site.host, decision, connect, snapshots, control, handed_over)
+    snapshots = HostSnapshots(
+        shared.slots, shared.commits, site.index, files, room, is_on_disk=definition.config.snapshots == "disk"
+    )
+    worker = Worker(
+        definition, site.rank, site.host, decision, connect, snapshots, control, handed_over, background.live_writer
+    )
     return worker, control
 
 
@@ -485,6 +489,8 @@ def _work(worker: Worker, control: RankControl, background: BackgroundThreads, d
     if has_one_result and background.has_died(background.decision.layout.primary(0)):
         ending = background.lose_result()  # now, so that the checkpoints remain those of an unfinished job
 
+    if ending.hosts_needed:
+        background.lacks_room(ending)
     if not ending.message:
         control.left()
         background.end_checkpoints(finished=True, was_shut_down=not worker.ran_out)

@@ -97,8 +97,8 @@ class JobDefinition:
         """Return how many steps the outermost loop had done at a boundary, or None if `locate` has that number."""
         return None
 
-    def take_results(self, results: Mapping[TaskId, Encoded], *, is_main: bool) -> None:
-        """Take the results of a job that has finished, if it `ProgramNeeds.gathers_results`."""
+    def take_results(self, results: Mapping[TaskId, Encoded], *, is_main: bool, refusal: str = "") -> None:
+        """Take the results of a finished job that `ProgramNeeds.gathers_results`, or the reason why there are none."""
 
 
 class UserTasks(Protocol):

@@ -198,18 +198,17 @@ class Replicas:
         self._forget_tasks(before)
         committed_called: dict[TaskId, Epoch] = {}
         for snapshot in restore.snapshots:
-            replica = before.get(snapshot.task)
-            if replica is None or (replica.objects is not None and not replica.objects.can_roll_back):
-                replica = self._make(snapshot.task, True, snapshots)
+            replica = self._to_restore(snapshot.task, before, snapshots)
             self._runner.caller = snapshot.task
             replica.names.put_back()
             committed_called[snapshot.task] = snapshots.restore(snapshot, replica)
             self._runner.caller = None
             self._promote(replica, restore.boundary, generation)
         for task in restore.rebuild:
-            replica = self._make(task, True, snapshots)
+            replica = self._to_restore(task, before, snapshots)
             if restore.checkpoint is not None:
                 self._runner.caller = task
+                replica.names.put_back()
                 committed_called[task] = snapshots.restore_from_checkpoint(restore.checkpoint, replica)
                 self._runner.caller = None
             elif (handed := self._handed_over.get(task)) is not None:
@@ -229,6 +228,13 @@ class Replicas:
         if self._audit is not None:
             self.next_audit = self._audit.begin(self.primaries, restore.boundary)
         return committed_called
+
+    def _to_restore(self, task: TaskId, kept: Mapping[TaskId, Replica], snapshots: RestoreSource) -> Replica:
+        """Return the replica into which a task is restored: the one that this rank has, or else a new one."""
+        replica = kept.get(task)
+        if replica is None or (replica.objects is not None and not replica.objects.can_roll_back):
+            return self._make(task, True, snapshots)
+        return replica
 
     def _forget_tasks(self, kept: Mapping[TaskId, Replica]) -> None:
         """Drop all references to the tasks. Those that are not kept free their memory before others are built."""
@@ -284,6 +290,9 @@ class Replicas:
     def _kept(self, restore: Restore, snapshots: RestoreSource) -> dict[TaskId, Replica]:
         """Return the replicas that go on in a generation. A primary does not go on as a backup: that has not run."""
         running = {snapshot.task for snapshot in restore.snapshots}
+        if restore.checkpoint is not None and self._is_large and self._user_tasks is not None:
+            # A checkpoint is read straight into the live state. Building the task again would take time and memory.
+            running |= {task for task in restore.rebuild if task in self._all and not self._all[task].read_checkpoint}
         backups = frozenset(restore.backups)
         for task in {*self._all, *self._unbuilt} - running - backups:
             snapshots.release(task)

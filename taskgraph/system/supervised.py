@@ -197,6 +197,21 @@ class SupervisedAttempt:
         """Record that the program computes on devices, which ranks cannot share."""
         self._write("devices", "")
 
+    def goes_on_disk(self) -> bool:
+        """Record that the job has chosen to keep its snapshots on disk. Return False if it has done so before."""
+        is_new = not self._notes("disk")
+        self._write("disk", "yes")
+        return is_new
+
+    def lacks_room(self, hosts: int, checkpoint: str | None) -> None:
+        """Record that the tasks do not fit on fewer than so many hosts, and where the job has its checkpoints."""
+        self._write("room", json.dumps([hosts, checkpoint]))
+
+    def lack_of_room(self) -> tuple[int, str | None]:
+        """Return what `lacks_room` has recorded last, or 0 and None."""
+        hosts, checkpoint = next(map(json.loads, self._notes("room")), (0, None))
+        return hosts, checkpoint
+
     def paused(self) -> None:
         """Record that the job has ended this attempt at a boundary, as the supervisor has asked."""
         self._write("paused", "")

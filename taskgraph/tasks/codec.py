@@ -42,8 +42,8 @@ class Codec:
         self._dumped: dict[int, tuple[np.dtype[Any], int, bytes]] = {}
         self._loaded: dict[bytes, tuple[np.dtype[Any], int]] = {}
 
-    def encode(self, value: object) -> list[Any]:
-        """Return the pickle stream, followed by the large buffers. They share no memory with `value`.
+    def encode(self, value: object, *, copies: bool = True) -> list[Any]:
+        """Return the pickle stream, followed by the large buffers. With `copies` they share no memory with `value`.
 
         Raises
         ------
@@ -51,14 +51,14 @@ class Codec:
         """
         if type(value) in _PLAIN:
             return [pickle.dumps(value, 5)]
-        beside: list[bytearray] = []
+        beside: list[bytearray | memoryview] = []
         stream = io.BytesIO()
 
         def keep_in_stream(buffer: pickle.PickleBuffer) -> bool:
             with buffer.raw() as raw:
                 if raw.nbytes < BESIDE_BYTES or len(beside) + 1 >= MAX_FRAMES:
                     return True
-                beside.append(bytearray(raw))
+                beside.append(bytearray(raw) if copies else buffer.raw())
                 return False
 
         pickler = pickle.Pickler(stream, protocol=5, buffer_callback=keep_in_stream)
@@ -73,10 +73,10 @@ class Codec:
         """Return the functions that reduce objects for pickle, by type."""
         return {**copyreg.dispatch_table, np.ndarray: reduced}
 
-    def decode(self, frames: Sequence[Any]) -> object:
+    def decode(self, frames: Sequence[Any], *, copies: bool = True) -> object:
         """Return the object. It owns the memory of all frames after the first, which must be writable.
 
-        If the object itself is an array, its data is copied into new memory.
+        If the object itself is an array, `copies` has its data copied into new memory.
 
         Raises
         ------
@@ -86,7 +86,7 @@ class Codec:
             value = pickle.loads(frames[0], buffers=frames[1:])
         except Exception as error:
             raise CannotPickle(error) from error
-        return value.copy(order="A") if type(value) is np.ndarray and not value.flags.owndata else value
+        return value.copy(order="A") if copies and type(value) is np.ndarray and not value.flags.owndata else value
 
     def copy(self, value: object) -> object:
         """Return an equal object that shares no mutable data with `value`."""

@@ -37,6 +37,7 @@ HEAD = "head"
 NAMELESS = "n3"
 """Only Slurm knows the address of this host."""
 _FREEZER = Path("/sys/fs/cgroup/freezer")
+_MEMORY = Path("/sys/fs/cgroup/memory")
 _NET, _NET_WITHOUT_SLURM = "10.77.0", "10.78.0"
 _SBIN = "/usr/local/sbin:/usr/sbin:/sbin"
 _UP_S = 60.0
@@ -87,7 +88,9 @@ class Lab:
         self._outer: dict[str, subprocess.Popen[bytes]] = {}
         self._inits: dict[str, int] = {}
         self._has_slurm = has_slurm
-        self._cgroup = _make_cgroup() if has_slurm else None
+        self._cgroup = _make_cgroup(_FREEZER) if has_slurm else None
+        self.memory = _make_cgroup(_MEMORY) if self._cgroup else None
+        """Has a memory cgroup for each host, named after it. None: this machine does not allow that."""
 
     def __enter__(self) -> Lab:
         try:
@@ -112,8 +115,8 @@ class Lab:
             self._kill(name)
         for name in (*self.names, HEAD, "switch"):
             subprocess.run(["ip", "netns", "del", self._netns(name)], stderr=subprocess.DEVNULL, check=False)
-        if self._cgroup is not None:
-            _remove_cgroup(self._cgroup)
+        for group in filter(None, (self._cgroup, self.memory)):
+            _remove_cgroup(group)
         shutil.rmtree(self.directory, ignore_errors=True)
 
     # ---- hosts ----
@@ -149,8 +152,13 @@ class Lab:
         """Return what starts a host in a cgroup of its own, below which its Slurm tracks the processes of jobs."""
         if self._cgroup is None:
             return []
-        group = Path(tempfile.mkdtemp(prefix=name, dir=self._cgroup))
-        return ["sh", "-c", 'echo $$ > "$0/cgroup.procs" && exec "$@"', str(group)]
+        groups = [Path(tempfile.mkdtemp(prefix=name, dir=self._cgroup))]
+        if self.memory is not None:
+            groups.append(self.memory / name)
+            groups[-1].mkdir(exist_ok=True)
+        return [
+            word for group in groups for word in ("sh", "-c", 'echo $$ > "$0/cgroup.procs" && exec "$@"', str(group))
+        ]
 
     def power_off(self, name: str, *, silently: bool = True) -> None:
         """End a host at once; silently, so that no other hears of it, or such that its connections are closed."""
@@ -339,11 +347,11 @@ PartitionName=urgent Nodes=ALL MaxTime=INFINITE State=UP OverSubscribe=NO Priori
 """
 
 
-def _make_cgroup() -> Path | None:
-    """Make a cgroup below that of this process. None: the machine has no freezer of version 1 that we may write."""
-    own = re.search(r":freezer:/(.*)", Path("/proc/self/cgroup").read_text())
+def _make_cgroup(controller: Path) -> Path | None:
+    """Make a cgroup below that of this process. None: the machine has no such controller of version 1 for us."""
+    own = re.search(rf":{controller.name}:/(.*)", Path("/proc/self/cgroup").read_text())
     try:
-        return Path(tempfile.mkdtemp(prefix="lab-", dir=_FREEZER / own[1])) if own else None
+        return Path(tempfile.mkdtemp(prefix="lab-", dir=controller / own[1])) if own else None
     except OSError:
         return None
 
@@ -395,9 +403,11 @@ def _init(lab: Path, name: str) -> None:
 
 def _start_slurm(lab: Path, name: str) -> None:
     if "proctrack/cgroup" in (lab / "slurm" / "slurm.conf").read_text():
+        controllers = [controller for controller in (_FREEZER, _MEMORY) if controller.is_dir()]
         _mount("-t", "tmpfs", "tmpfs", _FREEZER.parent)
-        _FREEZER.mkdir()
-        _mount("-t", "cgroup", "-o", "freezer", "cgroup", _FREEZER)
+        for controller in controllers:
+            controller.mkdir()
+            _mount("-t", "cgroup", "-o", controller.name, "cgroup", controller)
     Path("/etc/slurm").mkdir(exist_ok=True)
     _mount("--bind", lab / "slurm", "/etc/slurm")
     for place in ("/run/munge", "/run/slurmd"):

@@ -6,17 +6,21 @@ python large_graph.py plain|graph TASKS MIB EPOCHS
 
 PAUSE       seconds that each epoch sleeps
 CALLS       a file to which task 0 appends each epoch, through ``on_commit``
-SHUTDOWN    the job has no ``epochs=``, and task 0 ends it
+SHUTDOWN    the job has no ``epochs=``, and task 0 ends it: earlier, if this file exists
 RETURNS     ``exit`` returns the array, and not its digest
 STOP        the epoch in which task 0 sends SIGUSR1 to its process
+DAMAGE      the epoch in which task 0 damages its file in the checkpoint before that epoch, once
+HANG        a task, a boundary and an epoch: the write of that task's file hangs until the epoch
 MEMORY      ``exit`` prints the memory of its host, in units of a task's state
 """
 
 import glob
 import os
+import re
 import signal
 import socket
 import sys
+import threading
 import time
 
 import numpy as np
@@ -27,6 +31,8 @@ from taskgraph.system.memory import private_memory
 
 WAY, (TASKS, MIB, EPOCHS) = sys.argv[1], map(int, sys.argv[2:5])
 OPTIONS = os.environ
+HANG = list(map(int, OPTIONS.get("HANG", "-1 -1 -1").split()))
+store_responds = threading.Event()
 
 
 def initial(task):
@@ -51,6 +57,11 @@ def append(epoch):
         print(epoch, file=file)
 
 
+def hang_in_open(event, arguments):
+    if event == "open" and re.search(rf"/{HANG[1]}\.\w+\.0/task-{HANG[0]}\.", str(arguments[0])):
+        store_responds.wait(100)
+
+
 class Part(tg.Task):
     def init(self, framework):
         self.id = framework.task_id
@@ -67,6 +78,8 @@ class Part(tg.Task):
     def step(self, ins, outs):
         advance(self.u, ins[0].get())
         time.sleep(float(OPTIONS.get("PAUSE", 0)))
+        if self.ctx.epoch == HANG[2]:
+            store_responds.set()
         if self.id == 0:
             self.lead(self.ctx.epoch)
 
@@ -74,8 +87,13 @@ class Part(tg.Task):
         say(f"epoch {epoch}")
         if "CALLS" in OPTIONS:
             self.ctx.on_commit(append, epoch)
-        if "SHUTDOWN" in OPTIONS and epoch + 1 == EPOCHS:
+        if "SHUTDOWN" in OPTIONS and (epoch + 1 == EPOCHS or os.path.exists(OPTIONS["SHUTDOWN"])):
             self.ctx.shutdown()
+        if OPTIONS.get("DAMAGE") == str(epoch) and not os.path.exists("damaged"):
+            os.mknod("damaged")
+            with open(glob.glob(f"saved/large/{epoch}.*/task-0")[0], "r+b") as file:
+                file.seek(MIB << 19)
+                file.write(b"damage")
         if OPTIONS.get("STOP") == str(epoch):
             os.kill(os.getpid(), signal.SIGUSR1)
 
@@ -95,6 +113,8 @@ if WAY == "plain":
             advance(u, last[task - 1])
     say(f"result {' '.join(map(digest, states))}")
 else:
+    if "HANG" in OPTIONS:
+        sys.addaudithook(hang_in_open)
     job = tg.Job("large", num_tasks=TASKS, epochs=None if "SHUTDOWN" in OPTIONS else EPOCHS)
     job.set_task_builder(lambda task_id: Part())
     before = private_memory()

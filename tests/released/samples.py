@@ -99,6 +99,8 @@ def write(release: str, program: str) -> dict[str, object]:
         if program == "graph":  # two runs on two ranks, so that the order of runs matters
             for step in ("3", "11"):
                 run(stopped, program, ("mpirun", *_LAUNCHER), STOP_AT=step)
+        elif program == "graph_on_disk":  # one process would leave its calls to the next run
+            run(stopped, program, ("mpirun", *_LAUNCHER), STOP_AT="5")
         else:
             run(stopped, program, STOP_AT="5")
         if program in WITH_JOURNAL:  # so that the files are ahead of the checkpoint

@@ -10,6 +10,8 @@
    No rank runs further ahead than the lookahead, and nothing beyond the earliest ``shutdown`` counts.
 7. A boundary is safe only if each host of a task has had its snapshot, with all pieces of shared state. A host
    publishes no snapshot without them.
+8. On disk, a boundary is safe only if its checkpoint is complete, and no checkpoint has a wrong state.
+9. No layout needs more memory than a host has.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.etcd_keys import Write
 from taskgraph.protocol.inventory import CommitPoint
+from taskgraph.protocol.memory import Usage
 from taskgraph.protocol.strides import AUDITED_EPOCHS
 from taskgraph.protocol.tombstone import Evidence, Tombstone
 from tests.simulator.parts import Host, Rank, Slot
@@ -54,7 +57,7 @@ class Checks:
         self._upto: dict[tuple[int, int, int], int] = {}
         self._exits: Counter[int] = Counter()
         self._kept: dict[tuple[int, int], int] = {}
-        self._undone = False
+        self._undone = self._is_end_unsaved = False
         self._ending: Ending | None = None
         self._left_ok = False
         self._over_in: set[int] = set()
@@ -125,7 +128,7 @@ class Checks:
             self._world.log("etcd: %s", tombstone.describe())
         newest = self.decisions[max(self.decisions)]
         if rank in newest.host_of and etcd_keys.NEWEST in keys:
-            name = Name.read(keys[etcd_keys.NEWEST].decode())
+            name = Name.read(keys[etcd_keys.NEWEST].decode().split()[0])
             if self._is_true(name.boundary, name.generation):
                 self._known.setdefault(newest.generation + 1, name)
         host = self._world.ranks[rank].host.name
@@ -148,14 +151,17 @@ class Checks:
             self.bad("a generation begins after the job has ended", str(decision.generation))
         self._check_checkpoint(decision)
         self._world.errors.check_decision(decision)
-        if decision.is_move and decision.boundary < self.decisions[decision.generation - 1].boundary:
+        is_move = decision.is_move and not self._is_end_unsaved
+        if is_move and decision.boundary < self.decisions[decision.generation - 1].boundary:
             self.bad("a move goes back behind the start of its generation", str(decision.boundary))
-        if decision.is_move and decision.boundary < self._safe:
+        if is_move and decision.boundary < self._safe:
             self.bad("a move undoes committed epochs", f"{self._safe} to {decision.boundary}")
         if decision.boundary < self._safe:
             self._rolled_back(decision)
         for task in decision.rebuild:  # `init` may give another state: at the first boundary nothing is committed
             self._kept.pop((task, decision.first), None)
+        if decision.checkpoint is not None and self._plan.on_disk_from is not None:  # its root may have told nobody
+            self._safe = max(self._safe, decision.safe)
         self.decisions[decision.generation] = decision
         self._world.stats["decisions"] += decision.generation > 0
         self._check_layout(decision)
@@ -209,12 +215,16 @@ class Checks:
         return all(d.boundary >= boundary for generation, d in self.decisions.items() if generation > written)
 
     def _check_layout(self, decision: Decision) -> None:
-        hosts = set(decision.host_of.values())
+        hosts, footprint = set(decision.host_of.values()), self._plan.footprint
+        if footprint is not None and not (usage := Usage.of(footprint, decision)).fits:
+            self.bad("a layout does not fit", usage.shortage()[0])
+        self._world.stats["backups given up"] += bool(decision.warning)
+        may_lack_backups = footprint is not None and (decision.warning or self._plan.is_on_disk(0) or decision.is_move)
         for replicas in decision.layout.replicas:
             if len(set(replicas)) != len(replicas) or any(rank not in decision.host_of for rank in replicas):
                 self.bad("a layout with a dead or repeated rank", str(replicas))
             wanted = min(self._plan.backups + 1, len(hosts))
-            if len({decision.host_of[rank] for rank in replicas}) < wanted:
+            if len({decision.host_of[rank] for rank in replicas}) < wanted and not may_lack_backups:
                 self.bad("replicas that share a host", str(replicas))
 
     def _ended(self, ending: Ending) -> None:
@@ -227,6 +237,7 @@ class Checks:
             self.bad("an error caused by garbage, or beyond the last epoch, ends the job")
         if ending.message.startswith("mismatch") and self._plan.mismatch_at < 0:
             self.bad("a valid graph is called wrong", ending.message)
+        self._world.stats["no room"] += bool(ending.hosts_needed)
         if ending.message.startswith("all copies"):
             self._check_loss()
 
@@ -334,6 +345,29 @@ class Checks:
         if len(whole) > self._plan.slots + bool(self._plan.checkpoint_every):
             self.bad("a host keeps too many snapshots", f"{[s.id for s in whole]} on {rank.host.name}")
 
+    def file_written(self, name: Name, task: int, value: int) -> None:
+        """Check a file that was written from the live state, and has got its name."""
+        if self._reference and value != self._reference[name.boundary][task]:
+            self.bad("a checkpoint has a wrong state", f"{name}, task {task}")
+
+    def listed(self, name: Name, exit_status: int) -> None:
+        """Check a checkpoint of the live state that has got its manifest. A later run knows nothing else."""
+        if self._plan.by_shutdown and name.boundary == self._plan.epochs and exit_status != 3:
+            self.bad("a run that resumes from a checkpoint would go on past the end", str(name))
+
+    def _check_safe_on_disk(self, point: CommitPoint) -> None:
+        complete = self._world.checkpoints.complete
+        is_complete = any(
+            name.boundary == point.safe and self._is_true(point.safe, name.generation) for name in complete
+        )
+        if not is_complete and point.safe != point.end_boundary:
+            self.bad("a boundary is safe although no checkpoint has it", str(point.safe))
+        self._is_end_unsaved |= point.safe == point.end_boundary and not self._is_announced(point.safe)
+
+    def _is_announced(self, boundary: int) -> bool:
+        newest = self._world.etcd.keys.get(etcd_keys.NEWEST)
+        return newest is not None and Name.read(newest.decode().split()[0]).boundary == boundary
+
     def published(self, host: Host) -> None:
         """Check the snapshots that a host publishes."""
         for slot in host.whole():
@@ -349,6 +383,10 @@ class Checks:
         self._world.happens(Moment.SAFE, rank)
         if point.safe == self.decisions[0].first:
             return  # before it nothing is ever committed, and `init` may build it again
+        if self._plan.is_on_disk(point.generation) and point.safe > self.decisions[point.generation].safe:
+            self._check_safe_on_disk(point)
+        if self._plan.is_on_disk(point.generation):
+            return
         for task in range(self._plan.tasks):
             generations = [w for _, w in self._completed[task, point.safe] if self._is_true(point.safe, w)]
             if not generations:
@@ -397,7 +435,7 @@ class Checks:
         self._check_graph_is_known(self._plan.epochs)
         for task in tasks:
             self._exits[task] += 1
-            if self._exits[task] > 1 and not self._world.newest().gone:
+            if self._exits[task] > 1 and not self._world.newest().gone and not self._is_end_unsaved:
                 self.bad("exit is called twice although no rank has died", f"task {task}")
             if rank.member.boundary != self._plan.epochs:
                 self.bad("a job ends at the wrong boundary", str(rank.member.boundary))

@@ -195,7 +195,9 @@ class MainThreads:
         world.checks.restored(rank, action.boundary)
 
         def done(rank: Rank) -> None:
-            rank.actions.extend(rank.member.restored(committed_called, self._replicas.of(rank), world.schedule.slots))
+            rank.actions.extend(
+                rank.member.restored(committed_called, self._replicas.of(rank), world.on_disk.slots(rank))
+            )
             self._listen(rank, rank.member.contacts)
             world.happens(Moment.RESTORED, rank)
 
@@ -226,6 +228,10 @@ class MainThreads:
             self._world.happens(Moment.SNAPSHOT, rank)
 
         self._world.pieces.add(rank, action.boundary, [piece for slot in slots for piece in slot.pieces], write)
+
+    def _write_checkpoint(self, rank: Rank, action: messages.WriteCheckpoint) -> None:
+        self._replicas.saving(rank)
+        self._world.on_disk.write(rank, action)
 
     def _write(self, rank: Rank, slots: Iterable[Slot], then: Callable[[Rank], None]) -> None:
         """Write slots: incomplete at first, complete some time later, unless the floor has risen meanwhile."""
@@ -600,6 +606,7 @@ _DO: dict[type, Any] = {
     messages.Purge: MainThreads._purge,
     messages.Restore: MainThreads._restore,
     messages.TakeSnapshot: MainThreads._snapshot,
+    messages.WriteCheckpoint: MainThreads._write_checkpoint,
     messages.Replicate: MainThreads._replicate,
     messages.RecordCommit: MainThreads._record,
     messages.CallCommitted: MainThreads._committed,

@@ -36,7 +36,7 @@ class Moves:
     def adopted(self, rank: Rank, decision: Decision) -> None:
         """Let the root ask again some time after a decision that has only prepared its move."""
         move = self._wanted
-        if move is not None and rank.number == decision.live[0] and decision.is_move:
+        if move is not None and rank.number == decision.live[0] and decision.is_move and not decision.warning:
             if move.primaries == decision.layout.primaries:
                 self._world.stats["moves made"] += 1
             else:

@@ -18,11 +18,13 @@ from taskgraph.protocol import (
     ending,
     etcd_keys,
     failover,
+    fitting,
     halting,
     history,
     member,
     messages,
     moves,
+    on_disk,
     outage,
     placement,
     replication,
@@ -33,7 +35,7 @@ from taskgraph.protocol import (
     snapshot_plan,
     strides,
 )
-from taskgraph.protocol.inventory import SnapshotId
+from taskgraph.protocol.inventory import NO_END, SnapshotId
 from taskgraph.protocol.messages import Fate
 from taskgraph.protocol.snapshot_plan import SnapshotPlan
 from tests.simulator import main_thread
@@ -260,6 +262,28 @@ MUTATIONS = {
         {rollback.first_error: lambda reason, note: ending.Ending(status=1, message=note)},
         365,
     ),
+    "is_safe": Mutation(
+        "on disk, a boundary is safe only if its checkpoint is complete",
+        {on_disk.is_safe: lambda is_complete, is_last: True},
+        520,
+    ),
+    "may_publish": Mutation(
+        "a write that its rank has stopped waiting for is not published",
+        {on_disk.may_publish: lambda is_abandoned: True},
+        526,
+    ),
+    "recorded_status": Mutation(
+        "a checkpoint records that a task has ended the job",
+        {on_disk.recorded_status: lambda exit_status, ran_out: NO_END},
+        522,
+    ),
+    "is_durable": Mutation(
+        "a job that goes from memory to disk writes its boundary first",
+        {on_disk.is_durable: lambda decision: True},
+        522,
+    ),
+    "primary_fits": Mutation("a task goes only where it fits", {fitting.primary_fits: lambda left: True}, 521),
+    "backup_fits": Mutation("a backup goes only where it fits", {fitting.backup_fits: lambda left: True}, 460),
     "has_pieces": Mutation(
         "a copy is stored only when its host has its pieces", {shared_pieces.has_pieces: lambda digests, held: True}, 9
     ),

@@ -6,8 +6,11 @@ import random
 from dataclasses import dataclass, field, replace
 from enum import Enum
 
+from taskgraph.protocol.decision import initial_decision
 from taskgraph.protocol.failover import DECIDERS
-from taskgraph.protocol.snapshot_plan import FEW_SLOTS, SLOTS
+from taskgraph.protocol.memory import Footprint, Room, TaskSize, Usage
+from taskgraph.protocol.placement import assign
+from taskgraph.protocol.snapshot_plan import FEW_SLOTS, ON_DISK, SLOTS
 from tests.simulator.errors import Raising, with_errors
 from tests.simulator.replicas import with_replicas
 
@@ -117,12 +120,19 @@ class Schedule:
     """The tasks with a replicated object, and the boundary from which one replica is wrong."""
     raising: Raising | None = None
     slots: int = SLOTS
+    on_disk_from: int | None = None
+    """The first generation that keeps its snapshots on disk."""
+    footprint: Footprint | None = None
     faults: tuple[Fault, ...] = field(default=())
 
     @property
     def ranks(self) -> int:
         """The number of ranks."""
         return self.hosts * self.ranks_per_host
+
+    def is_on_disk(self, generation: int) -> bool:
+        """Return True if a generation keeps its snapshots on disk."""
+        return self.on_disk_from is not None and generation >= self.on_disk_from
 
     def without(self, fault: Fault) -> Schedule:
         """Return the same schedule without one fault."""
@@ -145,6 +155,8 @@ class Schedule:
             f"{f', replicas in tasks {self.replicated}, wrong from {self.flips_at}' if self.replicated else ''}"
             f"{f', {self.raising}' if self.raising else ''}"
             f"{'' if self.slots == SLOTS else f', {self.slots} slots'}"
+            f"{'' if self.on_disk_from is None else f', on disk from generation {self.on_disk_from}'}"
+            f"{'' if self.footprint is None else f', {self.footprint}'}"
             f"{', only the first in line decide' if self.deciders == 1 else ''}"
         )
         return "\n".join([head, *(f"  {fault}" for fault in self.faults)])
@@ -172,11 +184,32 @@ def schedule(seed: int) -> Schedule:
     plan = _sharing(plan) if seed % 40 in _SHARING else plan
     plan = with_replicas(plan) if seed // 40 % 8 == 7 else plan
     plan = with_errors(plan) if seed // 40 % 16 in (9, 15) and plan.placement != "steps" else plan
-    if seed // 40 % 16 == 11 or seed // 640 % 10 == 5:
-        plan = replace(plan, slots=FEW_SLOTS)
+    if seed // 40 % 16 in (11, 13) or seed // 640 % 10 in (5, 6):
+        plan = _large(plan, is_on_disk=seed // 40 % 16 == 13 or seed // 640 % 10 == 6)
     if seed % 20 not in _PACED or plan.placement == "steps":
         return plan
     return replace(plan, every=None, by_collective=seed % 3 == 0 and plan.mismatch_at < 0)
+
+
+def _large(plan: Schedule, *, is_on_disk: bool) -> Schedule:
+    """Return a schedule with a large state. Its hosts may have little room beyond what they need at the start."""
+    rng = random.Random(f"large {plan.seed}")
+    plan = replace(plan, slots=FEW_SLOTS)
+    if plan.placement == "steps":
+        return plan
+    if is_on_disk:
+        plan = replace(plan, every=None, checkpoint_every=0, stateless=frozenset(), on_disk_from=rng.choice([0, 0, 1]))
+    if rng.random() < 0.6:
+        return plan
+
+    hosts = [f"h{rank // plan.ranks_per_host}" for rank in range(plan.ranks)]
+    first = initial_decision(dict(enumerate(hosts)), assign(plan.tasks, hosts, plan.backups, plan.placement))  # type: ignore[arg-type]
+    sizes = tuple(TaskSize(nbytes + rng.randrange(2), nbytes) for nbytes in rng.choices([1, 2], k=plan.tasks))
+    slots = ON_DISK if plan.is_on_disk(0) else FEW_SLOTS
+    footprint = Footprint(sizes=sizes, rooms=dict.fromkeys(hosts, Room(0, 0)), slots=slots, own_slots=slots)
+    needed = Usage.of(footprint, first).proven().rooms
+    rooms = {host: Room(room.memory + rng.choice([0, 3, 6, 12]), 1000) for host, room in needed.items()}
+    return replace(plan, footprint=replace(footprint, rooms=rooms))
 
 
 def _running_ahead(plan: Schedule) -> Schedule:

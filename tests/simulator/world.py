@@ -25,6 +25,7 @@ from tests.simulator.etcd import Etcd
 from tests.simulator.faults import LEASE, Faults
 from tests.simulator.main_thread import MainThreads
 from tests.simulator.moves import Moves
+from tests.simulator.on_disk import OnDisk
 from tests.simulator.parts import Host, Rank, Sidecar
 from tests.simulator.pieces import Pieces
 from tests.simulator.schedules import Moment, Schedule
@@ -63,6 +64,7 @@ class World:
         self.checks = Checks(self)
         self.faults = Faults(self)
         self.checkpoints = Checkpoints(self)
+        self.on_disk = OnDisk(self)
         self.errors = Errors(self)
         self.moves = Moves(self)
         self.pieces = Pieces(self)
@@ -127,6 +129,8 @@ class World:
         self.log("layout %s on hosts %s", layout.replicas, {h.name: [r.number for r in h.ranks] for h in self.hosts})
         self.etcd.keys["run"] = RUN.encode()
         self.etcd.keys[etcd_keys.decision_key(0)] = first.encode()
+        if plan.footprint is not None:
+            self.etcd.keys.update(etcd_keys.publish_footprint(plan.footprint, 0).entries)
         for host in self.hosts:
             self.etcd.keys[etcd_keys.host_key(host.name)] = b""
         for host in self.hosts:

@@ -42,6 +42,10 @@ class StallWatch:
         self._since = 0.0
         self._reported = False
 
+    def excuse(self) -> None:
+        """Count the time anew: the main thread waits for work that makes progress."""
+        self._seen = None
+
     def watch(self, runner: EpochRunner) -> None:
         """Watch this runner from now on."""
         self._runner = runner

@@ -85,7 +85,8 @@ class Balancing:
         self._decision, self._place = decision, tree_place(decision.live, self._rank)
         self._reports, self._judge, self._after, self.due = {}, None, None, NEVER
         primaries = decision.layout.primaries
-        if self._move is not None and decision.is_move and self._move.primaries != primaries:
+        self._lacks_room = bool(decision.warning)
+        if self._move is not None and decision.is_move and not self._lacks_room and self._move.primaries != primaries:
             self._after = decision.boundary  # this decision has only added backups
         else:
             self._moves += self._move is not None
@@ -100,7 +101,7 @@ class Balancing:
         self._reported_wait_s, self._waits = self._waited_s(), CommitWaits(time.monotonic())
         self._timer = TaskTimer(self._runner, decision.boundary)
         self.due = self._timer.due if self._after is None else decision.boundary
-        if self._place.parent is None and self._move is None:
+        if self._place.parent is None and self._move is None and not self._lacks_room:
             is_dedicated = config.placement == "dedicated"
             ranks = [rank for rank in decision.live if not is_dedicated or decision.layout.primaries_of(rank)]
             if len(ranks) > 1:

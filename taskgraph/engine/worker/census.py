@@ -11,11 +11,13 @@ import logging
 from collections.abc import Sequence
 
 from taskgraph.config import Config
+from taskgraph.engine.worker.control import Control
 from taskgraph.engine.worker.pacer import saves_each_epoch
 from taskgraph.ids import Rank, TaskId
 from taskgraph.protocol.decision import Decision
-from taskgraph.protocol.memory import Level, RankSizes, Room, TaskSize, choose
+from taskgraph.protocol.memory import Footprint, Level, RankSizes, Room, TaskSize, choose
 from taskgraph.protocol.messages import Topic
+from taskgraph.protocol.snapshot_plan import ON_DISK
 from taskgraph.protocol.task_ranges import counted
 from taskgraph.protocol.tree import tree_place
 from taskgraph.snapshots.replica import Replica
@@ -37,6 +39,8 @@ class Census:
     ----------
     room
         The room of its host. None: the sizes of the tasks are not known in advance, and the options decide.
+    has_store
+        Whether the job can keep its snapshots on disk.
 
     Attributes
     ----------
@@ -46,9 +50,19 @@ class Census:
         Whether this rank waits for the others.
     """
 
-    def __init__(self, config: Config, rank: Rank, transport: Transport | None, room: Room | None) -> None:
+    def __init__(
+        self,
+        config: Config,
+        rank: Rank,
+        transport: Transport | None,
+        control: Control,
+        room: Room | None,
+        *,
+        has_store: bool,
+    ) -> None:
+        self._control, self._has_store = control, has_store
         self._config, self._rank, self._transport, self._room = config, rank, transport, room
-        self.level = Level()
+        self.level = Level(ON_DISK) if has_store and config.snapshots == "disk" else Level()
         self.is_waiting = False
         self._private_at_start = 0 if room is None else private_memory()
         self._unprotected: dict[TaskId, int] = {}
@@ -73,6 +87,8 @@ class Census:
     def agree(self, primaries: Sequence[Replica]) -> Level:
         """Report the tasks that this rank runs, and wait for the level. Raises EpochAborted."""
         if self._room is None or self._transport is None:
+            if self.level.slots == ON_DISK and self._place.parent is None:
+                self._control.publish(Footprint(), self._decision.generation)
             return self.level
         own = self._measure(primaries, self._room)
         self.is_waiting = True
@@ -100,7 +116,13 @@ class Census:
         return self._chosen
 
     def _choose(self, reports: Sequence[RankSizes]) -> Level:
-        choice = choose(self._decision, reports, has_store=self._config.checkpoint is not None)
+        choice = choose(self._decision, reports, self._config.snapshots, has_store=self._has_store)
+        if choice.footprint is not None:
+            self._control.publish(choice.footprint, self._decision.generation)
+        if choice.news:
+            self._control.announce_disk(choice.news)
+        if self._decision.warning:
+            log.warning("%s", self._decision.warning)
         if choice.warning and self._decision.is_first:
             log.warning("%s", choice.warning)
         return choice.level
@@ -130,4 +152,5 @@ class Census:
             replicated=replicated,
             builds_backups=config.lazy_backups == 0 or any_overrides_became_backup(),
             is_forced=bool(config.snapshot_grid or config.max_lost_s or saves_each_epoch(config, primaries)),
+            is_on_disk=self.level.slots == ON_DISK,
         )

@@ -9,8 +9,10 @@ from taskgraph.ids import Epoch, Generation, Rank, TaskId
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending, JobEnded
 from taskgraph.protocol.history import History
+from taskgraph.protocol.memory import Footprint
 from taskgraph.protocol.reasons import Disagreement, Reason
 from taskgraph.protocol.rollback import Verdict
+from taskgraph.system.memory import available_memory
 
 NAP_S = 0.0002
 """How long to sleep between two polls of MPI, which offers no event to wait for, in seconds."""
@@ -97,6 +99,16 @@ class Control:
         """Return the boundary whose checkpoint files this rank has yet to write, or None."""
         return None
 
+    def free_memory(self, *, is_shared: bool) -> int:
+        """Return how many more bytes this rank may use. `is_shared`: all ranks of its machine need as many."""
+        return available_memory()
+
+    def publish(self, footprint: Footprint, generation: Generation) -> None:
+        """Tell those who decide the next generation what fits where."""
+
+    def announce_disk(self, text: str) -> None:
+        """Tell the user why the job keeps its snapshots on disk, unless an earlier attempt has."""
+
     def ask_move(self, generation: Generation, reason: Reason) -> None:
         """Ask for a new generation. This one goes on until the request, or a failure, aborts it."""
         if isinstance(reason, Disagreement):  # the job cannot go on without going back
@@ -104,6 +116,9 @@ class Control:
 
     def beat(self) -> None:
         """Note that some rank has finished an epoch, although this one may have run ahead and wait."""
+
+    def writing(self) -> None:
+        """Note that this rank waits for a snapshot on disk. That may take long, and has a limit of its own."""
 
     def advise(self, text: str) -> None:
         """Tell the user how the job could be faster."""

@@ -16,7 +16,7 @@ from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.fast_member import FastMember
 from taskgraph.protocol.member import RankPhase
 from taskgraph.protocol.messages import Copy, RankActions, Topic
-from taskgraph.protocol.snapshot_plan import FEW_SLOTS
+from taskgraph.protocol.snapshot_plan import FEW_SLOTS, ON_DISK
 from taskgraph.record.activity import counts_as
 from taskgraph.snapshots.copies import ArrivedCopy, OutgoingCopy, are_pieces, decode_copy, decode_lead
 from taskgraph.snapshots.long_copies import LONG_BYTES, LongCopies, in_messages
@@ -101,6 +101,7 @@ class Copying:
         """Compute the digests of replicated objects."""
         began = time.monotonic()
         table, saves = self._replicas.replicated, not isinstance(self._snapshots, NoSnapshots)
+        saves = saves and self._member.plan.slots != ON_DISK
         digests = {one: table.digests(one) if saves else table[one].digests() for one in action.objects}
         self._saving_s += time.monotonic() - began
         return self._member.digested(digests)

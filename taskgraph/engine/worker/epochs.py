@@ -23,6 +23,7 @@ from taskgraph.engine.worker.composing import Composing
 from taskgraph.engine.worker.control import NAP_S, Control
 from taskgraph.engine.worker.copying import Copying
 from taskgraph.engine.worker.delays import Delays
+from taskgraph.engine.worker.disk_snapshots import DiskSnapshots
 from taskgraph.engine.worker.inbox import Inbox
 from taskgraph.engine.worker.long_strides import LongStrides
 from taskgraph.engine.worker.lookahead import Lookahead
@@ -92,6 +93,8 @@ class Epochs:
             config, rank, member, replicas, runner, transport, control, is_on=is_timed, waited_s=self._waited_s
         )
         self._pacer: Pacer | None = None
+        self._vote: Callable[[Epoch], int] | None = None
+        """Returns the vote after an epoch, given the boundary after the next. None: no vote is needed."""
         if config.snapshot_grid is None:
             is_wanted = self._wants_snapshot if config.balance else control.wants_snapshot
             self._pacer = Pacer(config, member, replicas, copying.spent_s, is_wanted, control.unwritten_checkpoint)
@@ -122,10 +125,13 @@ class Epochs:
         self.long_strides.adopt(decision)
         self.balancing.adopt(decision)
 
-    def restored(self, setup_s: float) -> None:
+    def restored(self, setup_s: float, disk: DiskSnapshots | None) -> None:
         """Begin with the tasks of the generation, which took so many seconds to build and restore."""
-        if self._pacer is not None:
+        if disk is not None:
+            self._vote = lambda following: disk.vote(following - 1, is_wanted=self.balancing.wants_snapshot(following))
+        elif self._pacer is not None:
             self._pacer.adopted()
+            self._vote = self._pacer.vote
         self.balancing.restored(setup_s)
 
     def interrupted(self) -> None:
@@ -175,7 +181,7 @@ class Epochs:
         Returns the actions that the member returns for the last one. Going through the member and the worker is
         slow next to a short epoch, so this loop stays with the committer until something unusual happens.
         """
-        member, replicas, pacer, vote = self._member, self._replicas, self._pacer, _NO_VOTE
+        member, replicas, voter, vote = self._member, self._replicas, self._vote, _NO_VOTE
         epoch, reached, needs_lockstep = action.epoch, None, False
         fast_commit = self._fast_commit = self._begin_fast_path()
         if fast_commit is not None or epoch > self._decision.boundary:
@@ -207,8 +213,8 @@ class Epochs:
                 replicas.log.write()
             if has_backups and member.is_behind:
                 self._receive_acknowledgements()
-            if pacer is not None:
-                vote = pacer.vote(following)
+            if voter is not None:
+                vote = voter(following)
 
             if fast_commit is None or self._committer is None or replicas.shutdowns.asked != NO_END or needs_lockstep:
                 break

@@ -6,21 +6,28 @@ rank of task 0, which asks the others for theirs.
 Rule: a rank that shall have the results reports that its tasks have exited only once it has all. So no rank can find
 the job over while such a rank lacks one, whoever dies. A rank keeps the results through a failure, since it does not
 call ``exit`` again.
+
+Large results may not fit. So they are neither copied nor sent at first: their sizes go up instead, with the memory that
+is left. The rank at the top then lets them come, or refuses them. The job finishes either way.
 """
 
 from __future__ import annotations
 
+import json
 import logging
 import pickle
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
+from taskgraph.config import Config
+from taskgraph.engine.worker.control import Control
 from taskgraph.errors import CannotPickle
 from taskgraph.ids import Rank, TaskId
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.messages import Topic
 from taskgraph.protocol.tree import subtree, tree_place
 from taskgraph.snapshots.definition import Encoded
+from taskgraph.spelling import size
 from taskgraph.system.transport import Transport
 from taskgraph.tasks.codec import MAX_FRAMES, Codec
 
@@ -28,6 +35,8 @@ log = logging.getLogger(__name__)
 
 _LONG_BYTES = 1 << 16
 """A frame of this size is sent from its own memory. Shorter ones share a message."""
+_EAGER_BYTES = 1 << 20
+"""Results of up to this size in all are sent without asking."""
 
 
 class ResultExchange:
@@ -36,11 +45,16 @@ class ResultExchange:
     Attributes
     ----------
     known
-        By task.
+        By task. The frames of this rank's own tasks may still refer to their memory.
+    refusal
+        Why the results are not gathered. Usually empty.
     """
 
-    def __init__(self, rank: Rank, codec: Codec, transport: Transport | None, *, only_main: bool) -> None:
-        self._rank, self._codec, self._transport, self._only_main = rank, codec, transport, only_main
+    def __init__(self, config: Config, rank: Rank, codec: Codec, transport: Transport | None, control: Control) -> None:
+        self._config, self._only_main = config, config.results == "main"
+        self._rank, self._codec, self._transport, self._control = rank, codec, transport, control
+        self.refusal = ""
+        self._borrowed: set[TaskId] = set()
         self.known: dict[TaskId, Encoded] = {}
 
     @property
@@ -51,12 +65,21 @@ class ResultExchange:
     @property
     def has_enough(self) -> bool:
         """Whether this rank has all results that it shall have."""
-        return self.is_complete or (self._only_main and self._main != self._rank)
+        return self._has_all or bool(self.refusal) or (self._only_main and self._main != self._rank)
+
+    @property
+    def _has_all(self) -> bool:
+        return self.is_complete and not self._borrowed
 
     def adopt(self, decision: Decision) -> None:
         """Enter a generation, whose ranks have not seen the results yet."""
         self._decision, self._main = decision, decision.layout.primary(0)
         self._has_sent_up = self._has_sent_down = self._is_asked = False
+        self._has_told = self._is_decided = False
+        self._sizes: dict[TaskId, int] = {}
+        self._limits: dict[Rank, int] = {}
+        if not self.refusal:
+            self._copy_borrowed()  # a restore is about to overwrite the tasks
         if self._only_main and self._transport is not None and self._main != self._rank:
             self._transport.peer(self._main)
 
@@ -64,7 +87,8 @@ class ResultExchange:
         """Take what tasks of this rank have returned."""
         for task, result in results.items():
             try:
-                self.known[task] = [] if result is None else self._codec.encode(result)
+                self.known[task] = [] if result is None else self._codec.encode(result, copies=False)
+                self._borrowed.add(task)
             except CannotPickle as error:
                 log.warning("job.results[%d] is None: the return value of exit cannot be pickled: %s", task, error)
                 self.known[task] = []
@@ -74,10 +98,22 @@ class ResultExchange:
                     self._transport.peer(rank)
                     self._transport.send_control(rank, Topic.RESULTS, 0, b"")
 
-    def receive(self, frames: list[Any] | bytes) -> None:
-        """Take the results that another rank has sent, or the request of the main rank, which is empty."""
+    def _copy_borrowed(self) -> None:
+        while self._borrowed:
+            task = self._borrowed.pop()
+            self.known[task][1:] = map(bytearray, self.known[task][1:])
+
+    def receive(self, source: Rank, frames: list[Any] | bytes) -> None:
+        """Take the results that another rank has sent, or their sizes, or the main rank's request, or the verdict."""
         if isinstance(frames, bytes):
-            self._is_asked = True
+            match json.loads(frames or "null"):
+                case None:
+                    self._is_asked = True
+                case [sizes, limit]:
+                    self._sizes.update(sizes)
+                    self._limits[source] = limit
+                case refusal:
+                    self._decided(refusal)
             return
         head, *long = frames
         for task, of_task in pickle.loads(head).items():
@@ -85,19 +121,67 @@ class ResultExchange:
 
     def pass_on(self) -> None:
         """Send the results that another rank waits for, once they are here."""
-        if self._transport is None or not self.known:
+        if not (self.known or self._sizes):
             return
-        if self._only_main:
+        layout, place = self._decision.layout, tree_place(self._decision.live, self._rank)
+        if self._only_main and self._main != self._rank:
             if self._is_asked:
-                self._send_up(self._main, self._decision.layout.primaries_of(self._rank))
+                self._send_up(self._main, layout.primaries_of(self._rank))
             return
-        place = tree_place(self._decision.live, self._rank)
-        if place.parent is not None and not self._has_sent_up:
+
+        if self._only_main or place.parent is None:
+            self._decide()
+        else:
             self._send_up(place.parent, self._tasks_below(self._rank))
-        if self.is_complete and not self._has_sent_down:
+        if self._has_all and not (self._only_main or self._has_sent_down or self.refusal):
             self._has_sent_down = True
             for child in place.children:
                 self._send(child, self.known.keys() - set(self._tasks_below(child)))
+
+    def _sizes_of(self, tasks: Collection[TaskId]) -> dict[TaskId, int] | None:
+        """Return the sizes of some results, or None if one has not been heard of."""
+        if not all(task in self.known or task in self._sizes for task in tasks):
+            return None
+        return {task: sum(map(len, self.known[task])) if task in self.known else self._sizes[task] for task in tasks}
+
+    def _limit(self) -> int:
+        """Return the size up to which all results fit on this rank, and on those below it that shall have them."""
+        if self.refusal:  # of an earlier generation, in which ranks may have stopped waiting
+            return 0
+        held = sum(len(frame) for task in self.known.keys() - self._borrowed for frame in self.known[task])
+        if not self._only_main:
+            return min([held + self._control.free_memory(is_shared=True), *self._limits.values()])
+        return held + self._control.free_memory(is_shared=False)
+
+    def _decide(self) -> None:
+        """At the top, once all sizes are known: let the results come, or refuse them."""
+        sizes = None if self._is_decided else self._sizes_of(range(len(self._decision.layout.replicas)))
+        if sizes is None:
+            return
+        if (total := sum(sizes.values())) <= _EAGER_BYTES:
+            self._is_decided = True
+            self._copy_borrowed()
+        else:
+            self._decided("" if total <= (limit := self._limit()) else self.refusal or self._refusal(total, limit))
+
+    def _decided(self, refusal: str) -> None:
+        self._is_decided, self.refusal = True, refusal
+        told = self._limits if self._only_main else tree_place(self._decision.live, self._rank).children
+        for rank in told:
+            assert self._transport is not None
+            self._transport.send_control(rank, Topic.RESULTS, 0, json.dumps(refusal).encode())
+        if not refusal and not (self._only_main and self._main != self._rank):
+            self._copy_borrowed()
+
+    def _refusal(self, total: int, limit: int) -> str:
+        config = self._config
+        where = "the main rank, which has" if self._only_main else "every rank, and one has"
+        remedies = "Write them to files in exit" + ", or pass results='main'" * (not self._only_main)
+        saved = ". tg.load_checkpoint reads the final state" * (config.checkpoint is not None)
+        return (
+            f"job {config.name!r} has finished, but job.results is not available: the results take {size(total)} on "
+            f"{where} room for only {size(max(limit, 0))}. {remedies}{saved}"
+        )
 
     def finish(self) -> None:
         """Wait for results that the news of the end has overtaken, as it may on a rank without tasks."""
@@ -115,8 +199,20 @@ class ResultExchange:
         return [task for below in subtree(self._decision.live, rank) for task in layout.primaries_of(below)]
 
     def _send_up(self, rank: Rank, tasks: Collection[TaskId]) -> None:
-        if not self._has_sent_up and self._knows(tasks):
+        """Send some results if they are small or have been let through, and else their sizes."""
+        assert self._transport is not None
+        if self._has_sent_up or (sizes := self._sizes_of(tasks)) is None:
+            return
+        if sum(sizes.values()) > _EAGER_BYTES and not self._is_decided:
+            if not self._has_told:
+                self._has_told = True
+                self._transport.send_control(
+                    rank, Topic.RESULTS, 0, json.dumps([[*sizes.items()], self._limit()]).encode()
+                )
+        elif self._knows(tasks) and not self.refusal:
             self._has_sent_up = True
+            if not self._only_main:  # else nobody reads them here
+                self._copy_borrowed()
             self._send(rank, tasks)
 
     def _send(self, rank: Rank, tasks: Iterable[TaskId]) -> None:

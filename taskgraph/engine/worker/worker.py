@@ -17,12 +17,14 @@ from taskgraph import trace
 from taskgraph._native.channel import EpochRunner
 from taskgraph._native.fast_commit import FastCommit
 from taskgraph._native.graph_runner import GraphRunner
+from taskgraph.checkpoints.live_writer import LiveWriter
 from taskgraph.engine.worker import census
 from taskgraph.engine.worker.collectives import Collectives
 from taskgraph.engine.worker.composing import ChannelEnds
 from taskgraph.engine.worker.control import Control
 from taskgraph.engine.worker.copying import Copying
 from taskgraph.engine.worker.delays import Delays
+from taskgraph.engine.worker.disk_snapshots import DiskSnapshots
 from taskgraph.engine.worker.epochs import Epochs
 from taskgraph.engine.worker.inbox import Inbox
 from taskgraph.engine.worker.job_warnings import JobWarnings
@@ -41,7 +43,7 @@ from taskgraph.protocol.member import RankPhase
 from taskgraph.protocol.messages import ALWAYS, Fate, RankActions, Topic, fate
 from taskgraph.protocol.reasons import Disagreement
 from taskgraph.protocol.rollback import Rollbacks
-from taskgraph.protocol.snapshot_plan import SLOTS, SnapshotPlan
+from taskgraph.protocol.snapshot_plan import ON_DISK, SLOTS, SnapshotPlan
 from taskgraph.record.activity import OTHERS, Doing, counts_as, marked_activity
 from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.snapshots.log import RankLog
@@ -88,6 +90,8 @@ class Worker:
         The first decision.
     connect
         Opens the transport; None in a job of one rank.
+    live_writer
+        Writes snapshots to disk; None if the job has no checkpoints, or only one process.
     """
 
     def __init__(
@@ -100,6 +104,7 @@ class Worker:
         snapshots: SnapshotStore,
         control: Control,
         handed_over: dict[TaskId, HandedOver] | None = None,
+        live_writer: LiveWriter | None = None,
     ) -> None:
         config = definition.config
         self._rank = rank
@@ -145,10 +150,22 @@ class Worker:
         if self._delays is not None:
             self._delays.replicas = self._replicas
         self._definition = definition
-        self._results = ResultExchange(rank, codec, self._transport, only_main=config.results == "main")
+        self._results = ResultExchange(config, rank, codec, self._transport, control)
         self._awaits_results = False
         room = None if definition.user_tasks is None else snapshots.room
-        self._census = census.Census(config, rank, self._transport, room)
+        self._disk: DiskSnapshots | None = None
+        if live_writer is not None and self._transport is not None:
+            self._disk = DiskSnapshots(
+                config,
+                rank,
+                self._member,
+                self._replicas,
+                self._transport,
+                control,
+                live_writer,
+                self._warnings.warn,
+            )
+        self._census = census.Census(config, rank, self._transport, control, room, has_store=self._disk is not None)
         self._inbox = Inbox(self._execute)
         copying = self._copying = Copying(
             self._member, self._replicas, snapshots, self._transport, self._messenger, self._inbox
@@ -173,6 +190,7 @@ class Worker:
             do.RunEpoch: self._epochs.run,
             do.ExplainMismatch: self._explain_mismatch,
             do.TakeSnapshot: copying.take_snapshots,
+            do.WriteCheckpoint: self._write_checkpoint,
             do.DigestReplicas: copying.digest_replicas,
             do.Dispute: self._dispute,
             do.Restore: self._restore,
@@ -268,13 +286,17 @@ class Worker:
         """Whether this rank could be the main one of a job that has finished."""
         if not self._definition.config.needs.gathers_results:
             return self._decision.layout.primary(0) == self._rank
-        return self._results.is_complete
+        return self._results.is_complete or bool(self._results.refusal)
 
     def hand_results_over(self, *, is_main: bool) -> None:
         """Give the results of a graph that has finished to its driver. The main rank completes the log file."""
         if is_main:
             self.log.finish()
-        if self._results.is_complete:
+        if refusal := self._results.refusal:
+            if is_main:
+                log.warning("%s", refusal)
+            self._definition.take_results({}, is_main=is_main, refusal=refusal)
+        elif self._results.is_complete:
             self._definition.take_results(self._results.known, is_main=is_main)
 
     def _fail(self, error: BaseException) -> None:
@@ -463,6 +485,8 @@ class Worker:
         self._errors.restoring()
         committed_called = self._replicas.adopt(action, self._member.generation, self._snapshots, self._agree_on_level)
         self._snapshots.reserve(self._census.level)
+        if (disk := self._disk_in_use) is not None:
+            disk.adopt(self._decision)
         if calls_init:
             self._copying.describe_tasks(self._decision)
 
@@ -471,7 +495,7 @@ class Worker:
             self._replicas.forget_calls(task, calls_done)
         if self._delays is not None:
             self._delays.restored()
-        self._epochs.restored(time.monotonic() - began)
+        self._epochs.restored(time.monotonic() - began, disk)
         self._control.resumed(self._decision)
         if not self._decision.is_first:
             trace.reached("recovery.restored", self._decision)
@@ -482,6 +506,14 @@ class Worker:
     def _agree_on_level(self) -> bool:
         """Agree with the other ranks on how snapshots are kept. Return True if the state is large."""
         return self._census.agree(self._replicas.primaries).slots < SLOTS
+
+    @property
+    def _disk_in_use(self) -> DiskSnapshots | None:
+        return self._disk if self._census.level.slots == ON_DISK else None
+
+    def _write_checkpoint(self, action: do.WriteCheckpoint) -> RankActions:
+        assert self._disk is not None
+        return self._disk.write(action)
 
     def _dispute(self, action: do.Dispute) -> None:
         if action.is_repeated:
@@ -510,7 +542,11 @@ class Worker:
             self._replicas.shutdowns.decided = self._member.exit_status
             if action.stop >= self._member.boundary:  # the end is safe
                 self._replicas.shutdowns.late.clear()
+        replica = self._replicas[action.task]
+        has_callbacks = replica.overrides_committed or bool(replica.calls)
         self._replicas.committed(action.task, action.start, action.stop, self._snapshots)
+        if has_callbacks and (disk := self._disk_in_use) is not None:
+            disk.called(action.task, action.stop)
 
     def _exit(self, action: do.CallExit) -> RankActions:
         self._errors.rollbacks.before_exit()
@@ -561,7 +597,7 @@ class Worker:
             self._epochs.composing.receive(source, kind, epoch, data)
             return
         if kind is Topic.RESULTS:
-            self._results.receive(data)
+            self._results.receive(source, data)
             # Always queued: passing them on may wait, and this is called within a wait.
             self._inbox.queue.append((self._on_results, ()))
             return

@@ -19,7 +19,7 @@ from taskgraph.launch.supervisor.running import Running
 from taskgraph.protocol.broken_hosts import RUNS, broken_hosts, first_failure, has_progressed
 from taskgraph.protocol.ending import STOPPED_EARLY
 from taskgraph.protocol.relaunch import EndedAttempt, HostFailure
-from taskgraph.protocol.strength import is_same_host
+from taskgraph.protocol.strength import Plan, is_same_host
 from taskgraph.rank.start.inheritance import held_here
 
 
@@ -82,6 +82,17 @@ class Aftermath:
                     self._launch.left_out.add(host)
                 elif failure.is_of_device:
                     raise LacksHosts(f"the device of {host} stays broken, and {why}")
+
+    def require_room(self, plan: Plan, last: Running) -> None:
+        """Raise `LacksHosts` if a plan has fewer hosts than the tasks of the job have been found to need."""
+        hosts, checkpoint = last.attempt.latest_job().lack_of_room()
+        hosts = min(hosts, len(last.plan.ranks_of))  # several hosts of the job may be one for the launcher
+        if len(plan.ranks_of) < hosts:
+            self._place = self._place or checkpoint
+            raise LacksHosts(
+                f"the tasks need the memory of {hosts} hosts, and the job has only {len(plan.ranks_of)} left: reserve "
+                "another with --spare-hosts"
+            )
 
     def fewer_ranks(self, last: Running, ranks: int) -> int | None:
         """Return with how many of its ranks a job goes on from a checkpoint, since it lacks hosts. None: it ends."""

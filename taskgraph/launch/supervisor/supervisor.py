@@ -217,6 +217,8 @@ class Supervisor:
             self._say(f"{len(plan.slots)} of {len(first.slots)} hosts answer: {', '.join(plan.slots) or 'none'}")
         if not plan.ranks:
             raise TaskgraphError(f"none of the hosts answers: {', '.join(first.slots)}")
+        if last is not None:
+            self._aftermath.require_room(plan, last)
         if not self._launch.fits_devices(plan):
             raise LacksHosts(f"the remaining hosts have too few devices for {plan.ranks} ranks")
         if news := changes(before, plan):
