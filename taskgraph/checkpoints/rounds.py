@@ -351,7 +351,7 @@ class CheckpointRounds:
         if waiting is None and now >= self._patient_until:
             boundary = self.gate.last
         if self.is_on_disk and waiting is None and boundary is not None:
-            return self._wait_for_pause(stop, now)
+            return self._follow(stop.without_snapshot(self._catalog.newest, now))
         if boundary is None:
             return POLL_S
         order = stop.decide(boundary, self._catalog.newest, now, is_there=waiting is not None)
@@ -360,15 +360,6 @@ class CheckpointRounds:
         if order.action in (StopAction.GO_ON, StopAction.WRITE):  # on disk, the other ranks may have left it
             self.gate.let_pass(boundary)
         return self._follow(order)
-
-    def _wait_for_pause(self, stop: Stop, now: float) -> float:
-        """Wait for the next boundary of a job that has nothing else to write, as long as the stop allows."""
-        newest = self._catalog.newest
-        if newest is not None:
-            return self._follow(stop.decide(newest.boundary, newest, now, is_there=False))
-        if stop.is_repeated:
-            return self._follow(StopOrder(StopAction.END, stop.ending_without_checkpoint(stop.why, None)))
-        return POLL_S
 
     def _follow(self, order: StopOrder) -> float:
         if order.news is not None:

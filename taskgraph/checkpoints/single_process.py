@@ -195,7 +195,7 @@ class SingleProcessCheckpoints(NoSnapshots):
 
     def _ending_within_epoch(self, stop: Stop) -> Ending | None:
         """Write the recent copy. Return the ending of the job if it must not wait for its next boundary any more."""
-        if stop.has_failed or self._last is not None:
+        if stop.has_failed or self._last is not None or self._to_mark is not None:
             return None
         # Not each boundary has a copy. So the newest checkpoint, which has the recent one, stands for the last.
         if self._locate(self._boundary) is not None and not self._write_recent():

@@ -166,7 +166,8 @@ class CheckpointThread:
             self._heartbeat.mark_begun()
 
     def _enter(self, decision: Decision, history: History) -> None:
-        if self._decision is not None and len(decision.ranks_of) < len(self._decision.ranks_of):
+        has_lost_host = self._decision is not None and len(decision.ranks_of) < len(self._decision.ranks_of)
+        if has_lost_host and not self._rounds.is_on_disk:
             self.save_soon()  # the job has fewer copies now, and Slurm may end it for the lost host
         self._decision, self._history = decision, history
         requested = self._requested

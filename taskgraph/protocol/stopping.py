@@ -193,10 +193,13 @@ class Stop:
         message = f"{asked}; its last state could not be written, and the next run {resumes}"
         return Ending(status=1 if newest is None else STOPPED_EARLY, message=message)
 
-    @property
-    def why(self) -> str:
-        """The reason of the first request."""
-        return self._request.why
+    def without_snapshot(self, newest: Name | None, now: float) -> StopOrder:
+        """Return what a job does during an epoch if it has no snapshot to write, given its newest checkpoint."""
+        if newest is not None:
+            return self.decide(newest.boundary, newest, now, is_there=False)
+        if self.is_repeated or self._is_damaged:
+            return StopOrder(StopAction.END, self.ending_without_checkpoint(self._request.why, None))
+        return StopOrder(StopAction.WAIT)
 
     @property
     def _told(self) -> str:

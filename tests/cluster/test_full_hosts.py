@@ -88,11 +88,16 @@ def test_it_survives_a_dead_rank_a_lost_host_and_the_time_limit(lab, start, fold
     assert_nothing_left(lab, ["n1", "n3"])
 
 
-def test_without_a_spare_a_lost_host_ends_it_with_status_75_and_a_checkpoint(lab, start, folder):
+def test_it_keeps_its_work_through_a_lost_host_without_a_spare_and_a_time_limit_without_a_signal(lab, start, folder):
     job = start("--nodes=2")
     wait_for_checkpoint(lab, job, folder)
     lab.power_off("n2")
     job.wait_for_line("the tasks need the memory of 2 hosts")
     job.wait_for_line("exiting with status 75")
     job.finish()
-    assert_finishes_right(start("--nodes=2", "--exclude=n2"), folder)
+
+    short = start("--nodes=2", "--exclude=n2", "--time=1")
+    short.finish()
+    last = start("--nodes=2", "--exclude=n2")
+    assert_finishes_right(last, folder)
+    assert 0 < short.epochs()[0] < last.epochs()[0], (short.text(), last.text())
