@@ -160,7 +160,7 @@ class Checks:
             self._rolled_back(decision)
         for task in decision.rebuild:  # `init` may give another state: at the first boundary nothing is committed
             self._kept.pop((task, decision.first), None)
-        if decision.checkpoint is not None and self._plan.on_disk_from is not None:  # its root may have told nobody
+        if self._plan.on_disk_from is not None and self._is_announced(decision.safe):  # its root may have told nobody
             self._safe = max(self._safe, decision.safe)
         self.decisions[decision.generation] = decision
         self._world.stats["decisions"] += decision.generation > 0
