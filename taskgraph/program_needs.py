@@ -26,6 +26,8 @@ class ProgramNeeds:
         Whether the program's libraries may call MPI during a step. No background thread may drive transfers then.
     gathers_results
         Whether the engine brings the results of all tasks to the driver. Otherwise the rank of task 0 has the only one.
+    insists_on_results
+        Whether the results are gathered however large they are, because the driver cannot go on without them.
     sorts_log_names
         Whether the rows that a task logs in an epoch are sorted by name, because its processors run in no fixed order.
     saves_process
@@ -48,6 +50,7 @@ class ProgramNeeds:
     has_task_threads: bool = False
     may_call_mpi: bool = True
     gathers_results: bool = False
+    insists_on_results: bool = False
     sorts_log_names: bool = False
     saves_process: bool = True
     redivides_state: bool = False

@@ -60,7 +60,7 @@ class TrainerDefinition(GraphDefinition):
         self._handover = Handover(process, self._saved)
         self._resumer = Resumer(training, self._saved, settings)
         super().__init__(trainer, self._build_learner)
-        self.config = replace(config, needs=replace(config.needs, redivides_state=True))
+        self.config = replace(config, needs=replace(config.needs, redivides_state=True, insists_on_results=True))
 
         self._began: dict[str, int] = {}
         job, began = _interrupted.get(process.recipe.optimizers[0], (None, {}))
@@ -148,8 +148,9 @@ class TrainerDefinition(GraphDefinition):
         """Say which step comes next at a boundary."""
         return f"step {boundary}"
 
-    def take_results(self, results: Mapping[TaskId, Encoded], *, is_main: bool) -> None:
+    def take_results(self, results: Mapping[TaskId, Encoded], *, is_main: bool, refusal: str = "") -> None:
         """Complete the user's objects."""
+        assert not refusal, "a trainer insists on its results"
         _interrupted.pop(self._process.recipe.optimizers[0], None)
         codec = self.codec()
         self._handover.finish((codec.decode(frames) for _, frames in sorted(results.items())), is_main=is_main)

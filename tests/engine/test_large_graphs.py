@@ -257,3 +257,33 @@ def test_a_job_in_one_process_keeps_no_copy_on_disk(tmp_path, directory):
     assert epochs_run(done) == [4, 5, 6, 7] and all(private < 2.5 for private, _ in memory_of(done)), done
     assert (tmp_path / "calls").read_text().split() == list(map(str, range(EPOCHS)))
     assert tg.load_checkpoint(tmp_path / "saved").is_final
+
+
+TRAINING = """
+import torch
+
+torch.manual_seed(0)
+model = torch.nn.Linear(1024, 1024)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+x, y = torch.randn(4, 1024), torch.randn(4, 1024)
+plain = torch.nn.Linear(1024, 1024)
+plain.load_state_dict(model.state_dict())
+torch.nn.functional.mse_loss(plain(x), y).backward()
+torch.optim.SGD(plain.parameters(), lr=0.1).step()
+
+
+def loss(model, batch):
+    return torch.nn.functional.mse_loss(model(batch[0]), batch[1])
+
+
+data = torch.utils.data.TensorDataset(x, y)
+tg.Trainer(model, optimizer, data, loss=loss, batch_size=4, tasks=1, steps=1, shuffle=False, backups=0).start()
+torch.testing.assert_close(model.weight, plain.weight)
+print("trained")
+"""
+
+
+@pytest.mark.torch
+def test_a_rank_without_tasks_gets_the_trained_model_however_little_memory_seems_free(tmp_path):
+    done = run(write(tmp_path, TRAINING), ranks=2, flags=FLAGS, within=with_free_memory(tmp_path, 2))
+    assert done.status == 0 and done.stdout.count("trained") == 2, done

@@ -161,6 +161,8 @@ class ResultExchange:
         if (total := sum(sizes.values())) <= _EAGER_BYTES:
             self._is_decided = True
             self._copy_borrowed()
+        elif self._config.needs.insists_on_results:
+            self._decided("")
         else:
             self._decided("" if total <= (limit := self._limit()) else self.refusal or self._refusal(total, limit))
 
