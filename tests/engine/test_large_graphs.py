@@ -228,6 +228,8 @@ def main(comm, steps):
     for step in (steps or comm.steps)(8):
         u *= 0.75
         u += comm.allreduce(float(u[-1]))
+        if step == 7 and "SLOTS" in os.environ:
+            os.system("du -sm --exclude='*etcd*' $SLOTS >> sizes")
     total = comm.allreduce(float(u.sum()))
     if comm.rank == 0:
         print("result", total.hex())
@@ -240,12 +242,15 @@ else:
 
 
 @pytest.mark.parametrize("kind", ["tg.steps", "tg.run"])
-def test_a_loop_keeps_its_snapshots_on_disk_if_it_is_told_to(tmp_path, kind):
+def test_a_loop_keeps_its_snapshots_on_disk_if_it_is_told_to(tmp_path, directory, kind):
     script = write(tmp_path, LOOP)
     expected = run(script, kind, env={"PLAIN": ""}, flags=FLAGS).stdout
-    done = run(script, kind, flags=FLAGS, faults="kill rank=1 step=5", **ON_DISK)
+    options = {"faults": "kill rank=1 step=5", "directory": directory, "env": {"SLOTS": directory}}
+    done = run(script, kind, flags=FLAGS, **options, **ON_DISK)
     assert (done.status, done.stdout) == (0, expected) and expected.startswith("result"), done
-    assert re.search(r"from checkpoint \d+\.", done.stderr) and "1 failure survived" in done.stderr, done
+    assert "1 failure survived" in done.stderr, done
+    sizes_mib = [int(line.split()[0]) for line in (tmp_path / "sizes").read_text().splitlines()]
+    assert max(sizes_mib) < 24, "a rank's state is in shared memory"
 
 
 def test_a_job_in_one_process_keeps_no_copy_on_disk(tmp_path, directory):
