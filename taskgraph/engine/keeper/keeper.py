@@ -381,6 +381,8 @@ class Keeper:
         elif self._spec.attempt is not None and ending.lost and not self._spec.needs.recovers_in_place:
             self._spec.attempt.lost(ending.describe())
         self._ended_at, self._ending = time.monotonic(), ending
+        if not self._may_be_cut_short():  # now: this host may have no rank to do it, and Slurm kills a keeper soon
+            self._directory.mark_over()
         if self._relay is not None:
             self._relay.finish()
         if self._spec.attempt is not None and not ending.lost:

@@ -121,7 +121,7 @@ class MissingResult:
 
     def _requeue(self, loss: str, was_cut_off: bool | None, rescue: Rescue | None) -> str:
         """Requeue the job if that is right. Return what happens next, or what the user has to do."""
-        number, again = slurm.job_id(self._environ), "Submit it again to continue"
+        number, again = slurm.job_id(self._environ), "Submit it again"
         try:
             is_queued, allows_requeue = slurm.requeue_state(self._environ)
             job = EndedBatchJob(
