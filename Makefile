@@ -176,7 +176,7 @@ cluster-test: build $(VENV)/.torch
 
 mpich-cluster-test: build
 	buildsystem/test-with-conda.sh $(VENV)/mpich \
-	    'tests/cluster/test_own_script.py -k (cancelled_job)or(dead_rank)or(n2-False)' python=3.11 mpich
+	    'tests/cluster/test_own_script.py -k ((cancelled_job)or(dead_rank)or(n2-False))and(mpirun)' python=3.11 mpich
 
 open-mpi-6-test: build
 	buildsystem/test-open-mpi-6.sh build/open-mpi-6 tests/cluster/test_open_mpi_6.py

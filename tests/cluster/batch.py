@@ -166,6 +166,7 @@ def leftovers(lab: Lab, hosts: Sequence[str]) -> list[str]:
         found += [f"{host}: {words}" for words in lab.processes(host).values()]
         for place in ("/dev/shm", "/tmp"):
             names = lab.run(host, "ls", "-A", place).split()
+            names = [name for name in names if not name.startswith("hydra_hwloc_")]  # MPICH tells nobody of this one
             kept = {path.parts[2] for path in (lab.directory, ROOT, Path(sys.prefix)) if path.parts[1] == "tmp"}
             found += [f"{host}: {place}/{name}" for name in names if place != "/tmp" or name not in kept]
     return found

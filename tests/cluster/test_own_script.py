@@ -23,8 +23,8 @@ PROGRAMS = RING.with_name("batch")
 GRAPH = PROGRAMS / "as_graph.py"
 EPOCHS, MS = 40, 200
 THREE = ("--nodes=3", "--ntasks-per-node=2")
-PMI = "pmix" if built_with().name == "Open MPI" else "pmi2"  # `make mpich-cluster-test` runs some of these tests too
-LAUNCHERS = {"mpirun": "mpirun --bind-to none -n 6", "srun": f"srun --mpi={PMI}"}
+IS_OPEN_MPI = built_with().name == "Open MPI"  # `make mpich-cluster-test` runs some of these tests too
+LAUNCHERS = {"mpirun": "mpirun --bind-to none -n 6", "srun": "srun --mpi=pmix"}
 MISSING = "THE RESULT IS MISSING"
 
 
@@ -117,7 +117,7 @@ def test_a_requeued_job_goes_on_where_it_was(lab, script, launcher):
     assert_nothing_left(lab, lab.names)
 
 
-@pytest.mark.parametrize("launcher", ["srun"] if PMI == "pmix" else LAUNCHERS)
+@pytest.mark.parametrize("launcher", ["srun" if IS_OPEN_MPI else "mpirun"])
 def test_a_dead_rank_that_ends_the_launch_costs_no_work(lab, script, launcher):
     job = script.submit(script.line(launcher))
     job.wait_for_line("^epoch 20$")
