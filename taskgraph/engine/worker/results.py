@@ -178,7 +178,9 @@ class ResultExchange:
     def _refusal(self, total: int, limit: int) -> str:
         config = self._config
         where = "the main rank, which has" if self._only_main else "every rank, and one has"
-        remedies = "Write them to files in exit" + ", or pass results='main'" * (not self._only_main)
+        # The main rank alone would have the room of the other ranks of its host too, but no more.
+        fits_main = not self._only_main and total <= limit * max(map(len, self._decision.ranks_of.values()))
+        remedies = "Write them to files in exit" + ", or pass results='main'" * fits_main
         saved = ". tg.load_checkpoint reads the final state" * (config.checkpoint is not None)
         return (
             f"job {config.name!r} has finished, but job.results is not available: the results take {size(total)} on "
