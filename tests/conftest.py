@@ -13,8 +13,10 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
+from taskgraph.checkpoints import stop_signals
 from taskgraph.state import audit
 from taskgraph.system import thread_variables
+from taskgraph.system.processes import clock_of_machine, descendants
 from taskgraph.testing import spmd
 from tests import selection
 
@@ -118,6 +120,13 @@ def no_files_of_other_tests() -> None:
     """Let each test stand for a new script. The files that earlier ones have opened would count as its inputs."""
     audit._read.clear()
     audit._overwritten.clear()
+
+
+@pytest.fixture(autouse=True)
+def no_subprocesses_of_other_tests(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Hide the servers that earlier tests have left to this process. A signal would discard an epoch for them."""
+    began = int(clock_of_machine() * os.sysconf("SC_CLK_TCK"))
+    monkeypatch.setattr(stop_signals, "descendants", lambda me: [one for one in descendants(me) if one.start >= began])
 
 
 @pytest.fixture(autouse=True)

@@ -50,8 +50,6 @@ def test_an_epoch_whose_solver_the_signal_has_killed_is_computed_again(launcher,
 
 def test_only_a_child_of_the_current_epoch_counts():
     subprocesses = Subprocesses()
-    if subprocesses.may_be_hit(signal.SIGTERM):
-        pytest.skip("an earlier test has left this process a child")
     subprocesses.note_epoch(0)
     subprocess.run(["true"], check=True, timeout=10)
     subprocesses.note_epoch(0)
