@@ -181,6 +181,8 @@ def _note_emptied(path: str) -> None:
     # Code that has read the file first is rewriting it on purpose, for example without the rows of repeated epochs.
     if path in _own.emptied or path in _own.read or len(_own.emptied) >= MOST_FILES or frame_of_program() is None:
         return
+    if _is_in_tempfile():
+        return
     with own_work():
         if size := _size_of(path):
             if _own.keeps is None:
@@ -200,6 +202,14 @@ def _size_of(path: str) -> int:
 
 def _absolute(path: str | bytes | os.PathLike[str]) -> str:
     return os.path.abspath(os.fsdecode(path))
+
+
+def _is_in_tempfile() -> bool:
+    """Return whether `tempfile` is removing a file of its own. It may hold the lock that a `_Spool` would wait for."""
+    frame = sys._getframe().f_back
+    while frame is not None and frame.f_globals is not vars(tempfile):
+        frame = frame.f_back
+    return frame is not None
 
 
 def _is_in_commit_call() -> bool:
