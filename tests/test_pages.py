@@ -279,7 +279,17 @@ def is_python(code):
 
 def test_no_python_stands_in_a_block_of_another_language():
     others = [block for block in BLOCKS if block.language != "python"]
-    assert {block.language for block in others} <= {"", "console", "diff", "dockerfile", "json", "text", "toml", "yaml"}
+    assert {block.language for block in others} <= {
+        "",
+        "bash",
+        "console",
+        "diff",
+        "dockerfile",
+        "json",
+        "text",
+        "toml",
+        "yaml",
+    }
     assert not [block.name for block in others if is_python(block.code) or ">>> " in block.code]
 
 
