@@ -38,6 +38,8 @@ if TYPE_CHECKING:
     from taskgraph.engine.host.rescue import Rescue
 
 _LOOK_S = 0.2
+_IDLE_S = 1.0
+"""How often it looks while ranks compute on the same cores, in seconds. The end of the launch wakes it at once."""
 _IMPORT_S = 3.0
 """When the code of the rescue is imported, in seconds: after the start of the job, and before time is short."""
 _LEAVE_S = 5.0
@@ -124,7 +126,7 @@ class Sweeper:
             # A launcher may hang after the loss of a host. A supervisor's directories wait for its next attempt.
             if self._launcher is not None:
                 self._sweep([directory for directory in directories if _is_handed_over(directory)])
-            self._watch.wait(_LOOK_S)
+            self._watch.wait(_IDLE_S)
 
     def _own_directories(self) -> list[HostDir]:
         """Return the directories of the launch on this machine, and claim the new ones."""
