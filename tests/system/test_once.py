@@ -54,7 +54,7 @@ def tasks_named(text):
 def test_each_job_sends_a_warning_once_to_each_place(mpirun, tmp_path):
     done = mpirun.run(JOBS, ranks=3, cwd=tmp_path)
     assert done.status == 0, done
-    assert done.stderr.count("taskgraph: the result of task") == 1, done
+    assert done.stderr.count("NOT PROTECTED: the result of task") == 1, done
     assert tasks_named(done.stderr) in ([0, 2], [1, 2]), done
     assert len(tasks_named((tmp_path / "shared.log").read_text())) == 2
     for rank in range(3):

@@ -11,7 +11,7 @@ import ctypes
 import os
 from collections.abc import Callable
 from contextlib import suppress
-from functools import wraps
+from functools import cache, wraps
 from typing import Any
 
 from taskgraph.adapters import (
@@ -102,6 +102,7 @@ def _is_on_disk(value: Any) -> bool:
     return _is_open_file(type(value)) and bool(value) and value.file.mode != "r" and value.file.driver != "core"
 
 
+@cache  # `taskgraph.run` takes the replacement away for its duration, and should put the same one back
 def _announcing(make_fid: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(make_fid)
     def announced(name: Any, mode: str, *arguments: Any, **keywords: Any) -> Any:

@@ -20,7 +20,7 @@ EtcdPart = Literal["none", "serve", "stand by", "elsewhere"]
 
 def program_id(job: str) -> str:
     """Return a digest that is the same whenever a batch script runs this job with these arguments."""
-    words = [os.environ.get("SLURM_JOB_ID", ""), job, *sys.argv[1:]]
+    words = [os.environ.get("SLURM_JOB_ID", ""), job, *map(str, sys.argv[1:])]  # programs put paths and numbers there
     return hashlib.sha256(os.fsencode("\0".join(words))).hexdigest()[:16]
 
 
