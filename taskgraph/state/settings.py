@@ -14,6 +14,9 @@ import numpy as np
 
 from taskgraph.state.kinds import DECIMALS
 
+NUMPY_ERRORS = "numpy.ufunc.extobj"
+"""The decorator `np.errstate` leads to this variable. It cannot be pickled, but `np.geterr` reads it."""
+
 
 def for_new_thread(thread_locals: Iterable[threading.local]) -> list[Callable[[], object]]:
     """Return functions that give another thread what the script has set for this one, and a context does not have."""
@@ -50,7 +53,7 @@ def take(
     thread_locals, first_filters
         The objects of type `threading.local` at module level, and the filters of warnings that need not be saved.
     """
-    variables = {one: value for one, value in copy_context().items() if is_own(one)}
+    variables = {one: value for one, value in copy_context().items() if is_own(one) and one.name != NUMPY_ERRORS}
     found = _take(variables, [(one, dict(vars(one))) for one in thread_locals])
     if warnings.filters != first_filters:
         return found._replace(filters=list(warnings.filters))

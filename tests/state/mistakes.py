@@ -366,6 +366,7 @@ LOOK_ALIKES = {
             yield
 
         @section()
+        @np.errstate(divide="ignore")
         @functools.singledispatch
         def value(step):
             return step**2

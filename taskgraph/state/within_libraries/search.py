@@ -28,6 +28,7 @@ from taskgraph.state.attributes import ATOMS, attributes_of, dict_of, slots_of
 from taskgraph.state.cpython.use import Use, use_of
 from taskgraph.state.kinds import is_data
 from taskgraph.state.origin import is_of_program
+from taskgraph.state.settings import NUMPY_ERRORS
 from taskgraph.state.within_libraries.variable import MISSING, AnyAttributes, Attribute, Option, guessed
 
 MOST_FUNCTIONS = 300
@@ -298,7 +299,8 @@ class Search:
             for one in (value.values() if cls is dict else value) if is_small else ():
                 self._call(one, path, None, reader)
         elif cls is ContextVar and "set" in reader.use.names and not is_of_program(path.rpartition(".")[0]):
-            self._add_option(path, partial(_of_context, value), reader.module)
+            if value.name != NUMPY_ERRORS:
+                self._add_option(path, partial(_of_context, value), reader.module)
         else:
             self._call(value, path, None, reader)
             self._visit_attributes(_path_of(value) if is_namespace else path, value, reader)
