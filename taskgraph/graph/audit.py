@@ -114,6 +114,7 @@ class GraphAudit:
         self._reporter = GapReporter(is_strict=bool(definition.config.strict))
         self._unreported: dict[object, Gap] = {}
         self.reasons: tuple[str, ...] = ()
+        self.doubts: tuple[str, ...] = ()
         self._is_broken = self._is_watching = self._has_begun = False
         self._boundary, self._began, self._cost_s = 0, 0.0, 0.0
         self._next_watched = self._looked_at_boundary = 0
@@ -440,6 +441,7 @@ class GraphAudit:
             self._unreported.setdefault(key, finding)
         else:
             self._reporter.ask(finding, key)
+            self.doubts = self._reporter.doubts
 
     def _report(self) -> None:
         gaps, self._unreported = self._unreported | {gap.subject: gap for gap in self._files.findings()}, {}

@@ -74,7 +74,7 @@ def _parts_in(store: CheckpointStore, manifest: Manifest) -> list[bytearray]:
 class _GenerationWatch(Audit):
     def __init__(self, begin_generation: Callable[[Sequence[TaskId]], None]) -> None:
         self._begin_generation = begin_generation
-        self.reasons = ()
+        self.reasons = self.doubts = ()
 
     def build(self, make: Callable[[], Replica]) -> Replica:
         return make()

@@ -30,8 +30,8 @@ class Observer(Protocol):
     def progress(self, epochs: Epoch) -> None:
         """Show that so many epochs are finished. Called now and then, by any thread."""
 
-    def follow_gaps(self, gaps: Callable[[], Sequence[str]]) -> None:
-        """Qualify the summary of survived failures if this returns reasons why the job is not protected."""
+    def follow_gaps(self, gaps: Callable[[], Sequence[str]], doubts: Callable[[], Sequence[str]]) -> None:
+        """Qualify the summary of survived failures if these return state that is not protected, or possibly not."""
 
     def follow(self, curves: Callable[[], Iterable[Curve]]) -> None:
         """Show the newest values of these curves with the progress."""

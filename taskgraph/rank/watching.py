@@ -60,7 +60,7 @@ class Watching:
     def start(self, worker: Worker) -> None:
         """Begin to watch."""
         self._observer.follow(partial(self._curves, worker))
-        self._observer.follow_gaps(partial(self._gaps, worker))
+        self._observer.follow_gaps(partial(self._gaps, worker), partial(self._doubts, worker))
         if self._sources.config.watch:
             self._sampler.generation = self._decision.generation
             self._sampler.start(worker, self._definition.watched)
@@ -76,6 +76,11 @@ class Watching:
         recorder = self._recorder
         recorded = () if recorder is None else recorder.record.gaps  # of all ranks, but as old as their last samples
         return *recorded, *worker.why_unprotected, *getattr(self._definition.watched, "gaps", list)()
+
+    def _doubts(self, worker: Worker) -> list[str]:
+        """Return the variables that are possibly not protected, as far as this rank knows."""
+        recorder = self._recorder
+        return sorted({*worker.doubts, *(() if recorder is None else recorder.doubts)})
 
     def _record_if_chosen(self, decision: Decision, begun: Event | None) -> None:
         if self._sources.config.watch and self._recording == self._sources.site.rank:

@@ -24,8 +24,8 @@ class Status:
         The last checkpoints that the root has completed, and the one that it has given up since.
     boundary
         The longest boundary so far.
-    gaps
-        Why the job is not protected.
+    gaps, doubts
+        Why the job is not protected, and the variables that possibly are not.
     """
 
     generation: Generation = 0
@@ -38,6 +38,7 @@ class Status:
     checkpoint_failure: Event | None = None
     boundary: Event | None = None
     gaps: tuple[str, ...] = ()
+    doubts: tuple[str, ...] = ()
 
 
 def merge(statuses: Sequence[Status]) -> Status:
@@ -55,4 +56,5 @@ def merge(statuses: Sequence[Status]) -> Status:
         checkpoint_failure=next(filter(None, (one.checkpoint_failure for one in current)), None),
         boundary=max((one.boundary for one in statuses if one.boundary), key=lambda one: one.cost_s, default=None),
         gaps=tuple(dict.fromkeys(text for one in current for text in one.gaps))[:_MAX_REASONS],
+        doubts=tuple(dict.fromkeys(name for one in statuses for name in one.doubts))[:_MAX_REASONS],
     )

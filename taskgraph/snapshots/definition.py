@@ -177,9 +177,12 @@ class Audit(Protocol):
     ----------
     reasons
         Why the job is not protected. Other threads read it, so it is replaced and never changed.
+    doubts
+        The names of the variables that change, and that may be either lost state or harmless.
     """
 
     reasons: tuple[str, ...]
+    doubts: tuple[str, ...]
 
     def build(self, make: Callable[[], Replica]) -> Replica:
         """Call the function that builds a task and runs its `init`."""

@@ -451,6 +451,11 @@ class Replicas:
         """What the audit has found."""
         return () if self._audit is None else self._audit.reasons
 
+    @property
+    def doubts(self) -> tuple[str, ...]:
+        """The variables of which the audit cannot tell whether they need protection."""
+        return () if self._audit is None else self._audit.doubts
+
     def note_unprotected(self, subject: str, why: str, remedy: str) -> None:
         """Report state that is not protected, like the audit. Raises UsageError if the job is strict."""
         assert self._audit is not None

@@ -71,6 +71,8 @@ class GapReporter:
     ----------
     gaps
         The reported gaps, by key. Other threads read it, so it is replaced and never changed.
+    doubts
+        The subjects of the questions that may be gaps.
     refusal
         The error that a gap has caused. The program may have caught it.
     """
@@ -78,6 +80,7 @@ class GapReporter:
     def __init__(self, *, is_strict: bool, warn: Callable[[str, object], None] | None = None) -> None:
         self.is_strict, self._warn = is_strict, warn or partial(warn_anyway, log)
         self.gaps: dict[object, Gap | str] = {}
+        self.doubts: tuple[str, ...] = ()
         self.refusal: UsageError | None = None
         self._asked: set[object] = set()
 
@@ -108,7 +111,10 @@ class GapReporter:
         """Warn of something that may be harmless. Questions have their own limit, so they crowd out no gap."""
         if key not in self._asked and key not in self.gaps and len(self._asked) < MOST_FINDINGS:
             self._asked.add(key)
-            self._warn(f"possibly {labeled(question)}" if isinstance(question, Gap) else question, key)
+            if isinstance(question, Gap):
+                self.doubts += (question.subject,)
+                question = f"possibly {labeled(question)}"
+            self._warn(question, key)
 
 
 GAPS: dict[str, Gap] = {}

@@ -51,6 +51,7 @@ class TrainerAudit:
         recipe = self._recipe = process.recipe
         self._reporter = GapReporter(is_strict=is_strict)
         self.reasons: tuple[str, ...] = ()
+        self.doubts: tuple[str, ...] = ()
         self._said: set[str] = set()
         self._loading = {"data": recipe.data, "collate": recipe.collate}
         self._functions = {"loss": recipe.loss, "metrics": recipe.metrics, "eval_data": recipe.eval_data}

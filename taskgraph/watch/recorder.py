@@ -104,6 +104,8 @@ class Recorder:
         self._gathering = Gathering(sources.directory, site.host, sources.coordinator, sources.has_etcd)
         self._run_id = site.attempt_id if site.attempt is None else site.attempt.run_id
         self._journal = Journal(self._fresh())
+        self.doubts: frozenset[str] = frozenset()
+        """The `Status.doubts` of all ranks, including those that have died since."""
         self._events: deque[Event] = deque()
         self._watched_until = -math.inf
         self._news = threading.Event()
@@ -272,6 +274,7 @@ class Recorder:
             self._noticed(event, self._journal.record)
 
     def _take_in(self, status: Status) -> None:
+        self.doubts = self.doubts.union(status.doubts)
         if (boundary := self._journal.take_in(status)) is not None:
             self._noticed(boundary, self._journal.record)
 

@@ -224,6 +224,7 @@ class Sampler:
             checkpoint_failure=self._checkpoint_failure,
             boundary=self._longest,
             gaps=tuple(text[:1000] for text in self._why_unprotected()),
+            doubts=self._worker.doubts,
         )
 
     def _why_unprotected(self) -> Sequence[str]:

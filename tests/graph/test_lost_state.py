@@ -160,6 +160,28 @@ def test_an_heir_names_a_changed_file_and_what_the_dead_rank_had_changed(mpirun,
     assert found["common"].startswith("an object of the driver that tasks 1 and 5 both protect")
 
 
+COUNTS_IN_A_DEFAULT = """
+import taskgraph as tg
+
+def count(seen=[]):
+    seen.append(1)
+
+class Counter(tg.Task):
+    def set_epoch(self, ctx, epoch):
+        ctx.compose(lambda ins, outs: count())
+
+job = tg.Job("counter", num_tasks=2, epochs=30)
+job.set_task_builder(lambda task_id: Counter())
+raise SystemExit(job.start())
+"""
+
+
+def test_the_last_line_after_a_recovery_names_what_is_possibly_not_protected(mpirun):
+    done = mpirun.run(COUNTS_IN_A_DEFAULT, ranks=2, ulfm=True, env={"TASKGRAPH_FAULTS": "kill rank=0 epoch=20"})
+    assert done.status == 0, done
+    assert "of time lost. The result may be wrong if it depends on count.__defaults__, which" in done.stderr, done
+
+
 @pytest.mark.soak
 def test_a_survivor_is_scanned_at_a_recovery(mpirun, shards):
     without_scans = "import taskgraph.graph.audit as audit; audit.SCAN_SHARE = audit.TIME_SHARE = 1e-12"

@@ -363,6 +363,11 @@ class Worker:
         """The state that the tasks of a graph need on this rank, and do not protect."""
         return self._replicas.why_unprotected
 
+    @property
+    def doubts(self) -> tuple[str, ...]:
+        """The variables that these tasks change, and that may need protection too."""
+        return self._replicas.doubts
+
     def task_seconds(self) -> Mapping[TaskId, float]:
         """Return the recent time of each task of a graph in an epoch."""
         return self._epochs.balancing.task_seconds()

@@ -216,6 +216,7 @@ class Reporter:
         self._epoch_name = epoch_name if step is None else None
         self._mode = _mode(config, launched)
         self._gaps: Callable[[], Sequence[str]] = tuple
+        self._doubts: Callable[[], Sequence[str]] = tuple
         self._progress = Progress(self._mode, name=config.name, unit=self._epoch_name or "step")
 
     def position(self, epochs: Epoch) -> JobPosition:
@@ -235,9 +236,9 @@ class Reporter:
         if at.is_in_loop or at.done:
             self._progress.update(at.done, at.total, at.name or self._config.name, at.where)
 
-    def follow_gaps(self, gaps: Callable[[], Sequence[str]]) -> None:
-        """Qualify the summary of survived failures if this returns reasons why the job is not protected."""
-        self._gaps = gaps
+    def follow_gaps(self, gaps: Callable[[], Sequence[str]], doubts: Callable[[], Sequence[str]]) -> None:
+        """Qualify the summary of survived failures if these return state that is not protected, or possibly not."""
+        self._gaps, self._doubts = gaps, doubts
 
     def follow(self, curves: Callable[[], Iterable[Curve]]) -> None:
         """Show the newest values of these curves with the progress."""
@@ -315,8 +316,13 @@ class Reporter:
 
     def survived(self, ledger: Ledger, position: JobPosition) -> None:
         """Print how many failures the job has survived."""
-        doubt = ". The result may be wrong, because some state was not protected" if self._gaps() else ""
-        self._print(survival(ledger, self._named(position)) + doubt)
+        line = survival(ledger, self._named(position))
+        if self._gaps():
+            line += ". The result may be wrong, because some state was not protected"
+        elif doubts := self._doubts():
+            names = printable(" or ".join(doubts)).removesuffix(",")
+            line += f". The result may be wrong if it depends on {names}, which no recovery restores"
+        self._print(line)
 
     def failed(self, ending: Ending) -> None:
         """Print the traceback, and where and why the job failed."""
