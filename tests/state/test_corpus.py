@@ -8,6 +8,7 @@ import re
 import subprocess
 import sys
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -17,7 +18,8 @@ from taskgraph.protocol.ending import STOPPED_EARLY
 
 CORPUS = Path(__file__).with_name("corpus")
 PROGRAMS = sorted(path for path in CORPUS.glob("*/*.py") if path.parent.name != "site-packages")
-EACH_PROGRAM = pytest.mark.parametrize("program", PROGRAMS, ids=lambda path: f"{path.parent.name}/{path.stem}")
+each_of = partial(pytest.mark.parametrize, "program", ids=lambda path: f"{path.parent.name}/{path.stem}")
+EACH_PROGRAM = each_of(PROGRAMS)
 
 IMPORTED = {
     r"\btorch\b": ("torch", "torch._dynamo"),  # optimizers import the second
@@ -33,12 +35,6 @@ NOT_RESUMED = {
 """The first optimizer wraps Adam.step, and a new process has made none."""
 NOT_STOPPED = {"leave_in_different_steps"}
 """Task 0 leaves its loop in the first step, and no boundary comes after that. The job runs to its end."""
-
-
-def expect_failure(request, program, known):
-    """Let the rest of a soak test fail if the program is listed. `test_it_is_kept` asserts how it fails."""
-    if program.stem in known:
-        request.applymarker(pytest.mark.xfail(reason="a known fault", raises=AssertionError, strict=True))
 
 
 def assert_refused(run, message):
@@ -110,9 +106,9 @@ def test_it_is_kept(servers, program, tmp_path):
 
 
 @pytest.mark.soak
-@EACH_PROGRAM
-def test_it_resumes_from_each_of_its_first_steps(request, servers, program, tmp_path):
-    expect_failure(request, program, {*NOT_REHEARSED, *NOT_RESUMED, *NOT_STOPPED})
+@each_of([path for path in PROGRAMS if path.stem not in {*NOT_REHEARSED, *NOT_RESUMED, *NOT_STOPPED}])
+def test_it_resumes_from_each_of_its_first_steps(servers, program, tmp_path):
+    """`test_it_is_kept` asserts how the other programs fail."""
     resumed = (resumed_run(servers, program, tmp_path, steps, rehearse=1) for steps in range(12))
     assert set(itertools.takewhile(bool, resumed)) == {whole_run(servers[0], program, tmp_path)}
 
@@ -136,9 +132,10 @@ def test_a_resumed_run_has_steps_of_both_processes(tmp_path):
 
 @pytest.mark.soak_except(1)
 @EACH_PROGRAM
-def test_check_raises_no_false_alarm(request, program, tmp_path):
-    expect_failure(request, program, {*NOT_RESUMED, *NOT_STOPPED})
+def test_check_raises_no_false_alarm(program, tmp_path):
+    errors = NOT_RESUMED | dict.fromkeys(NOT_STOPPED, "it ends before its first snapshot")
     command = [sys.executable, "-m", "taskgraph", "check", "--steps", "2", program]
     environ = os.environ | {"PYTHONPATH": str(CORPUS / "site-packages"), "TORCHINDUCTOR_CACHE_DIR": str(tmp_path)}
     done = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=280)
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.returncode == int(program.stem in errors), done.stdout + done.stderr
+    assert errors.get(program.stem, "") in done.stderr
