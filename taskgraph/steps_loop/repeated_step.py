@@ -156,6 +156,8 @@ class RepeatedStep:
         match Agreement(worst):
             case Agreement.UNKNOWN:
                 why = "the step changed no numbers that taskgraph can read, apart from counters"
+                if is_sampled:
+                    why = "the step changed no numbers in the samples that taskgraph takes of large arrays"
                 self._say(f"{_NOT_COMPARED}: {why}")
                 verification.lacks(f"{step} was repeated, but {why.removeprefix('the step ')}")
             case Agreement.SAME | Agreement.ROUNDED:
