@@ -34,6 +34,7 @@ from taskgraph.snapshots.shared_memory import PackMemory
 from taskgraph.snapshots.shared_parts import contents_of, without_pieces
 from taskgraph.snapshots.slot_delta import Delta, DeltaHead, WrittenSnapshot, send_held
 from taskgraph.snapshots.slot_file import Form, StoredSnapshot
+from taskgraph.snapshots.slot_space import MemoryBesideDisk
 from taskgraph.snapshots.slots import Refusal, SlotDir
 from taskgraph.snapshots.snapshot_writer import Landing, SnapshotWriter
 from taskgraph.system.transport import Transport
@@ -108,7 +109,9 @@ class HostSnapshots:
             form = replace(form, is_open=True)
             self._declared[replica.id] = list(shared.values())
         writer = self._snapshot_writers[replica.id] = SnapshotWriter(self._slots, replica.id, form, reserves=False)
-        if replica.framework.parts is not None and self._level.slots != ON_DISK:
+        if replica.framework.parts is not None and self._level.slots == ON_DISK:
+            replica.framework.parts.memory = MemoryBesideDisk(self._slots.path, replica.id)
+        elif replica.framework.parts is not None:
             replica.framework.parts.memory = writer.pool
             replica.framework.parts.shared_memory = PackMemory(self._packs, replica.id, self._generation)
         if self._checkpoints is not None:

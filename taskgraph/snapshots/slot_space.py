@@ -13,10 +13,11 @@ from taskgraph.snapshots.slot_file import free_bytes
 from taskgraph.spelling import size
 from taskgraph.system.files import write_atomically
 from taskgraph.system.memory import available_memory
+from taskgraph.tasks.framework import LARGE_STATE, NoSnapshotMemory
 
 _ELSE = (
-    "set TASKGRAPH_DIRECTORY to a local disk, run fewer tasks on each host, or exclude data that the program can "
-    "recompute (tg.scratch)"
+    "set TASKGRAPH_DIRECTORY to a local disk, pass checkpoint= and snapshots='disk', run fewer tasks on each host, or "
+    "exclude data that the program can recompute (tg.scratch)"
 )
 
 _PER_RANK, _USABLE = 24 << 20, 0.97
@@ -83,6 +84,37 @@ def _claim_shared(directory: Path, nbytes: int, copies: int, used: int, memory: 
         )
 
 
+class MemoryBesideDisk(NoSnapshotMemory):
+    """The `SnapshotMemory` of a loop whose snapshots are on disk.
+
+    It has no slots, but it copies its state once at a restore and at its end, which may be days after its start.
+    """
+
+    def __init__(self, directory: Path, task: TaskId) -> None:
+        self._directory, self._task = directory, task
+        self._most_free = 0
+
+    def claim(self, nbytes: int, copies: int, *, is_certain: bool) -> None:
+        """Raise `UsageError` unless the host has room for one copy, beside those of its other tasks."""
+        # A task that has made its copy already would count twice, so the most memory that this task has found counts.
+        self._most_free = max(self._most_free, available_memory())
+        self._claim("claim" if is_certain else "guess", nbytes, self._most_free)
+
+    def claim_to_resume(self, nbytes: int, *, has_variables: bool) -> None:
+        """Do the same before a checkpoint is read."""
+        if nbytes > LARGE_STATE:
+            self._most_free = _memory_to_resume(self._directory, self._task, 0, 0 if has_variables else nbytes)
+            self._claim("claim", nbytes, self._most_free)
+
+    def _claim(self, name: str, nbytes: int, memory: int) -> None:
+        if (needed := sum(_share(self._directory, name, self._task, nbytes))) > memory:
+            raise UsageError(
+                f"the state of task {self._task} takes {size(nbytes)}. This host needs {size(needed)} more, since a "
+                f"loop on disk copies its state when it ends or resumes, but {_left(memory)}, run fewer tasks on each "
+                "host, or exclude data that the program can recompute (tg.scratch)"
+            )
+
+
 def check_shared_space(directory: Path, nbytes: int) -> None:
     """Raise `UsageError` unless a slot for shared state fits."""
     if lack := _lack(directory, nbytes, 0, available_memory()):
@@ -122,11 +154,15 @@ def _lack(directory: Path, nbytes: int, used: int, memory: int) -> str:
             f"enlarge it (docker run --shm-size, mount -o remount,size=), {_ELSE}"
         )
     if _is_in_memory(directory) and nbytes > memory:
-        return (
-            f"only {size(max(memory, 0))} of the job's memory are left: ask for more (sbatch --mem, the limit of the "
-            f"container), {_ELSE}"
-        )
+        return f"{_left(memory)}, {_ELSE}"
     return ""
+
+
+def _left(memory: int) -> str:
+    return (
+        f"only {size(max(memory, 0))} of the job's memory are left: ask for more (sbatch --mem, the limit of the "
+        "container)"
+    )
 
 
 def _mount_of(directory: Path) -> Path:

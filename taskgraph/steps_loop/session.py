@@ -504,6 +504,7 @@ class Session:
     def claim(self, nbytes: int, shared: int) -> None:
         """End the job unless this host has room for the snapshots of a state, of whose bytes so many are shared."""
         engine, config, hosts = self._engine, self.job.config, len(set(self._engine.ctx.messenger.hosts))
+        shared = 0 if engine.shared_memory is None else shared
         with self._in_engine():
             engine.call(partial(large_state.claim, engine.memory, nbytes - shared, config, hosts))
             engine.call(partial(large_state.claim_shared, engine.shared_memory, shared, config, hosts))

@@ -137,22 +137,23 @@ class SnapshotMemory(Protocol):
         """Return the copies that the last snapshot has made of these very arrays, or None. They stay as they are."""
 
 
-class _NoSnapshots:
-    """The `SnapshotMemory` of a job in one process."""
+class NoSnapshotMemory:
+    """The `SnapshotMemory` of a job without slots, such as one in a single process."""
 
     is_coming = False
 
     def claim(self, nbytes: int, copies: int, *, is_certain: bool) -> None:
-        pass
+        """Accept any size."""
 
     def claim_to_resume(self, nbytes: int, *, has_variables: bool) -> None:
-        pass
+        """Accept any size."""
 
     def is_ready(self, nbytes: int) -> bool:
+        """Return True, since there is no memory to wait for."""
         return True
 
     def copy(self, arrays: Sequence[NDArray[Any]]) -> None:
-        return None
+        """Leave the copies to the caller."""
 
     saved = copy
 
@@ -194,7 +195,7 @@ class SavedParts:
     load: Callable[[Sequence[Stored], bool], None]
     expect: Callable[[int], None] = lambda nbytes: None
     shared: Callable[[], Collection[int]] = tuple
-    memory: SnapshotMemory = field(default_factory=_NoSnapshots)
+    memory: SnapshotMemory = field(default_factory=NoSnapshotMemory)
     shared_memory: SharedSnapshotMemory | None = None
 
 

@@ -83,6 +83,17 @@ def test_a_resume_with_too_little_memory_is_refused_and_keeps_its_checkpoint(gro
     assert 0 < done.stdout.count("a step") <= 6
 
 
+@pytest.mark.parametrize("kind", CALLS)
+def test_a_loop_on_disk_needs_twice_its_state_and_is_refused_with_less(group, tmp_path, kind):
+    script = write(tmp_path, BODY.format("u += 1") + CALLS[kind])
+    on_disk = {"checkpoint": tmp_path / "checkpoints", "snapshots": "disk"}
+    for env, status in ({"STOP": ""}, 75), ({}, 0):  # at the start, and at a resume
+        refused = group.run(script, 1200, **on_disk)
+        assert refused.status == 1 and re.search(REFUSAL, refused.stderr), refused
+        done = group.run(script, TOO_LITTLE, env=env, **on_disk)
+        assert done.status == status, done
+
+
 def test_an_array_that_may_change_is_refused_once_it_has(group, tmp_path):
     source = BODY.format("if 'CHANGES' in os.environ: u += 1") + CALLS["tg.run"]
     done = group.run(write(tmp_path, source), TOO_LITTLE)
