@@ -261,6 +261,7 @@ def test_a_block_of_python_runs(block, tmp_path):
     command = [sys.executable, "program.py"]
     done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=240)
     assert done.returncode == 0, f"{done.stderr}\nA fragment needs an entry {block.name!r} in AROUND."
+    assert "NOT PROTECTED" not in done.stderr
 
 
 def test_each_entry_is_around_one_block():

@@ -52,8 +52,8 @@ FIRST_EPOCHS = 3
 """The number of epochs after the first one that are watched, whatever that costs."""
 FIRST_TASKS = 16
 """The number of tasks of each class that are scanned before each watched epoch."""
-TIME_SHARE, SCAN_SHARE = 0.002, 0.008
-"""The shares of the time for later watched epochs, and for scans."""
+TIME_SHARE, SCAN_SHARE = 0.002, 0.007
+"""The shares of the time for later watched epochs, and for scans. The rest of 1 % is for the first epochs."""
 SHORT_EPOCH_S, SCAN_EVERY_S = 0.001, 0.2
 """With shorter epochs than the former, rounds of scans are at least the latter apart."""
 MAX_EPOCHS_UNSEEN = 20_000
