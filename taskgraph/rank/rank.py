@@ -302,12 +302,8 @@ def _run(
         layout = lay_out(config, site, placed.primaries)
         resume_point = find_resume_point(communicator, config, site, layout, inherited, heartbeat)
         resume_point = threads.settle(resume_point, observer.advise)
-        if heartbeat is not None and (name := resume_point.decision.checkpoint) is not None:
-            own = resume_point.decision.layout.primaries_of(site.rank)
-            compare = together(communicator, partial(compare_with_checkpoint, definition, heartbeat.store, name, own))
-            together(communicator, partial(compare, partial(conclude, communicator)))
-            if site.rank == ROOT:
-                observer.resumes(name, resume_point.where(config.checkpoint))
+        if heartbeat is not None:
+            _accept_checkpoint(definition, observer, communicator, site, heartbeat, resume_point)
 
         # No rank builds a task before the collectives that follow, so all measure the same room.
         room = room_of_host(directory.slots, len(site.local), site.ranks_here)
@@ -326,12 +322,8 @@ def _run(
         if site.attempt is not None and site.attempt.number and site.rank == ROOT:
             observer.relaunched(site.attempt.number, decision)
 
-        SWEEPERS.start()
-        if site.attempt is None and site.rank == ROOT and site.job == 0:
-            explain_restart(None if heartbeat is None else heartbeat.store)
         earlier = RescueOrder.found_in(directory)
-        if heartbeat is not None and config.check is None:
-            permit_rescue(config, site, directory, heartbeat, resume_point)
+        _arrange_rescue(config, site, directory, heartbeat, resume_point)
 
         shared = Shared.open(directory)
         has_grid = heartbeat is not None and config.checkpoint_every != "auto"
@@ -369,6 +361,35 @@ def _join(config: Config, site: Site, access: EtcdAccess) -> EtcdCoordinator:
         with closing(EtcdCoordinator(access, config.name)) as patient:
             patient.claim(site.attempt_id)
     return EtcdCoordinator(access.for_sidecar(len(site.hosts), config.lease_s), config.name, site.attempt_id)
+
+
+def _accept_checkpoint(
+    definition: JobDefinition,
+    observer: Observer,
+    communicator: Intracomm,
+    site: Site,
+    heartbeat: HeartbeatWriter,
+    resume_point: ResumePoint,
+) -> None:
+    """If the job resumes from a checkpoint, say so, or refuse one that does not match. All ranks call this together."""
+    if (name := resume_point.decision.checkpoint) is None:
+        return
+    own = resume_point.decision.layout.primaries_of(site.rank)
+    compare = together(communicator, partial(compare_with_checkpoint, definition, heartbeat.store, name, own))
+    together(communicator, partial(compare, partial(conclude, communicator)))
+    if site.rank == ROOT:
+        observer.resumes(name, resume_point.where(definition.config.checkpoint))
+
+
+def _arrange_rescue(
+    config: Config, site: Site, directory: HostDir, heartbeat: HeartbeatWriter | None, resume_point: ResumePoint
+) -> None:
+    """Let sweepers or keepers save the snapshots if the launch ends early, and say why an earlier one was requeued."""
+    SWEEPERS.start()
+    if site.attempt is None and site.rank == ROOT and site.job == 0:
+        explain_restart(None if heartbeat is None else heartbeat.store)
+    if heartbeat is not None and config.check is None:
+        permit_rescue(config, site, directory, heartbeat, resume_point)
 
 
 def _checkpointing(
