@@ -72,13 +72,14 @@ def test_it_survives_a_dead_rank_a_lost_host_and_the_time_limit(lab, start, fold
     wait_for_progress(job, r"(init \d on n2(.|\n)*){3}")
     assert "launching it again" not in job.text(), job.text()
 
+    # Slurm refuses to update a job once it has taken a node from it. The signal comes in about two minutes.
+    shown = lab.run(HEAD, "scontrol", "-o", "show", "job", job.number)
+    minutes = int(re.search(r"RunTime=\d+:(\d+)", shown)[1]) + 6
+    lab.run(HEAD, "scontrol", "update", f"job={job.number}", f"TimeLimit={minutes}")
+
     lab.power_off("n2")
     wait_for_progress(job, r"init \d on n3")
-
-    shown = lab.run(HEAD, "scontrol", "-o", "show", "job", job.number)
-    minutes = int(re.search(r"RunTime=\d+:(\d+)", shown)[1]) + 3
-    lab.run(HEAD, "scontrol", "update", f"job={job.number}", f"TimeLimit={minutes}")
-    job.finish()
+    job.finish(2 * LIMIT_S)
     assert "the checkpoint is complete" in job.text() and job.epochs().count(0) == 1, job.text()
     assert job.text().count("snapshots do not fit into memory") == 1, job.text()
 
