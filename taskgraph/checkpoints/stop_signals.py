@@ -19,6 +19,7 @@ from collections.abc import Callable
 from types import FrameType
 
 from taskgraph.protocol.stopping import WARNINGS
+from taskgraph.system.child_process import is_unharmed_by
 from taskgraph.system.child_usage import CHILD_USAGE
 from taskgraph.system.processes import Process, descendants, signal_mask
 
@@ -49,8 +50,8 @@ class Subprocesses:
         self._latest = CHILD_USAGE.of_program()
 
     def may_be_hit(self, number: int) -> bool:
-        """Return whether a child has ended during this epoch, or a subprocess does not ignore a signal."""
-        exposed = (one for one in descendants(Process.current()) if number not in signal_mask(one, "SigIgn"))
+        """Return whether a child has ended during this epoch, or a subprocess is exposed to a signal."""
+        exposed = (one for one in descendants(Process.current()) if not is_unharmed_by(one, number))
         return any(exposed) or CHILD_USAGE.of_program() != self._before_epoch
 
 

@@ -77,12 +77,16 @@ _FAMILIES = (
     _Family("PMIx", "PMIX_RANK", None),
 )
 
+LOCAL_RANK_OF_PARENT = "TG_LOCAL_RANK"
+"""Gives a rank's child, which does not see the launcher's variables, the device of its rank."""
+
 # That of Slurm comes last: under another launcher it counts the launcher's daemons.
 _LOCAL_RANKS = (
     "OMPI_COMM_WORLD_LOCAL_RANK",
     "MV2_COMM_WORLD_LOCAL_RANK",
     "MPI_LOCALRANKID",
     "PALS_LOCAL_RANKID",
+    LOCAL_RANK_OF_PARENT,
     "SLURM_LOCALID",
 )
 
@@ -184,6 +188,15 @@ def rank_in(environ: Mapping[str, str]) -> int | None:
 def local_rank_in(environ: Mapping[str, str]) -> int:
     """Return the position of the rank that has an environment among those of its machine. MPI need not be running."""
     return next((int(environ[name]) for name in _LOCAL_RANKS if environ.get(name, "").isdigit()), 0)
+
+
+def usable_cpus() -> set[int]:
+    """Return the CPUs that the ranks of this machine may use, whichever of them the launcher has bound this one to."""
+    cpus = os.sched_getaffinity(0)
+    for launcher in launchers(Process.current())[:1]:
+        with suppress(OSError):
+            cpus |= os.sched_getaffinity(launcher.pid)
+    return cpus
 
 
 def launchers(process: Process) -> tuple[Process, ...]:

@@ -14,11 +14,12 @@ from taskgraph.engine.site import HERE, ROOT, Site, conclude
 from taskgraph.ids import Host
 from taskgraph.protocol.numerics import Numerics, differences
 from taskgraph.rank.threads.libraries import loaded_libraries, loaded_pools
-from taskgraph.rank.threads.limit import thread_limit, usable_cpus
+from taskgraph.rank.threads.limit import thread_limit
 from taskgraph.rank.threads.script_calls import count_of_script
 from taskgraph.record.words import counted, several
 from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.system.cores import count_cores
+from taskgraph.system.launcher import usable_cpus
 from taskgraph.system.thread_variables import OPENMP, count_of_environment
 
 if TYPE_CHECKING:

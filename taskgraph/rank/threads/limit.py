@@ -9,8 +9,7 @@ from importlib.machinery import ExtensionFileLoader
 from types import ModuleType
 
 from taskgraph.rank.threads.libraries import Pool, is_per_thread, loaded_pools, resize
-from taskgraph.system.launcher import launchers
-from taskgraph.system.processes import Process
+from taskgraph.system.launcher import usable_cpus
 from taskgraph.system.thread_variables import OPENMP, USUAL
 
 
@@ -73,15 +72,6 @@ class ThreadLimit:
 
 
 thread_limit = ThreadLimit()
-
-
-def usable_cpus() -> set[int]:
-    """Return the CPUs that the ranks of this machine may use, whichever of them the launcher has bound this one to."""
-    cpus = os.sched_getaffinity(0)
-    for launcher in launchers(Process.current())[:1]:
-        with suppress(OSError):
-            cpus |= os.sched_getaffinity(launcher.pid)
-    return cpus
 
 
 @contextmanager
