@@ -6,17 +6,15 @@ sends the state of its generators along with the batch. So workers change no bit
 
 from __future__ import annotations
 
-import ctypes
 import logging
 import multiprocessing
-import os
 import pickle
 import random
 import shutil
-import signal
 import tempfile
 import warnings
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from multiprocessing.connection import wait
 from pathlib import Path
@@ -31,6 +29,8 @@ from torch.utils.data._utils.signal_handling import _remove_worker_pids
 from taskgraph.errors import TaskgraphError
 from taskgraph.graph.random_streams import seed_of
 from taskgraph.state import random_state
+from taskgraph.system.child_process import ChildProcess, end_children, stop_signals_blocked
+from taskgraph.system.child_usage import CHILD_USAGE
 from taskgraph.training.batches import BatchPlan, Indices
 from taskgraph.training.recipe import Recipe
 
@@ -40,7 +40,6 @@ _MOST_DEATHS = 3
 """A job ends if workers die this often while it waits for one micro-batch."""
 _LONGEST_DIRECTORY = 75
 """The whole path of a socket has at most 107 bytes."""
-_PR_SET_PDEATHSIG = 1
 
 
 def seed_micro_batch(recipe: Recipe, step: int, task: int, number: int = 0) -> None:
@@ -55,9 +54,27 @@ def load(recipe: Recipe, data: Any, indices: Indices) -> Any:
         if all(type(one) is torch.Tensor and one.layout is torch.strided and one.is_contiguous() for one in tensors):
             rows = [tensor.index_select(0, torch.from_numpy(indices).to(tensor.device)) for tensor in tensors]
             return rows if type(data) is TensorDataset else rows[0]
+    with _one_thread():
+        return (recipe.collate or default_collate)(samples_of(data, indices))
+
+
+def samples_of(data: Any, indices: Indices) -> Any:
+    """Return the samples before they are collated."""
     numbers = indices.tolist()
-    samples = data.__getitems__(numbers) if getattr(data, "__getitems__", None) else [data[at] for at in numbers]
-    return (recipe.collate or default_collate)(samples)
+    return data.__getitems__(numbers) if getattr(data, "__getitems__", None) else [data[at] for at in numbers]
+
+
+@contextmanager
+def _one_thread() -> Iterator[None]:
+    """Round as a worker does. It cannot have the rank's threads, since those of OpenMP do not survive a fork."""
+    if (threads := torch.get_num_threads()) == 1:
+        yield
+        return
+    torch.set_num_threads(1)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(threads)
 
 
 def on_device(batch: Any, device: Any) -> Any:
@@ -79,6 +96,7 @@ class Workers:
         self._recipe, self._plan, self._tasks = recipe, plan, tasks
         self._directory = directory if len(str(directory)) < _LONGEST_DIRECTORY else None
         self._iterator: Any = None
+        self._children: list[ChildProcess] = []
         self._ready: dict[tuple[int, int], tuple[Any, Any]] = {}
 
     def get(self, step: int, task: int) -> Any:
@@ -110,27 +128,32 @@ class Workers:
         """End the processes."""
         iterator, self._iterator = self._iterator, None
         self._ready.clear()
+        end_children(self._children)  # a recovery must not wait for the batches that they have begun
         if iterator is not None:
-            for worker in iterator._workers:  # a recovery must not wait for the batches that they have begun
-                worker.kill()
             iterator._workers_done_event = _NoEvent()
-            iterator._shutdown_workers()
+            with CHILD_USAGE.own_child():
+                iterator._shutdown_workers()
             shutil.rmtree(self._sockets, ignore_errors=True)
 
     def _start(self, step: int) -> None:
         self._sockets = tempfile.mkdtemp(dir=self._directory)
-        with warnings.catch_warnings(action="ignore"):  # of more workers than cores, and of a fork with threads
+        self._children = [ChildProcess(shares_cpus=False) for _ in range(self._recipe.workers)]
+        with warnings.catch_warnings(), stop_signals_blocked():
+            # The workers inherit these filters, so they must hide nothing else.
+            warnings.filterwarnings("ignore", "This DataLoader will create|This process .* is multi-threaded")
             loader = DataLoader(
                 _MicroBatches(self._recipe),
                 batch_size=None,
                 sampler=self._orders(step),
                 collate_fn=dict,
                 num_workers=self._recipe.workers,
-                worker_init_fn=partial(_prepare_worker, os.getpid(), self._sockets),
+                worker_init_fn=partial(_prepare_worker, self._children, self._sockets),
                 multiprocessing_context="fork",
                 generator=torch.Generator(),
             )
             self._iterator = iter(loader)
+        for child, worker in zip(self._children, self._iterator._workers, strict=True):
+            child.started(worker.pid)
         # PyTorch's handler of SIGCHLD would raise at any point of the main thread, also within the engine.
         _remove_worker_pids(id(self._iterator))
         self._iterator._worker_pids_set = False
@@ -174,12 +197,6 @@ class _MicroBatches:
         return {(step, task): (batch, torch.frombuffer(bytearray(generators), dtype=torch.uint8))}
 
 
-def _prepare_worker(rank_pid: int, sockets: str, number: int) -> None:
-    """Let a worker die with its rank, and not from a signal that asks the job to stop."""
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL))
-    if os.getppid() != rank_pid:
-        os._exit(1)
+def _prepare_worker(children: Sequence[ChildProcess], sockets: str, number: int) -> None:
+    children[number].enter()
     vars(multiprocessing.current_process())["_config"]["tempdir"] = sockets
-    signal.set_wakeup_fd(-1)
-    for stop in signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2:
-        signal.signal(stop, signal.SIG_IGN)

@@ -4,6 +4,8 @@ import multiprocessing
 import os
 import random
 import signal
+import subprocess
+import warnings
 
 import numpy as np
 import pytest
@@ -11,6 +13,8 @@ import torch
 from torch import nn
 
 import taskgraph as tg
+from taskgraph.system.child_process import is_unharmed_by
+from taskgraph.system.processes import Process
 
 
 class Augmented:
@@ -79,3 +83,38 @@ def test_data_that_reads_the_declared_state_is_loaded_in_the_rank(caplog):
 
     assert with_curriculum(2) == with_curriculum(0)
     assert "workers= has no effect" in caplog.text
+
+
+def test_a_worker_has_the_filters_of_the_script():
+    warnings.simplefilter("error", RuntimeWarning)
+    with pytest.raises(RuntimeWarning, match="divide by zero"):
+        weights(Augmented(lambda index: 1 / np.float64(0)), 1)
+
+
+def test_a_worker_can_terminate_its_subprocess(tmp_path):
+    def decode(index):
+        if index == 30:
+            with subprocess.Popen(["sleep", "5"]) as decoder:
+                decoder.terminate()
+            (tmp_path / "status").write_text(str(decoder.returncode))
+
+    weights(Augmented(decode), 1)
+    assert int((tmp_path / "status").read_text()) == -signal.SIGTERM
+
+
+def test_workers_change_no_bit_in_a_rank_with_threads():
+    options = {"threads": 2, "collate": lambda rows: torch.stack(rows) + torch.randn(100_000).sum() / 100}
+    assert weights(Augmented(), 0, **options) == weights(Augmented(), 1, **options)
+
+
+def test_workers_survive_sigterm_and_do_not_make_the_step_suspect(caplog):
+    unharmed = tg.scratch([])
+
+    def signal_workers(trainer):
+        for worker in multiprocessing.active_children():
+            os.kill(worker.pid, signal.SIGTERM)
+            unharmed.append(is_unharmed_by(Process.of(worker.pid), signal.SIGTERM))
+
+    weights(Augmented(), 2, after_step=signal_workers)
+    assert set(unharmed) == {True}
+    assert "died" not in caplog.text
