@@ -3,6 +3,9 @@
 The search follows the program's own classes and functions with their global variables, and PyTorch's modules and data
 sets. In other objects, such as loggers and progress bars, it only looks for random number generators and for objects
 of the former kinds.
+
+`taskgraph.state.globals` says what code can reach. Checkpoints store paths that depend on the order of this search, so
+it first names the parts of functions that these paths use, and only then follows everything else.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ from __future__ import annotations
 import io
 import logging
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -22,7 +25,7 @@ import torch
 
 from taskgraph.state import random_state
 from taskgraph.state.adapter import SCRATCH_OBJECTS
-from taskgraph.state.globals import variables_used
+from taskgraph.state.globals import _functions_of, _wrapped_by, variables_used
 from taskgraph.state.kinds import SCRATCH, kind_of
 from taskgraph.state.mapped import mapped_file
 from taskgraph.state.origin import is_of_program
@@ -63,7 +66,7 @@ class Scan:
     Attributes
     ----------
     digested
-        The holders that count in the digests of checkpoints: all but those behind nested or locally imported modules.
+        The holders that count in the digests of checkpoints: those that the first part of the search has found.
     saved_objects
         What `saved` leads to without passing a global variable, by id.
     reaches_known
@@ -78,11 +81,12 @@ class Scan:
         self._seen: dict[object, object] = {}  # keeps the objects alive, so that no id is used twice
         self._saved = deque(_Visit(name, value, is_saved=True) for name, value in saved.items())
         self._others = deque(_Visit(name, value) for name, value in others.items())
-        self._distant = deque[tuple[Mapping[str, Any], str]]()
+        self._distant = deque[Callable[[], None]]()
         self._search()
         self.digested = list(self.holders)
         while self._distant:
-            self._variable(*self._distant.popleft())
+            with suppress(Exception):
+                self._distant.popleft()()
             self._search()
 
     def _search(self) -> None:
@@ -156,6 +160,7 @@ class Scan:
 
     def _code(self, visit: _Visit) -> None:
         path, value = visit.path, visit.value
+        self._distant.append(partial(self._other_parts, visit))
         if isinstance(value, MethodType):
             self._follow([(f"{path}.__self__", value.__self__), (path, value.__func__)], visit)
         elif isinstance(value, partial):
@@ -173,6 +178,18 @@ class Scan:
         else:
             self._follow([(path, getattr(value, "__wrapped__", None))], visit)
             self._closure_of_library(_Visit(path, value, depth_in_library=visit.depth_in_library + 1))
+
+    def _other_parts(self, visit: _Visit) -> None:
+        """Follow what `_code` has not, such as keyword defaults, setters and the functions within a library's."""
+        value = visit.value
+        if isinstance(value, type):
+            members = (one for cls in value.__mro__ if _is_users(cls.__module__) for one in vars(cls).values())
+            parts = [function for one in members for function in _functions_of(one)]
+        else:
+            parts = list(_wrapped_by(value))
+            if isinstance(value, FunctionType) and not _is_users(value.__globals__.get("__name__")):
+                parts = [one for one in parts if isinstance(one, FunctionType)]
+        self._follow(((visit.path, part) for part in parts), _Visit(visit.path, value))
 
     def _closure_of_library(self, visit: _Visit) -> None:
         """Follow what a library's function has captured, such as the average that its hook updates."""
@@ -192,7 +209,7 @@ class Scan:
         self._follow([(f"{function.__name__}.__defaults__", function.__defaults__)], visit)
         for variables, name, depth in variables_used(function.__code__, function.__globals__):
             if depth > 1:
-                self._distant.append((variables, name))
+                self._distant.append(partial(self._variable, variables, name))
             else:
                 self._variable(variables, name)
 
