@@ -27,6 +27,7 @@ from taskgraph.training.environment import advice_on_devices, advice_on_hooks, a
 from taskgraph.training.handover import Handover
 from taskgraph.training.holders import digest_of
 from taskgraph.training.learner import Learner
+from taskgraph.training.objective import OBJECTIVE, digest_of_objective
 from taskgraph.training.process import TrainingProcess
 from taskgraph.training.resuming import Resumer, beginning_in
 from taskgraph.training.saved import SavedTraining
@@ -70,6 +71,7 @@ class TrainerDefinition(GraphDefinition):
             weights = digest_of(training.parameters.by_name)
             constants = checksum(repr(sorted(self._audit.constants().items())))
             self._began = TrialStart(weights, digest_of(process.recipe.data), constants, *settings.digests())._asdict()
+            self._began[OBJECTIVE] = digest_of_objective(process.recipe, trainer)
 
     def _build_learner(self, task_id: TaskId) -> Learner:
         return Learner(self._process, self._saved, self._audit, self._handover)
@@ -103,6 +105,7 @@ class TrainerDefinition(GraphDefinition):
                 job.is_finished,
                 fits,
                 (job.manifest.epochs or 0) < config.epochs,
+                job.began.get(OBJECTIVE) in (None, self._began[OBJECTIVE]),
             )
         choice = choose(own, len(used) + 1, trials, used, insists=config.resume in ("require", "changed"))
         if choice.kept is not None:

@@ -17,6 +17,7 @@ from taskgraph.errors import UsageError
 from taskgraph.graph.objects import ObjectState
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.protocol.checkpoints import Manifest, share_of, template_of
+from taskgraph.protocol.paths import listed
 from taskgraph.snapshots.object_index import ObjectIndex
 from taskgraph.snapshots.replica import Replica
 from taskgraph.state.entries import Missing
@@ -102,8 +103,15 @@ class Resumer:
         self._saved.apply(state)
         if not self.applies_edits:
             return ["keeps the saved settings, because its optimizer was already in use. To edit them, use a new one"]
-        edits = self._settings.apply_edits()
-        return [f"the script's edits apply from here on: {'; '.join(edits)}"] if edits else []
+        notes = []
+        if buffers := self._settings.overridden_buffers():
+            notes.append(
+                f"the saved buffers replace the script's new values of {listed(buffers)}. To change a buffer, assign "
+                "it in after_step, or start from scratch with resume='never'"
+            )
+        if edits := self._settings.apply_edits():
+            notes.append(f"the script's edits apply from here on: {'; '.join(edits)}")
+        return notes
 
     def _state_of_task(self, store: CheckpointStore, manifest: Manifest, task: TaskId) -> tuple[dict[str, Any], Slices]:
         own: dict[str, Any] = {"buffers": {}, "optimizer": {}}

@@ -24,6 +24,7 @@ from taskgraph.errors import UsageError
 from taskgraph.protocol.paths import listed
 from taskgraph.state.digest import checksum
 from taskgraph.state.entries import Missing
+from taskgraph.training.buffers import digests_of
 from taskgraph.training.holders import PLAIN, UNSET, ArrayCopy, Elements, Holder, HookTable, StreamPosition
 from taskgraph.training.layout import ParameterLayout
 from taskgraph.training.scan import Scan
@@ -32,6 +33,7 @@ from taskgraph.training.training import Training
 _DERIVED = re.compile(r"\._last_lr|\.base_lrs|\.step$|\['initial_lr'\]|\['params'\]")
 """Settings that follow from others, and need no mention."""
 _FORM, _TRAINED = "the form of ", ".requires_grad"
+_BUFFER = "the initial value of "
 _MOST_LISTED = 12
 _LARGEST_SETTING = 1 << 46
 """A larger integer is taken for a hash or an address, which differs between runs without any edit."""
@@ -67,7 +69,12 @@ class ScriptSettings:
             # A lambda may read the length of its schedule from a global variable.
             self._holders[name] = [one for one in scan.digested if _has_settings(one, name in self._schedules)]
         self._settings = dict(self._find())
-        self.recorded = json.dumps({path: setting.text for path, setting in self._settings.items()})
+        self._buffers = self._digests_of_buffers()
+        self.recorded = json.dumps({path: setting.text for path, setting in self._settings.items()} | self._buffers)
+
+    def _digests_of_buffers(self) -> dict[str, str]:
+        buffers = digests_of(self._training.buffers.of_model())
+        return {_BUFFER + name: f"{digest:x}" for name, digest in buffers.items()}
 
     def _find(self) -> Iterator[tuple[str, _Setting]]:
         training, recipe = self._training, self._training.recipe
@@ -144,6 +151,15 @@ class ScriptSettings:
                     f"{before.get(path, 'missing')} in the checkpoint. Undo that edit, or start a new job with another "
                     "name=; tg.load_checkpoint(path)[0]['training.model'] has the saved weights"
                 )
+
+    def overridden_buffers(self) -> list[str]:
+        """Return the buffers with which the script begins differently. Call this before `apply_edits`.
+
+        They keep their saved values: a random projection without a seed looks like an edit, but the weights need it.
+        """
+        before, restored = json.loads(self._training.progress.settings), self._digests_of_buffers()
+        paths = (path for path, own in self._buffers.items() if own not in (before.get(path, own), restored.get(path)))
+        return [path.removeprefix(_BUFFER) for path in paths]
 
     def apply_edits(self) -> list[str]:
         """Assign the edited settings, once the objects are restored. Return a description of each change."""

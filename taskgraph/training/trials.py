@@ -4,6 +4,7 @@
 2. Otherwise the script may have been edited. Its job is the newest one that had the same position in the program.
 3. An unfinished job is resumed with the edits, unless a sweep has gone on past it.
 4. A finished job with other settings is continued only on request. Otherwise it is kept, and the new one starts afresh.
+5. The earlier jobs of this run are other trials. One is continued only on request, or by another attempt at it.
 """
 
 from __future__ import annotations
@@ -44,6 +45,8 @@ class SavedTrial(NamedTuple):
         Whether the options of the new job allow a resume from it.
     is_shorter
         Whether the new job has more steps.
+    has_same_objective
+        See `taskgraph.training.objective`. True if the checkpoint does not tell.
     """
 
     began: TrialStart | None
@@ -52,6 +55,7 @@ class SavedTrial(NamedTuple):
     is_finished: bool
     fits: bool = True
     is_shorter: bool = False
+    has_same_objective: bool = True
 
 
 class Choice(NamedTuple):
@@ -66,16 +70,18 @@ def choose(
 ) -> Choice:
     """Choose the number of a job. `used` are those of this run's earlier jobs, and `insists` asks to continue one."""
 
-    def is_equal(trial: SavedTrial) -> bool:
+    def is_equal(number: int, trial: SavedTrial) -> bool:
+        if number in used and not insists and (trial.is_finished or trial.began != own):
+            return False
         began = trial.began._replace(lengths=own.lengths) if trial.began and trial.is_shorter else trial.began
-        return trial.fits and began == own
+        return trial.fits and trial.has_same_objective and began == own
 
     def is_edited(number: int, trial: SavedTrial) -> bool:
         if number in used:  # as in a notebook
             return insists and trial.began is not None and trial.began.weights == own.weights
         return trial.position == position
 
-    if equal := [number for number, trial in trials.items() if is_equal(trial)]:
+    if equal := [number for number, trial in trials.items() if is_equal(number, trial)]:
         return Choice(min(equal, key=lambda one: (trials[one].began != own, trials[one].position != position, one)))
     free = next(number for number in count(1) if number not in trials and number not in used)
     if not (edited := [number for number, trial in trials.items() if is_edited(number, trial)]):
@@ -85,6 +91,7 @@ def choose(
     trial = trials[number]
     if insists or trial.began is None:
         return Choice(number)
-    has_same_settings = trial.began.rates == own.rates and (trial.is_shorter or trial.began.lengths == own.lengths)
+    has_same_lengths = trial.is_shorter or trial.began.lengths == own.lengths
+    has_same_settings = trial.has_same_objective and trial.began.rates == own.rates and has_same_lengths
     is_newest = all(other.written <= trial.written for one, other in trials.items() if one not in used)
     return Choice(number) if has_same_settings or (is_newest and not trial.is_finished) else Choice(free, number)

@@ -214,3 +214,38 @@ def test_a_stop_and_a_resume_are_reported_in_steps(tmp_path, capfd):
     Script().train(tmp_path)
     said = capfd.readouterr().err
     assert "to resume at step 4" in said and "goes on at step 4" in said
+
+
+def trial(folder, criterion, activation, steps):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(5, 5), activation()).double()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    options = {"steps": steps, "schedule": lr_scheduler.CosineAnnealingLR(optimizer, steps), "checkpoint": folder}
+    tg.Trainer(model, optimizer, DATA, lambda net, x: criterion(net(x), x), batch_size=6, tasks=2, **options).start()
+    return model[0].weight.tolist()
+
+
+@pytest.mark.parametrize("skips_finished", [False, True])
+@pytest.mark.parametrize("second", [(nn.L1Loss(), nn.Tanh), (nn.MSELoss(), nn.Sigmoid)])
+def test_a_longer_trial_with_another_loss_or_activation_starts_afresh(tmp_path, second, skips_finished):
+    trial(tmp_path, nn.MSELoss(), nn.Tanh, 2)
+    if skips_finished:
+        same_name._finished.clear()
+        definition._started.clear()
+    assert trial(tmp_path, *second, 4) == trial(None, *second, 4)
+
+
+@pytest.mark.parametrize(("options", "first_step"), [({}, 1), ({"resume": "require"}, 4)])
+def test_a_longer_trial_of_the_same_run_continues_only_on_request(tmp_path, options, first_step):
+    Script(steps=3).train(tmp_path)
+    assert Script(steps=5).train(tmp_path, is_new_program=False, **options).made[0] == first_step
+
+
+def test_an_edited_buffer_is_named(tmp_path, caplog):
+    for value, stop_at in (1.0, 2), (1.0, 4), (2.0, None):
+        assert "saved buffers" not in caplog.text
+        script = Script()
+        script.model.register_buffer("temperature", torch.tensor(value))
+        script.train(tmp_path, stop_at)
+    assert "the saved buffers replace the script's new values of model.temperature" in caplog.text
+    assert script.model.temperature == 1
