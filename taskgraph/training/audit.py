@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import io
 import sys
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager, redirect_stdout, suppress
 from functools import partial
 from numbers import Number
@@ -26,8 +26,10 @@ from taskgraph.snapshots.replica import Replica
 from taskgraph.state import seeds
 from taskgraph.state.gaps import MOST_FINDINGS, Gap, GapReporter
 from taskgraph.training.batches import Indices
+from taskgraph.training.buffers import differs_only_at_end, digests_of
 from taskgraph.training.holders import PLAIN, UNSET, ArrayCopy, ChangedValue, StreamPosition, digest_of
 from taskgraph.training.loading import load, seed_micro_batch
+from taskgraph.training.loss_check import LossCheck
 from taskgraph.training.losses import split_weight
 from taskgraph.training.parameters import modules_of
 from taskgraph.training.process import TrainingProcess
@@ -39,7 +41,8 @@ _SAMPLE = 256
 _DEPENDS = "the result depends on the number of ranks, and differs after a failure"
 _DRAW_GLOBALLY = "Draw from the global generators (torch.rand, np.random.rand, random.random), which the trainer seeds"
 _MAKE_A_BUFFER = (
-    "Compute it from trainer.step, make it a buffer of the model, or pass it in state= and change it in after_step"
+    "Compute it from trainer.step, make it a buffer of the model without persistent=False, or pass it in state= and "
+    "change it in after_step"
 )
 
 
@@ -57,6 +60,7 @@ class TrainerAudit:
         self._functions = {"loss": recipe.loss, "metrics": recipe.metrics, "eval_data": recipe.eval_data}
         self._changed_by_calls: dict[object, ChangedValue] = {}
         self._first_step = self._next_step = self._next_evaluation = 0
+        self._can_undo_calls = True
 
         self._of_tasks = self._scan()
         known = {id(trainer), *self._of_tasks.saved_objects}
@@ -166,6 +170,7 @@ class TrainerAudit:
         """Audit the micro-batch that task 0 has just computed. `number` is that of `seed_micro_batch`."""
         own = self._before.changes()
         del self._before
+        self._can_undo_calls &= all(change.holder.can_write for change in own)
         for change in own:
             if change.holder.is_saved:  # the others are compared with the start, but updates may change these
                 self._changed_by_calls.setdefault(change.place, change)
@@ -189,6 +194,7 @@ class TrainerAudit:
         parameters, now = self._process.training.parameters.by_name, self._sample_weights()
         if self.reasons or not (changed := differing(self._weights, now)):
             return
+        self._can_undo_calls = False
         copies = {name: parameters[name].detach().clone() for name in changed}
         trial([])
         moved = differing(now, self._sample_weights())
@@ -244,30 +250,35 @@ class TrainerAudit:
 
         Returns a digest of the result, or None after an exception, and the values that the call has assigned.
         """
-        result, assigned = None, {}
-        with _undone(undone):
-            before = self._scan()
-            with suppress(Exception), redirect_stdout(io.StringIO()), self._process.training.buffers.replaced_by({}):
-                seed_micro_batch(self._recipe, self._process.step.number, 0, number)
-                result = self._digest_of_call(load(self._recipe, data, indices), is_evaluation=bool(number))
+        result = None
+        with _undone(undone), self._isolated(self._scan()) as assigned, suppress(Exception):
+            seed_micro_batch(self._recipe, self._process.step.number, 0, number)
+            result = self._digest_of_call(load(self._recipe, data, indices), is_evaluation=bool(number))
+        return result, assigned
+
+    @contextmanager
+    def _isolated(self, before: Scan) -> Iterator[dict[Any, Any]]:
+        """Hide the output of the user's code, and undo its changes. The dict then has the values that it assigned."""
+        training, assigned = self._process.training, dict[Any, Any]()
+        try:
+            with redirect_stdout(io.StringIO()), training.buffers.replaced_by({}):
+                yield assigned
+        finally:
+            for parameter in training.parameters.by_name.values():
+                parameter.grad = None
             for change in before.changes():
                 if change.holder.can_write:
                     assigned[change.place] = change.holder.read().get(change.key)
                     change.holder.write(change.key, change.before)
-        return result, assigned
 
     def _digest_of_call(self, batch: Any, *, is_evaluation: bool) -> int:
         if is_evaluation:
             return digest_of(self._process.call(self._recipe.metrics, batch))
         parameters = self._process.training.parameters.by_name.values()
-        try:
-            loss, weight = split_weight(self._process.call(self._recipe.loss, batch), "loss")
-            if loss.requires_grad:
-                loss.backward()
-            return digest_of([loss.item(), weight, *(digest_of(parameter.grad) for parameter in parameters)])
-        finally:
-            for parameter in parameters:
-                parameter.grad = None
+        loss, weight = split_weight(self._process.call(self._recipe.loss, batch), "loss")
+        if loss.requires_grad:
+            loss.backward()
+        return digest_of([loss.item(), weight, *(digest_of(parameter.grad) for parameter in parameters)])
 
     def load_again(self, of_worker: Any, indices: Indices) -> Any:
         """Load the micro-batch of task 0 in the rank, where its changes can be seen, and compare it with a worker's."""
@@ -281,19 +292,59 @@ class TrainerAudit:
             self.add_finding("a batch of data", why, remedy)
         return batch
 
+    # ---- whether micro-batches add up to their batch ----
+
+    def check_micro_batches(self, indices: Indices, buffers: Mapping[str, Any]) -> None:
+        """Test the loss in the first step of a run, given the samples and the new buffers of task 0."""
+        process, recipe = self._process, self._recipe
+        is_due = process.step.number == process.training.progress.first_step and recipe.tasks > 1
+        if not is_due or self.reasons or not self._can_undo_calls:
+            return
+        with suppress(Exception):  # the program has refused the experiment
+            process.buffers_of_samples = self._buffers_of_samples(indices, buffers)
+        # The halves of a batch would not have their own parts of such buffers.
+        if recipe.check_loss and not process.buffers_of_samples:
+            LossCheck(process, partial(self._isolated, self._scan())).run()
+
+    def _buffers_of_samples(self, indices: Indices, own: Mapping[str, Any]) -> set[str]:
+        """Return the buffers in which another last sample changes only the last row."""
+        recipe, buffers = self._recipe, self._process.training.buffers
+        fitting = {name: own[name] for name in digests_of(own) if len(indices) in own[name].shape}
+        if len(indices) < 2 or not (names := buffers.differing_from(fitting)):
+            return set()
+        with self._isolated(self._scan()):
+            seed_micro_batch(recipe, self._process.step.number, 0)
+            self._process.call(recipe.loss, load(recipe, recipe.data, np.append(indices[:-1], indices[0])))
+            other = buffers.of_model()
+        return {name for name in names if differs_only_at_end(own[name], other[name], len(indices))}
+
     # ---- what updates change ----
 
     def _look_at_updates(self) -> None:
         shapes = {tuple(one.shape) for one in self._process.training.parameters.by_name.values()} - {()}
         by_object: dict[str, list[ChangedValue]] = {}
+        stepped = {id(one) for one in (*self._recipe.optimizers, *self._recipe.schedules)}
+        for name, value in vars(self._trainer).items():
+            if isinstance(value, torch.optim.Optimizer) and id(value) not in stepped:
+                self._report_replacement(f"trainer.{name}")
         for change in self._of_updates.changes():
-            by_object.setdefault(change.path.partition(".")[0].partition("[")[0], []).append(change)
+            if id(change.before) in stepped:
+                self._report_replacement(change.path)
+            else:
+                by_object.setdefault(change.path.partition(".")[0].partition("[")[0], []).append(change)
         for name, changes in by_object.items():
             if any(_is_training_state(change, shapes) for change in changes):
                 why = f"changed after a step ({changes[0].path}), and not saved: a failure would lose the change"
                 self.add_finding(name, why, "Pass it in state=")
             elif not all(change.path in self._said for change in changes):
                 self._ask(name, "after_step, after_eval or a hook")
+
+    def _report_replacement(self, path: str) -> None:
+        self._process.warn(
+            path,
+            f"assigning {path} has no effect: the trainer steps the optimizers and schedules that it was created with. "
+            "Change their param_groups in place, or continue with a second trainer",
+        )
 
     def _look_at_sampler(self) -> None:
         sampler, passes = self._recipe.sampler, self._process.step.number // self._recipe.batches.steps_per_pass

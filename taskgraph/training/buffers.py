@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
@@ -100,14 +100,23 @@ def digests_of(buffers: Mapping[str, Any]) -> dict[str, int]:
     return {name: digest_of(buffer) for name, buffer in buffers.items() if not name.endswith(_OF_BATCH_NORM)}
 
 
-def advice_on_buffers(tasks: Sequence[Mapping[str, int]]) -> str | None:
-    """Return a warning if the buffers of some tasks have different digests."""
-    if not (names := [name for name in tasks[0] if len({task.get(name) for task in tasks}) > 1]):
+def differs_only_at_end(one: Any, other: Any, length: int) -> bool:
+    """Return whether two buffers differ, and only at the last index of an axis with some length."""
+    changed = (one != other).nonzero()
+    axes = (axis for axis, size in enumerate(one.shape) if size == length)
+    return bool(len(changed)) and any((changed[:, axis] == length - 1).all() for axis in axes)
+
+
+def advice_on_buffers(tasks: Sequence[Mapping[str, int]], of_samples: Container[str]) -> str | None:
+    """Return a warning if the buffers of some tasks have different digests, other than those `of_samples`."""
+    names = [name for name in tasks[0] if name not in of_samples and len({task.get(name) for task in tasks}) > 1]
+    if not names:
         return None
     return (
         f"the forward pass updates the buffers {listed(names)} from its samples. Each task has its own copy, which "
-        "sees only its own micro-batches, so the result differs from a plain loop's. To avoid that, use tasks=1, "
-        "learn these values by their gradient, or write a graph that sums the updates"
+        "sees only its own micro-batches. That is right for a hidden state of each sample, but a statistic of the "
+        "batch differs from a plain loop's. To avoid that, use tasks=1, learn these values by their gradient, or "
+        "write a graph that sums the updates"
     )
 
 

@@ -136,6 +136,7 @@ class Learner(Task):
             self.buffers.clear()  # they have missed a forward pass, and catch up with the model's
         if self._is_audited:
             self._audit.after_micro_batch(self._recipe.data, indices, 0)
+            self._audit.check_micro_batches(indices, self.buffers)
 
         used = flat.used if flat else [False] * (len(training.layout.sliced) + len(training.layout.whole))
         totals = Totals(

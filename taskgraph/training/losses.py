@@ -1,4 +1,8 @@
-"""Read what the user's loss function returns, and notice a loss that is not a mean over the samples."""
+"""Read what the user's loss function returns, and notice a loss that is not a mean over the samples.
+
+`taskgraph.training.loss_check` tests that on a few samples. The divisors cover what it cannot decide, such as a loss
+with NumPy's noise, or ignored labels that are too rare to be among its samples.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +18,7 @@ from taskgraph.errors import UsageError
 
 _IGNORED_LABEL = -100
 _MEAN, _SUM = 1, 2  # how autograd stores the argument ``reduction``
+_TO_ACCEPT = "To accept the difference, pass check_loss=False"
 
 
 def split_weight(returned: Any, source: str) -> tuple[Any, float | None]:
@@ -84,13 +89,24 @@ def divisors_of(loss: Any, batch: Any, samples: int) -> Divisors:
     )
 
 
+def advice_on_difference(difference: float, samples: int) -> str:
+    """Return the warning for a relative difference between the gradient of some samples and that of their halves."""
+    return (
+        f"the micro-batches do not add up to the whole batch: the gradient of {samples} samples differs by up to "
+        f"{100 * difference:.1f} % from the mean of their two halves, so a plain loop with this loss would train other "
+        "weights. If loss returns a sum, divide it by the number of samples that it gets, not by a constant. If it is "
+        "a mean over tokens, nodes or weighted classes, return (mean, denominator). If it relates samples to each "
+        f"other, as a contrastive loss does, use tasks=1 or write a graph. {_TO_ACCEPT}"
+    )
+
+
 def advice_on_weights(tasks: Sequence[Divisors]) -> str | None:
     """Return a warning if the losses of some tasks do not add up to the loss of their whole batch."""
     if len(tasks) > 1 and any(task.is_sum for task in tasks):
         return (
             "loss returns a sum (reduction='sum'), but the trainer averages the micro-batches, so the gradient is "
             f"about {len(tasks)} times smaller than in a plain loop. Divide the sum by the number of samples that loss "
-            "gets, and multiply it by batch_size to keep its scale"
+            f"gets, and multiply it by batch_size to keep its scale. {_TO_ACCEPT}"
         )
     columns: list[Sequence[float]] = list(zip(*(task.of_criteria for task in tasks), strict=False))
     for labels in zip(*(task.of_labels for task in tasks), strict=False):
@@ -102,6 +118,6 @@ def advice_on_weights(tasks: Sequence[Divisors]) -> str | None:
                 f"the loss is a mean over labels, but there are {min(column):.3g} per sample in one micro-batch and "
                 f"{max(column):.3g} in another, as happens with ignored labels (-100), padding or class weights. The "
                 "gradient is then not that of the whole batch. Let loss return its weight too, as in 'return loss, "
-                "(labels != -100).sum()' or 'return loss, class_weights[labels].sum()'"
+                f"(labels != -100).sum()' or 'return loss, class_weights[labels].sum()'. {_TO_ACCEPT}"
             )
     return None

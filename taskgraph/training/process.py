@@ -88,6 +88,10 @@ class TrainingProcess:
     output
         The context that takes what the user's code logs or defers now. None: that is dropped, because another process
         runs the same code, or because the call is only a check.
+    buffers_of_samples
+        The buffers with a part for each sample, such as a hidden state. They are meant to differ between tasks.
+    compares_divisors
+        False if the user accepts any loss, or if a test has shown that its divisors are misleading.
     directory
         That of the job on this host, under a launcher.
     tasks_cooperate
@@ -107,6 +111,8 @@ class TrainingProcess:
         self._may_draw = bool(self.recipe.schedules) or not all(map(is_elementwise, self.recipe.optimizers))
         self._modes: dict[Any, bool] = {}
         self._warned: set[str] = set()
+        self.compares_divisors = self.recipe.check_loss
+        self.buffers_of_samples: set[str] = set()
 
     def reset(self) -> None:
         """Drop what belongs to an interrupted step, or to the tasks that this process has run so far."""
@@ -186,9 +192,12 @@ class TrainingProcess:
         step.totals, step.used = Totals(*numbers[: len(Totals._fields)]), numbers[len(Totals._fields) :]
         if step.totals.weighted and step.totals.unweighted:
             raise UsageError("loss returned a weight for only some micro-batches of a step: return one for all")
-        for name, advise in ("divisors", advice_on_weights), ("digests", advice_on_buffers):
-            if name in common and (advice := advise([one for one in common[name] if one is not None])):
-                self.warn(name, advice)
+        divisors = [one for one in common.get("divisors", ()) if one is not None]
+        if divisors and self.compares_divisors and (advice := advice_on_weights(divisors)):
+            self.warn("loss", advice)
+        digests = [one for one in common.get("digests", ()) if one is not None]
+        if digests and (advice := advice_on_buffers(digests, self.buffers_of_samples)):
+            self.warn("buffers", advice)
         if layout.whole:
             total = common["whole"] if step.total is None else step.total.whole
             flat = torch.asarray(total, device=parameters.device, copy=True)  # aligned alike in every process
@@ -278,7 +287,7 @@ class TrainingProcess:
                 gradient = gradient.to_dense()
             parameters.by_name[name].grad = in_dtype_of(parameters.by_name[name], gradient)
         for optimizer in recipe.optimizers:
-            optimizer.step()
+            _step(optimizer)
         changed = {}
         for name, gradient in gradients.items():
             parameter = parameters.by_name[name]
@@ -335,3 +344,16 @@ class TrainingProcess:
         self.training.progress.metrics.update(numbers)
         if (ctx := self.step.contexts.get(0)) is not None:
             ctx.log(**numbers)
+
+
+def _step(optimizer: Any) -> None:
+    try:
+        optimizer.step()
+    except Exception as error:
+        # Nearly all optimizers accept a closure, so only a step shows that one insists on it.
+        if "closure" in str(error).lower() or "'NoneType' object is not callable" in str(error):
+            error.add_note(
+                f"The trainer passes no closure. If {type(optimizer).__name__} needs one, protect your own loop with "
+                "tg.steps instead."
+            )
+        raise

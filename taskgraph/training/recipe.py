@@ -33,6 +33,7 @@ class Recipe:
     autocast: Any
     shard_optimizer: bool | None
     deterministic: bool
+    check_loss: bool
 
     eval_data: Any
     eval_every: int

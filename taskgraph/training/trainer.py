@@ -87,6 +87,9 @@ class Trainer(Job):
         By default they are divided if more than 262,144 weights are trained.
     deterministic
         Whether to use PyTorch's deterministic kernels during `start`. Without them, the bits may differ between runs.
+    check_loss
+        Whether to test, by some extra calls of `loss` in the first step, that micro-batches add up to their batch.
+        False accepts a loss for which they do not, without a warning.
     name, **options
         As for `Job`, but ``backups`` is 1 by default. Options that count epochs count steps of the optimizer.
 
@@ -142,6 +145,7 @@ class Trainer(Job):
         after_eval: Callable[[Trainer, dict[str, Any]], Mapping[str, SupportsFloat] | None] | None = None,
         shard_optimizer: bool | None = None,
         deterministic: bool = True,
+        check_loss: bool = True,
         name: str = "training",
         **options: Any,
     ) -> None:
@@ -188,6 +192,7 @@ class Trainer(Job):
             autocast=autocast,
             shard_optimizer=shard_optimizer,
             deterministic=deterministic,
+            check_loss=check_loss,
             eval_data=eval_data,
             eval_every=eval_every or batches.steps_per_pass,
             metrics=metrics or loss,

@@ -90,6 +90,7 @@ def trained(model, optimizer, schedule, data, **options):
 
     options = {"batch_size": BATCH, "tasks": TASKS, "steps": STEPS, "clip_norm": 0.9, "progress": "off"} | options
     options.setdefault("shard_optimizer", True)
+    options["check_loss"] = False  # its calls would add to the seeds
     trainer = tg.Trainer(model, optimizer, data, loss, schedule=schedule, strict=True, **options)
     assert trainer.start() == 0
     return model, seeds
@@ -133,8 +134,8 @@ def test_the_log_has_the_losses_by_samples_and_the_evaluations(tmp_path):
 @pytest.mark.parametrize("shards", [True, False])
 def test_a_checkpoint_has_the_model_and_continues_to_the_same_bits(tmp_path, shards, caplog):
     right = trained(*prepared(torch.optim.AdamW), shard_optimizer=shards)[0].state_dict()
-    for steps in 2, STEPS:
-        trained(*prepared(torch.optim.AdamW), shard_optimizer=shards, steps=steps, checkpoint=tmp_path)
+    for steps, resume in (2, "auto"), (STEPS, "require"):
+        trained(*prepared(torch.optim.AdamW), shard_optimizer=shards, steps=steps, checkpoint=tmp_path, resume=resume)
     saved = tg.load_checkpoint(tmp_path)[1]
     torch.testing.assert_close(saved["training.model"], dict(right), rtol=0, atol=0)
     assert bool(saved["optimizer"]) == shards
@@ -186,7 +187,7 @@ def test_a_buffer_that_is_loaded_before_the_start_or_changed_after_a_step_reache
 
     options = {"shuffle": False, "after_step": lambda trainer: trainer.step == 2 and model.total.mul_(10)}
     data, optimizer = torch.tensor([[1.0], [2.0]]), torch.optim.SGD(model.parameters())
-    trainer = tg.Trainer(model, optimizer, data, loss, batch_size=2, tasks=2, steps=3, **options)
+    trainer = tg.Trainer(model, optimizer, data, loss, batch_size=2, tasks=2, steps=3, check_loss=False, **options)
     model.total.fill_(5)
     assert trainer.start() == 0
     assert sorted(seen) == [6, 7, 7, 9, 71, 72]

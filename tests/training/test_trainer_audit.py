@@ -1,5 +1,6 @@
 """The trainer names what would make a result wrong, and leaves harmless programs alone."""
 
+import copy
 import itertools
 import math
 
@@ -36,7 +37,7 @@ class Layer(nn.Linear):
 
 
 def temporary(self, x):
-    self.value = x.square().mean()
+    self.value = x.square().mean(1, keepdim=True)
     return x + self.value
 
 
@@ -161,7 +162,7 @@ def test_an_average_that_only_a_hook_of_a_library_refers_to_is_named():
 def test_a_buffer_that_follows_the_samples_of_each_task_is_named(caplog):
     model = Layer(running_mean)
     model.register_buffer("table", vars(model).pop("table"))
-    assert train(model) == 0
+    assert train(model, batch_size=4) == 0  # as many samples in a task as the table has rows
     assert "updates the buffers model.table from its samples" in caplog.text
 
 
@@ -203,8 +204,8 @@ def test_a_list_that_after_step_fills_is_a_question_and_ends_no_job(caplog):
         (lambda y, x: cross_entropy(y, (x[:, 0] > 1).long()), None),
     ],
 )
-def test_a_loss_that_is_no_mean_over_samples_gets_one_warning(criterion, advice, caplog):
-    assert train(loss=lambda model, x: criterion(model(x), x), batch_size=7) == 0
+def test_a_loss_that_is_no_mean_over_samples_gets_one_warning_even_if_noise_defeats_the_test(criterion, advice, caplog):
+    assert train(loss=lambda model, x: criterion(model(x + np.random.normal()), x), batch_size=7) == 0
     assert [advice in message for message in caplog.messages] == [True] * bool(advice)
 
 
@@ -244,3 +245,63 @@ def test_ranks_that_share_a_device_are_told_only_if_another_is_idle():
 
     assert "2 ranks on a train on cuda:0" in advice(0, 0)[0]
     assert not advice(0) and not advice(0, 1, 0)
+
+
+def recurrent(model, x):
+    hidden = model(x, model.hidden.clone())
+    model.hidden.copy_(hidden.detach())
+    return (hidden - x).square().mean()
+
+
+def test_a_hidden_state_in_a_buffer_equals_the_plain_loop_and_raises_no_alarm(caplog):
+    model = nn.GRUCell(3, 3)
+    plain = copy.deepcopy(model)
+    model.register_buffer("hidden", torch.zeros(4, 3))
+    plain.register_buffer("hidden", torch.zeros(8, 3))
+    for batch in DATA.split(8):
+        plain.zero_grad()
+        recurrent(plain, batch).backward()
+        torch.optim.SGD(plain.parameters(), 0.05).step()
+    assert train(model, recurrent, shuffle=False, steps=4) == 0
+    torch.testing.assert_close(model.weight_hh, plain.weight_hh)
+    assert not caplog.text
+
+
+def test_a_buffer_that_is_not_persistent_is_told_so():
+    model = nn.GRUCell(3, 3)
+    model.register_buffer("hidden", torch.zeros(4, 3), persistent=False)
+    with pytest.raises(tg.UsageError, match=r"model\.hidden .* without persistent=False"):
+        train(model, recurrent)
+
+
+def test_an_optimizer_that_is_replaced_after_a_step_is_named(caplog):
+    model = nn.Linear(3, 3)
+    optimizer = torch.optim.Adam(model.parameters())
+
+    def switch(trainer):
+        nonlocal optimizer
+        trainer.optimizer = optimizer = torch.optim.SGD(model.parameters())
+
+    tg.Trainer(model, optimizer, DATA, squares, batch_size=8, tasks=2, steps=2, after_step=switch).start()
+    assert "assigning optimizer has no effect" in caplog.text
+    assert "assigning trainer.optimizer has no effect" in caplog.text
+
+
+def test_an_optimizer_that_needs_a_closure_is_pointed_to_steps():
+    class Searching(torch.optim.SGD):
+        def step(self, closure=None):
+            closure()
+
+    model = nn.Linear(3, 3)
+    with pytest.raises(TypeError, match=r"If Searching needs one, protect your own loop with tg\.steps"):
+        tg.Trainer(model, Searching(model.parameters()), DATA, squares, batch_size=8, tasks=2, steps=1).start()
+
+
+def test_a_generator_behind_a_keyword_default_and_a_wrapper_of_a_library_is_named():
+    def loss(model, x, *, noise=NOISE):
+        return squares(model, x + noise.normal())
+
+    library = {"__name__": "json"}
+    exec("def wrap(function): return lambda *arguments: function(*arguments)", library)
+    with pytest.raises(tg.UsageError, match=r"noise.* is a random number generator"):
+        train(loss=library["wrap"](loss))
