@@ -102,7 +102,7 @@ class GapReporter:
         if is_new:
             self.gaps = self.gaps | {key: gap}
         if self.is_strict and may_raise:
-            self.refusal = UsageError(f"{_LABEL}, and the job is strict: {gap}")
+            self.refusal = UsageError(f"{_LABEL} (strict=True): {gap}")
             raise self.refusal
         if is_new:
             self._warn(labeled(gap), key)

@@ -172,7 +172,10 @@ def meet_after_job(ranks: int, place: str, number: int) -> int:
     request = MPI.COMM_WORLD.Iallreduce(MPI.IN_PLACE, values, MPI.MAX)
     while not request.Test():
         if time.monotonic() > until:
-            raise TaskgraphError(f"the other ranks did not arrive within {_LAST_S:.0f} s, {place}")
+            raise TaskgraphError(
+                f"the other ranks did not arrive within {_LAST_S:.0f} s, {place}. Check their output for an error, "
+                "and that every rank reaches tg.steps. Then run the same command again"
+            )
         time.sleep(0.001)
     return int(values[0])
 

@@ -266,7 +266,7 @@ def test_a_view_of_protected_memory_is_no_finding(findings):
 
 @pytest.mark.parametrize(("first", "step"), [(zeros, adds_in_place), (lambda: [1], lambda task: task.x.append(1))])
 def test_the_line_to_paste_protects_the_value(findings, first, step):
-    with pytest.raises(tg.UsageError, match=r"NOT PROTECTED, and the job is strict: self\.x of task 0") as refused:
+    with pytest.raises(tg.UsageError, match=r"NOT PROTECTED \(strict=True\): self\.x of task 0") as refused:
         job_with(first, step, strict=1).start()
     line = str(refused.value).splitlines()[1].strip()
     assert findings(first, step, setup=lambda self, framework: exec(line), strict=1) == []
@@ -503,7 +503,7 @@ sys.exit(job.start())
 def test_a_finding_on_one_rank_ends_a_strict_job_on_all(mpirun):
     done = mpirun.run(FORGETFUL, ranks=2, env={"TASKGRAPH_STRICT": "1"})
     assert done.status == 1, done
-    assert done.stderr.count("NOT PROTECTED, and the job is strict: self.steps of task 1 is carried") == 1, done
+    assert done.stderr.count("NOT PROTECTED (strict=True): self.steps of task 1 is carried") == 1, done
 
 
 @pytest.mark.soak

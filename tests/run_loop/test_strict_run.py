@@ -50,7 +50,7 @@ def catches_the_error(comm):
 def test_a_warning_becomes_an_error(program, reason, caplog):
     tg.run(program, **OPTIONS)
     assert re.search(f"NOT PROTECTED: .*{reason}", caplog.text)
-    with pytest.raises(tg.UsageError, match=f"NOT PROTECTED, and the job is strict: .*{reason}"):
+    with pytest.raises(tg.UsageError, match=rf"NOT PROTECTED \(strict=True\): .*{reason}"):
         tg.run(program, strict=1, **OPTIONS)
 
 

@@ -27,7 +27,7 @@ def test_a_gap_is_reported_once_with_the_label():
 def test_a_gap_ends_a_strict_job_even_if_the_program_caught_it_before():
     reporter, warnings = reporter_and_warnings(is_strict=True)
     for _ in range(2):
-        with pytest.raises(tg.UsageError, match="NOT PROTECTED, and the job is strict: x is lost") as raised:
+        with pytest.raises(tg.UsageError, match=r"NOT PROTECTED \(strict=True\): x is lost") as raised:
             reporter.report(GAP)
     assert (reporter.refusal, warnings) == (raised.value, [])
 

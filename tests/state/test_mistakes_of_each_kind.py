@@ -81,6 +81,6 @@ def test_the_outcome_is_that_of_the_table(run, kind, name):
         assert (done.status, done.result) == (0, run("plain").result)
     else:
         done = run(kind, strict=int(isinstance(expected, Gap)))
-        label = "NOT PROTECTED, and the job is strict:" if isinstance(expected, Gap) else "global"
+        label = "NOT PROTECTED (strict=True):" if isinstance(expected, Gap) else "global"
         assert done.status == 1
-        assert re.search(f"UsageError: .*{label} {re.escape(expected)} is ", done.stderr), done.stderr
+        assert re.search(f"UsageError: .*{re.escape(label)} {re.escape(expected)} is ", done.stderr), done.stderr

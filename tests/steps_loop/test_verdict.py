@@ -68,7 +68,7 @@ def test_the_gap_of_one_rank_ends_a_strict_job_before_its_first_step(tmp_path):
     source = OPAQUE.replace("BEFORE", "solver = solver if comm.rank else 1").replace("stop_at(3, step)", "say(step)")
     done = run(write(tmp_path, source), strict="yes")
     assert (done.status, done.stdout) == (1, ""), done
-    assert "NOT PROTECTED, and the job is strict: solver is" in done.stderr
+    assert "NOT PROTECTED (strict=True): solver is" in done.stderr
 
 
 @pytest.mark.soak
