@@ -18,6 +18,28 @@ ratios, the milliseconds per step that a rank spends in each function of taskgra
 to other packages. "waiting" is the part of these times in which only the other rank is still computing its gradient.
 "threads" is the CPU time of a rank's other threads, which interrupt it if no core is free. They work at intervals of
 real time, which also passes while a job is suspended, so each further job makes the trainer look a little slower.
+etcd and the keeper cause a small error in the other direction: they are never suspended, so all jobs share their time.
+
+This is what the trainer needs beyond the floor on two cores, as a percentage of its own step:
+
+                    model   communication   commit   optimizer   XOR   check for NaN   the rest   total
+    mlp-2              -1               6        4           5                     2         14      31
+    mlp-16             -1               5        1           1                     0         15      21
+    convolutions-2      2               1        0           2                     1          2       8
+    convolutions-8      4               1        0           0                     0          0       6
+    files-2             4               2        0           2                     1          2      10
+    frozen-2            3               1        0           0                     0          0       4
+    distilgpt2-2        3               0        0           3     3               1         -1       9
+    distilgpt2-8        2               0        0           1     1               0          2       6
+
+model      Loading, forward and backward. The threads for failure detection and monitoring take about 2 % of a rank's
+           time, and each interruption delays both ranks. In files-2, another 1 % is the audit, which loads a few
+           micro-batches in the rank itself.
+optimizer  The trainer steps each tensor of a small model separately, whereas the floor joins them. For distilgpt2, it
+           steps a copy of the weights, and the ranks apply the changes with XOR. The floor overwrites the weights,
+           which would hide a replica that has diverged.
+the rest   Seeding the generators, copying the gradient, packing buffers, taking snapshots, and so on. No single
+           function takes more than about 2 % of a step.
 """
 
 import argparse

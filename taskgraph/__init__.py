@@ -1,7 +1,13 @@
-"""Iterative SPMD programs that survive the death of processes.
+"""Graphs of tasks on MPI that survive dead processes, failed hosts and time limits.
 
-`steps` protects the loop of a program as it is. `run` starts a loop program, whose main loop is over ``comm.steps``,
-and which recovers in place. `Job` and `Task` are for graph programs.
+A `Job` is a graph of tasks that runs in iterations called *epochs*. In each epoch, a `Task` composes functions, its
+*processors*, which pass arrays over *channels*. Each task runs on one rank, its *primary*, and *backups* on other hosts
+keep copies of its state. When a rank dies, the survivors take over its tasks, and the result stays the same.
+
+Two graphs are ready-made: `Trainer` trains a PyTorch model, and `pool` spreads function calls over all ranks.
+
+For an existing program, `steps` protects its main loop, and `protect` a loop that a library owns. `run` starts a
+program that is written like mpi4py and recovers like a graph.
 """
 
 import atexit

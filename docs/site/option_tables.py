@@ -33,11 +33,10 @@ def _values(option: str) -> str:
 def _only(option: str) -> str:
     if not VALUES[option].is_keyword:
         return "Environment only."
-    return (
-        ""
-        if KINDS[option] == tuple(ProgramKind)
-        else " and ".join(f"`{kind.value}`" for kind in KINDS[option]) + " only."
-    )
+    if KINDS[option] == tuple(ProgramKind):
+        return ""
+    kinds = ("graphs" if kind is ProgramKind.GRAPH else f"`{kind.value}`" for kind in KINDS[option])
+    return f"Only for {' and '.join(kinds)}."
 
 
 def _table(source: str) -> Iterator[str]:
