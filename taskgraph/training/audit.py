@@ -295,9 +295,12 @@ class TrainerAudit:
     # ---- whether micro-batches add up to their batch ----
 
     def check_micro_batches(self, indices: Indices, buffers: Mapping[str, Any]) -> None:
-        """Test the loss in the first step of a run, given the samples and the new buffers of task 0."""
+        """Test the loss in the first step, given the samples and the new buffers of task 0.
+
+        The optimizers have no state yet, which leaves room for a further gradient. After a resume there may be none.
+        """
         process, recipe = self._process, self._recipe
-        is_due = process.step.number == process.training.progress.first_step and recipe.tasks > 1
+        is_due = process.step.number == 0 and recipe.tasks > 1
         if not is_due or self.reasons or not self._can_undo_calls:
             return
         with suppress(Exception):  # the program has refused the experiment

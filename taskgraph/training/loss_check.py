@@ -65,12 +65,12 @@ class LossCheck:
                         return
 
     def _choose_samples(self) -> Iterator[Indices]:
-        """Yield samples that really share a batch in this pass, since a sampler may group them by their length."""
-        plan, first = self._process.training.batches, self._process.step.number
-        stop = min((first // plan.steps_per_pass + 1) * plan.steps_per_pass, self._recipe.steps)
+        """Yield samples that share a batch in the first pass, since a sampler may group them by their length."""
+        plan = self._process.training.batches
+        steps = min(plan.steps_per_pass, self._recipe.steps)
         count = min(max(plan.batch_size // plan.tasks, 2), _MOST_SAMPLES)
         for attempt in range(_ATTEMPTS):
-            step = first + (stop - first) * attempt // _ATTEMPTS
+            step = steps * attempt // _ATTEMPTS
             batch = np.concatenate([plan.micro_batch(step, task)[0] for task in range(plan.tasks)])
             if len(batch) >= count:
                 yield np.random.default_rng(attempt).choice(batch, count, replace=False)
