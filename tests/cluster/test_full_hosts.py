@@ -64,6 +64,7 @@ def assert_finishes_right(job, folder):
     assert subprocess.run(command, capture_output=True, text=True, check=True, timeout=600).stdout in job.text()
 
 
+@pytest.mark.timeout(900)
 def test_it_survives_a_dead_rank_a_lost_host_and_the_time_limit(lab, start, folder):
     job = start("--nodes=3", "--time=60", "--signal=B:USR1@180", flags=["--spare-hosts", "1"])
     wait_for_checkpoint(lab, job, folder)
