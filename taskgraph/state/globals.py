@@ -153,7 +153,7 @@ class Globals:
     def open_wrappers(self) -> None:
         """Add the functions behind the objects found so far, such as a `functools.partial` or an `np.vectorize`."""
         for wrapper in islice(self._wrappers, MOST_ITEMS):  # the list grows
-            for inner in _wrapped_by(wrapper):
+            for inner in wrapped_by(wrapper):
                 self._add_value(inner)
             self._finish()
         self._wrappers.clear()
@@ -322,18 +322,18 @@ class Globals:
             if name in ("__annotate_func__", "__annotations_cache__"):  # of Python 3.14; the first sees all attributes
                 continue
             is_followed = Way.OBJECTS in self._ways or isinstance(one, staticmethod | classmethod)
-            for function in (one, *(_functions_of(one) if is_followed else ())):
+            for function in (one, *(functions_of(one) if is_followed else ())):
                 self._add_value(function)
 
 
-def _functions_of(descriptor: object) -> Iterator[object]:
+def functions_of(descriptor: object) -> Iterator[object]:
     """Yield the functions behind a property, a class method, or another descriptor."""
     for name in ("__func__", "func", "fget", "fset", "fdel"):
         with suppress(AttributeError):
             yield object.__getattribute__(descriptor, name)  # the program may define `__getattr__`
 
 
-def _wrapped_by(value: Any) -> Iterator[object]:
+def wrapped_by(value: Any) -> Iterator[object]:
     """Yield what a call of an object may call in turn. This runs no code of the object."""
     if type(value) is types.MethodType:
         yield from (value.__func__, value.__self__)

@@ -25,7 +25,7 @@ import torch
 
 from taskgraph.state import random_state
 from taskgraph.state.adapter import SCRATCH_OBJECTS
-from taskgraph.state.globals import _functions_of, _wrapped_by, variables_used
+from taskgraph.state.globals import functions_of, variables_used, wrapped_by
 from taskgraph.state.kinds import SCRATCH, kind_of
 from taskgraph.state.mapped import mapped_file
 from taskgraph.state.origin import is_of_program
@@ -184,9 +184,9 @@ class Scan:
         value = visit.value
         if isinstance(value, type):
             members = (one for cls in value.__mro__ if _is_users(cls.__module__) for one in vars(cls).values())
-            parts = [function for one in members for function in _functions_of(one)]
+            parts = [function for one in members for function in functions_of(one)]
         else:
-            parts = list(_wrapped_by(value))
+            parts = list(wrapped_by(value))
             if isinstance(value, FunctionType) and not _is_users(value.__globals__.get("__name__")):
                 parts = [one for one in parts if isinstance(one, FunctionType)]
         self._follow(((visit.path, part) for part in parts), _Visit(visit.path, value))
