@@ -301,7 +301,7 @@ class GraphDefinition(JobDefinition):
     def joined(self, ranks: JoinedRanks) -> None:
         self._board = ranks.board
 
-    def audit(self) -> Audit:
+    def audit(self) -> Audit | None:
         return GraphAudit(self._variables, self, self._board, self._files)
 
     def recorder(self) -> ReplayRecorder:

@@ -111,6 +111,7 @@ class _OfThread(threading.local):
         self.is_building = False
         self.keeps: bool | None = None
         self.on_commit: OnCommit | None = None
+        self.written: set[str] | None = None
 
 
 _own = _OfThread()
@@ -133,6 +134,17 @@ def take_emptied() -> dict[str, OldContent]:
     return emptied
 
 
+def pop_emptied() -> list[OldContent]:
+    """Return the files that were emptied since the last call. Unlike `take_emptied`, go on watching as before."""
+    emptied, _own.emptied = _own.emptied, {}
+    return list(emptied.values())
+
+
+def collect_writes(paths: set[str] | None) -> None:
+    """Add the files that this thread writes to a set, as for a call of a pool. None ends that."""
+    _own.written = paths
+
+
 def watch_commits(on_commit: OnCommit | None) -> None:
     """Report the files that this thread's calls of ``on_commit`` write. None ends that."""
     _own.on_commit = on_commit
@@ -151,7 +163,10 @@ def note_open(path: str | bytes | os.PathLike[str], flags: int) -> None:
         How it is opened, as for `os.open`. Only the access mode and ``os.O_TRUNC`` matter.
     """
     is_write, replaces = bool(flags & os.O_ACCMODE), bool(flags & os.O_TRUNC)
-    if _own.is_building or not (is_job_running() or is_for_steps() or _own.on_commit):
+    if _own.written is not None:
+        if is_write and len(_own.written) < MOST_FILES:
+            _own.written.add(_absolute(path))
+    elif _own.is_building or not (is_job_running() or is_for_steps() or _own.on_commit):
         if replaces:
             _note_emptied(_absolute(path))
         elif not is_write and len(_own.read) < MOST_FILES and frame_of_program() is not None:

@@ -89,6 +89,9 @@ class JobDefinition:
         """Return a task whose `init` has just returned, together with its protected state."""
         return Replica(framework.task_id, task, framework, framework.close_init())
 
+    def takes_tasks(self, tasks: Sequence[TaskId]) -> None:
+        """Take note of the tasks that this rank runs from now on: at the start, and after each rollback."""
+
     def locate(self, boundary: Epoch) -> str | None:
         """Say where the job is at a boundary, for messages."""
         return epoch_at(boundary)
@@ -107,8 +110,8 @@ class UserTasks(Protocol):
     It offers such tasks collectives and delays, checks their graphs, times them, and retries their exceptions.
     """
 
-    def audit(self) -> Audit:
-        """Return what looks for unprotected state on a rank."""
+    def audit(self) -> Audit | None:
+        """Return what looks for unprotected state on a rank, or None if the tasks can have none."""
 
     def recorder(self) -> ReplayRecorder:
         """Return what records replays on a rank. Called only once a replay is wanted."""

@@ -324,6 +324,7 @@ class Replicas:
         self.primaries.sort(key=lambda replica: replica.id)
         self.log.adopt(replica.log for replica in self.primaries)
         self.replicated.note_primaries(self.primaries)
+        self._definition.takes_tasks([replica.id for replica in self.primaries])
         self._with_calls = {replica.calls for replica in self.primaries if replica.calls}
         self.has_calls = bool(self._with_calls)
         is_recorded = self._recording() or self._definition.config.replay_range

@@ -230,6 +230,24 @@ def positions() -> dict[str, object]:
     return {name: position for one in _all() for name, position in one.positions().items()}
 
 
+def quick_positions() -> dict[str, object]:
+    """Do the same as `positions` in a few microseconds. The result is only comparable within this process."""
+    numpy = _numpy()
+    found: dict[str, object] = {
+        "np.random": numpy._content() if numpy.memory else pickle.dumps(numpy.take()),
+        "random": _PYTHON._content(),
+    }
+    for one in _all()[len(_BUILT_IN) :]:
+        found |= one.positions()
+    return found
+
+
+def seeded_by_script() -> set[str]:
+    """Return the names of the generators that `begin_job` has found seeded."""
+    python, numpy, others = _seeded
+    return {name for name, state in {"random": python, "np.random": numpy, **others}.items() if state is not None}
+
+
 def seed_all(seed: int) -> None:
     """Seed all global generators with a number of 128 bits."""
     for one in _all():
