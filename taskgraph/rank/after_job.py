@@ -39,7 +39,10 @@ def _advice(config: Config) -> Iterator[str]:
     assert config.checkpoint is not None
     store = CheckpointStore(config.checkpoint, config.name, patience_s=0)
     for newest in in_order(ask(store, store.survey).complete, frozenset())[:1]:
-        if can_reopen(store, newest, config):
+        if config.needs.repeats_its_end and config.resume != "never":
+            store.forget(newest.origin)  # the job counts as unfinished, so the same command resumes it
+            way = "fix the program, and run it again"
+        elif can_reopen(store, newest, config):
             way = "fix the program, and run it with resume='require' or TASKGRAPH_RESUME=require"
         elif newest.final and not config.needs.saves_process:
             way = f"fix the program, and run it with epochs={newest.name.boundary} and resume='require'"

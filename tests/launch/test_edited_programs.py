@@ -156,10 +156,11 @@ def test_the_advice_after_a_failure_gives_the_result_without_any_work(tmp_path, 
     script.write_text(f"EPOCHS = {epochs}{HEAD}{JOBS[kind]}\nprint(reslut)")
     failed = alone(script, TASKGRAPH_CHECKPOINT="saved")
     needs = "resume='require'" if epochs else "epochs=3 and resume='require'"
-    assert re.search(f"failed after job 'sum' had finished.* run it with {needs}", failed.stderr), failed.stderr
+    way, resume = ("again", "auto") if kind == "pool" else (f"with {needs}", "require")
+    assert re.search(f"failed after job 'sum' had finished.* run it {way}", failed.stderr), failed.stderr
 
     script.write_text(f"EPOCHS = 3{HEAD}{JOBS[kind]}\nprint(result)")
-    fixed = alone(script, TASKGRAPH_CHECKPOINT="saved", TASKGRAPH_RESUME="require")
+    fixed = alone(script, TASKGRAPH_CHECKPOINT="saved", TASKGRAPH_RESUME=resume)
     assert (fixed.returncode, fixed.stdout) == (0, "6\n"), fixed.stderr
     assert "failed after" not in fixed.stderr
     assert kind == "pool" or "changed since its checkpoint: sum.py" in fixed.stderr
