@@ -4,20 +4,21 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
-from concurrent.futures import Executor
 from contextlib import closing
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any, TypeVar, cast
 
-from taskgraph.config import from_environment
+from taskgraph.config import array_task, from_environment
 from taskgraph.errors import UsageError
 from taskgraph.graph.job import Job
-from taskgraph.notices import say
-from taskgraph.option_values import Domain, integer, seconds
-from taskgraph.pools.calls import CallSeries
+from taskgraph.option_values import FLAG, Domain, integer, seconds
+from taskgraph.pools.bookkeeper import Bookkeeper
+from taskgraph.pools.calls import CallOrigin, CallSeries, digest_of
 from taskgraph.pools.definition import PoolDefinition
+from taskgraph.pools.executor import PoolExecutor
 from taskgraph.pools.inline import InlineTask
+from taskgraph.pools.messages import KEY_DIGEST
 from taskgraph.pools.program import PoolProgram
 from taskgraph.pools.records import RecordedResults
 from taskgraph.pools.reporter import PoolReporter
@@ -45,7 +46,7 @@ _FIXED: dict[str, Any] = {
 
 
 def pool(
-    main: Callable[[Executor], _Result],
+    main: Callable[[PoolExecutor], _Result],
     *,
     name: str | None = None,
     initializer: Callable[..., object] | None = None,
@@ -53,6 +54,8 @@ def pool(
     attempts: int = 3,
     call_timeout_s: float | str | timedelta | None = None,
     records_mb: int = 512,
+    max_tasks_per_child: int | None = None,
+    retry_failed: bool = False,
     **options: Any,
 ) -> _Result | None:
     """Run ``main(pool)`` once for the whole job, with an executor whose calls run on all ranks.
@@ -63,8 +66,8 @@ def pool(
     Parameters
     ----------
     main
-        Takes a `concurrent.futures.Executor`. Under a launcher it runs in a new process, so the global variables that
-        it uses and its result must be picklable.
+        Takes a `concurrent.futures.Executor` that also has the methods of a `multiprocessing.pool.Pool`. Under a
+        launcher it runs in a new process, so the global variables that it uses and its result must be picklable.
     name
         Name of the job. The default is ``TASKGRAPH_NAME`` if set, else ``"pool"``.
     initializer, initargs
@@ -75,6 +78,10 @@ def pool(
         The time limit of each attempt, in seconds or as a string such as ``"10m"``. Ignored under plain ``python``.
     records_mb
         The budget for recorded results, in MiB. Further results are delivered, but not recorded.
+    max_tasks_per_child
+        Replace a worker process after so many calls, to free what they have leaked. Ignored under plain ``python``.
+    retry_failed
+        When `main` starts again, run the calls whose failures it had handled, instead of replaying these failures.
     **options
         Options of `Job`, such as `checkpoint`, `seed`, `inputs` and `threads`. `backups` defaults to 1.
 
@@ -102,8 +109,11 @@ def pool(
         raise UsageError(f"main={main!r:.60} is not callable: pass a function that takes the pool")
     if initializer is not None and not callable(initializer):
         raise UsageError(f"initializer={initializer!r:.60} is not callable: pass a function")
+    if max_tasks_per_child is not None:
+        max_tasks_per_child = _checked("max_tasks_per_child", max_tasks_per_child, integer(1))
     job = _PoolJob(name, options)
-    packed = None if initializer is None else CallSeries().pack(initializer, initargs, {}).call
+    series = CallSeries(0, CallOrigin(shares_files=False))  # each host would take itself for that of the files
+    packed = None if initializer is None else series.pack(initializer, initargs, {}).call
     load_adapters()
     generators = random_state.begin_job(seeds.is_seeded())
     program = PoolProgram(
@@ -113,19 +123,25 @@ def pool(
         call_timeout_s=None
         if call_timeout_s is None
         else _checked("call_timeout_s", call_timeout_s, seconds(0.01, 1e9)),
+        max_tasks_per_child=max_tasks_per_child,
+        retry_failed=bool(_checked("retry_failed", retry_failed, FLAG)),
         seed=job.config.seed,
-        salt=CallSeries().digest(repr((job.config.seed, job.config.inputs, packed and packed.key))),
+        has_seed=options.get("seed") is not None or from_environment("seed", os.environ) is not None,
+        array_task=array_task(os.environ) if job.config.array == "sweep" else "",
+        keeps_outdated=job.config.resume == "keep",
+        is_strict=bool(job.config.strict),
+        salt=digest_of(repr((job.config.seed, job.config.inputs, packed and packed.key[: KEY_DIGEST.stop]))),
         generators=random_state.first(job.config.seed, 0),
     )
     budget = _checked("records_mb", records_mb, integer(0)) << 20
     records = RecordedResults(budget, max(job.config.num_tasks, 2), program.digest_of_result)
+    books = Bookkeeper(program, records)
     try:
         run = job.run_inline if detect(os.environ) is None else job.run_on_ranks
-        return cast("_Result | None", run(program, records))
+        return cast("_Result | None", run(program, books))
     finally:
         random_state.restore(generators)
-        if records.inherited:
-            say(f"the pool has reused {records.reused} of {records.inherited} recorded results")
+        books.summarize()
 
 
 def _checked(option: str, value: object, domain: Domain) -> Any:
@@ -164,21 +180,21 @@ class _PoolJob(Job):
         needs = replace(self.config.needs, declines_replacement=True, has_task_per_rank=True, repeats_its_end=True)
         self.config = replace(self.config, epochs=None, needs=needs)
 
-    def run_inline(self, program: PoolProgram, records: RecordedResults) -> Any:
-        with closing(InlineTask(program, records, has_checkpoints=self.config.checkpoint is not None)) as task:
+    def run_inline(self, program: PoolProgram, books: Bookkeeper) -> Any:
+        with closing(InlineTask(program, books, has_checkpoints=self.config.checkpoint is not None)) as task:
             self._progress = lambda: OwnProgress("call", task.done)
-            self._run(PoolDefinition(self, lambda task_id: task, records, lambda tasks: None))
+            self._run(PoolDefinition(self, lambda task_id: task, books.records, None))
         return task.result
 
-    def run_on_ranks(self, program: PoolProgram, records: RecordedResults) -> Any:
+    def run_on_ranks(self, program: PoolProgram, books: Bookkeeper) -> Any:
         def progress() -> OwnProgress:
             done, submitted = rank.progress  # no total, since main may submit more
             detail = f"{submitted - done} unfinished" if done < submitted else ""
             return OwnProgress("call", done, detail=detail, is_timed=done < submitted)
 
-        with closing(PoolRank(program, records, self.config.num_tasks)) as rank:
+        with closing(PoolRank(program, books, self.config.num_tasks)) as rank:
             self._progress = progress
-            self._run(PoolDefinition(self, lambda task_id: PoolTask(rank), records, rank.begin_generation))
+            self._run(PoolDefinition(self, lambda task_id: PoolTask(rank), books.records, rank))
         return program.result_in(self.results[0]) if self.is_main else None
 
     def _run(self, definition: JobDefinition) -> None:

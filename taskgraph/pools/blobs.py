@@ -22,7 +22,7 @@ class BlobCache:
         The least capacity in bytes. It grows to twice the largest call.
     """
 
-    def __init__(self, keep: Callable[[bytes], Any] = lambda blob: blob, budget: int = 64 << 20) -> None:
+    def __init__(self, keep: Callable[[Any], Any] = lambda blob: blob, budget: int = 64 << 20) -> None:
         self._keep, self._budget = keep, budget
         self._blobs = OrderedDict[int, tuple[Any, int]]()
         self._size = 0
@@ -31,11 +31,18 @@ class BlobCache:
         """Return a blob, or None."""
         return self._blobs.get(digest, (None,))[0]
 
+    def size_of_new_files(self, call: PackedCall) -> int:
+        """Return the number of bytes in those files of a call that no recent call has had."""
+        return sum(
+            [len(blob) for key, blob in call.blobs.items() if type(blob) is not bytes and key not in self._blobs]
+        )
+
     def strip(self, call: PackedCall) -> PackedCall:
         """Return a call without the blobs that the other end has."""
         if not call.blobs:
             return call
-        blobs = {digest: None if digest in self._blobs else blob for digest, blob in call.blobs.items()}
+        # A file's name always travels, since the same content may be in another file by now.
+        blobs = {key: None if key in self._blobs and type(blob) is bytes else blob for key, blob in call.blobs.items()}
         self._note(call)
         return call._replace(blobs=blobs)
 
@@ -44,7 +51,7 @@ class BlobCache:
         if not call.blobs:
             return call
         self._note(call)
-        return call._replace(blobs={digest: self.get(digest) for digest in call.blobs})
+        return call._replace(blobs={key: self.get(key) if blob is None else blob for key, blob in call.blobs.items()})
 
     def _note(self, call: PackedCall) -> None:
         for digest, blob in call.blobs.items():
@@ -59,5 +66,5 @@ class BlobCache:
 
 
 def size_in_transit(call: PackedCall) -> int:
-    """Return the number of bytes in a stripped call."""
-    return sum(len(part) for part in (*call.pickles, *call.blobs.values()) if isinstance(part, bytes))
+    """Return the number of bytes in a stripped call, without its files."""
+    return sum([len(part) for part in (*call.pickles, *call.blobs.values()) if type(part) is bytes])

@@ -2,35 +2,101 @@
 
 from __future__ import annotations
 
+import pickle
+import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import partial
+from types import ModuleType
 from typing import Any, Generic, NamedTuple, TypeVar
 
-import numpy as np
 import xxhash
 
 from taskgraph.errors import UsageError
-from taskgraph.pools.keys import KeyPickler
-from taskgraph.pools.messages import POSITION, PackedCall
-from taskgraph.pools.pickling import LARGE_BYTES, CallPickler, classes_among, load_part, order_of
-from taskgraph.pools.settings import ModuleSettings
+from taskgraph.pools.keys import KeyPickler, digest_of_numbers
+from taskgraph.pools.memmaps import stands_for_file
+from taskgraph.pools.messages import POSITION, UNCOUNTED, ModuleSettings, PackedCall, ProcessChanges, Traits
+from taskgraph.pools.parts import CallPart, links_of, objects_in, shared_data
+from taskgraph.pools.pickling import (
+    LARGE_BYTES,
+    CallContents,
+    CallPickler,
+    LinkingPickler,
+    bytes_of,
+    classes_among,
+    digest_of_array,
+    load_parts,
+)
+from taskgraph.pools.process_state import ProcessBaseline
+from taskgraph.pools.traits import combined, trait
 
 _Value = TypeVar("_Value")
 
+_NUMBERS = frozenset({int, float, bool, type(None)})
+_MOST_COUNTED = 1 << 21
+"""Repetitions are counted for this many different calls. Further results are found by their position only."""
+_MOST_DESCRIBED = 64
+"""The global variables of this many different functions are hashed one by one, so that a message can name them."""
+
 
 class Submission(NamedTuple):
-    """A call, and what stays with its caller: its name for messages, and the classes that its result may refer to."""
+    """A call, and what stays with its caller.
+
+    Attributes
+    ----------
+    name
+        The name of its function, for messages.
+    classes, generators
+        The classes and the random number generators that its outcome may refer to.
+    """
 
     call: PackedCall
     name: str
     classes: list[type]
+    generators: list[Any]
+    traits: Traits
 
 
-class _Part(NamedTuple):
-    digest: bytes
-    pickled: bytes | int
-    blobs: dict[int, bytes]
-    definitions: list[Any]
+@dataclass(kw_only=True)
+class CallOrigin:
+    """What all calls of one run of ``main`` have in common.
+
+    Attributes
+    ----------
+    salt
+        A digest of what all calls of the job depend on.
+    imported
+        See `KeyPickler`.
+    keep
+        Returns a blob, given its digest and a buffer that may change later.
+    reads
+        Is called with the settings that each part of a call reads from the program's modules.
+    baseline
+        The state of the process at the start of ``main``.
+    shares_files
+        See `CallPickler`.
+    variable_traits
+        The traits of the global variables of functions, by the functions' digests.
+    """
+
+    salt: bytes = b""
+    imported: Collection[str] = ()
+    keep: Callable[[int, Any], Any] = lambda digest, content: bytes(content)
+    reads: Callable[[ModuleSettings], None] = lambda settings: None
+    baseline: ProcessBaseline = field(default_factory=ProcessBaseline)
+    shares_files: bool = True
+    variable_traits: dict[bytes, Traits] = field(default_factory=dict)
+    _counts: dict[bytes, int] = field(default_factory=dict)
+    _counting: threading.Lock = field(default_factory=threading.Lock)
+
+    def repetition(self, digest: bytes) -> bytes:
+        """Count a call, and return its `KEY_REPETITION`."""
+        with self._counting:
+            count = self._counts.get(digest, 0)
+            if not count and len(self._counts) >= _MOST_COUNTED:
+                return UNCOUNTED
+            self._counts[digest] = count + 1
+        return count.to_bytes(len(UNCOUNTED))
 
 
 class _Recent(Generic[_Value]):
@@ -48,6 +114,9 @@ class _Recent(Generic[_Value]):
             self._current[id(subject)] = self._previous.get(id(subject)) or (subject, compute(subject))
         return self._current[id(subject)][1]
 
+    def put(self, subject: object, value: _Value) -> None:
+        self._current[id(subject)] = subject, value
+
     def advance(self) -> None:
         self._previous, self._current = self._current, {}
 
@@ -59,101 +128,194 @@ class CallSeries:
     ----------
     number
         The number of the map within ``main``.
-    salt
-        A digest of what all calls of the job depend on.
-    imported
-        See `KeyPickler`.
-    sent
-        Returns the blob with a digest if it is still in memory, which saves a copy.
-    reads
-        Is called with the settings that each part of a call reads from the program's modules.
     """
 
-    def __init__(
-        self,
-        number: int = 0,
-        salt: bytes = b"",
-        imported: Collection[str] = (),
-        sent: Callable[[int], bytes | None] = lambda digest: None,
-        reads: Callable[[ModuleSettings], None] = lambda settings: None,
-    ) -> None:
-        self._number, self._salt, self._imported, self._sent = number, salt, imported, sent
+    def __init__(self, number: int = 0, origin: CallOrigin | None = None) -> None:
+        self._number, self._origin = number, origin or CallOrigin()
         self._count = 0
-        self._functions, self._arguments = _Recent[_Part](), _Recent[_Part]()
-        self._arrays = _Recent[tuple[int, bytes]]()
-        self._reads = reads
+        self._function: CallPart | None = None
+        self._may_be_outdated = False
+        self._arguments, self._digests = _Recent[CallPart](), _Recent[int]()
+        self._arrays, self._mapped = _Recent[tuple[int, Any]](), _Recent[tuple[int, Any]]()
+        self._linked: dict[tuple[CallPart, ...], CallPart] = {}
+        self._namespaces: dict[int, Any] = {}
+        self._changes: ProcessChanges | None = None
+        self._of_changes: tuple[bytes, Traits] = b"", frozenset()
 
     def forget_arguments(self) -> None:
         """Read the arguments anew for the next call, because code has run that may have changed them."""
         self._arguments.advance()
         self._arrays.advance()
+        self._digests.advance()
+        self._may_be_outdated = True
 
     def pack(self, function: Callable[..., Any], arguments: Sequence[Any], keywords: Mapping[str, Any]) -> Submission:
         """Return the next call. Raise UsageError if it cannot be pickled."""
-        name = getattr(function, "__name__", type(function).__name__)
+        name, origin = name_of(function), self._origin
         try:
-            parts = [self._functions.get(function, self._part)]
-            parts += self._parts_of([*arguments, *keywords.values()], list(keywords))
+            parts = self._parts_of(function, [*arguments, *keywords.values()], list(keywords))
         except Exception as error:
             raise UsageError(
                 f"{name} cannot be sent to another process: {error}. Its arguments and the global variables that it "
                 "uses must be picklable, so create files, locks and connections inside the function"
             ) from error
-        for recent in (self._functions, self._arguments, self._arrays):
+        for recent in (self._arguments, self._arrays, self._mapped, self._digests):
             recent.advance()
-        digest = xxhash.xxh3_128_digest(b"".join([self._salt, *(part.digest for part in parts)]))
-        key = POSITION.pack(self._number, self._count) + digest
+
+        changes, traits_of_changes = self._describe_process()
+        digests = [part.digest for part in (parts[0], parts[-1], *parts[1:-1])]
+        digest = xxhash.xxh3_128_digest(b"".join([origin.salt, *digests, changes]))
+        traits_id, traits = combined(name, origin.salt, traits_of_changes, *[part.traits for part in parts])
+        key = POSITION.pack(self._number, self._count) + digest + origin.repetition(digest) + traits_id
         self._count += 1
-        blobs = {digest: blob for part in parts for digest, blob in part.blobs.items()}
-        call = PackedCall(key, tuple(part.pickled for part in parts), blobs)
-        return Submission(call, name, classes_among([one for part in parts for one in part.definitions]))
 
-    def digest(self, value: object) -> bytes:
-        """Return the digest of a value."""
-        pickler = KeyPickler(lambda array: self._blob(array)[0], self._imported)
-        digest = pickler.digest(value)
-        self._reads(pickler.settings)
-        return digest
+        blobs, definitions, generators = dict[int, Any](), [], []
+        for part in parts:
+            self._move_to_blob(part)
+            blobs |= part.blobs
+            if part.contents is not None:
+                definitions += part.contents.definitions
+                generators += part.contents.generators
+        call = PackedCall(key, tuple([part.pickled for part in parts]), blobs, self._changes)
+        return Submission(call, name, classes_among(definitions), generators, traits)
 
-    def _parts_of(self, values: list[Any], keywords: list[str]) -> list[_Part]:
-        """Return a part with the small arguments, and one for each argument with a large pickle."""
+    def _describe_process(self) -> tuple[bytes, Traits]:
+        baseline = self._origin.baseline
+        if (changes := baseline.changes()) != self._changes:
+            items = [] if changes is None else baseline.describe(changes)
+            self._changes = changes
+            self._of_changes = "".join(map(repr, items)).encode(), frozenset(trait(*item) for item in items)
+        return self._of_changes
 
-        def without(large: list[int]) -> _Part:
-            return self._part(([None if at in large else value for at, value in enumerate(values)], keywords, large))
+    def _parts_of(self, function: object, values: list[Any], keywords: list[str]) -> list[CallPart]:
+        """Return the parts in the order of `PackedCall.pickles`."""
+        if self._function is None or self._function.value is not function:
+            self._function = self._read_function(function)
+        if not keywords and _NUMBERS.issuperset(map(type, values)):
+            value = values, keywords, list[int]()
+            return [self._function, CallPart(value, pickle.dumps((value, (), (), ()), 5), digest_of_numbers(value))]
+        arguments = self._argument_parts(values, keywords)
+        parts = self._joined([self._function, *arguments])
+        sharing = [alone for part, alone in zip(parts[1:], arguments, strict=True) if part.digest != alone.digest]
+        # An argument that belongs to the function must not arrive with its value of an earlier call.
+        if self._may_be_outdated and any(links_of(part, parts[:1]) for part in sharing):
+            self._function = self._read_function(function)
+            parts = self._joined([self._function, *arguments])
+        return parts
+
+    def _read_function(self, function: object) -> CallPart:
+        self._may_be_outdated = False
+        part, known = self._pickled(function), self._origin.variable_traits
+        variables = self._hash(part)
+        if part.digest not in known and len(known) < _MOST_DESCRIBED:
+            known[part.digest] = frozenset(
+                trait("variable", name, self._key_pickler().digest(value))
+                for name, value in variables.items()
+                if not callable(value) and not isinstance(value, ModuleType)
+            )
+        part.traits |= known.get(part.digest, frozenset())
+        return part
+
+    def _argument_parts(self, values: list[Any], keywords: list[str]) -> list[CallPart]:
+        """Return a part for each argument with a large pickle, and one with the other arguments."""
+
+        def without(large: list[int]) -> CallPart:
+            return self._pickled(([None if at in large else one for at, one in enumerate(values)], keywords, large))
 
         large = [at for at, value in enumerate(values) if value in self._arguments]
         rest = without(large)
-        if isinstance(rest.pickled, int):
-            large = [at for at, value in enumerate(values) if at in large or self._has_large_pickle(value)]
+        if _is_large(rest):
+            for value in values:
+                if value not in self._arguments and _is_large(part := self._pickled(value)):
+                    self._hash(part)
+                    self._arguments.put(value, part)
+            large = [at for at, value in enumerate(values) if value in self._arguments]
             rest = without(large)
-        return [rest, *(self._arguments.get(values[at], self._part) for at in large)]
+        self._hash(rest)
+        return [*(self._arguments.get(values[at], self._pickled) for at in large), rest]
 
-    def _has_large_pickle(self, value: object) -> bool:
-        return len(CallPickler(self._blob).dumps(value)) >= LARGE_BYTES
+    def _joined(self, alone: list[CallPart]) -> list[CallPart]:
+        """Return parts that refer to the objects of earlier ones instead of copying them."""
+        known, self._linked, parts = self._linked, {}, alone[:1]
+        for part in alone[1:]:
+            sequence = *parts, part
+            self._linked[sequence] = known.get(sequence) or self._link(part, parts)
+            parts.append(self._linked[sequence])
+        return parts
 
-    def _part(self, value: object) -> _Part:
-        pickler = CallPickler(self._blob)
+    def _link(self, part: CallPart, earlier: list[CallPart]) -> CallPart:
+        if not (links := links_of(part, earlier)):
+            return part
+        data = shared_data(part, links, lambda value: self._pickled(value).objects)
+        namespaces = links.keys() & map(id, self._namespaces.values())
+        data = data | namespaces if any(one.assigns_globals for one in (*earlier, part)) else data - namespaces
+        # A call with one list in two places differs from a call with two equal lists.
+        sharing = sorted((part.places[key], links[key][0], earlier[links[key][0]].places.get(key, -1)) for key in data)
+        digest = xxhash.xxh3_128_digest(part.digest + repr(sharing).encode()) if sharing else part.digest
+        linked = self._pickled(part.value, partial(LinkingPickler, links))
+        return replace(
+            linked, digest=digest, traits=part.traits, places=part.places, assigns_globals=part.assigns_globals
+        )
+
+    def _pickled(self, value: object, make: Callable[..., CallPickler] = CallPickler) -> CallPart:
+        pickler = make(self._blob, self._namespaces, self._origin.shares_files)
         pickled = pickler.dumps(value)
-        if len(pickled) < LARGE_BYTES:
-            return _Part(self.digest(value), pickled, pickler.blobs, pickler.definitions)
-        digest = xxhash.xxh3_128_intdigest(pickled)
-        return _Part(self.digest(value), digest, pickler.blobs | {digest: pickled}, pickler.definitions)
+        return CallPart(value, pickled, blobs=pickler.blobs, contents=pickler.contents, objects=objects_in(pickler))
 
-    def _blob(self, array: Any) -> tuple[int, bytes]:
-        return self._arrays.get(array, self._read)
+    def _hash(self, part: CallPart) -> dict[str, object]:
+        """Give a part its digest and what goes with that. Return the global variables that it reads."""
+        pickler = self._key_pickler()
+        part.digest = pickler.digest(part.value)
+        part.traits, part.assigns_globals = frozenset(pickler.traits), pickler.assigns_globals
+        part.places = pickler.places_of(part.objects)
+        self._origin.reads(pickler.settings)
+        return pickler.variables
 
-    def _read(self, array: Any) -> tuple[int, bytes]:
-        content = array.ravel(order_of(array)).view(np.uint8)
+    def _key_pickler(self) -> KeyPickler:
+        def digest(array: Any) -> int:
+            travels = array in self._arrays or array in self._mapped  # those of an imported module do not
+            return self._blob(array)[0] if travels else self._digests.get(array, digest_of_array)
+
+        return KeyPickler(digest, self._origin.imported)
+
+    def _move_to_blob(self, part: CallPart) -> None:
+        if isinstance(part.pickled, bytes) and len(part.pickled) >= LARGE_BYTES:
+            digest = xxhash.xxh3_128_intdigest(part.pickled)
+            part.blobs[digest] = self._origin.keep(digest, part.pickled)
+            part.pickled = digest
+
+    def _blob(self, array: Any) -> tuple[int, Any]:
+        # The calls themselves may write to a mapped file, so reading it anew would make a blob for each of them.
+        return (self._mapped if stands_for_file(array) else self._arrays).get(array, self._read)
+
+    def _read(self, array: Any) -> tuple[int, Any]:
+        content = bytes_of(array)
         digest = xxhash.xxh3_128_intdigest(content)
-        return digest, self._sent(digest) or content.tobytes()
+        return digest, self._origin.keep(digest, content.data)
 
 
-def unpack(call: PackedCall) -> tuple[partial[Any], list[Any]]:
-    """Return a call with new copies of its function and arguments, and the functions and classes within these."""
-    parts = [load_part(pickled, call.blobs) for pickled in call.pickles]
-    function, (values, keywords, positions), *large = (value for value, _ in parts)
+def _is_large(part: CallPart) -> bool:
+    return isinstance(part.pickled, int) or len(part.pickled) >= LARGE_BYTES
+
+
+def name_of(function: object) -> str:
+    """Return the name of a function for messages."""
+    while isinstance(function, partial):
+        function = function.func
+    return str(getattr(function, "__name__", type(function).__name__))
+
+
+def digest_of(value: object) -> bytes:
+    """Return the digest of a value."""
+    return KeyPickler(digest_of_array).digest(value)
+
+
+def unpack(call: PackedCall) -> tuple[partial[Any], CallContents]:
+    """Return a call with one new copy of its function and arguments, and the contents of that copy."""
+    (function, *large, (values, keywords, positions)), contents = load_parts(call.pickles, call.blobs)
     for position, value in zip(positions, large, strict=True):
         values[position] = value
+    if not keywords:
+        return partial(function, *values), contents
     count = len(values) - len(keywords)
-    bound = partial(function, *values[:count], **dict(zip(keywords, values[count:], strict=True)))
-    return bound, [one for _, definitions in parts for one in definitions]
+    return partial(function, *values[:count], **dict(zip(keywords, values[count:], strict=True))), contents

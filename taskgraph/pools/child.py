@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import faulthandler
 import os
-import signal
 import socket
 import sys
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import chain
 from pathlib import Path
@@ -14,100 +15,104 @@ from typing import Any
 
 from taskgraph.pools.blobs import BlobCache
 from taskgraph.pools.calls import unpack
-from taskgraph.pools.connection import STOP_SIGNALS, MessageSocket
-from taskgraph.pools.memmaps import explaining_writes
-from taskgraph.pools.messages import PackedCall
-from taskgraph.pools.pickling import MappedBlob, classes_among
+from taskgraph.pools.connection import MessageSocket
+from taskgraph.pools.host_blobs import HostBlobs
+from taskgraph.pools.memmaps import explain_write
+from taskgraph.pools.messages import (
+    BatchEnded,
+    CallBatch,
+    CallBegan,
+    CallOutcome,
+    FromMain,
+    FromWorker,
+    MainEnded,
+    MainSetup,
+    NewSources,
+    PackedCall,
+    ToMain,
+    WorkerSetup,
+)
+from taskgraph.pools.pickling import CallContents, classes_among
 from taskgraph.pools.program import call_main
 from taskgraph.pools.remote import RemoteExecutor
-from taskgraph.pools.running import CallRunner, outcome_of, outcome_of_error, sequential_joblib
-from taskgraph.pools.settings import ModuleSettings, SettingsOfCalls, compare_with_script
+from taskgraph.pools.running import CallRunner, failures_behind, outcome_of, outcome_of_error, sequential_joblib
+from taskgraph.pools.script import ScriptDefinitions, pass_on_to_subprocesses
+from taskgraph.pools.settings import compare_with_script
 from taskgraph.pools.sources import ImportWatch
-from taskgraph.protocol.stopping import WARNINGS
-from taskgraph.state import random_state, seeds
+from taskgraph.state import seeds
+from taskgraph.system.child_process import has_received_sigterm
 from taskgraph.system.warning_handler import name_warnings
-
-_MAPPED_BYTES = 16 << 20
-"""Smaller blobs are copied for each call, since each mapping takes a file descriptor."""
 
 
 def serve(descriptor: int) -> None:
     """Do what the rank at the other end of a socket asks for."""
-    _survive_stop_signals()
+    faulthandler.enable()
     name_warnings()
     seeds.stop_watching()
+    pass_on_to_subprocesses()
     os.set_inheritable(descriptor, False)
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]  # this process may be killed at any time
-    rank = MessageSocket(socket.socket(fileno=descriptor))
+    rank = MessageSocket[Any, Any](socket.socket(fileno=descriptor))
     messages = chain.from_iterable(iter(rank.receive, []))
-    for role, sys.argv[:], arguments in messages:
-        if role == "main":
-            _run_main(rank, *arguments)
-        else:
-            _run_calls(rank, messages, *arguments)
-        break
+    if (setup := next(messages, None)) is not None:
+        sys.argv[:] = setup.argv
+        if isinstance(setup, MainSetup):
+            _run_main(rank, setup)
+            return  # a thread of its executor still reads from the socket
+        _run_calls(rank, messages, setup)
     rank.socket.detach()
 
 
-def _survive_stop_signals() -> None:
-    # Subprocesses inherit an ignored signal, but not a handler. They should survive a warning too, whereas a call must
-    # still be able to terminate them.
-    for number in STOP_SIGNALS:
-        signal.signal(number, signal.SIG_IGN if number in WARNINGS else lambda number, frame: None)
-    os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
-
-
-def _run_calls(
-    rank: MessageSocket, calls: Iterator[PackedCall], seed: int, initializer: PackedCall | None, is_timed: bool
-) -> None:
+def _run_calls(rank: MessageSocket[FromWorker, CallBatch], batches: Iterator[CallBatch], setup: WorkerSetup) -> None:
     with suppress(OSError):  # if memory runs out, the kernel should kill a call rather than a rank
         Path("/proc/self/oom_score_adj").write_text("500", encoding="ascii")
-    blobs = BlobCache(lambda blob: MappedBlob(blob) if len(blob) >= _MAPPED_BYTES else blob)
-    imports = ImportWatch()
 
     def begins() -> None:
         imports.begin_call()
-        if is_timed:
-            rank.send(None)
+        if setup.is_timed:
+            rank.send(CallBegan())
 
     with sequential_joblib():
-        runner = CallRunner(seed, initializer)
-        for call in map(blobs.fill, calls):
-            outcome = runner.run(call, begins)
-            rank.send((outcome, imports.news()))
+        imports, blobs, host = ImportWatch(), BlobCache(), HostBlobs(setup.blob_directory)
+        runner = CallRunner(setup.seed, setup.initializer)
+        for calls, expires in batches:
+            for call in list(map(blobs.fill, calls)):
+                outcome = _run_call(runner, host, call, begins)
+                if sources := imports.news():
+                    rank.send(NewSources(sources))
+                rank.send(outcome)
+                if outcome.kind == "interrupted" or time.monotonic() > expires:  # after the send: see `Station`
+                    break
+            if len(calls) > 1:
+                rank.send(BatchEnded())
 
 
-def _run_main(
-    rank: MessageSocket,
-    call: PackedCall,
-    settings: ModuleSettings,
-    has_initializer: bool,
-    salt: bytes,
-    generators: random_state.States,
-    width: int,
-    ranks: int,
-) -> None:
-    executor = None
+def _run_call(runner: CallRunner, host: HostBlobs, call: PackedCall, begins: Callable[[], None]) -> CallOutcome:
     try:
-        with explaining_writes(set()):
-            main, definitions = unpack(call)
-            call.blobs.clear()
-            _define_in_script(definitions)
-            compare_with_script(settings)
-            executor = RemoteExecutor(rank, salt, ranks, SettingsOfCalls(has_initializer=has_initializer))
-            outcome = outcome_of(b"", call_main(main, executor, width, generators), classes_among(definitions))
+        call = host.opened(call)
+    except OSError as error:  # a recovery removes the files
+        return CallOutcome(call.key, "interrupted", text=f"could not read a large argument ({error})")
+    if not has_received_sigterm():
+        outcome = runner.run(call, begins)
+        if not has_received_sigterm():  # or it may have killed a subprocess, whose failure would pass for a result
+            return outcome
+    return CallOutcome(call.key, "interrupted", text="received SIGTERM")
+
+
+def _run_main(rank: MessageSocket[FromMain, ToMain], setup: MainSetup) -> None:
+    host, contents = HostBlobs(setup.blob_directory), CallContents([], [], [])
+    end: Callable[[MainEnded], None] = rank.send
+    try:
+        main, contents = unpack(host.opened(setup.call))
+        setup.call.blobs.clear()
+        with ScriptDefinitions(contents.definitions):
+            compare_with_script(setup.settings)
+            executor = RemoteExecutor(rank, setup, host)
+            end = executor.end
+            result = call_main(main, executor, setup.generators)
+            message = MainEnded(outcome_of(b"", result, classes_among(contents.definitions)), [])
     except BaseException as error:
-        outcome = outcome_of_error(b"", error, ())
+        explain_write(error, contents.mapped)
+        message = MainEnded(outcome_of_error(b"", error, ()), failures_behind(error))
     sys.stdout.flush()
-    if executor is None:
-        rank.send(("end", outcome))
-    else:
-        executor.tell("end", outcome)
-
-
-def _define_in_script(definitions: list[Any]) -> None:
-    """Let the standard pickle find the script's classes and functions, so that ``main`` can save a model."""
-    for definition in definitions:
-        if definition.__module__ == "__main__":
-            setattr(sys.modules["__main__"], definition.__qualname__, definition)
+    end(message)

@@ -13,27 +13,24 @@ import signal
 import socket
 import struct
 import subprocess
-import sys
+import time
 from collections import deque
 from collections.abc import Sequence
-from contextlib import ExitStack, suppress
-from typing import Any
+from contextlib import suppress
+from typing import Any, Generic, TypeVar
 
-import psutil
-
+from taskgraph.pools.messages import MainSetup, WorkerSetup
 from taskgraph.rank.threads.limit import thread_limit
-from taskgraph.system.launcher import LAUNCHERS_OWN, LONE_RANK
-from taskgraph.system.processes import blocked, tied
-from taskgraph.system.thread_variables import USUAL
+from taskgraph.system.child_process import ChildProcess, end_children
+from taskgraph.system.child_usage import CHILD_USAGE
 
-STOP_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGINT)
-"""Launchers and batch systems send these to all processes, but only the rank may act on them."""
+_Sent = TypeVar("_Sent")
+_Received = TypeVar("_Received")
 
 _LENGTH = struct.Struct("<Q")
-_START = "import sys; sys.path[:] = {path!r}; from taskgraph.pools.child import serve; serve({descriptor})"
 
 
-class MessageSocket:
+class MessageSocket(Generic[_Sent, _Received]):
     """Carries pickled messages. It blocks only if its socket does."""
 
     def __init__(self, end: socket.socket) -> None:
@@ -42,7 +39,7 @@ class MessageSocket:
         self.is_closed = False
         self._received, self._buffer = bytearray(), memoryview(bytearray(1 << 18))
 
-    def send(self, message: object) -> None:
+    def send(self, message: _Sent | MainSetup | WorkerSetup) -> None:
         """Send a message, or as much of it as fits."""
         pickled = pickle.dumps(message, 5)
         self.unsent.append(memoryview(_LENGTH.pack(len(pickled)) + pickled))
@@ -56,9 +53,9 @@ class MessageSocket:
                 if not self.unsent[0]:
                     self.unsent.popleft()
 
-    def receive(self) -> list[Any]:
+    def receive(self) -> list[_Received]:
         """Read until at least one message is complete, or nothing more has arrived."""
-        messages: list[Any] = []
+        messages: list[_Received] = []
         while not messages and not self.is_closed:
             try:
                 count = self.socket.recv_into(self._buffer)
@@ -77,63 +74,62 @@ class MessageSocket:
         return messages
 
 
-class PoolChild(MessageSocket):
+class PoolChild(MessageSocket[_Sent, _Received]):
     """A new Python process that runs ``main`` or calls, and that dies with this rank."""
 
-    def __init__(self, role: str, *arguments: object) -> None:
+    def __init__(self, setup: MainSetup | WorkerSetup) -> None:
         ours, theirs = socket.socketpair()
         ours.setblocking(False)
         super().__init__(ours)
-        flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # as multiprocessing does
-        code = _START.format(path=list(map(str, sys.path)), descriptor=theirs.fileno())
-        with theirs, ExitStack() as signals:
-            for number in STOP_SIGNALS:
-                signals.enter_context(blocked(number))
-            self._process = subprocess.Popen(
-                tied([sys.executable, *flags, "-c", code]),
-                env=_environment(),
-                stdin=None if role == "main" else subprocess.DEVNULL,
+        is_worker = isinstance(setup, WorkerSetup)
+        self._child = ChildProcess(shares_cpus=is_worker)
+        with theirs:
+            self._process = self._child.spawn(
+                f"from taskgraph.pools.child import serve; serve({theirs.fileno()})",
+                threads=thread_limit.count or 1,
+                stdin=subprocess.DEVNULL if is_worker else None,
                 pass_fds=[theirs.fileno()],
             )
-        self.send((role, sys.argv, arguments))
+        self.send(setup)
 
-    def exchange(self) -> list[Any]:
+    def exchange(self) -> list[_Received]:
         """Send and receive what is possible now."""
         if self.unsent:
             self.flush()
         messages = self.receive()
-        if not messages and self._process.poll() is not None:  # its own children may keep the socket open
+        if not messages and self._has_exited():  # its own children may keep the socket open
             messages = self.receive()
             self.is_closed = not messages
         return messages
 
-    def end(self, patience_s: float = 0.0) -> str:
-        """Give the process some time to exit, then kill it and its children. Return how it has ended."""
-        self.socket.close()
+    def dismiss(self) -> None:
+        """Let a worker exit by itself."""
+        with suppress(OSError):
+            self.socket.shutdown(socket.SHUT_WR)
+
+    def _has_exited(self) -> bool:
+        """Look without reaping the process, which `end` does."""
         try:
-            status = self._process.wait(patience_s)
-        except subprocess.TimeoutExpired:
-            descendants = psutil.Process(self._process.pid).children(recursive=True)
-            self._process.kill()
-            for process in descendants:
-                with suppress(psutil.Error):
-                    process.kill()
-            status = -signal.SIGKILL
-            with suppress(subprocess.TimeoutExpired):
-                self._process.wait(1)
+            return os.waitid(os.P_PID, self._process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
+        except ChildProcessError:
+            return True
+
+    def end(self, patience_s: float = 0.0) -> str:
+        """Give the process some time to exit, then kill it and all that it has started. Return how it has ended."""
+        self.socket.close()
+        deadline = time.monotonic() + patience_s
+        while not self._has_exited() and time.monotonic() < deadline:
+            time.sleep(0.005)
+        end_children([self._child])
+        status: int = -signal.SIGKILL
+        with suppress(subprocess.TimeoutExpired), CHILD_USAGE.own_child():
+            status = self._process.wait(1)
         if status >= 0:
             return f"exited with status {status}"
         return f"was killed by signal {-status} ({signal.strsignal(-status)})"
 
 
-def _environment() -> dict[str, str]:
-    hidden = (*LAUNCHERS_OWN, LONE_RANK, "TASKGRAPH_")
-    environ = {name: value for name, value in os.environ.items() if not name.startswith(hidden)}
-    environ.setdefault("PYTHONHASHSEED", "0")  # or the order of a set would depend on the rank
-    return environ | dict.fromkeys(USUAL, str(thread_limit.count or 1))
-
-
-def wait_for(children: Sequence[PoolChild | None], seconds: float) -> None:
+def wait_for(children: Sequence[PoolChild[Any, Any] | None], seconds: float) -> None:
     """Sleep until there is something to exchange with a child, or the time is over."""
     poll = select.poll()
     for child in filter(None, children):

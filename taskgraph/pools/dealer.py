@@ -5,20 +5,34 @@ from __future__ import annotations
 import logging
 import sys
 import time
-from collections import Counter, defaultdict
-from collections.abc import Mapping
+from collections import Counter, defaultdict, deque
+from collections.abc import Mapping, Sequence
 
 from taskgraph.errors import TaskgraphError
 from taskgraph.ids import TaskId
 from taskgraph.notices import write_lines
 from taskgraph.pools.blobs import BlobCache, size_in_transit
+from taskgraph.pools.bookkeeper import Bookkeeper
 from taskgraph.pools.connection import PoolChild, wait_for
-from taskgraph.pools.messages import CallKey, CallOutcome, PackedCall, StationOrders, StationReport
+from taskgraph.pools.host_blobs import BlobCopies, HostBlobs, files_of
+from taskgraph.pools.messages import (
+    CallKey,
+    CallOutcome,
+    CallsCancelled,
+    CallsEnded,
+    CallsStarted,
+    CancelCalls,
+    FromMain,
+    MainEnded,
+    MainSetup,
+    PackedCall,
+    StationOrders,
+    StationReport,
+    SubmitCalls,
+    ToMain,
+)
 from taskgraph.pools.program import PoolProgram
-from taskgraph.pools.records import RecordedResults
 from taskgraph.pools.schedule import CallSchedule
-from taskgraph.pools.sources import merge
-from taskgraph.system.processes import unbound
 
 log = logging.getLogger(__name__)
 
@@ -26,6 +40,10 @@ _NEXT_MAP_S = 0.01
 """How long the dealer waits for the next map after the last result of one, which saves an epoch."""
 _EPOCH_BYTES = 64 << 20
 """An epoch deals no further call after so many bytes, since the dealer needs a copy for each receiver."""
+_NEXT_CANCEL_S = 0.05
+"""After it has recalled the queues for a cancellation, the dealer expects further ones for so long."""
+_FREE_INTERRUPTIONS = 3
+"""Further interruptions of a call count as crashes, since the call may be signaling itself."""
 
 
 class Dealer:
@@ -39,57 +57,66 @@ class Dealer:
         How ``main`` has failed, if it has.
     """
 
-    def __init__(self, program: PoolProgram, records: RecordedResults, ranks: int) -> None:
-        self._program, self._records, self._ranks = program, records, ranks
-        self.child: PoolChild | None = None
-        self._ending: PoolChild | None = None
+    def __init__(
+        self, program: PoolProgram, books: Bookkeeper, blobs: HostBlobs, ranks: int, emptied: Sequence[str]
+    ) -> None:
+        self._program, self._books, self._blobs, self._ranks = program, books, blobs, ranks
+        self.child: PoolChild[ToMain, FromMain] | None = None
+        self._ending: PoolChild[ToMain, FromMain] | None = None
         self.failure: CallOutcome | None = None
         self._starts = 0
         self.begin_generation()
         self._forget_calls()
-        if not records.result:
-            self._start_main()
+        if not books.records.result:
+            self._start_main(emptied)
 
     def begin_generation(self) -> None:
         """Forget which blobs the ranks have, since the last orders may not have arrived."""
         self._to_ranks = defaultdict[TaskId, BlobCache](lambda: BlobCache(keep=lambda blob: None))
+        self._copies = BlobCopies(self._blobs)
 
     def _forget_calls(self) -> None:
         self._schedule, self._from_main = CallSchedule(), BlobCache()
         self._open: dict[CallKey, PackedCall] = {}
-        self._crashes = Counter[CallKey]()
+        self._started: set[CallKey] = set()
+        self._cancels, self._cancelled_at = deque[CancelCalls](), 0.0
+        self._crashes, self._interruptions = Counter[CallKey](), Counter[CallKey]()
         self._submitted, self._last_key, self._active_at = 0, b"", time.monotonic()
 
-    def _start_main(self) -> None:
-        program, records = self._program, self._records
-        records.begin()
-        main, settings = program.pack_main()
-        with unbound():  # this rank's core already has a child
-            self.child = PoolChild(
-                "main",
-                main.call,
-                settings,
-                bool(program.initializer),
-                program.salt,
-                program.generators,
-                records.width,
-                self._ranks,
-            )
+    def _start_main(self, emptied: Sequence[str] = ()) -> None:
+        program = self._program
+        self._blobs.remove_orphans()
+        main, settings = program.pack_main(self._blobs.keep)
+        self._files_of_main = files_of(main.call)  # they exist as long as these objects
+        setup = MainSetup(
+            argv=sys.argv,
+            blob_directory=self._blobs.directory,
+            call=main.call,
+            settings=settings,
+            has_initializer=program.initializer is not None,
+            generators=program.generators,
+            ranks=self._ranks,
+            executor=self._books.begin(emptied),
+        )
+        self.child = PoolChild(setup)
         self._starts += 1
 
     def advance(self) -> None:
         """Hear from ``main``."""
         if (child := self.child) is None:
             return
-        for subject, content in child.exchange():
+        for message in child.exchange():
             self._active_at = time.monotonic()
-            if subject == "submit":
-                self._answer([outcome for call in content if (outcome := self._accept(call))])
-            elif subject == "cancel":
-                self._open.pop(content, None)
-                self._schedule.remove(content)
-            else:
-                self._end_main(content)
+            match message:
+                case SubmitCalls():
+                    self._books.note_submission(message)
+                    self._answer([outcome for call in message.calls if (outcome := self._accept(call))])
+                case CancelCalls():
+                    self._cancels.append(message)
+                    self._cancel()
+                case MainEnded(outcome, causes):
+                    self._books.forget_failures(causes)
+                    self._end_main(outcome)
         if child.is_closed:
             self._restart_main(child.end(1.0))
 
@@ -97,7 +124,7 @@ class Dealer:
         """Return the orders for each rank."""
         answers = []
         for report in reports.values():
-            merge(self._records.sources, report.sources)
+            self._books.note_sources(report.sources)
             answers += [answer for outcome in report.outcomes if (answer := self._settle(outcome))]
         self._answer(answers)
         if answers and not self._open:
@@ -105,15 +132,56 @@ class Dealer:
         self.advance()
 
         self._schedule.update({rank: report.held for rank, report in reports.items()})
+        self._note_started()
+        self._cancel()
+        if not self._cancels and time.monotonic() > self._cancelled_at + _NEXT_CANCEL_S:
+            self._schedule.queues_ahead = True
+        calls, copies = self._assign(reports)
+        self._note_started()
+        now = time.monotonic()
+        recalls, tick = self._schedule.recalls(), self._schedule.tick(now, now - self._active_at)
+        progress = self._submitted - len(self._open), self._submitted
+        return {rank: StationOrders(calls[rank], recalls[rank], copies[rank], tick, progress) for rank in reports}
+
+    def _assign(
+        self, reports: Mapping[TaskId, StationReport]
+    ) -> tuple[dict[TaskId, list[PackedCall]], dict[TaskId, dict[str, bytes | None]]]:
+        """Return the `calls` and the `copies` of each rank's orders."""
         calls, size = defaultdict[TaskId, list[PackedCall]](list), 0
+        copies = defaultdict[TaskId, dict[str, bytes | None]](dict)
+        for rank, name in self._copies.expired():
+            copies[rank][name] = None
         for rank, key in self._schedule.deal():
-            calls[rank].append(self._to_ranks[rank].strip(self._open[key]))
-            size += size_in_transit(calls[rank][-1])
+            call = self._to_ranks[rank].strip(self._open[key])
+            calls[rank].append(call)
+            size += size_in_transit(call)
+            if call.blobs and reports[rank].host != reports[0].host:
+                needed = self._copies.needed(call, reports[rank].host, rank)
+                copies[rank].update(needed)
+                size += sum(map(len, needed.values()))
             if size > _EPOCH_BYTES:
                 break
-        recalls, tick = self._schedule.recalls(), self._schedule.tick(time.monotonic() - self._active_at)
-        progress = self._submitted - len(self._open), self._submitted
-        return {rank: StationOrders(calls[rank], recalls[rank], tick, progress) for rank in reports}
+        return calls, copies
+
+    def _cancel(self) -> None:
+        """Answer requests in order, as far as each of their calls is known to have started or not."""
+        while self._cancels and self.child is not None:
+            keys, even_if_running = self._cancels[0]
+            keys = [key for key in keys if key in self._open and (even_if_running or key not in self._started)]
+            if not even_if_running and not all(map(self._schedule.is_waiting, keys)):
+                self._schedule.queues_ahead = False
+                return
+            for key in keys:
+                self._remove(key)
+            self._cancels.popleft()
+            self._cancelled_at = time.monotonic()
+            self.child.send(CallsCancelled(keys))
+
+    def _note_started(self) -> None:
+        if (keys := self._schedule.running() - self._started) and self.child is not None:
+            self._started |= keys
+            self._books.note_start(max(keys))
+            self.child.send(CallsStarted(list(keys)))
 
     def raise_failure(self) -> None:
         """End the job with the failure of ``main``."""
@@ -135,8 +203,8 @@ class Dealer:
         call = self._from_main.fill(call)
         self._submitted += 1
         self._last_key = max(self._last_key, call.key)
-        if (recorded := self._records.answer(call.key)) is not None:
-            return CallOutcome(call.key, "returned", recorded)
+        if (recorded := self._books.answer(call.key)) is not None:
+            return recorded
         self._open[call.key] = call
         self._schedule.add(call.key)
         return None
@@ -146,34 +214,41 @@ class Dealer:
         key, self._active_at = outcome.key, time.monotonic()
         if key not in self._open:
             # It is a duplicate, or was cancelled, or an earlier run of main got further than this one has yet.
-            if outcome.kind == "returned" and key > self._last_key:
-                self._records.inherited += self._records.add(key, outcome.value)
+            if key > self._last_key:
+                self._books.inherit(outcome)
             return None
-        if outcome.kind == "returned":
-            self._records.add(key, outcome.value)
-        elif outcome.kind == "crashed":
+        if outcome.kind == "interrupted":
+            self._interruptions[key] += 1
+            if self._interruptions[key] <= _FREE_INTERRUPTIONS:
+                return None
+        if outcome.kind in ("crashed", "interrupted"):
             self._crashes[key] += 1
             cause = f"{outcome.text} in attempt {self._crashes[key]} of {self._program.attempts}"
             if self._crashes[key] < self._program.attempts:
                 log.warning("a call %s; retrying it", cause)
                 return None
-            outcome = outcome._replace(text=cause)
-        del self._open[key]
-        self._schedule.remove(key, outcome.seconds or None)
+            outcome = outcome._replace(kind="crashed", text=cause)
+        self._books.note_outcome(outcome)
+        self._remove(key, outcome.seconds or None)
         return outcome
+
+    def _remove(self, key: CallKey, seconds: float | None = None) -> None:
+        del self._open[key]
+        self._started.discard(key)
+        self._schedule.remove(key, seconds)
 
     def _answer(self, outcomes: list[CallOutcome]) -> None:
         if outcomes and self.child is not None:
-            self.child.send(outcomes)
+            self.child.send(CallsEnded(outcomes))
 
     def _end_main(self, outcome: CallOutcome) -> None:
         self._ending, self.child = self.child, None
         if outcome.kind == "returned":
-            self._records.result = outcome.value
+            self._books.records.result = outcome.value
         else:
             self.failure = outcome
-        while self._open:
-            self._schedule.remove(self._open.popitem()[0])
+        for key in list(self._open):
+            self._remove(key)
 
     def _restart_main(self, cause: str) -> None:
         cause += f" in attempt {self._starts} of {self._program.attempts}"

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from taskgraph.checkpoints.file import OBJECTS
 from taskgraph.checkpoints.store import CheckpointStore
@@ -13,8 +12,9 @@ from taskgraph.errors import UsageError
 from taskgraph.graph.job import GraphDefinition, Job
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.pools.records import RecordedResults
+from taskgraph.pools.tasks import PoolRank
 from taskgraph.protocol.checkpoints import Manifest
-from taskgraph.snapshots.definition import Audit
+from taskgraph.snapshots.definition import JoinedRanks
 from taskgraph.snapshots.replica import Replica
 from taskgraph.tasks.framework import Framework
 from taskgraph.tasks.task import Task
@@ -26,24 +26,33 @@ _STATE = "recorded results"
 
 
 class PoolDefinition(GraphDefinition):
-    """One run of a pool. `begin_generation` is called with this rank's tasks at the start and after each failure."""
+    """One run of a pool. `rank` is None under plain ``python``."""
 
     def __init__(
         self,
         job: Job,
         build: Callable[[TaskId], object],
         records: RecordedResults,
-        begin_generation: Callable[[Sequence[TaskId]], None],
+        rank: PoolRank | None,
     ) -> None:
         super().__init__(job, build)
-        self._records, self._begin_generation = records, begin_generation
+        self._records, self._rank = records, rank
 
     def agree(self, communicator: Intracomm | None) -> None:
         """Take the checkpoint at this job's position in the program. The keys tell whether its results apply."""
 
-    def audit(self) -> Audit:
-        """Return an audit that looks for nothing, since no user code runs in these tasks."""
-        return _GenerationWatch(self._begin_generation)
+    def joined(self, ranks: JoinedRanks) -> None:
+        """Tell the rank about its host."""
+        if self._rank is not None:
+            self._rank.join(ranks)
+
+    def audit(self) -> None:
+        """Look for no unprotected state, since no user code runs in these tasks."""
+
+    def takes_tasks(self, tasks: Sequence[TaskId]) -> None:
+        """Let the rank begin a generation."""
+        if self._rank is not None:
+            self._rank.begin_generation(tasks)
 
     def locate(self, boundary: Epoch) -> str:
         """Say where a resumed job continues."""
@@ -59,6 +68,7 @@ class PoolDefinition(GraphDefinition):
         if replica.id == 0:
             header, _, *rest = store.patiently(partial(_parts_in, store, manifest))
             self._records.load([header, b"", *rest])  # no key vouches for the result of main, which may be edited
+            self._records.resume()
         return manifest.name.boundary
 
 
@@ -69,24 +79,3 @@ def _parts_in(store: CheckpointStore, manifest: Manifest) -> list[bytearray]:
                 f"checkpoint {manifest.name} of job {manifest.job!r} was not written by a pool: use another name="
             )
         return [reader.read(number) for number, part in enumerate(reader.head.parts) if part == OBJECTS]
-
-
-class _GenerationWatch(Audit):
-    def __init__(self, begin_generation: Callable[[Sequence[TaskId]], None]) -> None:
-        self._begin_generation = begin_generation
-        self.reasons = self.doubts = ()
-
-    def build(self, make: Callable[[], Replica]) -> Replica:
-        return make()
-
-    def begin(self, primaries: Sequence[Replica], boundary: Epoch) -> Epoch:
-        self._begin_generation([replica.id for replica in primaries])
-        return sys.maxsize
-
-    def look(self, epoch: Epoch) -> Epoch:
-        return sys.maxsize
-
-    def _ignore(self, *arguments: Any, **keywords: Any) -> None:
-        pass
-
-    before_look = last_look = report = add_finding = close = _ignore

@@ -9,19 +9,19 @@ import threading
 import time
 from bdb import BdbQuit
 from collections.abc import Sequence
-from concurrent.futures import Future
 from typing import Any
 
 from greenlet import getcurrent, greenlet
 
 from taskgraph.ids import Epoch
+from taskgraph.pools.bookkeeper import Bookkeeper
 from taskgraph.pools.calls import Submission
-from taskgraph.pools.executor import PoolExecutor, complete
-from taskgraph.pools.messages import CallOutcome
+from taskgraph.pools.executor import PoolExecutor
+from taskgraph.pools.futures import CallFuture
+from taskgraph.pools.messages import CallOutcome, PackedCall
 from taskgraph.pools.program import PoolProgram, call_main
-from taskgraph.pools.records import RecordedResults
-from taskgraph.pools.running import CallRunner, sequential_joblib
-from taskgraph.pools.sources import ImportWatch, merge
+from taskgraph.pools.running import CallRunner, failures_behind, sequential_joblib
+from taskgraph.pools.sources import ImportWatch
 from taskgraph.state import random_state
 from taskgraph.tasks.context import Context
 from taskgraph.tasks.task import Task
@@ -32,45 +32,54 @@ _SNAPSHOT_WAIT_S, _NAP_S = 10.0, 0.01
 class InlineExecutor(PoolExecutor):
     """Computes each call when it is submitted. It still works on copies, to give the same results as on ranks."""
 
-    def __init__(self, program: PoolProgram, records: RecordedResults) -> None:
-        self._imports, self._runner = ImportWatch(), CallRunner(program.seed, program.initializer)
-        super().__init__(program.salt)
-        self._records, self._main, self._lock = records, getcurrent(), threading.RLock()
+    def __init__(self, program: PoolProgram, books: Bookkeeper) -> None:
+        setup = books.begin()
+        with sequential_joblib():
+            self._imports, self._runner = ImportWatch(), CallRunner(program.seed, program.initializer)
+        super().__init__(setup, baseline=self._runner.baseline)
+        self._books, self._main, self._lock = books, getcurrent(), threading.RLock()
 
-    def start(self, submissions: Sequence[Submission]) -> list[Future[Any]]:
+    def start(self, submissions: Sequence[Submission]) -> list[CallFuture]:
         """Compute calls."""
         with self._lock:
             return [self._compute(submission) for submission in submissions]
 
-    def _compute(self, submission: Submission) -> Future[Any]:
-        call, name, classes = submission
-        future = Future[Any]()
-        self.submitted += 1
-        if (recorded := self._records.answer(call.key)) is not None:
-            complete(future, CallOutcome(call.key, "returned", recorded), name, classes)
+    def _compute(self, submission: Submission) -> CallFuture:
+        call, future = submission.call, CallFuture(self, submission.call.key)
+        self._books.note_submission(self._announce([submission], [call]))
+        if (recorded := self._books.answer(call.key)) is not None:
+            self._complete(future, recorded, submission)
             return future
 
-        with random_state.preserved(), sequential_joblib():
-            outcome = self._runner.run(call, self._imports.begin_call)
+        self._books.note_start(call.key)
+        outcome = self._run(call)
         if isinstance(original := self._runner.error, BdbQuit):
             raise original
-        complete(future, outcome, name, classes)
-        if original is not None and (error := future.exception()) is not None:  # for a post-mortem in the call's frames
+        self._complete(future, outcome, submission)
+        if original is not None and (error := future.peek()) is not None:  # for a post-mortem in the call's frames
+            error.__context__ = error.__cause__  # a traceback does not show it, but `failures_behind` finds it
             error.__traceback__, error.__cause__ = original.__traceback__, original.__cause__
 
-        merge(self._records.sources, self._imports.news())
-        if outcome.kind == "returned":
-            self._records.add(call.key, outcome.value)
+        self._books.note_sources(self._imports.news().items())
+        self._books.note_outcome(outcome)
         if getcurrent() is self._main:
             self._main.parent.switch()
         return future
+
+    def _run(self, call: PackedCall) -> CallOutcome:
+        of_main = self._runner.baseline.changes()
+        try:
+            with random_state.preserved(), sequential_joblib():
+                return self._runner.run(call, self._imports.begin_call)
+        finally:
+            self._runner.baseline.apply(of_main)
 
 
 class InlineTask(Task):
     """The only task. It has the `result` of ``main`` afterwards."""
 
-    def __init__(self, program: PoolProgram, records: RecordedResults, *, has_checkpoints: bool) -> None:
-        self._program, self._records = program, records
+    def __init__(self, program: PoolProgram, books: Bookkeeper, *, has_checkpoints: bool) -> None:
+        self._program, self._books = program, books
         self._main = greenlet(self._run_main)
         self._executor: InlineExecutor | None = None
         self._failure: Exception | None = None
@@ -93,16 +102,16 @@ class InlineTask(Task):
                 self._main.switch()
             except Exception as error:
                 self._failure = error
-        elif self._records.is_saved or self._patience_s <= 0:
+                self._books.forget_failures(failures_behind(error))
+        elif self._books.records.is_saved or self._patience_s <= 0:
             raise self._failure
         else:
             time.sleep(_NAP_S)
             self._patience_s -= _NAP_S
 
     def _run_main(self) -> None:
-        self._records.begin()
-        self._executor = InlineExecutor(self._program, self._records)
-        self.result = call_main(self._program.main, self._executor, self._records.width, self._program.generators)
+        self._executor = InlineExecutor(self._program, self._books)
+        self.result = call_main(self._program.main, self._executor, self._program.generators)
         self.ctx.shutdown()
 
     def close(self) -> None:

@@ -7,27 +7,34 @@ difference merely repeats a call. The digest is that of a pickle, which is never
   are. File names and line numbers do not count.
 - A library's functions and classes count by their name and the library's version.
 - Whatever differs between processes is left out: the identity of strings, the order of sets, cloudpickle's class ids.
+
+Checkpoints store these digests, so any change to what is hashed costs users their recorded results.
 """
 
 from __future__ import annotations
 
 import os
+import pickle
 import sys
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from functools import lru_cache
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple, TypeVar
+from weakref import WeakKeyDictionary
 
 import cloudpickle
 import numpy as np
 import xxhash
 
 from taskgraph.pools.adapters.identities import CONTENTS
-from taskgraph.pools.pickling import global_generator, is_importable, is_large_array, order_of
-from taskgraph.state.cpython.names import globals_read, read_by_module
+from taskgraph.pools.generators import codes_within, seeded_by
+from taskgraph.pools.pickling import SCALARS, global_generator, is_importable, is_large_array, order_of
+from taskgraph.pools.process_state import without_scratch
+from taskgraph.pools.traits import trait
+from taskgraph.state.cpython.names import globals_assigned, globals_read, modules_imported, read_by_module
 from taskgraph.state.origin import is_of_program
 
-_SCALARS = frozenset({str, bytes, int, float, bool, type(None)})
 _INCIDENTAL = frozenset({"__dict__", "__weakref__", "_abc_impl", "__slotnames__", "__firstlineno__"})
 """Attributes that Python adds to a class for its own use."""
 
@@ -38,6 +45,7 @@ class _Code(NamedTuple):
     digest: bytes
     variables: tuple[str, ...]
     words: frozenset[str]
+    assigns_globals: bool
 
 
 @lru_cache(4096)
@@ -56,7 +64,27 @@ def _analyze(code: CodeType) -> _Code:
     signature = code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount, code.co_flags
     names = code.co_names, code.co_varnames, code.co_freevars, code.co_cellvars
     text = repr((sys.version_info[:2], code.co_code, code.co_exceptiontable, constants, signature, names))
-    return _Code(xxhash.xxh3_128_digest(text.encode()), tuple(sorted(variables)), frozenset(words))
+    assigns_globals = any(map(globals_assigned, codes_within(code)))
+    return _Code(xxhash.xxh3_128_digest(text.encode()), tuple(sorted(variables)), frozenset(words), assigns_globals)
+
+
+_traits_of_code = WeakKeyDictionary[CodeType, list[tuple[str, str, str]]]()
+
+
+def _traits_of(function: FunctionType) -> list[tuple[str, str, str]]:
+    code = function.__code__
+    if code not in _traits_of_code:
+        traits = [trait("code", code.co_qualname, _analyze(code).digest)]
+        with suppress(Exception):  # a module may compute its attributes
+            traits += [trait("package", one.__name__.partition(".")[0]) for one in modules_imported(codes_within(code))]
+            traits += [trait("seeds", name) for name in seeded_by(function)]
+        _traits_of_code[code] = traits
+    return _traits_of_code[code]
+
+
+def digest_of_numbers(value: object) -> bytes:
+    """Return what `KeyPickler` would for lists and tuples of numbers, in a fraction of its time."""
+    return xxhash.xxh3_128_digest(pickle.dumps(value, 5) + b"[]")
 
 
 def _described_by(*content: object) -> tuple[Any, ...]:
@@ -78,6 +106,12 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
     ----------
     settings
         The numbers and strings that the value reads from the program's modules, by module and variable.
+    variables
+        The global variables that it reads, by name.
+    traits
+        Its traits, except for those variables.
+    assigns_globals
+        Whether any of its functions assigns a global variable.
     """
 
     def __init__(self, digest_of_array: Callable[[Any], int], imported: Collection[str] = ()) -> None:
@@ -90,6 +124,9 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
         self._libraries: set[str] = set()
         self._sets: dict[int, tuple[object, list[object]]] = {}
         self.settings: dict[tuple[str, str], object] = {}
+        self.variables: dict[str, object] = {}
+        self.traits: set[tuple[str, str, str]] = set()
+        self.assigns_globals = False
 
     def digest(self, value: object) -> bytes:
         """Return the digest. If the value cannot be described, it is random and matches nothing."""
@@ -100,6 +137,12 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
             return os.urandom(16)
         self._hash.update(repr(self._surroundings()).encode())
         return self._hash.digest()
+
+    def places_of(self, ids: Collection[int]) -> dict[int, int]:
+        """Return the number of each of some objects within the hashed pickle, by id. -1 if it is not there as such."""
+        memo = self.memo.copy()
+        memo |= {key: memo[id(items)] for key, (_, items) in self._sets.items() if id(items) in memo}
+        return {key: memo[key][0] if key in memo else -1 for key in ids}
 
     def _dump_attributes(self) -> None:
         """Add every variable of the program's modules whose name occurs in the code, as in ``helper.RATE``."""
@@ -116,11 +159,16 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
     def _surroundings(self) -> list[object]:
         packages = {name.partition(".")[0] for name in self._libraries} - {"taskgraph", "cloudpickle"}
         found: list[object] = [_version_of(name) for name in sorted(packages)]
+        for name in packages - sys.stdlib_module_names:
+            self.traits |= {trait("package", name), trait("version", name, _version_of(name))}
         if not self._words.isdisjoint(("environ", "getenv")):
             named = self._words | self._strings
-            found += sorted(item for item in os.environ.items() if item[0] in named)
+            variables = sorted((name, without_scratch(value)) for name, value in os.environ.items() if name in named)
+            found += variables
+            self.traits.update(trait("environment", *item) for item in variables)
         if not self._words.isdisjoint(("argv", "parse_args", "parse_known_args")):
             found += sys.argv[1:]
+            self.traits.add(trait("command", "", sys.argv[1:]))
         return found
 
     def persistent_id(self, value: Any) -> object:
@@ -129,7 +177,7 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
         if cls is str:
             self._strings.add(value)
             return b"s:" + value.encode("utf-8", "surrogatepass")
-        if (cls is set or cls is frozenset) and _SCALARS.issuperset(map(type, value)):
+        if (cls is set or cls is frozenset) and SCALARS.issuperset(map(type, value)):
             return self._sets.setdefault(id(value), (value, [cls, *sorted(value, key=repr)]))[1]
         return None
 
@@ -158,20 +206,23 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
     def _function(self, function: FunctionType) -> Any:
         code = _analyze(function.__code__)
         self._words |= code.words
+        self.traits.update(_traits_of(function))
+        self.assigns_globals |= code.assigns_globals
         return _described_by(
             f"{function.__module__} {function.__qualname__} {function.__name__} {code.digest.hex()}",
             self._variables(function.__globals__, code.variables),
             function.__closure__,
             function.__defaults__,
             function.__kwdefaults__,
-            function.__annotations__,
+            _annotations_of(function),
             vars(function),
         )
 
     def _variables(self, namespace: dict[str, Any], names: Collection[str]) -> dict[str, Any]:
         found = {name: namespace[name] for name in names if name in namespace}
+        self.variables |= found
         if (module := namespace.get("__name__", "__main__")) != "__main__" and is_of_program(module):
-            self.settings |= {(module, name): value for name, value in found.items() if type(value) in _SCALARS}
+            self.settings |= {(module, name): value for name, value in found.items() if type(value) in SCALARS}
         return found
 
     def _class(self, cls: type) -> Any:
@@ -205,6 +256,13 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
         elif isinstance(reduced, str):
             return _described_by(reduced, type(value), getattr(value, "__dict__", None))  # such as a cached function
         return reduced
+
+
+def _annotations_of(function: FunctionType) -> object:
+    try:
+        return function.__annotations__
+    except Exception:  # Python 3.14 evaluates them only now, and they may name what only a type checker imports
+        return getattr(function, "__annotate__", None)
 
 
 def _is_of_library(definition: Any) -> bool:

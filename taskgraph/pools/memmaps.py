@@ -1,19 +1,43 @@
-"""A writable `np.memmap` arrives as a copy. A write to that has to fail, since it would never reach the file."""
+"""Pass a writable `np.memmap` to a call.
+
+On the host of ``main``, the call maps the same file. On any other it gets a read-only copy, because two hosts that
+write to one page over NFS overwrite each other's changes.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
-from typing import Any
-from weakref import WeakValueDictionary
+import mmap
+import os
+import socket
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import numpy as np
 
-_NOTE = "An np.memmap was passed as a read-only copy. To write to that array, open its file within the function."
+from taskgraph.system.host_directory import machine
+
+_NOTE = (
+    "An np.memmap was passed as a read-only copy, since only calls on the host of main can share its file. To write "
+    "to that array, open its file within the function."
+)
+
+
+class PlaceInFile(NamedTuple):
+    """Where the first element of an array is stored."""
+
+    host: str
+    path: str
+    inode: int
+    offset: int
+
 
 _copies = WeakValueDictionary[int, Any]()
-_received = ContextVar[set[int]]("received")
+_places = WeakKeyDictionary[mmap.mmap, PlaceInFile | None]()
+"""The file of each mapping. The offset is the one that address 0 would have."""
 
 
 def stands_for_file(value: Any) -> bool:
@@ -23,23 +47,52 @@ def stands_for_file(value: Any) -> bool:
     return type(value) is np.ndarray and (id(value) in _copies or id(value.base) in _copies)
 
 
+def place_of(array: Any) -> PlaceInFile | None:
+    """Return where an array is stored, or None if it is read-only or its file has no name."""
+    if (mapping := getattr(array, "_mmap", None)) is None or not array.flags.writeable:
+        return None
+    if mapping not in _places:
+        _places[mapping] = _file_at(array.ctypes.data)
+    place = _places[mapping]
+    return place and place._replace(offset=place.offset + array.ctypes.data)
+
+
+def _file_at(address: int) -> PlaceInFile | None:
+    # The array's own file name may belong to another file by now.
+    with suppress(OSError):
+        for line in os.fsdecode(Path("/proc/self/maps").read_bytes()).splitlines():
+            addresses, _, offset, *_, path = line.split(maxsplit=5)
+            start, stop = (int(one, 16) for one in addresses.split("-"))
+            if start <= address < stop:
+                return PlaceInFile(_this_host(), path, os.stat(path).st_ino, int(offset, 16) - start)
+    return None
+
+
+@cache
+def _this_host() -> str:
+    return f"{socket.gethostname()} {machine()}"
+
+
+def reopen(place: PlaceInFile, dtype: Any, shape: tuple[int, ...], strides: tuple[int, ...]) -> Any:
+    """Return the array at a place, or None if this process cannot share it."""
+    with suppress(OSError):
+        if place.host == _this_host() and os.stat(place.path).st_ino == place.inode:
+            whole = np.memmap(place.path, mode="r+")
+            array = np.ndarray.__new__(np.memmap, shape, dtype, whole, place.offset, strides)
+            vars(array).update(vars(whole), offset=place.offset)
+            return array
+    return None
+
+
 def lock_copy(array: Any) -> Any:
     """Make the copy of a mapped file read-only, and return it."""
     array.flags.writeable = False
     _copies[id(array)] = array
-    _received.get(set()).add(id(array))
     return array
 
 
-@contextmanager
-def explaining_writes(received: set[int]) -> Iterator[None]:
-    """Add a note to a failed write, if there is such a copy. `received` gets the ids of those that are loaded."""
-    token = _received.set(received)
-    try:
-        yield
-    except ValueError as error:
-        if received and "read-only" in str(error) and _NOTE not in getattr(error, "__notes__", ()):
-            error.add_note(_NOTE)
-        raise
-    finally:
-        _received.reset(token)
+def explain_write(error: BaseException, mapped: Sequence[tuple[Any, int]]) -> None:
+    """Add a note to a failed write, if one of a call's `CallContents.mapped` arrays is such a copy."""
+    is_write = isinstance(error, ValueError) and "read-only" in str(error)
+    if is_write and any(id(array) in _copies for array, _ in mapped) and _NOTE not in getattr(error, "__notes__", ()):
+        error.add_note(_NOTE)

@@ -1,20 +1,47 @@
-"""What the processes of a pool tell each other."""
+"""What the processes of a pool tell each other. The package's docstring draws the flow."""
 
 from __future__ import annotations
 
 import struct
+from collections.abc import Mapping
+from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypeAlias
+
+from taskgraph.state.random_state import States
 
 POSITION = struct.Struct(">QQ")
 """The number of a ``submit`` or a map within ``main``, and the number of a call within that map."""
 
 CallKey: TypeAlias = bytes
-"""A call's `POSITION`, followed by a 16-byte digest of everything that its result depends on."""
+"""Identifies a call. The following slices select its fields."""
 
-KEY_BYTES = POSITION.size + 16
+KEY_POSITION = slice(0, 16)
+KEY_DIGEST = slice(16, 32)
+"""A digest of everything that the result depends on, except for the seed that follows from the position."""
+KEY_REPETITION = slice(32, 36)
+"""How many earlier calls of ``main`` had the same digest, or `UNCOUNTED`."""
+KEY_TRAITS = slice(36, 40)
+"""The id of the call's `Traits`."""
+KEY_BYTES = 40
+
+UNCOUNTED = b"\xff" * 4
+
+Traits: TypeAlias = frozenset[tuple[str, str, str]]
+"""What a call depends on, for messages. Each item has a kind, a name and a digest; see `taskgraph.pools.traits`."""
 
 SourceDigests: TypeAlias = dict[str, str]
-"""A digest of each of the program's modules."""
+"""A digest of each module or package with which results were computed; see `taskgraph.pools.sources`."""
+
+ModuleSettings: TypeAlias = Mapping[tuple[str, str], object]
+"""Numbers and strings, by the names of their module and their variable."""
+
+
+class ProcessChanges(NamedTuple):
+    """What ``main`` has changed in its process. None stands for no change, or in `variables` for a removal."""
+
+    directory: str | None
+    variables: dict[bytes, bytes | None]
+    path: list[str] | None
 
 
 class PackedCall(NamedTuple):
@@ -23,14 +50,40 @@ class PackedCall(NamedTuple):
     Attributes
     ----------
     pickles
-        The function, the small arguments, and each large argument. A number refers to `blobs`.
+        The function, each large argument, and the small arguments. A number refers to `blobs`.
     blobs
-        Large pickles and the contents of large arrays, by digest. In transit, those that the receiver has are None.
+        Large pickles and the contents of large arrays, by digest: bytes, or a `BlobFile`. In transit, those that the
+        receiver has are None.
     """
 
     key: CallKey
     pickles: tuple[bytes | int, ...]
     blobs: dict[int, Any]
+    changes: ProcessChanges | None = None
+
+
+class CallEffects(NamedTuple):
+    """What a call has done besides computing its result.
+
+    Attributes
+    ----------
+    drew
+        The global generators that it has used.
+    advanced
+        The indices of the copied generators that it has used.
+    files
+        The files that it has written.
+    warnings
+        The subject and the text of each warning.
+    wrote_to_map
+        Whether a mapped file that it shares with ``main`` has changed.
+    """
+
+    drew: tuple[str, ...] = ()
+    advanced: tuple[int, ...] = ()
+    files: tuple[str, ...] = ()
+    warnings: tuple[tuple[str, str], ...] = ()
+    wrote_to_map: bool = False
 
 
 class CallOutcome(NamedTuple):
@@ -38,6 +91,8 @@ class CallOutcome(NamedTuple):
 
     Attributes
     ----------
+    kind
+        An interrupted call was disturbed by the job, and is not to blame.
     value
         The pickle of its result or its exception.
     text
@@ -45,18 +100,147 @@ class CallOutcome(NamedTuple):
     """
 
     key: CallKey
-    kind: Literal["returned", "raised", "crashed"]
+    kind: Literal["returned", "raised", "crashed", "interrupted"]
     value: bytes = b""
     text: str = ""
     seconds: float = 0.0
+    effects: CallEffects | None = None
+    is_reused: bool = False
+
+
+class ExecutorSetup(NamedTuple):
+    """What an executor needs to know about its job.
+
+    Attributes
+    ----------
+    salt
+        A digest of what all calls depend on.
+    width
+        The number of workers that libraries are told.
+    files
+        The files that recorded calls have written, each with the digest of one such call.
+    emptied
+        The files that the script has emptied before it called `taskgraph.pool`.
+    """
+
+    salt: bytes
+    width: int
+    is_strict: bool
+    files: dict[str, str]
+    emptied: list[str]
+
+
+class MainSetup(NamedTuple):
+    """The first message to the process of ``main``."""
+
+    argv: list[str]
+    blob_directory: Path
+    call: PackedCall
+    settings: ModuleSettings
+    has_initializer: bool
+    generators: States
+    ranks: int
+    executor: ExecutorSetup
+
+
+class SubmitCalls(NamedTuple):
+    """New calls, their new traits by id, and the failures that ``main`` has read since it last submitted a call."""
+
+    calls: list[PackedCall]
+    traits: dict[bytes, Traits]
+    handled: list[CallOutcome]
+
+
+class CancelCalls(NamedTuple):
+    """Asks to drop calls. Those that are running are dropped only if `even_if_running` is set."""
+
+    keys: list[CallKey]
+    even_if_running: bool
+
+
+class MainEnded(NamedTuple):
+    """The outcome of ``main``, and the failures of calls that have led to its exception."""
+
+    outcome: CallOutcome
+    causes: list[CallOutcome]
+
+
+class CallsStarted(NamedTuple):
+    """Calls that are running. A short one may end without this message."""
+
+    keys: list[CallKey]
+
+
+class CallsCancelled(NamedTuple):
+    """The answer to `CancelCalls`: those that were dropped."""
+
+    keys: list[CallKey]
+
+
+class CallsEnded(NamedTuple):
+    """The final outcomes of calls."""
+
+    outcomes: list[CallOutcome]
+
+
+FromMain: TypeAlias = SubmitCalls | CancelCalls | MainEnded
+ToMain: TypeAlias = CallsStarted | CallsCancelled | CallsEnded
+
+
+class WorkerSetup(NamedTuple):
+    """The first message to a worker. It sends `CallBegan` only if calls are timed."""
+
+    argv: list[str]
+    blob_directory: Path
+    seed: int
+    initializer: PackedCall | None
+    is_timed: bool
+
+
+class CallBatch(NamedTuple):
+    """Calls for a worker. Only the first may start after `expires`, a time of `time.monotonic`."""
+
+    calls: list[PackedCall]
+    expires: float
+
+
+class BatchEnded(NamedTuple):
+    """The worker starts no further call of a batch. A batch of one call ends with its outcome instead."""
+
+
+class CallBegan(NamedTuple):
+    """The call is loaded, so its time limit begins."""
+
+
+class NewSources(NamedTuple):
+    """What the worker has imported. It precedes the outcome of the call."""
+
+    sources: SourceDigests
+
+
+FromWorker: TypeAlias = CallBegan | NewSources | CallOutcome | BatchEnded
 
 
 class StationReport(NamedTuple):
-    """A rank's news in an epoch: the calls that it runs or has queued, those that have ended, and new modules."""
+    """A rank's news in an epoch.
 
+    Attributes
+    ----------
+    host
+        The first rank of its host.
+    held
+        The call that it runs, followed by those that it has queued.
+    sources
+        Items of `SourceDigests`. A module occurs twice if its workers have imported two versions.
+    emptied
+        In the first report, the files that the script has emptied.
+    """
+
+    host: int
     held: list[CallKey]
     outcomes: list[CallOutcome]
-    sources: SourceDigests
+    sources: list[tuple[str, str]]
+    emptied: list[str]
 
 
 class Tick(NamedTuple):
@@ -67,9 +251,20 @@ class Tick(NamedTuple):
 
 
 class StationOrders(NamedTuple):
-    """The dealer's answer: new calls, queued calls to give up, and how many of all submitted calls are done."""
+    """The dealer's answer to a `StationReport`.
+
+    Attributes
+    ----------
+    recalled
+        Queued calls to give up.
+    copies
+        The blobs that the rank stores for its host, by name. None removes one.
+    progress
+        How many calls are done, and how many were submitted.
+    """
 
     calls: list[PackedCall]
     recalled: list[CallKey]
+    copies: dict[str, bytes | None]
     tick: Tick
     progress: tuple[int, int]

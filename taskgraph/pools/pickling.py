@@ -7,29 +7,33 @@ from __future__ import annotations
 
 import io
 import marshal
-import mmap
 import pickle
 import random
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from types import CodeType, FunctionType
-from typing import Any, Literal
-from weakref import finalize
+from typing import Any, Literal, NamedTuple
 
 import cloudpickle
 import numpy as np
+import xxhash
 
-from taskgraph.pools.memmaps import lock_copy, stands_for_file
+from taskgraph.pools.generators import is_own_generator
+from taskgraph.pools.host_blobs import OpenBlob
+from taskgraph.pools.memmaps import PlaceInFile, lock_copy, place_of, reopen, stands_for_file
+from taskgraph.pools.plain_functions import are_plain, copy_plain
 from taskgraph.state.origin import is_at_module_level
-from taskgraph.system.memory_file import memory_file
 
 LARGE_BYTES = 32 << 10
 """An array or a pickle of this size becomes a blob, which is sent to each process once."""
 
-_CACHED_FUNCTION = type(lru_cache(len))
+SCALARS = frozenset({str, bytes, int, float, bool, type(None)})
+CACHED_FUNCTION = type(lru_cache(len))
 _blobs = ContextVar[Mapping[int, Any]]("blobs")
 _classes = ContextVar[Sequence[type]]("classes")
+_last_function: dict[bytes | int, list[FunctionType] | None] = {}
+"""By the pickle of the last call's function, unused copies of its definitions if they are plain."""
 
 
 def is_importable(definition: Any) -> bool:
@@ -47,6 +51,16 @@ def order_of(array: Any) -> Literal["C", "F"]:
     return "F" if array.flags.fnc else "C"
 
 
+def bytes_of(array: Any) -> Any:
+    """Return the content of an array as a flat array of bytes, without a copy if possible."""
+    return array.ravel(order_of(array)).view(np.uint8)
+
+
+def digest_of_array(array: Any) -> int:
+    """Return the digest of an array's content."""
+    return xxhash.xxh3_128_intdigest(bytes_of(array))
+
+
 def global_generator(value: object) -> tuple[Any, ...] | None:
     """Reduce a global random number generator to a reference. As a copy, it would give each call the same numbers."""
     if value is random._inst:
@@ -58,30 +72,24 @@ def _generator(name: str) -> object:
     return random._inst if name == "random" else np.random.mtrand._rand
 
 
-class MappedBlob:
-    """A blob of which each call gets a copy-on-write view, since a real copy would take too long."""
-
-    def __init__(self, data: bytes) -> None:
-        self._file = open(memory_file("taskgraph-argument"), "r+b")  # noqa: SIM115
-        finalize(self, self._file.close)
-        self._file.write(data)
-        self._file.flush()
-
-    def view(self) -> mmap.mmap:
-        """Return a private, writable view."""
-        return mmap.mmap(self._file.fileno(), 0, access=mmap.ACCESS_COPY)
-
-
-def _copy_of(blob: bytes | MappedBlob) -> Any:
-    return blob.view() if isinstance(blob, MappedBlob) else bytearray(blob)
+def _copy_of(blob: bytes | OpenBlob) -> Any:
+    return blob.view() if isinstance(blob, OpenBlob) else bytearray(blob)
 
 
 def _array(digest: int, dtype: Any, shape: tuple[int, ...], order: Literal["C", "F"]) -> Any:
     return np.ndarray(shape, dtype, _copy_of(_blobs.get()[digest]), order=order)
 
 
-def _read_only_array(*arguments: Any) -> Any:
-    return lock_copy(_array(*arguments))
+def _mapped_array(
+    place: PlaceInFile | None,
+    strides: tuple[int, ...],
+    digest: int,
+    dtype: Any,
+    shape: tuple[int, ...],
+    order: Literal["C", "F"],
+) -> Any:
+    array = place and reopen(place, dtype, shape, strides)
+    return lock_copy(_array(digest, dtype, shape, order)) if array is None else array
 
 
 def _cached(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
@@ -104,43 +112,76 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def reducer_override(self, value: Any) -> Any:
         if type(value) is CodeType:  # cloudpickle may drop the file name, which tracebacks and debuggers need
             return marshal.loads, (marshal.dumps(value),)
-        if type(value) is _CACHED_FUNCTION and not is_importable(value):
+        if type(value) is CACHED_FUNCTION and not is_importable(value):
             return _cached, (value.__wrapped__, value.cache_parameters())
         return global_generator(value) or super().reducer_override(value)
+
+
+class CallContents(NamedTuple):
+    """The objects within a call that the pool has to know. The sender and the receiver have them in the same order.
+
+    Attributes
+    ----------
+    definitions
+        The functions and classes that are pickled by value.
+    generators
+        The random number generators.
+    mapped
+        The arrays that stand for writable files, each with the digest of its content.
+    """
+
+    definitions: list[Any]
+    generators: list[Any]
+    mapped: list[tuple[Any, int]]
 
 
 class CallPickler(_Pickler):
     """Pickles one part of a call.
 
+    Parameters
+    ----------
+    blob_of_array
+        Returns the digest and the blob of a large array.
+    namespaces
+        cloudpickle's stand-ins for the global variables of each module, which all parts have to share.
+    shares_files
+        Whether a writable `np.memmap` may arrive as such.
+
     Attributes
     ----------
     blobs
-        The bytes of its large arrays, by digest.
-    definitions
-        The functions and classes that it contains by value.
+        The blobs of its large arrays, by digest.
     """
 
-    def __init__(self, blob_of_array: Callable[[Any], tuple[int, bytes]]) -> None:
+    def __init__(
+        self, blob_of_array: Callable[[Any], tuple[int, Any]], namespaces: dict[int, Any], shares_files: bool
+    ) -> None:
         super().__init__()
-        self._blob_of_array = blob_of_array
-        self.blobs: dict[int, bytes] = {}
-        self.definitions: list[Any] = []
+        self._blob_of_array, self.globals_ref, self._shares_files = blob_of_array, namespaces, shares_files
+        self.blobs: dict[int, Any] = {}
+        self.contents = CallContents([], [], [])
 
     def dumps(self, value: object) -> bytes:
-        """Return the pickle of a value and of its definitions. That list is complete when pickle reaches it."""
-        return super().dumps((value, self.definitions))
+        """Return the pickle of a value and of its contents. Those lists are complete when pickle reaches them."""
+        return super().dumps((value, *self.contents))
 
     def reducer_override(self, value: Any) -> Any:
-        """Take large arrays out, and note the definitions."""
+        """Take large arrays out, and note the contents."""
         writes_to_file = stands_for_file(value)
         if is_large_array(value) or writes_to_file:
             digest, self.blobs[digest] = self._blob_of_array(value)
-            return _read_only_array if writes_to_file else _array, (digest, value.dtype, value.shape, order_of(value))
+            layout = digest, value.dtype, value.shape, order_of(value)
+            if not writes_to_file:
+                return _array, layout
+            self.contents.mapped.append((value, digest))
+            return _mapped_array, (place_of(value) if self._shares_files else None, value.strides, *layout)
+        if is_own_generator(value):
+            self.contents.generators.append(value)
         reduced = super().reducer_override(value)
-        if reduced is NotImplemented or len(reduced) == 2:
+        if reduced is NotImplemented or (len(reduced) == 2 and reduced[0] is not _cached):
             return reduced
-        self.definitions.append(value)
-        if type(value) is FunctionType:
+        self.contents.definitions.append(value)
+        if type(value) in (FunctionType, CACHED_FUNCTION):
             return reduced
         # cloudpickle recognizes a class by an id. Under plain `python` it would find the script's own class, and
         # replace its methods by copies that no longer see the script's variables.
@@ -148,20 +189,72 @@ class CallPickler(_Pickler):
         return make, (*arguments, f"{class_id}'", extra), *state
 
 
-def load_part(pickled: bytes | int, blobs: Mapping[int, Any]) -> tuple[Any, list[Any]]:
-    """Return a new copy of what a `CallPickler` has pickled, and of its definitions."""
+class LinkingPickler(CallPickler):
+    """Pickles a part that shares objects with earlier parts, given the result of `taskgraph.pools.parts.links_of`."""
+
+    def __init__(self, links: Mapping[int, tuple[int, int]], *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._links = links
+
+    def persistent_id(self, value: object) -> tuple[int, int] | None:
+        """Refer to an object of an earlier part."""
+        return self._links.get(id(value))
+
+
+class _PartLoader(pickle.Unpickler):
+    earlier: Sequence[_PartLoader]
+
+    @cached_property
+    def objects(self) -> dict[int, Any]:
+        return self.memo.copy()
+
+    def persistent_load(self, link: tuple[int, int]) -> Any:
+        return self.earlier[link[0]].objects[link[1]]
+
+
+def load_parts(pickles: Sequence[bytes | int], blobs: Mapping[int, Any]) -> tuple[list[Any], CallContents]:
+    """Return new copies of the parts of a call, and their contents."""
+    function, arguments = pickles[0], pickles[-1]
+    plain = _last_function.get(function)
+    if plain and not blobs and isinstance(arguments, bytes) and len(pickles) == 2 and pickle.BINPERSID not in arguments:
+        copies = copy_plain(plain)  # without that opcode, the arguments cannot refer to the function's objects
+        value, definitions, generators, mapped = pickle.loads(arguments)
+        return [copies[0], value], CallContents([*copies, *definitions], generators, mapped)
+    return _unpickle_parts(pickles, blobs)
+
+
+def _note_function(pickled: bytes | int, function: object, definitions: list[Any]) -> None:
+    if pickled not in _last_function:
+        is_plain = definitions and function is definitions[0] and are_plain(definitions)
+        _last_function.clear()
+        _last_function[pickled] = copy_plain(definitions) if is_plain else None
+
+
+def _unpickle_parts(pickles: Sequence[bytes | int], blobs: Mapping[int, Any]) -> tuple[list[Any], CallContents]:
+    values, contents = [], CallContents([], [], [])
+    loaders: list[_PartLoader] = []
     token = _blobs.set(blobs)
     try:
-        value, definitions = pickle.loads(_copy_of(blobs[pickled]) if isinstance(pickled, int) else pickled)
+        for pickled in pickles:
+            source = blobs[pickled] if isinstance(pickled, int) else pickled
+            loader = _PartLoader(source.view() if isinstance(source, OpenBlob) else io.BytesIO(source))
+            loader.earlier, loaders = loaders, [*loaders, loader]
+            value, definitions, generators, mapped = loader.load()
+            if not values:
+                _note_function(pickled, value, definitions)
+            values.append(value)
+            contents.definitions.extend(definitions)
+            contents.generators.extend(generators)
+            contents.mapped.extend(mapped)
     finally:
         _blobs.reset(token)
-    return value, definitions
+    return values, contents
 
 
 def classes_among(definitions: Sequence[Any]) -> list[type]:
     """Return the classes in an order that is the same in every process."""
-    classes = dict.fromkeys(one for one in definitions if isinstance(one, type))
-    return sorted(classes, key=lambda cls: cls.__name__)
+    classes = [one for one in definitions if isinstance(one, type)]
+    return classes and sorted(dict.fromkeys(classes), key=lambda cls: cls.__name__)
 
 
 class ResultPickler(_Pickler):

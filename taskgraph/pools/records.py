@@ -1,7 +1,11 @@
 """The recorded results of a pool, which are all that it saves.
 
-They are appended to one array, so a snapshot copies only what is new. Each entry is a key, a length and a pickle. The
-parts of a snapshot are a header in JSON, the result of ``main``, a table for `load_checkpoint`, and that array.
+They are appended to one array, so a snapshot copies only what is new. Each entry is a key, flags, the number of the run
+of ``main`` that has last used it, a length and a pickle. The parts of a snapshot are a header in JSON, the result of
+``main``, a table for `load_checkpoint`, and that array.
+
+A record answers a call with the same digest and the same number among equal calls. If it is `BOUND`, it needs the same
+position instead of that number, and thereby the same seed.
 """
 
 from __future__ import annotations
@@ -9,31 +13,59 @@ from __future__ import annotations
 import json
 import logging
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
 
 from taskgraph.errors import CheckpointTooNew
-from taskgraph.pools.messages import KEY_BYTES, POSITION, CallKey, SourceDigests
-from taskgraph.pools.sources import edited
+from taskgraph.pools.messages import (
+    KEY_BYTES,
+    KEY_DIGEST,
+    KEY_POSITION,
+    KEY_REPETITION,
+    KEY_TRAITS,
+    UNCOUNTED,
+    CallKey,
+    SourceDigests,
+    Traits,
+)
 from taskgraph.tasks.framework import ObjectParts, SavedObjects, Stored
 
 log = logging.getLogger(__name__)
 
-_FORMAT = 1
-_ENTRY = struct.Struct(f"<{KEY_BYTES}sQ")
+BOUND = 1
+"""The call may have depended on its seed."""
+SEEDED = 2
+"""It has drawn numbers that follow from that seed."""
+FAILED = 4
+"""The record is a failure that ``main`` has handled."""
+OUTDATED = 8
+"""The sources have changed since. The record answers no call, but the user may still ask to keep it."""
+_REMOVED = 16
+
+_FORMAT = 2
+_ENTRY = struct.Struct(f"<{KEY_BYTES}sBIQ")
+_ENTRY_OF_FORMAT_1 = struct.Struct("<32sQ")
 _BLOCK = 64 << 10
 
 
-class _Entry(NamedTuple):
+class CallRecord(NamedTuple):
+    """The head of an entry, and its offset. That is valid until the next record is added."""
+
     key: CallKey
-    start: int
-    stop: int
+    flags: int
+    run: int
+    length: int
+    offset: int
+
+
+def _identity(key: CallKey, flags: int) -> bytes:
+    return key[: KEY_DIGEST.stop] if flags & BOUND else key[KEY_DIGEST.start : KEY_REPETITION.stop]
 
 
 class RecordedResults(SavedObjects):
-    """At most one result for each position in ``main``.
+    """The records of a job.
 
     Parameters
     ----------
@@ -45,15 +77,21 @@ class RecordedResults(SavedObjects):
     Attributes
     ----------
     width
-        joblib's number of jobs. It shapes some calls, so the value of the first launch is kept.
+        The number of workers that libraries are told. It shapes some calls, so the value of the first launch is kept.
     sources
-        The modules with which the results were computed.
+        The code with which the results were computed.
+    traits
+        The traits of the recorded calls, by id.
+    files
+        See `ExecutorSetup`.
+    run
+        The number of the current run of ``main``.
+    passed
+        The last position at which a call was started since the job began or resumed.
     result
         The pickled result of ``main``, or empty.
-    inherited, reused
-        How many results an earlier run of ``main`` has left, and how many of them have answered a call.
     is_saved
-        Whether the last snapshot has all results.
+        Whether the last snapshot has all changes.
     """
 
     can_roll_back = True
@@ -61,10 +99,13 @@ class RecordedResults(SavedObjects):
     def __init__(self, budget: int, width: int, digest_of_result: Callable[[bytes], int]) -> None:
         self._budget, self.width, self._digest_of_result = budget, width, digest_of_result
         self.sources: SourceDigests = {}
-        self.result = b""
-        self.inherited = self.reused = 0
+        self.traits: dict[bytes, Traits] = {}
+        self.files: dict[str, str] = {}
+        self.result = self.passed = b""
+        self.run = self._resumed_after = 0
         self.is_saved = True
         self._is_in_use = self._has_warned = False
+        self._expendable: list[tuple[bytes, bytes]] | None = None
         self._clear()
 
     def _clear(self) -> None:
@@ -74,38 +115,56 @@ class RecordedResults(SavedObjects):
 
     def begin(self) -> None:
         """Prepare for a run of ``main`` in this process."""
-        self._is_in_use = True
-        self.inherited, self.reused = len(self._offsets), 0
-        if names := edited(self.sources):
-            log.warning(
-                "the recorded results are discarded: %s was edited, or the arguments or environment variables that it "
-                "reads have changed",
-                ", ".join(names),
-            )
-            self.sources = {}
-            self._clear()
+        self._is_in_use, self._expendable = True, None
+        self.run += 1
+        in_use = {record.key[KEY_TRAITS] for record in self}
+        self.traits = {key: traits for key, traits in self.traits.items() if key in in_use}
 
-    def answer(self, key: CallKey) -> bytes | None:
-        """Return the recorded result of a call, or None. A result of another call at its position is given up."""
-        if key not in self:
-            self._discard(key)
-            return None
-        self.reused += 1
-        entry = self._entry(self._offsets[key[: POSITION.size]])
-        return self._array[entry.start : entry.stop].tobytes()
+    def resume(self) -> None:
+        """Remove what the last job has passed without using it. Its calls may have replaced those calls' files."""
+        if self._is_in_use:
+            return
+        for record in self:
+            is_unused = record.run <= self._resumed_after and not record.flags & OUTDATED
+            if is_unused and record.key[KEY_POSITION] <= self.passed:
+                self.remove(record)
+        self._resumed_after, self.passed = self.run, b""
 
-    def __contains__(self, key: CallKey) -> bool:
-        offset = self._offsets.get(key[: POSITION.size])
-        return offset is not None and self._entry(offset).key == key
+    def __iter__(self) -> Iterator[CallRecord]:
+        return map(self._record, list(self._offsets.values()))
 
-    def add(self, key: CallKey, value: bytes) -> bool:
-        """Record a result. Return False if it was known already, or exceeds the budget."""
-        if key in self:
-            return False
-        self._discard(key)
+    def find(self, key: CallKey) -> CallRecord | None:
+        """Return the record that answers a call, or None."""
+        for flags in BOUND, 0:
+            offset = self._offsets.get(_identity(key, flags))
+            if offset is not None and not (record := self._record(offset)).flags & OUTDATED:
+                return record
+        return None
+
+    def read(self, record: CallRecord) -> bytes:
+        """Return the pickle of a record."""
+        start = record.offset + _ENTRY.size
+        return self._array[start : start + record.length].tobytes()
+
+    def update(self, record: CallRecord) -> None:
+        """Store the changed head of a record. The fields by which it is found must be the same."""
+        _ENTRY.pack_into(self._array.data, record.offset, *record[:-1])
+        self.is_saved = False
+
+    def remove(self, record: CallRecord) -> None:
+        """Remove a record."""
+        del self._offsets[_identity(record.key, record.flags)]
+        self.update(record._replace(flags=_REMOVED))
+        self._obsolete += _ENTRY.size + record.length
+
+    def add(self, key: CallKey, value: bytes, flags: int = 0) -> bool:
+        """Record an outcome in place of any other of its call. Return False if it exceeds the budget."""
+        for kind in BOUND, 0:
+            if (offset := self._offsets.get(_identity(key, kind))) is not None:
+                self.remove(self._record(offset))
         size = _ENTRY.size + len(value)
-        if self._used + size > self._budget and self._obsolete > self._used // 8:
-            self._compact()
+        if self._used + size > self._budget:
+            self._make_room(key[KEY_POSITION])
         if self._used + size > self._budget:
             if not self._has_warned:
                 log.warning(
@@ -115,39 +174,59 @@ class RecordedResults(SavedObjects):
                 )
             self._has_warned = True
             return False
-        self._append(key, value)
+        self._append(key, flags | BOUND if key[KEY_REPETITION] == UNCOUNTED else flags, self.run, value)
         self.is_saved = False
         return True
 
-    def _entry(self, offset: int) -> _Entry:
-        key, length = _ENTRY.unpack_from(self._array.data, offset)
-        return _Entry(key, offset + _ENTRY.size, offset + _ENTRY.size + length)
+    def _record(self, offset: int) -> CallRecord:
+        return CallRecord._make((*_ENTRY.unpack_from(self._array.data, offset), offset))
 
-    def _discard(self, key: CallKey) -> None:
-        if (offset := self._offsets.pop(key[: POSITION.size], None)) is not None:
-            self._obsolete += self._entry(offset).stop - offset
-
-    def _append(self, key: CallKey, value: bytes | memoryview) -> None:
+    def _append(self, key: CallKey, flags: int, run: int, value: bytes | memoryview) -> None:
         start = self._used + _ENTRY.size
         stop = start + len(value)
         if stop > len(self._array):
             # Growing in steps keeps the layout of most snapshots the same, so that only changed blocks are stored.
-            old, self._array = self._array, np.zeros(min(stop + stop // 4 + _BLOCK, max(stop, self._budget)), np.uint8)
+            size = stop + stop // 4 + _BLOCK
+            old, self._array = self._array, np.zeros(min(size, self._budget) if stop <= self._budget else size, "u1")
             self._array[: self._used] = old[: self._used]
-        _ENTRY.pack_into(self._array.data, self._used, key, len(value))
-        self._array.data[start:stop] = value
-        self._offsets[key[: POSITION.size]], self._used = self._used, stop
+        data = self._array.data
+        _ENTRY.pack_into(data, self._used, key, flags, run, len(value))
+        data[start:stop] = value
+        self._offsets[_identity(key, flags)], self._used = self._used, stop
 
-    def _compact(self) -> None:
-        old, entries = self._array, [self._entry(offset) for offset in self._offsets.values()]
-        self._clear()
-        for entry in entries:
-            self._append(entry.key, old.data[entry.start : entry.stop])
+    def _make_room(self, position: bytes) -> None:
+        """Remove the outdated records, and those up to a position that this run has not used."""
+        if self._expendable is None:
+            self._expendable = [
+                (b"" if record.flags & OUTDATED else record.key[KEY_POSITION], _identity(record.key, record.flags))
+                for record in self
+                if record.run < self.run
+            ]
+            self._expendable.sort(reverse=True)
+        while self._expendable and self._expendable[-1][0] <= position:
+            offset = self._offsets.get(self._expendable.pop()[1])
+            if offset is not None and (record := self._record(offset)).run < self.run:
+                self.remove(record)
+        if self._obsolete > self._used // 8:
+            values, records = self._array.data[_ENTRY.size :], list(self)
+            self._clear()
+            for key, flags, run, length, offset in records:
+                self._append(key, flags, run, values[offset : offset + length])
 
     def save(self) -> ObjectParts:
         """Return the parts of a snapshot."""
         self.is_saved = True
-        header = {"format": _FORMAT, "used": self._used, "width": self.width, "sources": self.sources}
+        header = {
+            "format": _FORMAT,
+            "used": self._used,
+            "width": self.width,
+            "sources": self.sources,
+            "traits": {key.hex(): list(traits) for key, traits in self.traits.items()},
+            "files": self.files,
+            "run": self.run,
+            "resumed_after": self._resumed_after,
+            "passed": self.passed.hex(),
+        }
         return ObjectParts([json.dumps(header).encode(), self.result, b"{}", self._array], [2], ())
 
     def load(self, parts: Sequence[Stored]) -> None:
@@ -159,11 +238,32 @@ class RecordedResults(SavedObjects):
             raise CheckpointTooNew(f"the pool's records have format {header['format']}: upgrade taskgraph")
         self._clear()
         self.width, self.sources, self.result = header["width"], header["sources"], bytes(parts[1])
-        self._array = np.frombuffer(parts[3], np.uint8).copy()
+        stored = np.frombuffer(parts[3], np.uint8)
+        if header["format"] == 1:
+            self._convert(stored.data[: header["used"]])
+            return
+        self.traits = {bytes.fromhex(key): frozenset(map(tuple, one)) for key, one in header["traits"].items()}
+        self.files, self.passed = header["files"], bytes.fromhex(header["passed"])
+        self.run, self._resumed_after = header["run"], header["resumed_after"]
+        self._array = stored.copy()
         while self._used < header["used"]:
-            entry = self._entry(self._used)
-            self._discard(entry.key)
-            self._offsets[entry.key[: POSITION.size]], self._used = self._used, entry.stop
+            record = self._record(self._used)
+            if record.flags & _REMOVED:
+                self._obsolete += _ENTRY.size + record.length
+            else:
+                self._offsets[_identity(record.key, record.flags)] = record.offset
+            self._used += _ENTRY.size + record.length
+
+    def _convert(self, stored: memoryview) -> None:
+        """Read format 1. Its last entry at each position counts, and it does not say whether a call has drawn."""
+        entries = {}
+        while stored:
+            key, length = _ENTRY_OF_FORMAT_1.unpack_from(stored)
+            stored = stored[_ENTRY_OF_FORMAT_1.size :]
+            entries[key[KEY_POSITION]] = key, stored[:length]
+            stored = stored[length:]
+        for key, value in entries.values():
+            self._append(key, BOUND, 0, value)
 
     def sizes(self) -> dict[str, int]:
         """Return the size of a snapshot."""

@@ -1,18 +1,36 @@
-"""The executor in the process of ``main``. It sends calls to the dealer, and a thread receives their outcomes."""
+"""The executor in the process of ``main``.
+
+One thread receives the dealer's messages, and another completes futures. The second runs the user's callbacks, which
+may block or cancel calls, whereas the dealer's answer to a cancellation must always get through.
+"""
 
 from __future__ import annotations
 
+import os
 import threading
-from collections.abc import Sequence
-from concurrent.futures import Future
-from functools import partial
+import traceback
+from collections import deque
+from collections.abc import Callable, Sequence
+from queue import SimpleQueue
 from typing import Any, NamedTuple
 
-from taskgraph.pools.blobs import size_in_transit
+from taskgraph.pools.blobs import BlobCache, size_in_transit
 from taskgraph.pools.calls import Submission
 from taskgraph.pools.connection import MessageSocket
-from taskgraph.pools.executor import PoolExecutor, complete
-from taskgraph.pools.messages import CallKey, CallOutcome
+from taskgraph.pools.executor import PoolExecutor
+from taskgraph.pools.futures import CallFuture
+from taskgraph.pools.host_blobs import HostBlobs
+from taskgraph.pools.messages import (
+    CallKey,
+    CallsCancelled,
+    CallsEnded,
+    CallsStarted,
+    CancelCalls,
+    FromMain,
+    MainEnded,
+    MainSetup,
+    ToMain,
+)
 from taskgraph.pools.settings import SettingsOfCalls
 
 _MOST_CALLS, _MOST_BYTES = 1 << 16, 256 << 20
@@ -20,80 +38,142 @@ _MOST_CALLS, _MOST_BYTES = 1 << 16, 256 << 20
 
 
 class _Open(NamedTuple):
-    future: Future[Any]
-    name: str
-    classes: list[type]
+    """An unfinished call. Its submission keeps the files of its blobs in existence."""
+
+    future: CallFuture
+    submission: Submission
     size: int
 
 
+def _start_thread(loop: Callable[[], None], name: str) -> threading.Thread:
+    def run() -> None:
+        try:
+            loop()
+        except BaseException:  # such as SystemExit from a callback. Without this thread, main would wait forever
+            traceback.print_exc()
+            os._exit(1)
+
+    thread = threading.Thread(target=run, name=name, daemon=True)
+    thread.start()
+    return thread
+
+
 class RemoteExecutor(PoolExecutor):
-    """Gets calls computed by so many ranks."""
+    """Gets calls computed by the ranks."""
 
-    def __init__(self, dealer: MessageSocket, salt: bytes, ranks: int, settings: SettingsOfCalls) -> None:
-        super().__init__(salt, settings.compare)
-        self._dealer, self._ranks = dealer, ranks
+    def __init__(self, dealer: MessageSocket[FromMain, ToMain], setup: MainSetup, host: HostBlobs) -> None:
+        settings = SettingsOfCalls(has_initializer=setup.has_initializer)
+        super().__init__(setup.executor, keep=self._keep, reads=settings.compare)
+        self._dealer, self._ranks, self._host = dealer, setup.ranks, host
+        self._blobs = BlobCache()
         self._open: dict[CallKey, _Open] = {}
-        self._unfinished = self._size = 0
+        self._size = 0
+        self._has_ended = False
         self._changed = threading.Condition()
-        self._receiver = threading.Thread(target=self._receive, name="taskgraph-pool", daemon=True)
-        self._receiver.start()
+        self._answers = deque[SimpleQueue[list[CallKey]]]()
+        self._to_complete = SimpleQueue[CallsEnded | CancelCalls]()
+        self._completer = _start_thread(self._complete_all, "taskgraph-futures")
+        _start_thread(self._receive, "taskgraph-pool")
 
-    def start(self, submissions: Sequence[Submission]) -> list[Future[Any]]:
+    def start(self, submissions: Sequence[Submission]) -> list[CallFuture]:
         """Send calls."""
-        futures, calls = [Future[Any]() for _ in submissions], []
+        futures, calls = [CallFuture(self, submission.call.key) for submission in submissions], []
         with self._changed:
-            for future, (call, name, classes) in zip(futures, submissions, strict=True):
-                calls.append(self._blobs.strip(call))
-                self._open[call.key] = entry = _Open(future, name, classes, size_in_transit(calls[-1]))
-                self._size += entry.size
-                future.add_done_callback(partial(self._withdraw_if_cancelled, call.key))
-            self.submitted += len(calls)
-            self._unfinished += len(calls)
-            self.tell("submit", calls)
+            for future, submission in zip(futures, submissions, strict=True):
+                size = self._blobs.size_of_new_files(submission.call)
+                calls.append(call := self._blobs.strip(submission.call))
+                size += size_in_transit(call)
+                self._open[call.key] = _Open(future, submission, size)
+                self._size += size
+            self._dealer.send(self._announce(submissions, calls))
         return futures
 
-    def tell(self, subject: str, content: object) -> None:
-        """Send a message to the dealer."""
-        with self._changed:
-            self._dealer.send((subject, content))
+    def cancel(self, futures: list[CallFuture], *, even_if_running: bool = False) -> None:
+        """Cancel those calls that have not started. With `even_if_running`, drop the outcomes of the others."""
+        for future in futures:
+            future.is_wanted = False
+        keys = [future.key for future in futures if not future.done() and (even_if_running or not future.has_started)]
+        if not even_if_running:
+            self._withdraw(CancelCalls(keys, even_if_running))
+            for future in futures:  # the outcome of one that was not cancelled may still be on its way
+                future.has_started = True
+        elif keys:  # the garbage collector may close a map in any thread at any time, so this must not wait or send
+            self._to_complete.put(CancelCalls(keys, even_if_running))
 
     def wait_for_room(self) -> None:
         """Wait while the unfinished calls take much memory."""
 
         def has_room() -> bool:
-            return self._unfinished < 2 * self._ranks or (self._unfinished < _MOST_CALLS and self._size < _MOST_BYTES)
+            return len(self._open) < 2 * self._ranks or (len(self._open) < _MOST_CALLS and self._size < _MOST_BYTES)
 
-        if threading.current_thread() is not self._receiver:  # a future's callback would wait for itself
+        if threading.current_thread() is not self._completer:  # a future's callback would wait for itself
             with self._changed:
                 self._changed.wait_for(has_room)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Refuse further calls, and wait for the others or cancel them."""
+        """Refuse further calls, perhaps cancel those that are not running, and perhaps wait for the rest."""
         super().shutdown()
         if cancel_futures:
-            for entry in self._open.copy().values():
-                entry.future.cancel()
+            self.cancel([entry.future for entry in self._open.copy().values()])
         if wait:
             with self._changed:
-                self._changed.wait_for(lambda: not self._unfinished)
+                self._changed.wait_for(lambda: not self._open)
 
-    def _withdraw_if_cancelled(self, key: CallKey, future: Future[Any]) -> None:
-        if future.cancelled():
-            self.tell("cancel", key)
-            self._finish(CallOutcome(key, "crashed"))
+    def join(self) -> None:
+        """Wait for all calls, except those that ``main`` has tried to cancel."""
+        with self._changed:
+            self._changed.wait_for(lambda: not any(entry.future.is_wanted for entry in self._open.values()))
+
+    def end(self, message: MainEnded) -> None:
+        """Send the last message."""
+        with self._changed:
+            self._has_ended = True
+            self._dealer.send(message)
+
+    def _keep(self, digest: int, content: Any) -> Any:
+        return self._blobs.get(digest) or self._host.keep(digest, content)
+
+    def _withdraw(self, request: CancelCalls) -> None:
+        answer = SimpleQueue[list[CallKey]]()
+        with self._changed:
+            self._changed.notify_all()
+            if not request.keys or self._has_ended:
+                return
+            self._answers.append(answer)
+            self._dealer.send(request)
+        keys = answer.get()  # this process dies with the dealer
+        for key in keys:
+            self._open[key].future.confirm_cancel()
+        self._close(keys)
 
     def _receive(self) -> None:
         while messages := self._dealer.receive():
-            for outcomes in messages:
-                for outcome in outcomes:
-                    self._finish(outcome)
+            for message in messages:
+                match message:
+                    case CallsStarted(keys):
+                        for key in keys:
+                            self._open[key].future.has_started = True
+                    case CallsCancelled(keys):
+                        self._answers.popleft().put(keys)
+                    case CallsEnded():
+                        self._to_complete.put(message)
 
-    def _finish(self, outcome: CallOutcome) -> None:
-        if (entry := self._open.pop(outcome.key, None)) is None:
-            return
-        if entry.future.set_running_or_notify_cancel():
-            complete(entry.future, outcome, entry.name, entry.classes)
+    def _complete_all(self) -> None:
+        while True:
+            message = self._to_complete.get()
+            if isinstance(message, CancelCalls):
+                self._withdraw(message)
+            else:
+                self._finish(message)
+
+    def _finish(self, message: CallsEnded) -> None:
+        for outcome in message.outcomes:
+            future, submission, _ = self._open[outcome.key]
+            self._complete(future, outcome, submission)
+        self._close([outcome.key for outcome in message.outcomes])
+
+    def _close(self, keys: list[CallKey]) -> None:
         with self._changed:
-            self._unfinished -= 1
-            self._size -= entry.size
+            for key in keys:
+                self._size -= self._open.pop(key).size
             self._changed.notify_all()

@@ -5,15 +5,11 @@ from __future__ import annotations
 import importlib
 import logging
 import sys
-from collections.abc import Mapping
-from typing import TypeAlias
 
+from taskgraph.pools.messages import ModuleSettings
 from taskgraph.pools.sources import own_modules
 
 log = logging.getLogger(__name__)
-
-ModuleSettings: TypeAlias = Mapping[tuple[str, str], object]
-"""Numbers and strings, by the names of their module and their variable."""
 
 
 def compare_with_script(settings: ModuleSettings) -> None:

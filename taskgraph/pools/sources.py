@@ -1,34 +1,48 @@
-"""Notice edits of the program's modules. A key cannot cover them all, since a call may import one by itself."""
+"""Notice changes of the code that calls have run with. A key cannot cover it all, since a call may import by itself.
+
+`SourceDigests` has three kinds of entry:
+
+- a module of the program, by name or by path: digests of its syntax tree and of the settings that it may read;
+- `PACKAGE` and the name of an installed package: the version of its distribution;
+- ``$`` and the variable with a batch job's temporary directory: its path, if calls have left results there.
+"""
 
 from __future__ import annotations
 
+import ast
 import os
 import re
 import sys
 import time
+import warnings
+from collections.abc import Mapping
 from contextlib import suppress
 from importlib.machinery import PathFinder
+from pathlib import Path
 
 import xxhash
 
 from taskgraph.pools.messages import SourceDigests
-from taskgraph.state.origin import is_of_program
+from taskgraph.pools.process_state import without_scratch
+from taskgraph.resume.program_files import source_files
+from taskgraph.system.invocation import temporary_directories
 from taskgraph.system.processes import Process, clock_of_machine
 
 UNKNOWN = "unknown"
 """The digest of a module that may have run in another version than its file has. It matches no file."""
 
+PACKAGE = "the package "
+
 
 def own_modules() -> dict[str, str]:
     """Return the file of each imported module of the program, except for the script."""
     script = sys.modules.get("__main__")
-    files = {name: getattr(one, "__dict__", {}).get("__file__") for name, one in sys.modules.copy().items()}
-    return {
-        name: file
-        for name, file in files.items()
-        if isinstance(file, str) and sys.modules.get(name) is not script and is_of_program(name)
-        if not name.startswith("__editable__")  # the import hook of setuptools, which differs between installations
-    }
+    modules = sys.modules.copy().items()
+    return dict(source_files(name for name, one in modules if one is not script and _has_file(one)))
+
+
+def _has_file(module: object) -> bool:
+    return "__file__" in getattr(module, "__dict__", ())  # a lazy module would import something to answer `getattr`
 
 
 class ImportWatch:
@@ -36,10 +50,11 @@ class ImportWatch:
 
     def __init__(self) -> None:
         age_s = clock_of_machine() - (Process.current().start + 1) / os.sysconf("SC_CLK_TCK")
-        self._started_at = time.time() - age_s
-        self._path = list(sys.path)
+        self._looked_at = time.time() - age_s
+        self._path, self._environ = list(map(os.path.abspath, sys.path)), dict(os.environb)
         self._count = 0
         self._seen: set[str] = set()
+        self._packages = _top_level_modules()
         self._before_call: set[str] = set()
 
     def begin_call(self) -> None:
@@ -48,39 +63,94 @@ class ImportWatch:
             self._before_call = set(sys.modules)
 
     def news(self) -> SourceDigests:
-        """Return the digests of new modules: by name if an import would find them, and otherwise by path."""
+        """Return the new modules and packages. The versions of packages are left to the dealer, to be read once."""
+        since, self._looked_at = self._looked_at, time.time()
         if len(sys.modules) == self._count:
             return {}
         self._count = len(sys.modules)
         new = {name: file for name, file in own_modules().items() if name not in self._seen}
         self._seen.update(new)
-        return {
-            name if _find(name, self._path) == file else os.path.abspath(file): self._digest(name, file)
+        packages = _top_level_modules() - self._packages - self._seen
+        self._packages |= packages
+        return {PACKAGE + name: "" for name in packages} | {
+            name if _find(name, self._path) == file else file: self._digest(name, file, since)
             for name, file in new.items()
         }
 
-    def _digest(self, name: str, file: str) -> str:
-        digest = _digest_of_file(file, with_environment=name not in self._before_call)
+    def _digest(self, name: str, file: str, imported_after: float) -> str:
         with suppress(OSError):
-            if digest and os.stat(file).st_mtime <= self._started_at:
-                return digest
+            content = Path(file).read_bytes()
+            if os.stat(file).st_mtime <= imported_after:
+                return _digest_of(content, None if name in self._before_call else self._environ)
         return UNKNOWN
 
 
-def edited(sources: SourceDigests) -> list[str]:
-    """Return the modules that a new process would find with another content."""
-    files = {name: name if os.path.isabs(name) else _find(name, sys.path) for name in sources}
-    return sorted(name for name, file in files.items() if file is None or not _matches(file, sources[name]))
+def _top_level_modules() -> set[str]:
+    return {name for name in sys.modules.copy() if "." not in name} - sys.stdlib_module_names
 
 
-def _matches(file: str, digest: str) -> bool:
-    return any(_digest_of_file(file, with_environment=choice) == digest for choice in (False, True))
+def compare(sources: SourceDigests) -> tuple[SourceDigests, list[str]]:
+    """Return the sources as a new process would find them, and a phrase for each that has changed."""
+    current, changes = {}, []
+    for name, old in sorted(sources.items()):
+        if name.startswith(PACKAGE):
+            new = version_of(name.removeprefix(PACKAGE))
+            change = f"has version {new} and had {old}" if new and old and new != old else ""
+            new = new or old
+        elif name.startswith("$"):
+            new = old if temporary_directories(os.environ).get(name[1:]) == old else ""
+            change = "" if new else "is another directory, and calls have left results in the old one"
+        else:
+            new, change = _compare_module(name, old)
+        if new:
+            current[name] = new
+        if change:
+            changes.append(f"{name} {change}")
+    return current, changes
 
 
-def merge(known: SourceDigests, news: SourceDigests) -> None:
-    """Add modules. One that has run in two versions becomes `UNKNOWN`."""
-    for name, digest in news.items():
-        known[name] = digest if known.get(name, digest) == digest else UNKNOWN
+def _compare_module(name: str, old: str) -> tuple[str, str]:
+    try:
+        content = Path(name if os.path.isabs(name) else _find(name, sys.path) or "").read_bytes()
+    except OSError:
+        return "", "cannot be found"
+    for environ in None, os.environb:
+        new = _digest_of(content, environ)
+        if old in (new, xxhash.xxh3_128_hexdigest(content + _settings_in(content, environ).encode())):  # format 1
+            return new, ""
+    if _tree_in(old) == _tree_in(new):
+        return new, "reads a command line or an environment variable that has changed"
+    return new, "was edited"
+
+
+def merge(known: SourceDigests, name: str, digest: str) -> bool:
+    """Add a source. Return False if it has surely run in two versions, in which case it becomes `UNKNOWN`."""
+    if name.startswith(PACKAGE):
+        if name not in known:
+            known[name] = version_of(name.removeprefix(PACKAGE))
+        return True
+    old = known.setdefault(name, digest)
+    if _tree_in(old) == _tree_in(digest):
+        known[name] = max(old, digest, key=len)  # the one that covers the environment
+        return True
+    known[name] = UNKNOWN
+    return UNKNOWN in (old, digest)
+
+
+def version_of(package: str) -> str:
+    """Return the version of the distribution of a package without importing it, or "" if there is none."""
+    if package == "taskgraph" or package in sys.stdlib_module_names or not (file := _find(package, sys.path)):
+        return ""
+    entry = Path(file.removesuffix("/__init__.py"))
+    distributions = {path: path.stem.partition("-") for path in sorted(entry.parent.glob("*.dist-info"))}
+    for name, _, version in distributions.values():
+        if name.lower() == package.lower():
+            return version
+    for path, (_, _, version) in distributions.items():  # `importlib.metadata` takes seconds to parse these lists
+        with suppress(OSError):
+            if os.fsencode(f"\n{os.path.relpath(file, entry.parent)},") in b"\n" + (path / "RECORD").read_bytes():
+                return version
+    return ""
 
 
 def _find(name: str, path: list[str]) -> str | None:
@@ -93,13 +163,24 @@ def _find(name: str, path: list[str]) -> str | None:
     return origin
 
 
-def _digest_of_file(path: str, *, with_environment: bool) -> str | None:
-    with suppress(OSError), open(path, "rb") as file:
-        content = file.read()
-        if re.search(rb"\b(argv|parse_args|parse_known_args)\b", content):  # its import may depend on the command line
-            content += repr(sys.argv[1:]).encode()
-        if with_environment and re.search(rb"\b(environ|getenv)\b", content):
-            quoted = set(re.findall(rb"""["'](\w+)["']""", content))
-            content += repr(sorted(item for item in os.environb.items() if item[0] in quoted)).encode()
-        return xxhash.xxh3_128_hexdigest(content)
-    return None
+def _digest_of(content: bytes, environ: Mapping[bytes, bytes] | None) -> str:
+    tree = content
+    with suppress(SyntaxError, ValueError, RecursionError), warnings.catch_warnings(action="ignore"):
+        tree = ast.dump(ast.parse(content)).encode()  # a compiled module counts by its bytes
+    digest = f"{xxhash.xxh3_128_hexdigest(tree)} {xxhash.xxh3_64_hexdigest(_settings_in(tree, None).encode())}"
+    if environ is not None:
+        digest += f" {xxhash.xxh3_64_hexdigest(without_scratch(_settings_in(tree, environ)).encode())}"
+    return digest
+
+
+def _tree_in(digest: str) -> str:
+    return digest.partition(" ")[0]
+
+
+def _settings_in(code: bytes, environ: Mapping[bytes, bytes] | None) -> str:
+    """Return the command line and the variables of an environment, as far as some code may read them."""
+    settings = repr(sys.argv[1:]) if re.search(rb"\b(argv|parse_args|parse_known_args)\b", code) else ""
+    if environ is not None and re.search(rb"\b(environ|getenv)\b", code):
+        quoted = set(re.findall(rb"""["'](\w+)["']""", code))
+        settings += repr(sorted(item for item in environ.items() if item[0] in quoted))
+    return settings

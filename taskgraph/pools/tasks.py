@@ -7,15 +7,19 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from contextlib import ExitStack
 from typing import Any
 
 from taskgraph.ids import Epoch, TaskId
+from taskgraph.outputs.emptied_files import take_emptied
+from taskgraph.pools.bookkeeper import Bookkeeper
 from taskgraph.pools.connection import wait_for
 from taskgraph.pools.dealer import Dealer
+from taskgraph.pools.host_blobs import HostBlobs
 from taskgraph.pools.messages import StationOrders, StationReport, Tick
 from taskgraph.pools.program import PoolProgram
-from taskgraph.pools.records import RecordedResults
 from taskgraph.pools.station import Station
+from taskgraph.snapshots.definition import JoinedRanks
 from taskgraph.tasks.context import Context
 from taskgraph.tasks.task import Task
 
@@ -31,15 +35,28 @@ class PoolRank:
         How many calls are done, and how many were submitted.
     """
 
-    def __init__(self, program: PoolProgram, records: RecordedResults, ranks: int) -> None:
-        self._program, self.records, self._ranks = program, records, ranks
-        self._station = Station(program)
+    _blobs: HostBlobs
+    _station: Station
+
+    def __init__(self, program: PoolProgram, books: Bookkeeper, ranks: int) -> None:
+        self._program, self._books, self._ranks = program, books, ranks
+        self.records = books.records
+        self._emptied = [path for path, old in take_emptied().items() if old.is_lost()]
+        self._at_end = ExitStack()
         self._dealer: Dealer | None = None
         self.first_task: TaskId | None = None
         self.progress = 0, 0
         self._tick = Tick(0.0)
         self._failed_in: Epoch | None = None
         self._committed: Epoch = -1
+
+    def join(self, ranks: JoinedRanks) -> None:
+        """Take note of this rank's host."""
+        self._blobs = HostBlobs(ranks.directory / "arguments")
+        self._blobs.directory.mkdir(exist_ok=True)
+        self._station = Station(self._program, self._blobs, min(ranks.local), self._emptied)
+        self._at_end.callback(self._blobs.close)
+        self._at_end.callback(self._station.close)
 
     def begin_generation(self, tasks: Sequence[TaskId]) -> None:
         """Take note of this rank's tasks, at the start or after a failure."""
@@ -53,7 +70,11 @@ class PoolRank:
         station, dealer = self._station, self._dealer
         deadline = time.monotonic() + self._tick.seconds
         while (left_s := deadline - time.monotonic()) > 0 and not (station.is_idle and self._tick.ends_when_idle):
-            wait_for([station.child, None if dealer is None else dealer.child], left_s)
+            main = None if dealer is None else dealer.child
+            if nap_s := station.nap_s:
+                wait_for([main], min(nap_s, left_s))
+            else:
+                wait_for([station.child, main], left_s)
             station.advance()
             if dealer is not None:
                 dealer.advance()
@@ -62,7 +83,8 @@ class PoolRank:
     def deal(self, epoch: Epoch, reports: Sequence[StationReport | None]) -> list[StationOrders | None]:
         """Return the orders for each task."""
         if self._dealer is None:
-            self._dealer = Dealer(self._program, self.records, self._ranks)
+            emptied = [path for report in reports if report is not None for path in report.emptied]
+            self._dealer = Dealer(self._program, self._books, self._blobs, self._ranks, emptied)
         orders = self._dealer.deal({task: report for task, report in enumerate(reports) if report is not None})
         if self._dealer.failure is not None:
             # An error saves only the last safe snapshot, which should have every result that main has seen.
@@ -84,7 +106,7 @@ class PoolRank:
 
     def close(self) -> None:
         """End the children."""
-        self._station.close()
+        self._at_end.close()
         if self._dealer is not None:
             self._dealer.close()
 

@@ -8,11 +8,14 @@ from types import ModuleType, SimpleNamespace
 
 import numpy as np
 import pytest
+import xxhash
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskgraph.pools.calls import CallSeries, unpack
-from taskgraph.pools.sources import ImportWatch, edited
+from taskgraph.pools.calls import CallOrigin, CallSeries, digest_of, unpack
+from taskgraph.pools.keys import digest_of_numbers
+from taskgraph.pools.messages import KEY_DIGEST
+from taskgraph.pools.sources import ImportWatch, compare
 from tests.pooled import alone
 
 SCRIPT = """
@@ -57,7 +60,7 @@ EDITS = [
 
 
 def key(function, *arguments, **keywords):
-    return CallSeries().pack(function, arguments, keywords).call.key
+    return CallSeries().pack(function, arguments, keywords).call.key[KEY_DIGEST]
 
 
 @pytest.fixture(params=["script", "helper function", "helper module"])
@@ -105,10 +108,10 @@ def test_a_module_counts_as_edited_if_it_would_read_another_value(monkeypatch, t
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setitem(sys.modules, "pool_options", SimpleNamespace(__file__=str(path)))
     sources = ImportWatch().news()
-    assert "pool_options" not in edited(sources)
+    assert "pool_options" not in str(compare(sources)[1])
     monkeypatch.setattr(sys, "argv", ["script.py", "other"])
     monkeypatch.setenv("POOL_CASE", "b")
-    assert "pool_options" in edited(sources)
+    assert "pool_options reads a command line or an environment variable" in str(compare(sources)[1])
 
 
 ATOMS = st.sampled_from([None, 0, 0.0, -0.0, False, 1, True, "", "a", b"a", b"s:a", np.float32(1), np.int32(1)])
@@ -134,8 +137,28 @@ def test_arrays_with_the_same_bytes_differ_by_type_shape_and_order_and_arrive_as
 
 
 def test_the_position_and_the_salt_count():
-    series = [CallSeries(0, b"a"), CallSeries(1, b"a"), CallSeries(0, b"b")]
+    series = [CallSeries(number, CallOrigin(salt=salt)) for number, salt in [(0, b"a"), (1, b"a"), (0, b"b")]]
     assert len({one.pack(print, (), {}).call.key for one in series * 2}) == 6
+
+
+@given(st.lists(st.none() | st.booleans() | st.integers() | st.floats()))
+def test_the_shortcut_for_numbers_gives_the_same_digest(values):
+    assert digest_of_numbers((values, [], [])) == digest_of((values, [], []))
+
+
+@pytest.mark.parametrize("size", [1, 20_000])
+def test_one_object_in_two_places_differs_from_two_equal_ones(size):
+    first, second, third = ([0.5] * size for _ in range(3))
+    assert len({key(lambda one: (first, second), one) for one in (first, second, third)}) == 3
+    assert key(print, first, first) != key(print, first, second)
+
+
+def test_two_data_frames_share_no_data_by_their_class():
+    pandas = pytest.importorskip("pandas")
+    frame = pandas.DataFrame({"a": [1]})
+    function, arguments = (lambda other: frame), [pandas.DataFrame({"b": [2]})]
+    as_released = xxhash.xxh3_128_digest(digest_of(function) + digest_of((arguments, [], [])))
+    assert key(function, *arguments) == as_released
 
 
 KEYS = """

@@ -22,9 +22,78 @@ EXAMPLE = WORKLOADS.parents[2] / "examples" / "search.py"
 
 def test_calls_give_the_same_results_on_ranks_as_under_plain_python_and_a_bad_one_fails_alone(mpirun, tmp_path):
     plain = alone(tmp_path, CONTRACT)
-    assert (plain.returncode, plain.stderr) == (0, "")
+    (warning,) = plain.stderr.splitlines()
+    assert plain.returncode == 0 and "its own copy of the global variable seen" in warning
     done = mpirun.run(CONTRACT, ranks=2, cwd=tmp_path, timeout_s=150)
     assert (done.status, done.stdout) == (0, plain.stdout), done
+
+
+def test_workers_repeat_only_disturbed_calls_and_leave_no_process_behind(mpirun, tmp_path):
+    done = mpirun.run(CONTRACT, ranks=2, args=["processes"], cwd=tmp_path, timeout_s=150)
+    assert done.status == 0, done
+
+
+SHUTS_DOWN = """
+import taskgraph as tg
+import os, time
+from collections import Counter
+from pathlib import Path
+
+def write(number):
+    with open(f"call{number}", "w") as file:
+        time.sleep(1)
+        file.write("complete")
+
+def main(pool):
+    assert max(Counter(pool.map(lambda _: os.getpid(), range(7))).values()) == 3
+    futures = [pool.submit(write, number) for number in range(30)]  # after short calls, the ranks queue them all
+    while not futures[0].running() and not futures[0].done():
+        time.sleep(0.01)
+    pool.shutdown(cancel_futures=True)
+    ran = {f"call{number}": "complete" for number, future in enumerate(futures) if not future.cancelled()}
+    assert {path.name: path.read_text() for path in Path().glob("call*")} == ran and 0 < len(ran) < 15
+
+tg.pool(main, max_tasks_per_child=3)
+"""
+
+
+def test_workers_are_renewed_and_a_shutdown_cancels_exactly_the_calls_that_have_not_started(mpirun, tmp_path):
+    done = mpirun.run(SHUTS_DOWN, ranks=2, cwd=tmp_path, timeout_s=150)
+    assert done.status == 0 and "retrying" not in done.stderr, done
+
+
+ON_TWO_HOSTS = """
+import taskgraph as tg
+import numpy as np, os, signal, sys, time
+from pathlib import Path
+Path(f"rank{os.environ['OMPI_COMM_WORLD_RANK']}").write_text(str(os.getpid()))
+
+def read(array):
+    time.sleep(0.1)
+    array += 1
+    (path,) = [line.split()[5] for line in Path("/proc/self/maps").read_text().splitlines() if "/arguments/" in line]
+    return array.mean(), path
+
+def main(pool):
+    for value in range(8):
+        results = pool.map(read, [np.full(3 << 20, value)] * 8)
+        if value == 2 and not Path("killed").exists():
+            Path("killed").touch()
+            os.kill(int(Path(f"rank{sys.argv[1]}").read_text()), signal.SIGKILL)
+        means, paths = zip(*results)
+        assert set(means) == {value + 1}
+    assert len(set(paths)) == 2, paths
+    assert all(len(os.listdir(Path(path).parent)) <= 4 for path in paths)
+
+tg.pool(main, ranks_per_host=2)
+"""
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("victim", ["0", "3"])
+def test_each_host_has_one_copy_of_a_large_array_while_it_is_needed(mpirun, tmp_path, victim):
+    done = mpirun.run(ON_TWO_HOSTS, ranks=4, args=[victim], cwd=tmp_path, ulfm=True, timeout_s=200)
+    assert done.status == 0 and "1 failure survived" in done.stderr and "Error" not in done.stderr, done
 
 
 @pytest.mark.soak
@@ -190,7 +259,18 @@ def test_the_function_is_not_shadowed_by_its_package():
     assert tg.pool is pool
 
 
-@pytest.mark.parametrize("option", ["attempts", "call_timeout_s", "records_mb", "initializer", "retries", "epochs"])
+@pytest.mark.parametrize(
+    "option",
+    [
+        "attempts",
+        "max_tasks_per_child",
+        "call_timeout_s",
+        "records_mb",
+        "initializer",
+        "retries",
+        "epochs",
+    ],
+)
 def test_a_wrong_argument_is_named(option):
     with pytest.raises(tg.UsageError, match=f"{option}=-1"):
         tg.pool(print, **{option: -1})
@@ -203,7 +283,8 @@ def test_a_call_can_hold_the_pool_but_not_use_it():
 
 
 @pytest.mark.parametrize("size", [4, 10_000])
-def test_a_write_to_a_mapped_file_fails_instead_of_getting_lost(tmp_path, size):
+def test_a_write_to_a_mapped_file_of_another_host_fails_instead_of_getting_lost(tmp_path, monkeypatch, size):
+    monkeypatch.setattr("taskgraph.pools.memmaps._this_host", object)
     mapped = np.memmap(tmp_path / "sums", float, "w+", shape=size)
     mapped[:] = 1
     assert tg.pool(lambda pool: pool.submit(np.sum, mapped).result()) == size
@@ -229,9 +310,9 @@ tg.pool(lambda pool: pool.submit(np.copyto, mapped[:10_000], 2).result())
 
 
 @pytest.mark.soak
-def test_a_mapped_file_of_the_script_stays_read_only_when_main_passes_it_on(mpirun, tmp_path):
+def test_a_mapped_file_of_the_script_stays_writable_when_main_passes_it_on(mpirun, tmp_path):
     done = mpirun.run(PASSES_A_FILE_ON, ranks=2, cwd=tmp_path)
-    assert done.status == 1 and "open its file within the function" in done.stderr, done
+    assert done.status == 0 and np.fromfile(tmp_path / "sums").sum() == 20_000, done
 
 
 def test_a_program_that_prefers_threads_shares_its_memory_with_them():

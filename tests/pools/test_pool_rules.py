@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from taskgraph.pools.blobs import BlobCache, size_in_transit
-from taskgraph.pools.calls import CallSeries, unpack
+from taskgraph.pools.calls import CallOrigin, CallSeries, unpack
+from taskgraph.pools.host_blobs import BlobCopies, HostBlobs
 from taskgraph.pools.messages import POSITION, PackedCall
 from taskgraph.pools.records import RecordedResults
 from taskgraph.pools.schedule import CallSchedule
 
 
 def key(position, version=0):
-    return POSITION.pack(0, position) + bytes([version] * 16)
+    return POSITION.pack(0, position) + bytes([version] * 16) + position.to_bytes(4) + bytes(4)
 
 
 EVENTS = st.lists(st.tuples(st.sampled_from(["finish", "crash", "die"]), st.integers(0, 3)))
@@ -73,9 +76,44 @@ def test_a_restored_record_answers_only_its_own_call(calls, budget):
     restored.load([bytes(part) for part in records.save().parts])
     assert restored.width == 7 and restored.sizes()["records"] <= max(budget, 1 << 16)
     if budget == 1 << 20:
-        assert all(key(*call) in restored for call in dict(calls).items())
+        assert all(restored.find(key(*call)) for call in dict(calls).items())
     for call in reversed(calls):
-        assert restored.answer(key(*call)) in (None, value(*call))
+        assert (record := restored.find(key(*call))) is None or restored.read(record) == value(*call)
+
+
+def test_unused_records_give_way_to_new_ones():
+    records = RecordedResults(1 << 20, 2, len)
+    for version in range(3):
+        records.begin()
+        assert all(records.add(key(position, version), bytes([version]) * 400_000) for position in range(2))
+    assert [records.read(record)[-1] for record in records] == [2, 2]
+
+
+@pytest.mark.parametrize("free", [0, 1 << 40])
+def test_a_host_gets_one_private_copy_of_a_blob_until_the_original_is_dropped(tmp_path, monkeypatch, free):
+    monkeypatch.setattr("shutil.disk_usage", lambda path: SimpleNamespace(free=free))
+    here, there = hosts = [HostBlobs(tmp_path / name) for name in "ab"]
+    for host in hosts:
+        host.directory.mkdir()
+    call = CallSeries(0, CallOrigin(keep=here.keep)).pack(np.ones(1 << 20).__iadd__, [1], {}).call
+    copies = BlobCopies(here)
+    assert not there.has_all(call)
+    there.update_copies(copies.needed(call, host=1, rank=4))
+    assert not copies.needed(call, host=1, rank=5) and not copies.expired()
+    for host in hosts * 2:
+        assert unpack(host.opened(call))[0]().mean() == 2
+    del call
+    ((rank, name),) = copies.expired()
+    there.update_copies({name: None})
+    assert rank == 4 and not list(tmp_path.glob("*/*"))
+
+
+def test_no_epoch_interrupts_calls_that_have_all_just_begun():
+    schedule = CallSchedule()
+    schedule.remove(key(9), 0.1)
+    schedule.update({0: [key(0)], 1: [key(1)]})
+    assert 0.1 < schedule.tick(50.0, 0.0).seconds < 0.11
+    assert schedule.tick(50.11, 0.11).seconds < 0.01
 
 
 def test_a_full_budget_is_reported_once(caplog):

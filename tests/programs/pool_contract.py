@@ -2,21 +2,28 @@
 
 import taskgraph as tg  # isort: skip
 
+import contextlib
 import enum
 import functools
+import multiprocessing
 import os
 import pickle
 import random
 import signal
+import subprocess
+import sys
 import threading
 import time
 import traceback
-from concurrent.futures import Executor, as_completed, wait
+from concurrent.futures import Executor, ProcessPoolExecutor, as_completed, wait
 from dataclasses import dataclass
+from pathlib import Path
 
 import joblib
 import numpy as np
 from numpy.random import rand
+
+from taskgraph.system.processes import Process
 
 HAS_RANKS = "OMPI_COMM_WORLD_RANK" in os.environ
 model, tables, seen = None, {}, []
@@ -73,6 +80,75 @@ def nested():
     return joblib.Parallel(n_jobs=2)(joblib.delayed(os.getpid)() for _ in range(2)) == [os.getpid()] * 2
 
 
+def in_processes(method):
+    with ProcessPoolExecutor(1, multiprocessing.get_context(method)) as inner:
+        return inner.submit(Point, 3).result(100)
+
+
+def fork_and_exit(status):
+    if (pid := os.fork()) == 0:
+        sys.exit(status)
+    return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+
+
+def leave_a_program_behind():
+    if not os.path.exists("orphan"):
+        program = subprocess.Popen(["sleep", "100"])
+        Path("orphan").write_text(str(program.pid))
+        os.kill(os.getpid(), signal.SIGKILL)
+    return Process.of(int(Path("orphan").read_text()))
+
+
+def receive_sigterm_once():
+    if os.path.exists("terminated"):
+        return "undisturbed"
+    Path("terminated").touch()
+    os.kill(os.getpid(), signal.SIGTERM)
+    return "spoiled"
+
+
+def mapping_of(array):
+    return [line.split()[-1] for line in Path("/proc/self/maps").read_text().splitlines() if "/arguments/" in line]
+
+
+def mostly_short(item):
+    with open("items", "a") as file:
+        print(item, file=file)
+    if item == 200:
+        crash(1)
+    deadline = time.monotonic() + 100
+    while item == 400 and "401" not in Path("items").read_text():  # another rank must get the rest of its batch
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+    return item
+
+
+def check_surroundings(pool):
+    def look():
+        return os.getcwd(), subprocess.getoutput("echo $POOL_CASE")
+
+    os.makedirs("case", exist_ok=True)
+    os.environ["POOL_CASE"] = "fine"
+    with contextlib.chdir("case"):
+        inside, expected = pool.submit(look), look()
+    del os.environ["POOL_CASE"]
+    assert (inside.result(), pool.submit(look).result()) == (expected, look())
+    assert pool.submit(lambda: pickle.loads(pickle.dumps(Point(1)))).result() == Point(1)
+    mapped = np.memmap("mapped", int, "w+", shape=4)
+    pool.submit(np.copyto, mapped[2:], 7).result()
+    assert mapped.tolist() == [0, 0, 7, 7]
+
+
+def check_processes(pool):
+    assert list(pool.map(mostly_short, range(600))) == list(range(600))
+    assert sorted(map(int, Path("items").read_text().split())) == sorted([*range(600), 200])
+    assert list(pool.map(in_processes, ["fork", "spawn"])) == [Point(3)] * 2
+    assert list(pool.map(fork_and_exit, range(3))) == [0, 1, 2]
+    assert pool.submit(leave_a_program_behind).result() is None
+    assert pool.submit(receive_sigterm_once).result() == "undisturbed"
+    assert len({path for paths in pool.map(mapping_of, [np.ones(1 << 20)] * 8) for path in paths}) == 1
+
+
 def check_values(pool):
     offset = 10
     assert isinstance(pool, Executor)
@@ -108,12 +184,15 @@ def check_crashes(pool):
     assert os.path.getsize("crashes-9") == 2
     assert "exceeded call_timeout_s=3 in attempt 2 of 2" in str(endless.exception())
     sleepers = [pool.submit(time.sleep, 200) for _ in range(100)]
-    assert all(future.cancel() for future in sleepers) and not wait(sleepers, 10).not_done
+    running = {future for future in sleepers if not future.cancel()}  # the return of main does not wait for them
+    assert len(running) <= pool.size and all(future.running() for future in running)
+    assert wait(sleepers, 0).not_done == running
 
 
 def main(pool):
     check_values(pool)
     check_exceptions(pool)
+    check_surroundings(pool)
     numbers = [*pool.map(lambda _: rand() + random.random(), range(8)), rand(), random.random()]
     numbers += joblib.Parallel(n_jobs=-1, return_as="generator")(joblib.delayed(rand)() for _ in range(8))
     assert len(set(numbers)) == 18
@@ -122,6 +201,8 @@ def main(pool):
     return Point(2), numbers
 
 
-if result := tg.pool(main, initializer=load, initargs=["large"], attempts=2, call_timeout_s=3):
+if "processes" in sys.argv:  # these have no time limit, since a new interpreter may be slow to start
+    tg.pool(check_processes)
+elif result := tg.pool(main, initializer=load, initargs=["large"], attempts=2, call_timeout_s=3):
     assert result[0] == Point(2)
     print(result[1])

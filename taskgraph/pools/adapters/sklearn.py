@@ -20,6 +20,11 @@ def without_unused_context(function: object, keywords: dict[str, Any]) -> dict[s
     return keywords | {"callback_ctx": None, "caller": None}  # only callbacks receive the caller
 
 
+def keeps_arguments(module: str | None) -> bool:
+    """Return whether a module's generators for joblib leave their data unchanged, so that one reading suffices."""
+    return module == "sklearn.utils.parallel"
+
+
 def is_same_wrapper(one: object, other: object) -> bool:
     """Return whether scikit-learn's ``delayed`` has wrapped the same function with the same settings twice."""
     cls = type(one)

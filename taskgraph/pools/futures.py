@@ -1,0 +1,97 @@
+"""What ``main`` gets for the calls that it submits: futures, and iterators over their results."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterator
+from concurrent.futures import Future
+from typing import Any, Protocol, TypeVar
+
+import numpy as np
+
+from taskgraph.pools.messages import CallKey, CallOutcome
+
+_Result = TypeVar("_Result")
+
+
+class FutureOwner(Protocol):
+    """What a future needs from its executor."""
+
+    def cancel(self, futures: list[CallFuture], *, even_if_running: bool = False) -> None:
+        """Cancel those calls that have not started."""
+
+    def note_read(self, failure: CallOutcome) -> None:
+        """Note that ``main`` has seen a failure."""
+
+
+class CallFuture(Future[Any]):
+    """The future of a call.
+
+    Attributes
+    ----------
+    failure
+        The outcome of a failed call, until ``main`` has seen it.
+    has_started
+        Whether the call is known to have started.
+    is_wanted
+        False once ``main`` has tried to cancel it.
+    """
+
+    failure: CallOutcome | None = None
+    has_started = False
+    is_wanted = True
+
+    def __init__(self, owner: FutureOwner, key: CallKey) -> None:
+        super().__init__()
+        self._owner, self.key = owner, key
+
+    def running(self) -> bool:
+        """Return whether the call has started, and has not ended."""
+        return self.has_started and not self.done()
+
+    def cancel(self) -> bool:
+        """Cancel the call unless it is running or done. In any case, the return of ``main`` will not wait for it."""
+        self._owner.cancel([self])
+        return self.cancelled()
+
+    def confirm_cancel(self) -> None:
+        """Mark the call as cancelled, and wake those who wait for it."""
+        super().cancel()
+        self.set_running_or_notify_cancel()
+
+    def result(self, timeout: float | None = None) -> Any:
+        """Return the result, or raise the exception."""
+        try:
+            return super().result(timeout)
+        except BaseException as error:
+            if self.failure is not None and error is self.peek():
+                self.exception()
+            raise
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        """Return the exception, or None."""
+        error = super().exception(timeout)
+        if error is not None and (failure := self.failure) is not None:
+            self.failure = None
+            self._owner.note_read(failure)
+        return error
+
+    def peek(self) -> BaseException | None:
+        """Do the same as `exception`, but not on behalf of ``main``."""
+        return super().exception()
+
+
+class MapResults(Iterator[_Result]):
+    """The results of a map. NumPy would wrap a plain generator in an array of one object, without any error."""
+
+    def __init__(self, results: Generator[_Result, None, None]) -> None:
+        self._results = results
+        self._rest: list[_Result] | None = None
+        self.close: Callable[[], object] = results.close
+
+    def __next__(self) -> _Result:
+        return next(self._results)
+
+    def __array__(self, dtype: Any = None, copy: bool | None = None) -> Any:
+        if self._rest is None:  # some functions of NumPy convert their argument twice
+            self._rest = list(self)
+        return np.array(self._rest, dtype)
