@@ -13,6 +13,7 @@
 #     outputs-test     the files of netCDF4, TensorBoard, MLflow and compiled code; needs gfortran and c++
 #     trainers-test    tg.protect with transformers, Lightning, Keras, ignite, Stable-Baselines3 and skorch
 #     science-test     OpenMM, ASE, emcee, Devito, FiPy, REBOUND, NEURON and Mesa
+#     pool-test        tg.pool with pymoo, dynesty, MNE, Dask, Optuna and old versions of joblib
 #     conda-test       on MPICH with PETSc, mpi4py-fft and parallel h5py from conda-forge; needs micromamba
 #     solvers-test     Dedalus and DOLFINx from conda-forge; needs micromamba
 #     lammps-test      LAMMPS from conda-forge; needs micromamba
@@ -119,7 +120,7 @@ torch-test: build $(VENV)/.torch
 
 # A further part is a target that installs its packages and runs its tests, and a name in this list.
 LIBRARY_TESTS := adapters-test training-test outputs-test trainers-test science-test conda-test solvers-test lammps-test \
-    meep-test oldest-torch-test
+    pool-test meep-test oldest-torch-test
 .PHONY: $(LIBRARY_TESTS)
 
 libraries-test: $(LIBRARY_TESTS)
@@ -146,6 +147,14 @@ science-test: build $(VENV)/.extra-test
 	pip install --quiet 'openmm==8.6.*' 'ase==3.30.*' 'emcee==3.1.*' 'devito==4.8.*' 'fipy==4.0.*' 'rebound==5.2.*' \
 	    'neuron==9.0.*' 'mesa==3.3.*' networkx schwimmbad
 	python -m pytest tests/libraries -k 'openmm or water or ase_ or emcee or devito or fipy or rebound or neuron or mesa'
+
+pool-test: build $(VENV)/.extra-test
+	pip install --quiet 'pymoo==0.6.*' 'dynesty==3.2.*' 'mne==1.13.*' 'dask==2026.*' 'optuna==5.1.*'
+	python -m pytest tests/libraries/test_clients_of_a_pool.py
+	for version in 1.3.0 1.4.2; do \
+	    pip install --quiet --no-deps --upgrade --target $(VENV)/joblib-$$version joblib==$$version && \
+	    PYTHONPATH=$(abspath $(VENV))/joblib-$$version python -m pytest tests/pools -k 'joblib or bad_one' || exit; \
+	done
 
 oldest-torch-test: build
 	buildsystem/test-with-conda.sh $(VENV)/oldest 'tests/training tests/libraries/test_library_recipes.py' \
