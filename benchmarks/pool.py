@@ -11,6 +11,11 @@ short-fits  the same with 10,000 fits of a small naive Bayes classifier, in sear
             search would slow joblib down, since scikit-learn 1.9 sends the callback contexts of all fits in each batch
 maps        500 successive maps of 32 calls that compute for 2 ms on 2 ranks, over mpi4py.futures with 2 workers
 cpu         the percentage of a core that the busier of 2 ranks takes while their calls compute for 3 s each
+copies      copies of a 200 MB array that all calls read, with that of main, on 3 and on 8 ranks: the growth of the
+            private memory of all processes and of the machine's shared memory, while each rank is within a call
+empty       microseconds of CPU time for each of --calls empty calls, in the 2 ranks and their children, over
+            mpi4py.futures with 2 workers
+rounds      30 successive maps of one 100 ms sleep for each of 16 ranks, over mpi4py.futures with 16 workers
 """
 
 import argparse
@@ -19,15 +24,18 @@ import os
 import statistics
 import subprocess
 import sys
+import tempfile
 import time
-from functools import partial
+from functools import partial, wraps
+from pathlib import Path
 
-if "--side=pool" in sys.argv:
+if any(word.startswith("--side=pool") for word in sys.argv):
     import taskgraph as tg
 
 import numpy as np
 import psutil
 
+SIZES = {"long-fits": 100, "short-fits": 1000, "maps": 500, "calls": 20_000}
 SLEEPS = np.random.default_rng(1).lognormal(0, 1.2, 96)
 SLEEPS *= 24 / SLEEPS.sum()
 
@@ -45,7 +53,7 @@ def identify(_):
 
 def warm_up(map_, workers):
     """Wait until every worker answers. Return the pids of their parents."""
-    for _ in range(100):
+    for _ in range(600):
         if len(found := dict(map_(identify, range(2 * workers)))) == workers:
             return list(found.values())
     raise TimeoutError("not all workers have started")
@@ -89,12 +97,23 @@ def short_fits(options, pool):
     return search(GaussianNB(), "var_smoothing", options.short_fits, 100, -(-10_000 // options.short_fits))
 
 
-def maps(options, pool):
-    if pool is None:
+def or_mpi4py(case):
+    """Give a case the executor of mpi4py if it has no pool."""
+
+    @wraps(case)
+    def with_executor(options, pool):
+        if pool is not None:
+            return case(options, pool)
         from mpi4py.futures import MPICommExecutor
 
         with MPICommExecutor() as executor:
-            return executor and maps(options, executor)
+            return executor and case(options, executor)
+
+    return with_executor
+
+
+@or_mpi4py
+def maps(options, pool):
     warm_up(pool.map, 2)
     return timed(lambda: [list(pool.map(compute, [0.002] * 32)) for _ in range(options.maps)])
 
@@ -107,12 +126,71 @@ def cpu(options, pool):
     return 100 * max(sum(rank.cpu_times()[:2]) - old for rank, old in zip(ranks, before, strict=True)) / seconds
 
 
+def processes_of(pool, workers):
+    """Return the parents of the workers, and all that these have started."""
+    parents = {psutil.Process(pid) for pid in warm_up(pool.map, workers)}
+    return parents.union(*(parent.children(recursive=True) for parent in parents))
+
+
+def hold(array, directory):
+    array.sum()
+    Path(directory, str(os.getpid())).touch()
+    wait_until(lambda: not os.path.exists(directory))
+
+
+def wait_until(condition):
+    deadline = time.monotonic() + 120
+    while not condition():
+        if time.monotonic() > deadline:
+            raise TimeoutError("the calls have not all started")
+        time.sleep(0.05)
+
+
+def copies(options, pool):
+    def used():
+        private = sum(one.memory_info().rss - one.memory_info().shared for one in processes)
+        return private + psutil.virtual_memory().shared
+
+    processes = processes_of(pool, pool.size)
+    before, array = used(), np.ones(25_000_000)
+    with tempfile.TemporaryDirectory() as directory:
+        results = pool.map(hold, [array] * pool.size, [directory] * pool.size)
+        wait_until(lambda: len(os.listdir(directory)) == pool.size)
+        growth = used() - before
+    list(results)
+    return growth / array.nbytes
+
+
+def nothing(item):
+    pass
+
+
+@or_mpi4py
+def empty(options, pool):
+    def used():
+        return sum(sum(process.cpu_times()[:2]) for process in processes)
+
+    processes = processes_of(pool, 2)
+    before = used()
+    list(pool.map(nothing, range(options.calls)))
+    return 1e6 * (used() - before) / options.calls
+
+
+@or_mpi4py
+def rounds(options, pool):
+    warm_up(pool.map, 16)
+    return timed(lambda: [list(pool.map(time.sleep, [0.1] * 16)) for _ in range(30)])
+
+
 CASES = {
     "sleeps": (sleeps, {"pool": 4, "ideal": 0}),
     "long-fits": (long_fits, {"pool": 2, "joblib": 0}),
     "short-fits": (short_fits, {"pool": 2, "joblib": 0}),
     "maps": (maps, {"pool": 2, "mpi4py": 3}),
     "cpu": (cpu, {"pool": 2}),
+    "copies": (copies, {"pool-of-8": 8, "pool-of-3": 3}),
+    "empty": (empty, {"pool": 2, "mpi4py": 3}),
+    "rounds": (rounds, {"pool": 16, "mpi4py": 17}),
 }
 """The function of each case, and the ranks of each side. 0: it runs without a launcher."""
 
@@ -120,7 +198,7 @@ CASES = {
 def measure(case, side, options):
     from taskgraph.testing import mpirun
 
-    sizes = [f"--long-fits={options.long_fits}", f"--short-fits={options.short_fits}", f"--maps={options.maps}"]
+    sizes = [f"--{name}={getattr(options, name.replace('-', '_'))}" for name in SIZES]
     words, ranks = [__file__, case, f"--side={side}", *sizes], CASES[case][1][side]
     command = mpirun.command(ranks, words) if ranks else [sys.executable, *words]
     environ = os.environ | mpirun.ONE_THREAD | {"TASKGRAPH_PROGRESS": "off"}
@@ -149,13 +227,13 @@ def compare(options):
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("cases", nargs="*", metavar="CASE")
-    for flag, default in {"--rounds": 3, "--long-fits": 100, "--short-fits": 1000, "--maps": 500}.items():
-        parser.add_argument(flag, type=int, default=default)
+    for name, default in {"rounds": 3, **SIZES}.items():
+        parser.add_argument(f"--{name}", type=int, default=default)
     parser.add_argument("--side", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.side is None:
         compare(options)
     else:
         main = partial(CASES[options.cases[0]][0], options)
-        if figure := tg.pool(main) if options.side == "pool" else main(None):
+        if figure := tg.pool(main) if options.side.startswith("pool") else main(None):
             print(figure)
