@@ -86,7 +86,8 @@ def _attributes_of_module_class(cls: type) -> frozenset[int]:
 def shared_data(part: CallPart, ids: Iterable[int], reached_from: Callable[[list[Any]], Iterable[int]]) -> set[int]:
     """Return those ids of a part's shared objects that are data, and do not merely make up a function or a class."""
     # The pickles of any two data frames share a list of their class, for example.
-    of_classes = [_attributes_of_module_class(cls) for cls in {type(one) for _, one in part.objects.values()}]
+    classes: set[type] = {type(one) for _, one in part.objects.values()}
+    of_classes = map(_attributes_of_module_class, classes)
     shared = {key: part.objects[key][1] for key in set(ids).difference(*of_classes)}
     definitions = [one for one in shared.values() if isinstance(one, FunctionType | type)]
     if not definitions:

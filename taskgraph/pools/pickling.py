@@ -231,7 +231,7 @@ def _note_function(pickled: bytes | int, function: object, definitions: list[Any
 
 
 def _unpickle_parts(pickles: Sequence[bytes | int], blobs: Mapping[int, Any]) -> tuple[list[Any], CallContents]:
-    values, contents = [], CallContents([], [], [])
+    values, contents = list[Any](), CallContents([], [], [])
     loaders: list[_PartLoader] = []
     token = _blobs.set(blobs)
     try:
