@@ -4,8 +4,9 @@
     python benchmarks/batch_start.py --against /other/checkout/.venv/bin/python
 
 The job has six ranks on three hosts of the cluster that the tests simulate, a backup and checkpoints. It runs as usual,
-and without taskgraph's own Slurm step. The time is from the script's call of mpirun to the beginning of epoch 1. The
-jobs alternate, and each difference is the median of the differences of the rounds. This needs root.
+and without taskgraph's own Slurm step. The times end when epoch 1 begins. One counts from the script's call of
+mpirun. The other counts from the job's first decision, just before the step starts, and has much less noise.
+The jobs alternate, and each difference is the median of the differences of the rounds. This needs root.
 """
 
 import argparse
@@ -20,10 +21,17 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "tests" / "cluster"))
 from lab import cluster
 
 LIMIT_S = 120
+ORIGINS = "mpirun", "decision"
 PROGRAM = """
 import sys, time
 import taskgraph as tg
+from taskgraph.rank import rank
 
+def begin(*arguments, begin=rank.begin):
+    decision, rank.decided_at = begin(*arguments), time.time()
+    return decision
+
+rank.begin = begin
 if sys.argv[2] == "no_step":
     from taskgraph.rank.sweeper.of_ranks import SWEEPERS
     SWEEPERS.start = lambda: None
@@ -34,7 +42,7 @@ class Idle(tg.Task):
 
     def set_epoch(self, ctx, epoch):
         if (self.id, epoch) == (0, 1):
-            print(time.time() - float(sys.argv[1]))
+            print(time.time() - float(sys.argv[1]), time.time() - rank.decided_at)
         ctx.compose(lambda ins, outs: None)
 
 job = tg.Job("idle", num_tasks=6, epochs=3, backups=1, checkpoint=sys.argv[1])
@@ -49,14 +57,14 @@ mpirun --allow-run-as-root --bind-to none -n 6 {python} idle.py "$(date +%s.%N)"
 
 
 def start_s(lab, name, python):
-    """Run a job, and return the seconds until its epoch 1."""
+    """Run a job, and return the seconds until its epoch 1, by where they count from."""
     script = lab.directory / "job.sh"
     script.write_text(SCRIPT.format(python=shlex.quote(python), name=name))
     job = lab.submit(script, f"--chdir={lab.directory}")
     lab.wait_for(lambda: lab.state(job) in ("COMPLETED", "FAILED"), "the job ends", LIMIT_S)
     if lab.state(job) == "FAILED":
         sys.exit((lab.directory / "errors").read_text())
-    return float((lab.directory / "seconds").read_text())
+    return dict(zip(ORIGINS, map(float, (lab.directory / "seconds").read_text().split()), strict=True))
 
 
 def main():
@@ -77,14 +85,15 @@ def main():
             for name, python in pythons.items():
                 times[name].append(start_s(lab, name, python))
 
-    usual = times.pop("usual")
-    figures = {"start_s": round(statistics.median(usual), 2)}
-    print(f"the job reaches epoch 1 after {figures['start_s']} s")
-    for name, rounds in times.items():
-        delays = [ours - its for ours, its in zip(usual, rounds, strict=True)]
-        delay, ratio = statistics.median(delays), statistics.median(usual) / statistics.median(rounds)
-        print(f"over {name}: {ratio:.2f}, or {delay:+.2f} s ({min(delays):+.2f} to {max(delays):+.2f})")
-        figures[f"later_than_{name}_s"] = round(delay, 2)
+    usual, figures = times.pop("usual"), {}
+    for origin in ORIGINS:
+        print(f"from {origin}: {statistics.median(ours[origin] for ours in usual):.2f} s")
+        for name, rounds in times.items():
+            pairs = [(ours[origin], its[origin]) for ours, its in zip(usual, rounds, strict=True)]
+            delays = [ours - its for ours, its in pairs]
+            delay, ratio = statistics.median(delays), statistics.median(ours / its for ours, its in pairs)
+            print(f"  over {name}: {ratio:.2f}, or {delay:+.2f} s ({min(delays):+.2f} to {max(delays):+.2f})")
+            figures[f"from_{origin}_later_than_{name}_s"] = round(delay, 2)
     report(figures)
 
 
