@@ -53,7 +53,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export CPPFLAGS ?= -g0
 
 NATIVE := $(wildcard taskgraph/_native/*.pyx taskgraph/_native/*.pxd taskgraph/_native/journal/*)
-RECIPE := pyproject.toml setup.py $(filter-out %/constraints.txt,$(wildcard buildsystem/*))
+RECIPE := pyproject.toml setup.py $(filter-out %/constraints.txt %/__pycache__,$(wildcard buildsystem/*))
 
 # Warnings are errors, so with the newest packages a deprecation in any of them would fail an unrelated change.
 PINS ?= buildsystem/constraints.txt
