@@ -17,11 +17,12 @@ from taskgraph.pools.adapters.multiprocessing import PoolMethods
 from taskgraph.pools.calls import CallOrigin, CallSeries, Submission
 from taskgraph.pools.effects import SPAWN
 from taskgraph.pools.futures import CallFuture, MapResults
-from taskgraph.pools.messages import KEY_TRAITS, CallOutcome, ExecutorSetup, PackedCall, SubmitCalls
+from taskgraph.pools.messages import KEY_TRAITS, POSITION, CallKey, CallOutcome, ExecutorSetup, PackedCall, SubmitCalls
 from taskgraph.pools.output_files import FilesOfCalls
 from taskgraph.pools.pickling import load_result
 from taskgraph.pools.running import error_in
 from taskgraph.pools.sources import own_modules
+from taskgraph.record.words import counted
 from taskgraph.state.gaps import GapReporter
 
 _Result = TypeVar("_Result")
@@ -50,6 +51,9 @@ class PoolExecutor(PoolMethods):
         self._is_shut_down = False
         self._sent_traits: set[bytes] = set()
         self._read_failures = deque[CallOutcome]()
+        self._unread_failures: dict[CallKey, str] = {}
+        """What has gone wrong in the calls whose futures ``main`` has not asked yet."""
+        self._series_seen_failing: set[int] = set()
         self._advanced = OrderedDict[int, object]()
         self._files = FilesOfCalls(setup)
         self.setup, self.findings = setup, GapReporter(is_strict=setup.is_strict)
@@ -130,8 +134,23 @@ class PoolExecutor(PoolMethods):
 
     def note_read(self, failure: CallOutcome) -> None:
         """Note that ``main`` has seen a failure. It counts as handled once ``main`` submits another call."""
+        self._unread_failures.pop(failure.key, None)
+        self._series_seen_failing.add(_series_of(failure.key))
         if not failure.is_reused:
             self._read_failures.append(failure)
+
+    def warn_of_unread_failures(self) -> None:
+        """Report the failures that ``main`` has ignored, as it does by a bare ``pool.map(f, items)``.
+
+        A map ends at its first exception, so its other failures do not count.
+        """
+        failures = sorted(self._unread_failures.copy().items())
+        if unread := [text for key, text in failures if _series_of(key) not in self._series_seen_failing]:
+            self.findings.ask(
+                f"main has not read the failure of {counted(len(unread), 'call')}. To get such an exception, use "
+                f"list(pool.map(...)) or future.result(). The first was in {unread[0]}",
+                "unread failures",
+            )
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _AbsentPool, ()
@@ -175,6 +194,9 @@ class PoolExecutor(PoolMethods):
                 self._note_advanced(submission.generators[index], submission.name)
         if outcome.kind != "returned":
             future.failure = outcome
+            if future.is_wanted:
+                last_line = outcome.text.rstrip().rpartition("\n")[2]
+                self._unread_failures[outcome.key] = f"{submission.name}: {last_line}"
             future.set_exception(error_in(outcome, submission.name, submission.classes))
             return
         try:
@@ -209,6 +231,10 @@ class _AbsentPool(PoolMethods):
         raise UsageError("only main can use the pool: use a loop or the built-in map within a call")
 
     submit_all = join = new_series = submit  # cloudpickle sends ``pool.map`` as the function of the real class
+
+
+def _series_of(key: CallKey) -> int:
+    return int(POSITION.unpack_from(key)[0])
 
 
 def _packed(

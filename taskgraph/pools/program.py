@@ -97,6 +97,7 @@ def call_main(main: Callable[..., Any], executor: PoolExecutor, generators: rand
         result = without_forks(main, executor)
     executor.close()
     executor.join()
+    executor.warn_of_unread_failures()
     if executor.findings.refusal is not None:  # main may have caught it
         raise executor.findings.refusal
     if not executor.submitted:

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import itertools
+import multiprocessing
+from concurrent.futures import Future
 
 import numpy as np
 import pytest
 from joblib import Parallel, delayed
 
 import taskgraph as tg
+from taskgraph.pools.adapters.multiprocessing import IMapIterator
 
 
 def test_the_methods_of_multiprocessing_give_the_same_as_there():
@@ -24,6 +27,7 @@ def test_the_methods_of_multiprocessing_give_the_same_as_there():
             list(pool.map(abs, [-1, -2], 5)),
             pool.starmap(pow, [(2, 3), (3, 2)]),
             list(pool.imap(abs, iter([-3, -4]))),
+            pool.imap(abs, [-8]).next(10),
             sorted(pool.imap_unordered(abs, [-5, -6], chunksize=2)),
             pool.map_async(abs, [-7], callback=seen.append).get(10),
             pool.starmap_async(pow, []).get(10),
@@ -34,6 +38,33 @@ def test_the_methods_of_multiprocessing_give_the_same_as_there():
         return results, seen
 
     assert tg.pool(main) == main(ThreadPool(2))
+
+
+@pytest.mark.parametrize("is_ordered", [True, False])
+def test_imap_goes_on_after_a_timeout_and_after_an_exception(is_ordered):
+    first, second = Future(), Future()
+    results = IMapIterator([first, second], is_ordered=is_ordered)
+    with pytest.raises(multiprocessing.TimeoutError):
+        results.next(0)
+    first.set_exception(KeyError())
+    second.set_result(2)
+    with pytest.raises(KeyError):
+        next(results)
+    assert list(results) == [2]
+
+
+def test_failures_are_reported_if_main_has_seen_none_of_their_map(caplog):
+    def main(pool):
+        with pytest.raises(ZeroDivisionError):
+            list(pool.map(divmod, [1, 2], [0, 0]))
+        with pytest.raises(ZeroDivisionError):
+            Parallel(2)(delayed(divmod)(one, 0) for one in range(5))
+        pool.map(int, ["1", "x", "y"])
+
+    tg.pool(main)
+    (warning,) = caplog.messages
+    assert warning.startswith("main has not read the failure of 2 calls")
+    assert warning.endswith("in int: ValueError: invalid literal for int() with base 10: 'x'")
 
 
 def test_a_callback_gets_each_result_even_if_nobody_iterates():

@@ -5,10 +5,10 @@ from __future__ import annotations
 import multiprocessing
 import threading
 from abc import ABC, abstractmethod
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import Executor, Future, as_completed
-from operator import methodcaller
+from concurrent.futures import Executor, Future, wait
+from contextlib import suppress
+from queue import Empty, SimpleQueue
 from typing import Any
 
 _Callback = Callable[[Any], object] | None
@@ -68,6 +68,32 @@ class AsyncResult:
             callback(value)
 
 
+class IMapIterator(Iterator[Any]):
+    """Behaves like the iterators of `multiprocessing.pool.Pool.imap` and `imap_unordered`."""
+
+    def __init__(self, futures: Sequence[Future[Any]], *, is_ordered: bool) -> None:
+        self._queue, self._left = SimpleQueue[Future[Any]](), len(futures)
+        self._next: Future[Any] | None = None
+        for future in futures:
+            if is_ordered:
+                self._queue.put(future)
+            else:
+                future.add_done_callback(self._queue.put)
+
+    def next(self, timeout: float | None = None) -> Any:
+        """Return the next result, or raise the exception of its call."""
+        if not self._left:
+            raise StopIteration
+        with suppress(Empty):
+            self._next = self._next or self._queue.get(timeout=timeout)
+        if (future := self._next) is None or not (future.done() or wait([future], timeout).done):
+            raise multiprocessing.TimeoutError(f"the next result is not ready after timeout={timeout}")
+        self._next, self._left = None, self._left - 1
+        return future.result()
+
+    __next__ = next
+
+
 class PoolMethods(Executor, ABC):
     """Adds those methods to an executor. They ignore `chunksize`.
 
@@ -100,14 +126,13 @@ class PoolMethods(Executor, ABC):
         future = self.submit(func, *args, **(kwds or {}))
         return AsyncResult([future], future.result, callback, error_callback)
 
-    def imap(self, func: Callable[..., Any], iterable: Iterable[Any], chunksize: int = 1) -> Iterator[Any]:
+    def imap(self, func: Callable[..., Any], iterable: Iterable[Any], chunksize: int = 1) -> IMapIterator:
         """Return an iterator over the results in order. It can continue after an exception."""
-        futures = deque(self.submit_all(func, iterable, star=False))
-        return map(methodcaller("result"), (futures.popleft() for _ in range(len(futures))))
+        return IMapIterator(self.submit_all(func, iterable, star=False), is_ordered=True)
 
-    def imap_unordered(self, func: Callable[..., Any], iterable: Iterable[Any], chunksize: int = 1) -> Iterator[Any]:
+    def imap_unordered(self, func: Callable[..., Any], iterable: Iterable[Any], chunksize: int = 1) -> IMapIterator:
         """Return an iterator over the results as they arrive."""
-        return map(methodcaller("result"), as_completed(self.submit_all(func, iterable, star=False)))
+        return IMapIterator(self.submit_all(func, iterable, star=False), is_ordered=False)
 
     def map_async(
         self,
