@@ -478,7 +478,7 @@ sys.exit(job.start())
 def test_an_init_that_depends_on_the_process_is_named(mpirun, env):
     done = mpirun.run(BY_PROCESS, ranks=2, ulfm=True, env=env)
     assert done.status == 1, done
-    assert re.search(r"strict: self\.offset of task \d is different in two processes", done.stderr), done
+    assert re.search(r"strict=True\): self\.offset of task \d is different in two processes", done.stderr), done
 
 
 FORGETFUL = """
