@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import NamedTuple
 
 from taskgraph.protocol.reduction_tree import middle_of
@@ -139,7 +139,9 @@ class PiecePlan:
             self._places.setdefault(process, []).append(place)
         self.subtrees = self._subtrees_of(unit)
         """The partial results that this process has before the first round."""
-        self.combining = lru_cache(8)(self._combining)
+        # `lru_cache` would read the method's annotations. Python 3.11 may crash if two threads do that for the first
+        # time at once, as the ranks of `taskgraph.testing.run` can. A partial has none.
+        self.combining = lru_cache(8)(partial(self._combining))
 
     def _combining(self, size: int) -> list[CombiningRound]:
         """Return the way up of a reduction of `size` items."""
