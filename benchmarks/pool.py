@@ -17,7 +17,7 @@ empty       microseconds of CPU time for each of --calls empty calls, in the 2 r
             mpi4py.futures with 2 workers
 rounds      30 successive maps of one 100 ms sleep for each of 16 ranks, over mpi4py.futures with 16 workers
 
-On two cores, a map of `rounds` takes 1.1 epochs, and about 21 ms beyond its sleep: 7 ms until its first call starts, 11 ms
+A map of `rounds` takes 1.1 epochs, and about 21 ms beyond its sleep: 7 ms until its first call starts, 11 ms
 until the last one does, and 3 ms from the last result to main. Each worker takes 0.9 ms of CPU time for its call, main
 4 ms for the map, and each rank 4 ms, including its polling.
 """
