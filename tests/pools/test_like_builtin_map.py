@@ -108,6 +108,7 @@ def reusable(maps, edit):
 @pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(st.lists(MAPS, min_size=1, max_size=3), st.data())
+@pytest.mark.soak  # it has run for over ten minutes after other tests, for a reason that is not known yet
 def test_any_calls_give_the_serial_results_across_edits_and_resumes(maps, data):
     recorded = Counter()
     with tempfile.TemporaryDirectory() as directory:
