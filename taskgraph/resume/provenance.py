@@ -14,8 +14,6 @@ import types
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-import xxhash
-
 from taskgraph.checkpoints.inputs import ARGUMENTS
 from taskgraph.config import Config
 from taskgraph.errors import UsageError
@@ -26,7 +24,7 @@ from taskgraph.resume.program_files import list_changes, source_files
 from taskgraph.resume.surroundings import environment_of, upgrades, versions
 from taskgraph.snapshots.definition import Conclude
 from taskgraph.state.audit import files_overwritten, files_read
-from taskgraph.state.cpython.flow import code_within
+from taskgraph.state.cpython.flow import digest_of_code
 from taskgraph.state.origin import own_work
 from taskgraph.system.driver_source import arguments_of
 from taskgraph.system.file_digests import digest_of_file, is_same_content
@@ -121,7 +119,7 @@ class Provenance:
         self._config, self._written_by_job = config, written_by_job
         attempt = SupervisedAttempt.of(config.supervised)
         self._run = secrets.token_hex(8) if attempt is None else attempt.supervisor_id
-        self._code = _digest_of_code(function.__code__)
+        self._code = digest_of_code(function.__code__)
         # With `taskgraph.steps` a directory that the program has changed into is state, and no input.
         self._command = [command_directory() if config.needs.calls_engine else os.getcwd(), *sys.argv[1:]]
         self._digests: dict[str, str] = {}
@@ -288,12 +286,3 @@ def describe_command(
         "environment": environment_of(source, salt, environ),
     }
     return {"launch": launch, "temporary": temporary_directories(environ)}
-
-
-def _digest_of_code(code: types.CodeType) -> str:
-    """Return a digest of a function. One from a notebook has no file."""
-    found = xxhash.xxh3_128()
-    for one in (code, *code_within(code)):
-        constants = [value for value in one.co_consts if not isinstance(value, types.CodeType | frozenset)]
-        found.update(one.co_code + ascii((constants, one.co_names)).encode())
-    return found.hexdigest()

@@ -6,7 +6,7 @@ import logging
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from taskgraph.checkpoints.beginning import FILE, POSITION
@@ -27,7 +27,7 @@ from taskgraph.training.environment import advice_on_devices, advice_on_hooks, a
 from taskgraph.training.handover import Handover
 from taskgraph.training.holders import digest_of
 from taskgraph.training.learner import Learner
-from taskgraph.training.objective import OBJECTIVE, digest_of_objective
+from taskgraph.training.objective import Objective
 from taskgraph.training.process import TrainingProcess
 from taskgraph.training.resuming import Resumer, beginning_in
 from taskgraph.training.saved import SavedTraining
@@ -39,10 +39,19 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+
+class _Attempt(NamedTuple):
+    """The place and the name of a job, and how it began."""
+
+    job: object
+    began: dict[str, int]
+    objective: Objective | None
+
+
 _started = defaultdict[object, list[int]](list)
 """The numbers of the trainers that this program has started, by their place and name."""
-_interrupted = WeakKeyDictionary[Any, tuple[object, dict[str, int]]]()
-"""The place, the name and the beginning of each job that has not finished, by its first optimizer."""
+_interrupted = WeakKeyDictionary[Any, _Attempt]()
+"""The jobs that have not finished, by their first optimizer."""
 
 
 class TrainerDefinition(GraphDefinition):
@@ -64,14 +73,16 @@ class TrainerDefinition(GraphDefinition):
         self.config = replace(config, needs=replace(config.needs, redivides_state=True, insists_on_results=True))
 
         self._began: dict[str, int] = {}
-        job, began = _interrupted.get(process.recipe.optimizers[0], (None, {}))
-        if job == identity_of(config):  # another attempt with half-trained objects, whose changes are no edits
-            self._began, self._resumer.applies_edits = began, False
+        self._objective: Objective | None = None
+        attempt = _interrupted.get(process.recipe.optimizers[0])
+        if attempt and attempt.job == identity_of(config):  # with half-trained objects, whose changes are no edits
+            self._began, self._objective, self._resumer.applies_edits = attempt.began, attempt.objective, False
         elif config.checkpoint is not None or config.supervised is not None:
             weights = digest_of(training.parameters.by_name)
             constants = checksum(repr(sorted(self._audit.constants().items())))
             self._began = TrialStart(weights, digest_of(process.recipe.data), constants, *settings.digests())._asdict()
-            self._began[OBJECTIVE] = digest_of_objective(process.recipe, trainer)
+            self._objective = Objective(process.recipe, trainer, weights)
+            self._began |= self._objective.digests()
 
     def _build_learner(self, task_id: TaskId) -> Learner:
         return Learner(self._process, self._saved, self._audit, self._handover)
@@ -90,11 +101,12 @@ class TrainerDefinition(GraphDefinition):
             self._began[POSITION] = len(used) + 1
             used.append(conclude(communicator, None, lambda _: self._choose(number, used)))
             self.config = number.take(used[-1])
-            _interrupted[self._process.recipe.optimizers[0]] = identity_of(self._job.config), self._began
+            attempt = _Attempt(identity_of(self._job.config), self._began, self._objective)
+            _interrupted[self._process.recipe.optimizers[0]] = attempt
 
     def _choose(self, number: JobNumber, used: list[int]) -> int:
         config, own = self.config, beginning_in(self._began)
-        assert own is not None and config.epochs is not None
+        assert own is not None and self._objective is not None and config.epochs is not None
         trials = {}
         for job in number.saved_jobs():
             fits, began = difference(job.manifest, config) is None, beginning_in(job.began)
@@ -105,13 +117,14 @@ class TrainerDefinition(GraphDefinition):
                 job.is_finished,
                 fits,
                 (job.manifest.epochs or 0) < config.epochs,
-                job.began.get(OBJECTIVE) in (None, self._began[OBJECTIVE]),
+                self._objective.matches(job.began),
             )
         choice = choose(own, len(used) + 1, trials, used, insists=config.resume in ("require", "changed"))
         if choice.kept is not None:
             log.warning(
-                "the job starts afresh as %(new)r, and keeps the checkpoint of %(old)r, whose settings differ. To "
-                "continue that one with the new settings instead, delete %(place)s/%(new)s and pass resume='require'",
+                "the job starts afresh as %(new)r, and keeps the checkpoint of %(old)r, which began with other "
+                "settings, code, data or weights. To continue that one instead, delete %(place)s/%(new)s and pass "
+                "resume='require'",
                 {"new": number.name(choice.number), "old": number.name(choice.kept), "place": config.checkpoint},
             )
         return choice.number

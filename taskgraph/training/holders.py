@@ -21,10 +21,11 @@ PLAIN = bool, int, float, complex, str, bytes, type(None), np.generic
 _SAMPLE = 1024
 
 
-def digest_of(value: object) -> int:
+def digest_of(value: object, *, only_arrays: bool = False) -> int:
     """Return a digest of all that a value leads to, which is the same in every process. Large data is sampled."""
     reader = ContentReader(complete=False, summary=lambda _: None, summarized=(), cache={})
-    return checksum(sorted((path, digest) for path, _, digest in reader.by_path(value)))
+    kinds = np.ndarray | torch.Tensor if only_arrays else object
+    return checksum(sorted((path, digest) for path, part, digest in reader.by_path(value) if isinstance(part, kinds)))
 
 
 class ChangedValue(NamedTuple):

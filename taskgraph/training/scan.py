@@ -67,6 +67,8 @@ class Scan:
     ----------
     digested
         The holders that count in the digests of checkpoints: those that the first part of the search has found.
+    functions
+        The user's functions that the search has found, including the methods of classes.
     saved_objects
         What `saved` leads to without passing a global variable, by id.
     reaches_known
@@ -75,6 +77,7 @@ class Scan:
 
     def __init__(self, saved: Mapping[str, object], others: Mapping[str, object], known: Collection[int] = ()) -> None:
         self.holders: list[Holder] = []
+        self.functions: list[FunctionType] = []
         self.saved_objects: dict[int, object] = {}
         self.reaches_known = False
         self._known, self._room = known, _ALL_COPIES
@@ -198,7 +201,7 @@ class Scan:
                 self._follow([(f"the {cls.__name__} object", cell.cell_contents)], visit)
 
     def _function(self, visit: _Visit) -> None:
-        function = visit.value
+        self.functions.append(function := visit.value)
         for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
             if id(cell) not in self._seen and id(cell) not in self._known:
                 self._seen[id(cell)] = cell

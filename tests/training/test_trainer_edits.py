@@ -235,6 +235,84 @@ def test_a_longer_trial_with_another_loss_or_activation_starts_afresh(tmp_path, 
     assert trial(tmp_path, *second, 4) == trial(None, *second, 4)
 
 
+TRIAL = """
+import argparse, functools, os, time, torch, taskgraph as tg
+torch.manual_seed({seed})
+args = argparse.Namespace(power={power}, passes={passes}, workers={workers})
+MODE, CONFIG, LOG = {mode!r}, dict(squash={squash}), os.path.join({folder!r}, os.urandom(4).hex())
+WEIGHTS, STARTED = torch.tensor({weights}), time.time()
+
+class Net(torch.nn.Linear):
+    def __init__(self):
+        super().__init__(5, 5)
+        self.args, self.repeats, self.heads = args, {repeats}, 2
+
+    def forward(self, x):
+        for _ in range(self.repeats):
+            x = super().forward(x).{activation}()
+        return x / self.heads
+
+def loss(model, x, shift, scale={scale}):
+    error = (model(x) - shift * x).abs() ** args.power * WEIGHTS * scale
+    error = error.tanh() if CONFIG["squash"] else error
+    assert trainer.step < 2 * args.passes and LOG and STARTED
+    return error.mean() if MODE == "mean" else error.amax(1).mean()
+
+model = Net()
+trainer = tg.Trainer(
+    model, torch.optim.SGD(model.parameters(), 0.1), torch.linspace(0, {last}, 60).view(12, 5),
+    functools.partial(loss, shift={shift}), batch_size=6, tasks=1, passes=args.passes, checkpoint={checkpoint!r},
+    after_step=lambda trainer: steps.append(trainer.step),
+)
+assert trainer.start() == 0
+"""
+FIRST_TRIAL = {"seed": 0, "power": 2, "passes": 2, "workers": 0, "mode": "mean", "squash": False, "weights": [1.0]}
+FIRST_TRIAL |= {"repeats": 1, "activation": "tanh", "scale": 1, "shift": 1, "last": 1}
+
+
+def first_step_of_program(folder, **edits):
+    """Run `TRIAL` as a new program, such as a sweep that has skipped its finished trials."""
+    same_name._finished.clear()
+    definition._started.clear()
+    script = {"__name__": "__main__", "steps": tg.scratch([])}
+    exec(TRIAL.format(**FIRST_TRIAL | edits, folder=str(folder), checkpoint=str(folder)), script)
+    return script["steps"][0]
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [
+        {"power": 1},
+        {"mode": "max"},
+        {"squash": True},
+        {"repeats": 2},
+        {"activation": "sin"},
+        {"scale": 2},
+        {"shift": 2},
+        {"weights": [2.0]},
+        {"seed": 1},
+        {"last": 2},
+    ],
+    ids=str,
+)
+def test_a_longer_trial_does_not_continue_a_skipped_one_that_differs_in_any_way(tmp_path, caplog, edit):
+    first_step_of_program(tmp_path)
+    assert first_step_of_program(tmp_path, passes=3, **edit) == 1
+    assert "starts afresh" in caplog.text
+
+
+@pytest.mark.parametrize("edit", [{}, {"workers": 7}, {"passes": 5}], ids=str)
+def test_lengths_paths_times_and_unread_options_do_not_keep_a_finished_job_from_going_on(tmp_path, edit):
+    first_step_of_program(tmp_path)  # args.power and model.heads equal its passes only by chance
+    assert first_step_of_program(tmp_path, **{"passes": 3} | edit) == 5
+
+
+def test_a_finished_job_without_a_seed_goes_on_although_its_initial_weights_differ(tmp_path):
+    seed = "torch.seed()"
+    first_step_of_program(tmp_path, seed=seed)
+    assert first_step_of_program(tmp_path, seed=seed, passes=3) == 5
+
+
 @pytest.mark.parametrize(("options", "first_step"), [({}, 1), ({"resume": "require"}, 4)])
 def test_a_longer_trial_of_the_same_run_continues_only_on_request(tmp_path, options, first_step):
     Script(steps=3).train(tmp_path)

@@ -13,6 +13,8 @@ from collections.abc import Iterator
 from functools import lru_cache
 from types import CodeType
 
+import xxhash
+
 from taskgraph.state.cpython.bytecode import instructions_of
 
 _ENDS = frozenset({"RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE"})
@@ -188,6 +190,15 @@ def code_within(code: CodeType) -> Iterator[CodeType]:
         if isinstance(one, CodeType):
             yield one
             yield from code_within(one)
+
+
+def digest_of_code(code: CodeType) -> str:
+    """Return a digest of a function that does not depend on where it is written. One from a notebook has no file."""
+    found = xxhash.xxh3_128()
+    for one in (code, *code_within(code)):
+        constants = [value for value in one.co_consts if not isinstance(value, CodeType | frozenset)]
+        found.update(one.co_code + ascii((constants, one.co_names)).encode())
+    return found.hexdigest()
 
 
 _JOINS = frozenset({"POP_TOP", "NOP", "END_FOR", "EXTENDED_ARG", "CACHE"})
