@@ -49,7 +49,7 @@ class CallFuture(Future[Any]):
         return self.has_started and not self.done()
 
     def cancel(self) -> bool:
-        """Cancel the call unless it is running or done. In any case, the return of ``main`` will not wait for it."""
+        """Cancel the call unless it is running or done. In any case, the pool will no longer wait for it."""
         self._owner.cancel([self])
         return self.cancelled()
 

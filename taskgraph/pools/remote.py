@@ -111,13 +111,20 @@ class RemoteExecutor(PoolExecutor):
                 self._changed.wait_for(has_room)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Refuse further calls, perhaps cancel those that are not running, and perhaps wait for the rest."""
+        """Refuse further calls, perhaps cancel those that are not running, and perhaps wait for the rest.
+
+        It does not wait for the calls that ``main`` has tried to cancel earlier. A search abandons its slow calls in
+        that way, and they may never end.
+        """
         super().shutdown()
+        wanted = [entry.future for entry in self._open.copy().values() if entry.future.is_wanted]
         if cancel_futures:
-            self.cancel([entry.future for entry in self._open.copy().values()])
+            self.cancel(wanted)
         if wait:
             with self._changed:
-                self._changed.wait_for(lambda: not self._open)
+                for future in wanted:
+                    while future.key in self._open and (cancel_futures or future.is_wanted):
+                        self._changed.wait()
 
     def join(self) -> None:
         """Wait for all calls, except those that ``main`` has tried to cancel."""

@@ -62,6 +62,28 @@ def test_workers_are_renewed_and_a_shutdown_cancels_exactly_the_calls_that_have_
     assert done.status == 0 and "retrying" not in done.stderr, done
 
 
+ABANDONS = """
+import taskgraph as tg
+import time
+
+def main(pool):
+    with pool:
+        endless = pool.submit(time.sleep, 3600)
+        while not endless.running():
+            time.sleep(0.01)
+        wanted = pool.submit(time.sleep, 0.5)
+        endless.cancel()
+    assert wanted.done() and endless.running()
+
+tg.pool(main)
+"""
+
+
+def test_the_end_of_a_with_block_does_not_wait_for_a_call_that_main_has_tried_to_cancel(mpirun):
+    done = mpirun.run(ABANDONS, ranks=2, timeout_s=150)
+    assert done.status == 0, done
+
+
 ON_TWO_HOSTS = """
 import taskgraph as tg
 import numpy as np, os, signal, sys, time
