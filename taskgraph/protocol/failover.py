@@ -330,6 +330,8 @@ class Failover:
         The sidecar that this belongs to.
     backups, placement, needs, lease_s
         From the configuration of the job.
+    has_store
+        Whether the job has a place for checkpoints.
     """
 
     def __init__(
@@ -341,7 +343,9 @@ class Failover:
         needs: ProgramNeeds = OF_RUN,
         lease_s: float = 3.0,
         deciders: int = DECIDERS,
+        has_store: bool = False,
     ) -> None:
+        self._has_store = has_store
         self._deciders = deciders
         self._sidecar_id = sidecar_id
         self._backups = backups
@@ -792,6 +796,7 @@ class Failover:
             checkpoint=None if self._checkpoint is None else self._checkpoint.name,
             checkpoint_status=NO_END if self._checkpoint is None else self._checkpoint.exit_status,
             footprint=self._footprint,
+            has_store=self._has_store,
             reason=self._moves.get(before.generation + 1),
         )
         if isinstance(result, Ending):

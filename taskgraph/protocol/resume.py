@@ -312,6 +312,7 @@ def decide(
     checkpoint_status: int = NO_END,
     reason: Reason | None = None,
     footprint: Footprint | None = None,
+    has_store: bool = False,
 ) -> Decision | Ending:
     """Propose the generation after `before`.
 
@@ -333,6 +334,8 @@ def decide(
         Why a rank has asked for this generation, or None.
     footprint
         The sizes of the tasks and the room of the hosts. None: they fit anywhere.
+    has_store
+        Whether the job has a place for checkpoints, even if it has not written one yet.
 
     Returns
     -------
@@ -367,7 +370,7 @@ def decide(
         elif isinstance(placed, Fitted):
             placed = placed._replace(warning="balance=True moves no task, because the hosts have no room for that")
     if isinstance(placed, NoRoom):
-        return _without_room(before, placed, checkpoint)
+        return _without_room(before, placed, can_resume=has_store or checkpoint is not None)
     assert found.boundary is not None
     return Decision(
         generation=before.generation + 1,
@@ -412,12 +415,14 @@ def _for_move(move: Rebalance, newest: Resume, before: Decision, below: Callable
     return newest
 
 
-def _without_room(before: Decision, lack: NoRoom, checkpoint: Name | None) -> Ending:
-    """Return the ending of a job whose tasks do not fit on the remaining hosts. A supervisor may find others."""
+def _without_room(before: Decision, lack: NoRoom, *, can_resume: bool) -> Ending:
+    """Return the ending of a job whose tasks do not fit on the remaining hosts. A supervisor may find others.
+
+    These hosts still have a snapshot of every task, unless the job has a checkpoint. The rescue writes it to the store.
+    """
     hosts = len(before.ranks_of)
-    resumes = "" if checkpoint is None else f" to resume from its checkpoint at epoch {checkpoint.boundary}"
-    message = f"{lack}. The job needs {hosts} hosts{resumes}"
-    return Ending(status=1 if checkpoint is None else STOPPED_EARLY, message=message, lost=True, hosts_needed=hosts)
+    message = f"{lack}. The job needs {hosts} hosts{' to resume' if can_resume else ''}"
+    return Ending(status=STOPPED_EARLY if can_resume else 1, message=message, lost=True, hosts_needed=hosts)
 
 
 def _lost(before: Decision, found: Resume, backups: int) -> Ending:

@@ -132,7 +132,12 @@ class BackgroundThreads:
         sidecar_id = SidecarId(attempt_id=site.attempt_id, host=site.host, rank=site.rank)
         lease_s = crowds.lease_s(config.lease_s, len(site.hosts))
         self._failover = Failover(
-            sidecar_id, backups=config.backups, placement=config.placement, needs=config.needs, lease_s=lease_s
+            sidecar_id,
+            backups=config.backups,
+            placement=config.placement,
+            needs=config.needs,
+            lease_s=lease_s,
+            has_store=checkpointing is not None,
         )
         self.timeline = Timeline(site.rank, decision, lease_s)
         self._peer_watch = PeerProcessWatch(directory, site.index, self._report_dead)

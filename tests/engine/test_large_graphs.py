@@ -11,6 +11,7 @@ import pytest
 import xxhash
 
 import taskgraph as tg
+from taskgraph.testing import mpirun
 from tests.scripts import LIMIT_S, run, write
 
 PROGRAM = Path(__file__).parents[1] / "programs" / "large_graph.py"
@@ -197,6 +198,17 @@ def test_new_ranks_are_launched_if_the_survivors_cannot_hold_the_lost_tasks(tmp_
     assert_right(done, 2, 64)
     assert re.search(r"no room for task 1: it needs 6\d MiB.*launching it again", done.stderr, re.DOTALL), done
     assert done.stderr.count("snapshots do not fit into memory") == 1 and epochs_run(done).count(2) == 1, done
+
+
+def test_under_mpirun_a_lack_of_room_before_the_first_checkpoint_gives_status_75_and_a_checkpoint(tmp_path):
+    launch = *with_free_memory(tmp_path, 880), "env", "-u", "OMPI_MCA_btl", *mpirun.command(2, [])[:-1]
+    options = {"backups": 1, "protect_every": 2, "ranks_per_host": 1, "checkpoint": "saved", "checkpoint_every": 100}
+    options |= {"ranks": None, "within": launch, "env": {"PAUSE": "0.2"}}
+    stopped = graph(tmp_path, 2, 64, faults="kill-host host=1 epoch=5", **options)
+    assert stopped.status == 75 and "no room for task 1" in stopped.stderr, stopped
+    done = graph(tmp_path, 2, 64, **options)
+    assert_right(done, 2, 64)
+    assert epochs_run(done)[0] in (2, 4), done
 
 
 # ---- results ----
