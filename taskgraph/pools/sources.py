@@ -19,6 +19,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from importlib.machinery import PathFinder
 from pathlib import Path
+from typing import NamedTuple
 
 import xxhash
 
@@ -116,7 +117,7 @@ def _compare_module(name: str, old: str) -> tuple[str, str]:
         return "", "cannot be found"
     for environ in None, os.environb:
         new = _digest_of(content, environ)
-        if old in (new, xxhash.xxh3_128_hexdigest(content + _settings_in(content, environ).encode())):  # format 1
+        if old == new or (" " not in old and old == _digest_in_format_1(content, environ)):
             return new, ""
     if _tree_in(old) == _tree_in(new):
         return new, "reads a command line or an environment variable that has changed"
@@ -163,24 +164,53 @@ def _find(name: str, path: list[str]) -> str | None:
     return origin
 
 
+class _Reads(NamedTuple):
+    """Whether some code may read the command line, and which environment variables. None: it reads none."""
+
+    arguments: bool
+    variables: frozenset[bytes] | None
+
+    @classmethod
+    def of(cls, code: bytes) -> _Reads:
+        has_variables = re.search(rb"\b(environ|getenv)\b", code)
+        return cls(
+            bool(re.search(rb"\b(argv|parse_args|parse_known_args)\b", code)),
+            frozenset(re.findall(rb"""["'](\w+)["']""", code)) if has_variables else None,
+        )
+
+    def settings(self, environ: Mapping[bytes, bytes] | None) -> str:
+        """Return the values of what the code may read."""
+        settings = repr(sys.argv[1:]) if self.arguments else ""
+        if environ is not None and self.variables is not None:
+            settings += repr(sorted(item for item in environ.items() if item[0] in self.variables))
+        return settings
+
+
+_parsed: dict[int, tuple[str, _Reads]] = {}
+"""By the digest of a file's content. Parsing a large program takes seconds, and each pool looks at all of it."""
+
+
+def _parse(content: bytes) -> tuple[str, _Reads]:
+    """Return the digest of a module's syntax tree, and what it reads."""
+    if (key := xxhash.xxh3_128_intdigest(content)) not in _parsed:
+        tree = content
+        with suppress(SyntaxError, ValueError, RecursionError), warnings.catch_warnings(action="ignore"):
+            tree = ast.dump(ast.parse(content)).encode()  # a compiled module counts by its bytes
+        _parsed[key] = xxhash.xxh3_128_hexdigest(tree), _Reads.of(tree)
+    return _parsed[key]
+
+
 def _digest_of(content: bytes, environ: Mapping[bytes, bytes] | None) -> str:
-    tree = content
-    with suppress(SyntaxError, ValueError, RecursionError), warnings.catch_warnings(action="ignore"):
-        tree = ast.dump(ast.parse(content)).encode()  # a compiled module counts by its bytes
-    digest = f"{xxhash.xxh3_128_hexdigest(tree)} {xxhash.xxh3_64_hexdigest(_settings_in(tree, None).encode())}"
+    tree, reads = _parse(content)
+    digest = f"{tree} {xxhash.xxh3_64_hexdigest(reads.settings(None).encode())}"
     if environ is not None:
-        digest += f" {xxhash.xxh3_64_hexdigest(without_scratch(_settings_in(tree, environ)).encode())}"
+        digest += f" {xxhash.xxh3_64_hexdigest(without_scratch(reads.settings(environ)).encode())}"
     return digest
+
+
+def _digest_in_format_1(content: bytes, environ: Mapping[bytes, bytes] | None) -> str:
+    return xxhash.xxh3_128_hexdigest(content + _Reads.of(content).settings(environ).encode())
 
 
 def _tree_in(digest: str) -> str:
     return digest.partition(" ")[0]
-
-
-def _settings_in(code: bytes, environ: Mapping[bytes, bytes] | None) -> str:
-    """Return the command line and the variables of an environment, as far as some code may read them."""
-    settings = repr(sys.argv[1:]) if re.search(rb"\b(argv|parse_args|parse_known_args)\b", code) else ""
-    if environ is not None and re.search(rb"\b(environ|getenv)\b", code):
-        quoted = set(re.findall(rb"""["'](\w+)["']""", code))
-        settings += repr(sorted(item for item in environ.items() if item[0] in quoted))
-    return settings

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import ast
 import os
 import sys
 from types import ModuleType, SimpleNamespace
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -112,6 +114,18 @@ def test_a_module_counts_as_edited_if_it_would_read_another_value(monkeypatch, t
     monkeypatch.setattr(sys, "argv", ["script.py", "other"])
     monkeypatch.setenv("POOL_CASE", "b")
     assert "pool_options reads a command line or an environment variable" in str(compare(sources)[1])
+
+
+def test_a_module_is_parsed_again_only_after_an_edit(monkeypatch, tmp_path):
+    (path := tmp_path / "pool_helper.py").write_text("RATE = 0.125\n")
+    os.utime(path, (0, 0))
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setitem(sys.modules, "pool_helper", SimpleNamespace(__file__=str(path)))
+    sources = {"pool_helper": ImportWatch().news()["pool_helper"]}
+    with mock.patch("ast.parse", wraps=ast.parse) as parse:
+        assert (compare(sources)[1], parse.call_count) == ([], 0)
+        path.write_text("RATE = 0.375\n")
+        assert (compare(sources)[1], parse.call_count) == (["pool_helper was edited"], 1)
 
 
 ATOMS = st.sampled_from([None, 0, 0.0, -0.0, False, 1, True, "", "a", b"a", b"s:a", np.float32(1), np.int32(1)])

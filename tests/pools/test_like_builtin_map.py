@@ -47,6 +47,14 @@ MAPS = st.tuples(INDICES, st.booleans(), st.lists(CALLS, min_size=1, max_size=3)
 EDITS = st.sampled_from([(2, "*", 0), (2, "*", 0), (3, "*", 0), (2, "-", 0), (2, "*", 1)])
 
 
+@pytest.fixture(autouse=True, scope="module")
+def no_modules_of_other_tests():
+    """Hide the hundreds of modules that pytest has collected. Each pool would check them all for edits."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("taskgraph.pools.sources.source_files", lambda modules: ())
+        yield
+
+
 class Stopped(Exception):
     pass
 
@@ -108,7 +116,6 @@ def reusable(maps, edit):
 @pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(st.lists(MAPS, min_size=1, max_size=3), st.data())
-@pytest.mark.soak  # it has run for over ten minutes after other tests, for a reason that is not known yet
 def test_any_calls_give_the_serial_results_across_edits_and_resumes(maps, data):
     recorded = Counter()
     with tempfile.TemporaryDirectory() as directory:
