@@ -26,6 +26,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 from taskgraph.engine.worker import copying, pacer
 from taskgraph.training.gradients import Gradients
 from taskgraph.training.heap import KeptHeap
+from taskgraph.training.loss_check import LossCheck
 from taskgraph.training.saved import SavedTraining
 from taskgraph.watch import sampler as rank_sampler
 
@@ -33,6 +34,7 @@ WORLD = MPI.COMM_WORLD
 RANK, OTHER = WORLD.rank, 1 - WORLD.rank
 clock = tg.scratch(RankClock())
 calls = tg.scratch([])  # when each micro-batch began
+checking = tg.scratch([])
 snapshots, gradients_ready = [], []
 
 
@@ -51,11 +53,19 @@ def with_timed_loss(work, tasks):
     loss = work.loss
 
     def forward(model, batch):
-        clock.report_step(len(calls) // (tasks // 2))
-        calls.append(clock.now())
+        if not checking:
+            clock.report_step(len(calls) // (tasks // 2))
+            calls.append(clock.now())
         return loss(model, batch)
 
     return work._replace(loss=forward)
+
+
+def check_loss(check, run=LossCheck.run):
+    """Run the trainer's check of the loss. Its memory counts, but its calls of the loss are no micro-batches."""
+    checking.append(check)
+    run(check)
+    checking.clear()
 
 
 def micro_batches(work):
@@ -170,6 +180,7 @@ def start_profile(samples):
 def main(side, model, tasks, steps, *options):
     tasks, steps = int(tasks), int(steps)
     SavedTraining.digests = timed(SavedTraining.digests, snapshots)  # each snapshot begins with these
+    LossCheck.run = check_loss
     # A pause counts neither as work nor as the cost of a snapshot.
     patch.object(pacer, "monotonic", clock.now).start()
     patch.object(copying, "time", SimpleNamespace(monotonic=clock.now)).start()
