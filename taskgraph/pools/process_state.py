@@ -12,14 +12,9 @@ from collections.abc import Mapping
 from taskgraph.errors import CallFailed
 from taskgraph.pools.adapters.identities import SET_BY_IMPORTS
 from taskgraph.pools.messages import ProcessChanges
-from taskgraph.system.invocation import temporary_directories, with_moves
+from taskgraph.system.invocation import without_scratch
 
 _NO_CHANGES = ProcessChanges(None, {}, None)
-
-
-def without_scratch(text: str) -> str:
-    """Replace the batch job's temporary directory by the name of its variable, since each job has another."""
-    return with_moves(text, {path: f"${name}" for name, path in temporary_directories(os.environ).items()})
 
 
 class ProcessBaseline:

@@ -24,9 +24,8 @@ from typing import NamedTuple
 import xxhash
 
 from taskgraph.pools.messages import SourceDigests
-from taskgraph.pools.process_state import without_scratch
 from taskgraph.resume.program_files import source_files
-from taskgraph.system.invocation import temporary_directories
+from taskgraph.system.invocation import temporary_directories, without_scratch
 from taskgraph.system.processes import Process, clock_of_machine
 
 UNKNOWN = "unknown"

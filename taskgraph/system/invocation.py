@@ -63,3 +63,8 @@ def with_moves(text: str, moves: Mapping[str, str]) -> str:
         return text
     directories = "|".join(map(re.escape, sorted(moves, key=len, reverse=True)))
     return re.sub(rf"(?<![\w.-])({directories})(?![\w.-])", lambda found: moves[found[1]], text)
+
+
+def without_scratch(text: str) -> str:
+    """Replace the batch job's temporary directory by the name of its variable, since each job has another."""
+    return with_moves(text, {path: f"${name}" for name, path in temporary_directories(os.environ).items()})

@@ -15,6 +15,7 @@ from taskgraph.checkpoints.same_name import JobNumber, identity_of
 from taskgraph.engine.site import conclude
 from taskgraph.graph.job import GraphDefinition, Job
 from taskgraph.ids import Epoch, ReplicatedId, TaskId
+from taskgraph.protocol.paths import listed
 from taskgraph.snapshots.definition import Audit, Encoded, JoinedRanks, ReplayRecorder
 from taskgraph.snapshots.replica import Replica
 from taskgraph.state import own_device
@@ -27,7 +28,7 @@ from taskgraph.training.environment import advice_on_devices, advice_on_hooks, a
 from taskgraph.training.handover import Handover
 from taskgraph.training.holders import digest_of
 from taskgraph.training.learner import Learner
-from taskgraph.training.objective import Objective
+from taskgraph.training.objective import CALLBACKS, Objective
 from taskgraph.training.process import TrainingProcess
 from taskgraph.training.resuming import Resumer, beginning_in
 from taskgraph.training.saved import SavedTraining
@@ -107,8 +108,10 @@ class TrainerDefinition(GraphDefinition):
     def _choose(self, number: JobNumber, used: list[int]) -> int:
         config, own = self.config, beginning_in(self._began)
         assert own is not None and self._objective is not None and config.epochs is not None
-        trials = {}
+        trials, differences = {}, {}
         for job in number.saved_jobs():
+            parts = self._objective.differences(job.began)
+            differences[job.number] = [part for part in parts if job.is_finished or part != CALLBACKS]
             fits, began = difference(job.manifest, config) is None, beginning_in(job.began)
             trials[job.number] = SavedTrial(
                 own if began is None and fits and config.inputs else began,
@@ -117,15 +120,19 @@ class TrainerDefinition(GraphDefinition):
                 job.is_finished,
                 fits,
                 (job.manifest.epochs or 0) < config.epochs,
-                self._objective.matches(job.began),
+                not differences[job.number],
             )
         choice = choose(own, len(used) + 1, trials, used, insists=config.resume in ("require", "changed"))
         if choice.kept is not None:
             log.warning(
-                "the job starts afresh as %(new)r, and keeps the checkpoint of %(old)r, which began with other "
-                "settings, code, data or weights. To continue that one instead, delete %(place)s/%(new)s and pass "
-                "resume='require'",
-                {"new": number.name(choice.number), "old": number.name(choice.kept), "place": config.checkpoint},
+                "the job starts afresh as %(new)r, and keeps the checkpoint of %(old)r, which differs in its %(what)s. "
+                "To continue that one instead, delete %(place)s/%(new)s and pass resume='require'",
+                {
+                    "new": number.name(choice.number),
+                    "old": number.name(choice.kept),
+                    "what": listed(differences[choice.kept] or ["settings"]),
+                    "place": config.checkpoint,
+                },
             )
         return choice.number
 

@@ -57,9 +57,11 @@ class Holder:
         Whether snapshots contain it.
     is_stateful
         Whether it belongs to an object with a ``state_dict``.
+    is_read_by_library
+        Whether it has the attributes of a data set or a schedule whose class comes from a library.
     """
 
-    can_write, is_saved, is_stateful = True, False, False
+    can_write, is_saved, is_stateful, is_read_by_library = True, False, False, False
 
     def __init__(self, path: str, target: Any) -> None:
         self.path, self.target = path, target

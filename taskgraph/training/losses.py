@@ -93,10 +93,11 @@ def advice_on_difference(difference: float, samples: int) -> str:
     """Return the warning for a relative difference between the gradient of some samples and that of their halves."""
     return (
         f"the micro-batches do not add up to the whole batch: the gradient of {samples} samples differs by up to "
-        f"{100 * difference:.1f} % from the mean of their two halves, so a plain loop with this loss would train other "
-        "weights. If loss returns a sum, divide it by the number of samples that it gets, not by a constant. If it is "
-        "a mean over tokens, nodes or weighted classes, return (mean, denominator). If it relates samples to each "
-        f"other, as a contrastive loss does, use tasks=1 or write a graph. {_TO_ACCEPT}"
+        f"{100 * difference:.1f} % from the mean of their two halves, so a plain loop with this loss would get other "
+        "gradients. If loss returns a sum, divide it by the number of samples that it gets, not by a constant, and "
+        "multiply it by batch_size to keep its scale. If it is a mean over tokens, nodes or weighted classes, return "
+        "(mean, denominator). If it relates samples to each other, as a contrastive loss does, use tasks=1 or write a "
+        f"graph. {_TO_ACCEPT}"
     )
 
 

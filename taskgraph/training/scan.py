@@ -40,6 +40,7 @@ _DEEPEST_IN_LIBRARY = 5
 _LARGEST_COPY, _ALL_COPIES = 1 << 20, 16 << 20
 """Arrays are copied up to these sizes in bytes, and sampled beyond."""
 
+_OF_TORCH = torch.utils.data.Dataset, torch.optim.lr_scheduler.LRScheduler
 _HOOKS = "_forward_hooks", "_forward_pre_hooks", "_optimizer_step_pre_hooks", "_optimizer_step_post_hooks"
 _OF_MODULES = frozenset(vars(torch.nn.Module())) - {"training"} | {"_compiled_call_impl"}
 _OF_OPTIMIZERS = frozenset({"state", "defaults", "_opt_called", "_warned_capturable_if_run_uncaptured", *_HOOKS})
@@ -237,7 +238,9 @@ class Scan:
             self._module(visit)
         elif depth <= _DEEPEST_IN_LIBRARY:
             ignored = _OF_OPTIMIZERS if isinstance(value, torch.optim.Optimizer) else ()
-            self._open(holders.Attributes(path, vars(value), ignored), visit)
+            attributes = holders.Attributes(path, vars(value), ignored)
+            attributes.is_read_by_library = isinstance(value, _OF_TORCH) and not is_users
+            self._open(attributes, visit)
         for name in vars(value).keys() & _HOOKS:
             self._hold(holders.HookTable(f"{path}.{name}", vars(value)[name]), visit)
             if isinstance(value, torch.nn.Module):  # those of an optimizer belong to the update

@@ -3,6 +3,7 @@
 import os
 import signal
 import weakref
+from unittest import mock
 
 import pytest
 import torch
@@ -258,16 +259,30 @@ def loss(model, x, shift, scale={scale}):
     assert trainer.step < 2 * args.passes and LOG and STARTED
     return error.mean() if MODE == "mean" else error.amax(1).mean()
 
-model = Net()
+class Rows(torch.utils.data.Dataset):
+    def __init__(self, transform):
+        self.rows, self.transform, self.args = torch.linspace(0, {last}, 90).view(18, 5), transform, args
+        self.root = os.environ["SLURM_TMPDIR"] + {root!r}
+
+    def __getitem__(self, index):
+        return self.root and self.transform(self.rows[index])
+
+def after_step(trainer, began=time.perf_counter()):
+    steps.append(trainer.step)
+    model.bias.data.clamp_(-LIMIT, LIMIT)
+
+model, LIMIT, total = Net(), {limit}, 2 * args.passes
+optimizer, schedules = torch.optim.SGD(model.parameters(), 0.1), torch.optim.lr_scheduler
 trainer = tg.Trainer(
-    model, torch.optim.SGD(model.parameters(), 0.1), torch.linspace(0, {last}, 60).view(12, 5),
+    model, optimizer, torch.utils.data.Subset(Rows({transform}), [at for at in range(18) if at % 3 != {fold}]),
     functools.partial(loss, shift={shift}), batch_size=6, tasks=1, passes=args.passes, checkpoint={checkpoint!r},
-    after_step=lambda trainer: steps.append(trainer.step),
+    schedule=schedules.{schedule}, sampler={sampler}, after_step=after_step,
 )
 assert trainer.start() == 0
 """
 FIRST_TRIAL = {"seed": 0, "power": 2, "passes": 2, "workers": 0, "mode": "mean", "squash": False, "weights": [1.0]}
-FIRST_TRIAL |= {"repeats": 1, "activation": "tanh", "scale": 1, "shift": 1, "last": 1}
+FIRST_TRIAL |= {"repeats": 1, "activation": "tanh", "scale": 1, "shift": 1, "last": 1, "limit": 1.0, "fold": 0}
+FIRST_TRIAL |= {"root": "/a", "transform": "torch.sin", "sampler": None, "schedule": "StepLR(optimizer, 2, 0.5)"}
 
 
 def first_step_of_program(folder, **edits):
@@ -275,36 +290,47 @@ def first_step_of_program(folder, **edits):
     same_name._finished.clear()
     definition._started.clear()
     script = {"__name__": "__main__", "steps": tg.scratch([])}
-    exec(TRIAL.format(**FIRST_TRIAL | edits, folder=str(folder), checkpoint=str(folder)), script)
+    with mock.patch.dict(os.environ, SLURM_TMPDIR=f"/scratch/{os.urandom(4).hex()}"):
+        exec(TRIAL.format(**FIRST_TRIAL | edits, folder=str(folder), checkpoint=str(folder)), script)
     return script["steps"][0]
 
 
-@pytest.mark.parametrize(
-    "edit",
-    [
-        {"power": 1},
-        {"mode": "max"},
-        {"squash": True},
-        {"repeats": 2},
-        {"activation": "sin"},
-        {"scale": 2},
-        {"shift": 2},
-        {"weights": [2.0]},
-        {"seed": 1},
-        {"last": 2},
+OF_LOSS = {"power": 3, "mode": "max", "squash": True, "repeats": 2, "activation": "sin", "scale": 2, "shift": 2}
+OTHER_TRIALS = {
+    "model or loss": [*OF_LOSS.items(), ("weights", [2.0]), ("seed", 1)],
+    "data": [("last", 2), ("fold", 1), ("root", "/b"), ("transform", "torch.cos"), ("sampler", [0, 1] * 6)],
+    "schedule": [
+        ("schedule", "StepLR(optimizer, 7, 0.5)"),
+        ("schedule", "StepLR(optimizer, 2, 0.9)"),
+        ("schedule", "CosineAnnealingLR(optimizer, total)"),
     ],
-    ids=str,
+    "callbacks": [("limit", 0.1)],
+}
+
+
+@pytest.mark.parametrize(
+    ("part", "name", "value"), [(part, *edit) for part, edits in OTHER_TRIALS.items() for edit in edits], ids=str
 )
-def test_a_longer_trial_does_not_continue_a_skipped_one_that_differs_in_any_way(tmp_path, caplog, edit):
+def test_a_longer_trial_does_not_continue_a_skipped_one_and_says_what_differs(tmp_path, caplog, part, name, value):
     first_step_of_program(tmp_path)
-    assert first_step_of_program(tmp_path, passes=3, **edit) == 1
-    assert "starts afresh" in caplog.text
+    assert first_step_of_program(tmp_path, passes=3, **{name: value}) == 1
+    assert f"differs in its {part}." in caplog.text
 
 
-@pytest.mark.parametrize("edit", [{}, {"workers": 7}, {"passes": 5}], ids=str)
-def test_lengths_paths_times_and_unread_options_do_not_keep_a_finished_job_from_going_on(tmp_path, edit):
-    first_step_of_program(tmp_path)  # args.power and model.heads equal its passes only by chance
-    assert first_step_of_program(tmp_path, **{"passes": 3} | edit) == 5
+@pytest.mark.parametrize(
+    "schedule",
+    [
+        "StepLR(optimizer, 2, 0.5)",
+        "CosineAnnealingLR(optimizer, total - 1)",
+        "OneCycleLR(optimizer, 0.1, total + 1)",
+        "MultiStepLR(optimizer, [total // 2, total * 3 // 4])",
+        "LambdaLR(optimizer, functools.partial(lambda step, n: 1 - step / n, n=total))",
+        "SequentialLR(optimizer, [schedules.LinearLR(optimizer), schedules.CosineAnnealingLR(optimizer, total)], [1])",
+    ],
+)
+def test_lengths_paths_times_and_unread_options_do_not_keep_a_finished_job_from_going_on(tmp_path, caplog, schedule):
+    first_step_of_program(tmp_path, schedule=schedule)
+    assert first_step_of_program(tmp_path, schedule=schedule, passes=5, workers=7) == 5, caplog.text
 
 
 def test_a_finished_job_without_a_seed_goes_on_although_its_initial_weights_differ(tmp_path):

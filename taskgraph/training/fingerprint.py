@@ -1,0 +1,176 @@
+"""Digests of the code and the plain values that some of the user's objects lead to, in which lengths may grow.
+
+They are the same in each run of one experiment, so they leave out what differs between such runs: readings of a clock,
+hashes, and the options that only other parts of the script read.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from types import BuiltinFunctionType, FunctionType, MethodType
+from typing import NamedTuple
+
+import numpy as np
+import torch
+
+from taskgraph.state.cpython.flow import code_within, digest_of_code
+from taskgraph.state.digest import checksum
+from taskgraph.state.origin import is_of_program
+from taskgraph.system.invocation import without_scratch
+from taskgraph.training.holders import ArrayCopy, Elements, GlobalVariable, Holder, StreamPosition
+from taskgraph.training.scan import Scan
+
+_VALUES = "values"
+_CODE = f"code in Python {sys.version_info.major}.{sys.version_info.minor}"
+"""The bytecode of another version cannot be compared."""
+_LENGTH = "length "
+"""Precedes the path of an integer that may grow with the job."""
+_LARGEST_NUMBER = 1e9
+"""A larger number is taken for a time stamp or a hash."""
+_LONGEST_LISTED = 32
+"""The items of a longer list have no paths of their own."""
+_NOT_OF_STEPS = "__repr__", "__eq__", "__hash__"
+"""A dataclass gets these methods, which name all of its fields."""
+
+
+class Rules(NamedTuple):
+    """What counts in a fingerprint.
+
+    Attributes
+    ----------
+    counts
+        Takes the path of a value and the value.
+    may_be_length
+        Takes the path of an integer.
+    has_code
+        Whether the bodies of functions count. Otherwise only the numbers that are written in them do.
+    """
+
+    counts: Callable[[str, object], bool]
+    may_be_length: Callable[[str], object]
+    has_code: bool = True
+
+
+class Growth(NamedTuple):
+    """The steps of an earlier job and of this one."""
+
+    old: int
+    new: int
+    steps_per_pass: int
+
+    def explains(self, old: int, new: int) -> bool:
+        """Return whether an integer is unchanged, or has grown with the job: by its factor, its steps or its passes."""
+        factor, added = self.new / self.old, self.new - self.old
+        is_scaled = factor > 1 and old < new and abs(new - factor * old) < factor  # as with ``steps // 10``
+        return is_scaled or new - old in (0, added, added / self.steps_per_pass)
+
+
+class Fingerprint:
+    """The values that some objects lead to at this moment.
+
+    Parameters
+    ----------
+    roots
+        The objects by name.
+    scan
+        Their scan.
+    extra
+        Further values that count.
+    """
+
+    def __init__(self, roots: Mapping[str, object], scan: Scan, rules: Rules, extra: object = None) -> None:
+        functions = [function for function in scan.functions if function.__name__ not in _NOT_OF_STEPS]
+        self._rules, self._words = rules, _words_in(functions)
+        self._code = checksum(sorted({digest_of_code(one.__code__) for one in functions if rules.has_code}))
+        self._texts = {("", repr(extra))}
+        self._lengths: dict[str, int] = {}
+        values = [*roots.items(), *(item for holder in scan.holders for item in self._values_in(holder))]
+        for function in functions:
+            values.append((function.__name__, function))
+            if not rules.has_code:
+                numbers = [one for one in function.__code__.co_consts if isinstance(one, int | float)]
+                values.append((f"the numbers in {function.__name__}", numbers))
+        for path, value in values:
+            with suppress(Exception):  # an object of a library may raise anything
+                self._add(path, value)
+
+    def _values_in(self, holder: Holder) -> Iterator[tuple[str, object]]:
+        # A list counts where it is held, as does a Counter such as the milestones of a schedule.
+        if isinstance(holder, Elements | ArrayCopy | StreamPosition) or isinstance(holder.target, Counter):
+            return
+        is_layer = isinstance(holder.target, dict) and "_modules" in holder.target
+        is_all = is_layer or holder.is_read_by_library or isinstance(holder, GlobalVariable)
+        for key, value in holder.found.items():
+            # The loss may reach all options of the script, as in ``args.alpha``, of which it names only its own.
+            if is_all or not isinstance(key, str) or key in self._words or callable(value) or isinstance(value, float):
+                yield holder.path_of(key), value
+
+    def _add(self, path: str, value: object) -> None:
+        for leaf_path, leaf in _leaves(path, value):
+            if not self._rules.counts(leaf_path, leaf) or not (text := _text_of(leaf)):
+                continue
+            if type(leaf) is int and self._rules.may_be_length(leaf_path):
+                self._lengths[leaf_path] = leaf
+            else:
+                self._texts.add((leaf_path, text))
+
+    def digests(self) -> dict[str, int]:
+        """Return what a checkpoint stores."""
+        digests = {_VALUES: checksum((sorted(self._texts), sorted(self._lengths))), _CODE: self._code}
+        return digests | {_LENGTH + path: value for path, value in self._lengths.items()}
+
+    def matches(self, saved: Mapping[str, int], growth: Growth) -> bool:
+        """Return whether the `digests` of an earlier job are those of the same experiment."""
+        return all(
+            growth.explains(saved[key], own) if key.startswith(_LENGTH) else saved[key] == own
+            for key, own in self.digests().items()
+            if key in saved
+        )
+
+
+def _words_in(functions: Iterable[FunctionType]) -> Collection[str]:
+    """Return the names of the attributes and of the keys that some functions may read."""
+    codes = (code for function in functions for code in (function.__code__, *code_within(function.__code__)))
+    return {word for code in codes for word in (*code.co_names, *code.co_consts) if isinstance(word, str)}
+
+
+def _leaves(path: str, value: object, depth: int = 0) -> Iterator[tuple[str, object]]:
+    """Yield a value, or the items of a short list, or a function with the arguments that are bound to it."""
+    parts: Iterable[tuple[object, object]] = ()
+    if isinstance(value, list | tuple | Counter) and len(value) <= _LONGEST_LISTED:
+        parts = enumerate(value)
+    elif isinstance(value, partial):
+        parts = [*enumerate([value.func, *value.args]), *value.keywords.items()]
+    else:
+        yield path, value.item() if isinstance(value, np.generic) else value
+    if isinstance(value, FunctionType):
+        names = reversed(value.__code__.co_varnames[: value.__code__.co_argcount])
+        parts = [*zip(names, reversed(value.__defaults__ or ()), strict=False), *(value.__kwdefaults__ or {}).items()]
+    for key, part in parts if depth < 4 else ():  # a list may contain itself
+        yield from _leaves(f"{path}.{key}", part, depth + 1)
+
+
+def _text_of(value: object) -> str:
+    """Return the text of a leaf. It is empty if the value does not count."""
+    if isinstance(value, int | float):
+        is_clock = 1 < value <= time.monotonic() and value != round(value, 4)
+        return "" if is_clock or not abs(value) < _LARGEST_NUMBER else repr(value)
+    if isinstance(value, str | os.PathLike):
+        return without_scratch(repr(os.fspath(value)))
+    if isinstance(value, list | tuple):  # such as the indices of a fold, or the files of a data set
+        plain = [one for one in value if isinstance(one, int | float | str | np.generic | os.PathLike)]
+        return str(checksum((len(value), without_scratch(repr(plain)))))
+    if isinstance(value, FunctionType | BuiltinFunctionType | MethodType | type):
+        return value.__name__
+    if isinstance(value, torch.nn.Module):
+        return type(getattr(value, "_orig_mod", value)).__name__
+    if callable(value) and not is_of_program(type(value).__module__):  # the scan does not open a library's transform
+        return without_scratch(re.sub(r"0x[0-9a-f]+", "", repr(value)))
+    return type(value).__name__ if callable(value) or hasattr(type(value), "state_dict") else ""
