@@ -40,7 +40,7 @@ _NOT_OF_STEPS = "__repr__", "__eq__", "__hash__"
 """A dataclass gets these methods, which name all of its fields."""
 
 
-class Rules(NamedTuple):
+class FingerprintRules(NamedTuple):
     """What counts in a fingerprint.
 
     Attributes
@@ -58,7 +58,7 @@ class Rules(NamedTuple):
     has_code: bool = True
 
 
-class Growth(NamedTuple):
+class MoreSteps(NamedTuple):
     """The steps of an earlier job and of this one."""
 
     old: int
@@ -85,7 +85,7 @@ class Fingerprint:
         Further values that count.
     """
 
-    def __init__(self, roots: Mapping[str, object], scan: Scan, rules: Rules, extra: object = None) -> None:
+    def __init__(self, roots: Mapping[str, object], scan: Scan, rules: FingerprintRules, extra: object = None) -> None:
         functions = [function for function in scan.functions if function.__name__ not in _NOT_OF_STEPS]
         self._rules, self._words = rules, _words_in(functions)
         self._code = checksum(sorted({digest_of_code(one.__code__) for one in functions if rules.has_code}))
@@ -126,10 +126,10 @@ class Fingerprint:
         digests = {_VALUES: checksum((sorted(self._texts), sorted(self._lengths))), _CODE: self._code}
         return digests | {_LENGTH + path: value for path, value in self._lengths.items()}
 
-    def matches(self, saved: Mapping[str, int], growth: Growth) -> bool:
+    def matches(self, saved: Mapping[str, int], more_steps: MoreSteps) -> bool:
         """Return whether the `digests` of an earlier job are those of the same experiment."""
         return all(
-            growth.explains(saved[key], own) if key.startswith(_LENGTH) else saved[key] == own
+            more_steps.explains(saved[key], own) if key.startswith(_LENGTH) else saved[key] == own
             for key, own in self.digests().items()
             if key in saved
         )

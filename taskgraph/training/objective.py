@@ -14,7 +14,7 @@ from types import FunctionType, MethodType
 
 from taskgraph.state.adapter import libraries
 from taskgraph.state.digest import checksum
-from taskgraph.training.fingerprint import Fingerprint, Growth, Rules
+from taskgraph.training.fingerprint import Fingerprint, FingerprintRules, MoreSteps
 from taskgraph.training.holders import ArrayCopy, digest_of
 from taskgraph.training.recipe import Recipe
 from taskgraph.training.scan import Scan
@@ -37,10 +37,10 @@ def _is_no_output(path: str, value: object) -> bool:
     return is_number or isinstance(value, FunctionType | MethodType)
 
 
-_OF_LOSS = Rules(_is_no_path, _IS_LENGTH)
-_OF_DATA = Rules(lambda path, value: True, _IS_LENGTH)
-_OF_SCHEDULES = Rules(lambda path, value: not _IS_DERIVED(path), lambda path: True, has_code=False)
-_OF_CALLBACKS = Rules(_is_no_output, _IS_LENGTH)
+_OF_LOSS = FingerprintRules(_is_no_path, _IS_LENGTH)
+_OF_DATA = FingerprintRules(lambda path, value: True, _IS_LENGTH)
+_OF_SCHEDULES = FingerprintRules(lambda path, value: not _IS_DERIVED(path), lambda path: True, has_code=False)
+_OF_CALLBACKS = FingerprintRules(_is_no_output, _IS_LENGTH)
 
 
 class Objective:
@@ -56,7 +56,7 @@ class Objective:
         self._steps, self._steps_per_pass = recipe.steps, recipe.batches.steps_per_pass
         stops = {id(one) for one in (trainer, recipe.model, recipe.data, *recipe.optimizers, *recipe.schedules)}
 
-        def part(roots: Mapping[str, object], rules: Rules, extra: object = None) -> Fingerprint:
+        def part(roots: Mapping[str, object], rules: FingerprintRules, extra: object = None) -> Fingerprint:
             return Fingerprint(roots, Scan({}, roots, stops - set(map(id, roots.values()))), rules, extra)
 
         model, loss = {"model": recipe.model}, {"loss": recipe.loss}
@@ -85,9 +85,9 @@ class Objective:
         """Return the parts that differ from the `digests` of a checkpoint. An older checkpoint does not tell."""
         if _STEPS not in saved:
             return []
-        growth = Growth(saved[_STEPS], self._steps, self._steps_per_pass)
+        more_steps = MoreSteps(saved[_STEPS], self._steps, self._steps_per_pass)
         return [
             name
             for name, part in self._parts.items()
-            if not part.matches({key.removeprefix(f"{name}: "): one for key, one in saved.items()}, growth)
+            if not part.matches({key.removeprefix(f"{name}: "): one for key, one in saved.items()}, more_steps)
         ]
