@@ -96,7 +96,10 @@ def leave_a_program_behind():
         program = subprocess.Popen(["sleep", "100"])
         Path("orphan").write_text(str(program.pid))
         os.kill(os.getpid(), signal.SIGKILL)
-    return Process.of(int(Path("orphan").read_text()))
+    deadline = time.monotonic() + 30  # another rank retries the call at once, and a killed process takes time to go
+    while (orphan := Process.of(int(Path("orphan").read_text()))) and time.monotonic() < deadline:
+        time.sleep(0.01)
+    return orphan
 
 
 def receive_sigterm_once():
