@@ -55,7 +55,8 @@ def loss(model, x):
 torch.manual_seed(0)
 model = torch.nn.Linear(1000, 1000).to(tg.device())
 optimizer = torch.optim.Adam(model.parameters())
-tg.Trainer(model, optimizer, torch.ones(4, 1000), loss, batch_size=4, tasks=4, steps=6, protect_every=100).start()
+options = {"protect_every": 100, "check_loss": False}  # the calls of the check would count as micro-batches
+tg.Trainer(model, optimizer, torch.ones(4, 1000), loss, batch_size=4, tasks=4, steps=6, **options).start()
 os.write(1, b"%.2f " % ((moved[-1] - moved[-1 - len(moved) // 6]) / model.weight.nbytes))
 """
 
