@@ -25,6 +25,7 @@ _STEPS = "its steps"
 _IS_LENGTH = re.compile(r"(steps?|epochs?|passes|iter\w*|total\w*|warm\w*|every|interval)['\]]*$", re.IGNORECASE).search
 """Outside a schedule, only its name tells a length from a hyperparameter that happens to grow with it."""
 _IS_DERIVED = re.compile(r"\._(?!schedulers)|\.base_lrs").search
+"""A schedule computes these attributes from its others."""
 
 
 def _is_no_path(path: str, value: object) -> bool:
