@@ -47,11 +47,14 @@ class Candidates:
         Those whose manifests are damaged, each with the reason.
     is_extended
         Whether the first one is the final state of a job that now goes further.
+    is_repeated
+        Whether an earlier attempt of this run has finished the job.
     """
 
     manifests: tuple[Manifest, ...] = ()
     damaged: Mapping[Name, str] = field(default_factory=dict)
     is_extended: bool = False
+    is_repeated: bool = False
 
 
 def allow_fresh_start(
@@ -115,6 +118,7 @@ def candidates(store: CheckpointStore, config: Config, again: str | None = None)
         return Candidates()
     found = ask(store, store.survey)
     manifests = [one for one in found.complete if again is not None and are_of_one_run(one.name.run, again)]
+    is_repeated = any(one.origin in found.finished for one in manifests)
     if not manifests and config.resume != "never":  # else other runs have written the rest, before or in the meantime
         manifests = list(found.complete)
         afresh = ", or start from scratch with resume='never', which abandons the old state"
@@ -140,7 +144,8 @@ def candidates(store: CheckpointStore, config: Config, again: str | None = None)
             _compare_command_lines(complete[0], config)
         if complete and (former := ask(store, lambda: store.former_place(complete[0].name))):
             log.warning("job %r found its checkpoints in %s, but writes new ones to %s", store.job, former, store.url)
-        return Candidates(tuple(one for one in complete if _has_usable_tasks(one, config)), damaged, extended)
+        usable = tuple(one for one in complete if _has_usable_tasks(one, config))
+        return Candidates(usable, damaged, extended, is_repeated)
     there = f"checkpoint {complete[0].name} of job {config.name!r} at {store.url}"
     if extended and config.resume != "require":
         log.warning("the job starts from scratch, not from %s, the final state of the last run: %s", there, differs)

@@ -142,12 +142,19 @@ def test_a_job_that_was_stopped_resumes_at_either_level(tmp_path, first, then):
 
 
 @pytest.mark.soak_except(0)
-@pytest.mark.parametrize("flags", [["--no-ulfm"], []], ids=["relaunched", "in place"])
-def test_a_job_that_a_task_has_ended_does_not_run_on_after_a_failure_in_exit(tmp_path, flags):
-    faults = "kill rank=1 epoch=7 phase=commit.exiting"
-    done = graph(tmp_path, env={"SHUTDOWN": ""}, faults=faults, flags=[*FLAGS, *flags], **ON_DISK)
+@pytest.mark.parametrize("killed", [[0, 1], [1]], ids=["relaunched", "in place"])
+def test_a_job_that_a_task_has_ended_does_not_run_on_after_a_failure_in_exit(tmp_path, killed):
+    faults = "; ".join(f"kill rank={rank} epoch=7 phase=commit.exiting" for rank in killed)
+    done = graph(tmp_path, env={"SHUTDOWN": ""}, faults=faults, **ON_DISK)
     assert_right(done, 2)
     assert "fault injected" in done.stderr and epochs_run(done) == list(range(EPOCHS)), done
+    assert ("launching it again" in done.stderr) == (0 in killed), done
+
+
+def test_a_relaunch_repeats_a_job_whose_end_only_its_store_has_recorded(tmp_path):
+    done = graph(tmp_path, 1, env={"FINISH": ""}, **ON_DISK)
+    assert_right(done, 1)
+    assert "launching it again" in done.stderr, done
 
 
 def test_a_damaged_checkpoint_in_a_recovery_leads_to_the_one_before(tmp_path):

@@ -11,6 +11,7 @@ RETURNS     ``exit`` returns the array, and not its digest
 STOP        the epoch in which task 0 sends SIGUSR1 to its process
 DAMAGE      the epoch in which task 0 damages its file in the checkpoint before that epoch, once
 HANG        a task, a boundary and an epoch: the write of that task's file hangs until the epoch
+FINISH      the rank that marks the job as finished in the store is killed right after that, once
 MEMORY      ``exit`` prints the memory of its host, in units of a task's state
 """
 
@@ -27,6 +28,7 @@ import numpy as np
 import xxhash
 
 import taskgraph as tg
+from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.system.memory import private_memory
 
 WAY, (TASKS, MIB, EPOCHS) = sys.argv[1], map(int, sys.argv[2:5])
@@ -60,6 +62,13 @@ def append(epoch):
 def hang_in_open(event, arguments):
     if event == "open" and re.search(rf"/{HANG[1]}\.\w+\.0/task-{HANG[0]}\.", str(arguments[0])):
         store_responds.wait(100)
+
+
+def finish_and_die(store, origin, finish=CheckpointStore.finish):
+    finish(store, origin)
+    if not os.path.exists("died"):
+        os.mknod("died")
+        os.kill(os.getpid(), signal.SIGKILL)
 
 
 class Part(tg.Task):
@@ -115,6 +124,8 @@ if WAY == "plain":
 else:
     if "HANG" in OPTIONS:
         sys.addaudithook(hang_in_open)
+    if "FINISH" in OPTIONS:
+        CheckpointStore.finish = finish_and_die
     job = tg.Job("large", num_tasks=TASKS, epochs=None if "SHUTDOWN" in OPTIONS else EPOCHS)
     job.set_task_builder(lambda task_id: Part())
     before = private_memory()

@@ -51,6 +51,7 @@ def first_decision(
     checkpoint: Name | None,
     *,
     had_begun: bool,
+    is_repeated: bool,
 ) -> Decision:
     """Return the first decision of an attempt. Each rank computes the same one.
 
@@ -62,6 +63,9 @@ def first_decision(
         The newest complete checkpoint; None if there is none.
     had_begun
         True if an earlier attempt may have committed epochs.
+    is_repeated
+        True if the store says that an earlier attempt has finished the job. It may have been killed before it told its
+        keepers and its supervisor. No state is lost then: a relaunch repeats the finished jobs of its program.
 
     Raises
     ------
@@ -81,12 +85,12 @@ def first_decision(
         checkpoint=None if checkpoint is None else checkpoint.boundary,
         lookahead=lookahead,
     )
-    if isinstance(found, StateLost):
+    if isinstance(found, StateLost) and not is_repeated:
         raise TaskgraphError(
             f"{found.why}, and there is no complete checkpoint: the job cannot resume after the loss of its launcher; "
             f"to survive this, use backups={config.backups + 1} on more hosts, or checkpoint=..."
         )
-    return found or replace(fresh, generation=first_generation(attempt))
+    return found if isinstance(found, Decision) else replace(fresh, generation=first_generation(attempt))
 
 
 def find_resume_point(
@@ -122,11 +126,13 @@ def find_resume_point(
     attempt = 0 if site.attempt is None else site.attempt.number
     begun = from_all(communicator, site.attempt is not None and site.attempt.has_begun_before())
     host_of = dict(enumerate(site.hosts))
+    found: Candidates = communicator.bcast(choices, root=ROOT)
 
     def decide(checkpoint: Name | None) -> Decision:
-        return first_decision(config, attempt, host_of, layout, inherited, checkpoint, had_begun=any(begun))
+        return first_decision(
+            config, attempt, host_of, layout, inherited, checkpoint, had_begun=any(begun), is_repeated=found.is_repeated
+        )
 
-    found: Candidates = communicator.bcast(choices, root=ROOT)
     manifests, useless = found.manifests, dict[Name, str]()
     for manifest in manifests:
         decision = together(communicator, partial(decide, manifest.name))
