@@ -26,7 +26,7 @@ import xxhash
 from taskgraph.pools.messages import SourceDigests
 from taskgraph.resume.program_files import source_files
 from taskgraph.system.invocation import temporary_directories, without_scratch
-from taskgraph.system.processes import Process, clock_of_machine
+from taskgraph.system.processes import Process
 
 UNKNOWN = "unknown"
 """The digest of a module that may have run in another version than its file has. It matches no file."""
@@ -49,8 +49,7 @@ class ImportWatch:
     """Finds the modules that the calls of this process have imported."""
 
     def __init__(self) -> None:
-        age_s = clock_of_machine() - (Process.current().start + 1) / os.sysconf("SC_CLK_TCK")
-        self._looked_at = time.time() - age_s
+        self._looked_at = time.time() - Process.current().age_s()
         self._path, self._environ = list(map(os.path.abspath, sys.path)), dict(os.environb)
         self._count = 0
         self._seen: set[str] = set()

@@ -88,6 +88,10 @@ class Process(NamedTuple):
             raise RuntimeError("/proc is not mounted: taskgraph needs it to identify processes")
         return found
 
+    def age_s(self) -> float:
+        """Return how long the process has existed at least, in seconds."""
+        return clock_of_machine() - (self.start + 1) / os.sysconf("SC_CLK_TCK")
+
     def __str__(self) -> str:
         return f"pid {self.pid}"
 

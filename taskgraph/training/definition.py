@@ -121,16 +121,18 @@ class TrainerDefinition(GraphDefinition):
                 fits,
                 (job.manifest.epochs or 0) < config.epochs,
                 not differences[job.number],
+                self._objective.has_same_item(job.began),
             )
         choice = choose(own, len(used) + 1, trials, used, insists=config.resume in ("require", "changed"))
         if choice.kept is not None:
+            otherwise = "settings" if trials[choice.kept].has_same_item else "loop variables"
             log.warning(
                 "the job starts afresh as %(new)r, and keeps the checkpoint of %(old)r, which differs in its %(what)s. "
                 "To continue that one instead, delete %(place)s/%(new)s and pass resume='require'",
                 {
                     "new": number.name(choice.number),
                     "old": number.name(choice.kept),
-                    "what": listed(differences[choice.kept] or ["settings"]),
+                    "what": listed(differences[choice.kept] or [otherwise]),
                     "place": config.checkpoint,
                 },
             )

@@ -24,6 +24,7 @@ from taskgraph.state.cpython.flow import code_within, digest_of_code
 from taskgraph.state.digest import checksum
 from taskgraph.state.origin import is_of_program
 from taskgraph.system.invocation import without_scratch
+from taskgraph.system.processes import Process
 from taskgraph.training.holders import ArrayCopy, Elements, GlobalVariable, Holder, StreamPosition
 from taskgraph.training.scan import Scan
 
@@ -34,6 +35,7 @@ _LENGTH = "length "
 """Precedes the path of an integer that may grow with the job."""
 _LARGEST_NUMBER = 1e9
 """A larger number is taken for a time stamp or a hash."""
+_STARTED = time.monotonic() - Process.current().age_s()
 _LONGEST_LISTED = 32
 """The items of a longer list have no paths of their own."""
 _NOT_OF_STEPS = "__repr__", "__eq__", "__hash__"
@@ -157,11 +159,16 @@ def _leaves(path: str, value: object, depth: int = 0) -> Iterator[tuple[str, obj
         yield from _leaves(f"{path}.{key}", part, depth + 1)
 
 
+def _may_be_clock_reading(value: float) -> bool:
+    """Return whether this program may have got a number from ``time.perf_counter``, which counts from the boot."""
+    # The script may have read the clock before taskgraph forked this process, so its start is no exact limit.
+    return _STARTED / 2 < value <= time.monotonic() and value != round(value, 4)
+
+
 def _text_of(value: object) -> str:
     """Return the text of a leaf. It is empty if the value does not count."""
     if isinstance(value, int | float):
-        is_clock = 1 < value <= time.monotonic() and value != round(value, 4)
-        return "" if is_clock or not abs(value) < _LARGEST_NUMBER else repr(value)
+        return repr(value) if abs(value) < _LARGEST_NUMBER and not _may_be_clock_reading(value) else ""
     if isinstance(value, str | os.PathLike):
         return without_scratch(repr(os.fspath(value)))
     if isinstance(value, list | tuple):  # such as the indices of a fold, or the files of a data set

@@ -16,12 +16,13 @@ from taskgraph.state.adapter import libraries
 from taskgraph.state.digest import checksum
 from taskgraph.training.fingerprint import Fingerprint, FingerprintRules, MoreSteps
 from taskgraph.training.holders import ArrayCopy, digest_of
+from taskgraph.training.loop_variables import digest_of_loop_variables
 from taskgraph.training.recipe import Recipe
 from taskgraph.training.scan import Scan
 
 CALLBACKS = "callbacks"
 """The part that may read what earlier trials of the same program have left."""
-_STEPS = "its steps"
+_STEPS, _ITEM = "its steps", "its item"
 _IS_LENGTH = re.compile(r"(steps?|epochs?|passes|iter\w*|total\w*|warm\w*|every|interval)['\]]*$", re.IGNORECASE).search
 """Outside a schedule, only its name tells a length from a hyperparameter that happens to grow with it."""
 _IS_DERIVED = re.compile(r"\._(?!schedulers)|\.base_lrs").search
@@ -55,6 +56,7 @@ class Objective:
 
     def __init__(self, recipe: Recipe, trainer: object, weights: int) -> None:
         self._steps, self._steps_per_pass = recipe.steps, recipe.batches.steps_per_pass
+        self._item = digest_of_loop_variables()
         stops = {id(one) for one in (trainer, recipe.model, recipe.data, *recipe.optimizers, *recipe.schedules)}
 
         def part(roots: Mapping[str, object], rules: FingerprintRules, extra: object = None) -> Fingerprint:
@@ -80,7 +82,11 @@ class Objective:
     def digests(self) -> dict[str, int]:
         """Return what a checkpoint stores."""
         digests = {f"{name}: {key}": one for name, part in self._parts.items() for key, one in part.digests().items()}
-        return digests | {_STEPS: self._steps}
+        return digests | {_STEPS: self._steps, _ITEM: self._item}
+
+    def has_same_item(self, saved: Mapping[str, int]) -> bool:
+        """Return whether the loops of the program were at the same items. An older checkpoint does not tell."""
+        return saved.get(_ITEM, self._item) == self._item
 
     def differences(self, saved: Mapping[str, int]) -> list[str]:
         """Return the parts that differ from the `digests` of a checkpoint. An older checkpoint does not tell."""

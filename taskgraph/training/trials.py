@@ -5,6 +5,7 @@
 3. An unfinished job is resumed with the edits, unless a sweep has gone on past it.
 4. A finished job with other settings is continued only on request. Otherwise it is kept, and the new one starts afresh.
 5. The earlier jobs of this run are other trials. One is continued only on request, or by another attempt at it.
+6. A job that a loop of the program has started for another item is another trial, however little its settings differ.
 """
 
 from __future__ import annotations
@@ -47,6 +48,8 @@ class SavedTrial(NamedTuple):
         Whether the new job has more steps.
     has_same_objective
         See `taskgraph.training.objective`. True if the checkpoint does not tell.
+    has_same_item
+        Whether the variables of the loops around it had the same values. True if the checkpoint does not tell.
     """
 
     began: TrialStart | None
@@ -56,6 +59,7 @@ class SavedTrial(NamedTuple):
     fits: bool = True
     is_shorter: bool = False
     has_same_objective: bool = True
+    has_same_item: bool = True
 
 
 class Choice(NamedTuple):
@@ -72,6 +76,8 @@ def choose(
 
     def is_equal(number: int, trial: SavedTrial) -> bool:
         if number in used and not insists and (trial.is_finished or trial.began != own):
+            return False
+        if trial.is_shorter and not (trial.has_same_item or insists):
             return False
         began = trial.began._replace(lengths=own.lengths) if trial.began and trial.is_shorter else trial.began
         return trial.fits and trial.has_same_objective and began == own
@@ -91,7 +97,8 @@ def choose(
     trial = trials[number]
     if insists or trial.began is None:
         return Choice(number)
-    has_same_lengths = trial.is_shorter or trial.began.lengths == own.lengths
+    has_same_lengths = trial.has_same_item if trial.is_shorter else trial.began.lengths == own.lengths
     has_same_settings = trial.has_same_objective and trial.began.rates == own.rates and has_same_lengths
     is_newest = all(other.written <= trial.written for one, other in trials.items() if one not in used)
-    return Choice(number) if has_same_settings or (is_newest and not trial.is_finished) else Choice(free, number)
+    takes_edits = is_newest and trial.has_same_item and not trial.is_finished
+    return Choice(number) if has_same_settings or takes_edits else Choice(free, number)

@@ -14,6 +14,7 @@ import taskgraph as tg
 from taskgraph.checkpoints import same_name
 from taskgraph.protocol.ending import STOPPED_EARLY
 from taskgraph.training import definition, gradients, handover, tensors
+from taskgraph.training.loop_variables import digest_of_loop_variables
 
 DATA = torch.linspace(-1, 2, 60).double().sin().view(12, 5)
 SCHEDULES = {
@@ -331,6 +332,59 @@ def test_a_longer_trial_does_not_continue_a_skipped_one_and_says_what_differs(tm
 def test_lengths_paths_times_and_unread_options_do_not_keep_a_finished_job_from_going_on(tmp_path, caplog, schedule):
     first_step_of_program(tmp_path, schedule=schedule)
     assert first_step_of_program(tmp_path, schedule=schedule, passes=5, workers=7) == 5, caplog.text
+
+
+def test_a_log_uniform_value_is_not_taken_for_a_clock_reading(tmp_path):
+    first_step_of_program(tmp_path, power=1.2345678)
+    assert first_step_of_program(tmp_path, power=1.3456789, passes=3) == 1
+
+
+def sweep(folder, grid, steps=3, stop_at=None, **options):
+    """Train each item of a grid in a new program, and return the first step of each."""
+    same_name._finished.clear()
+    definition._started.clear()
+    first_steps = []
+    for item in grid:
+        script = Script(**{"steps": steps} | item)
+        first_steps.append(script.train(folder, stop_at, is_new_program=False, **options).made[0])
+    return first_steps
+
+
+@pytest.mark.parametrize(("options", "first_step"), [({}, 1), ({"resume": "require"}, 4)])
+def test_a_sweep_over_lengths_does_not_continue_a_skipped_trial(tmp_path, caplog, options, first_step):
+    sweep(tmp_path, [{"steps": 3}])
+    assert sweep(tmp_path, [{"steps": 6}], **options) == [first_step]
+    assert ("differs in its loop variables." in caplog.text) == (first_step == 1)
+
+
+def test_a_trial_does_not_take_an_unfinished_one_of_another_item_for_its_own(tmp_path):
+    sweep(tmp_path, [{"lr": 0.1}], steps=5, stop_at=2)
+    assert sweep(tmp_path, [{"lr": 0.2}], steps=5) == [1]
+
+
+def test_each_trial_of_a_sweep_goes_on_when_all_get_more_steps(tmp_path):
+    grid = [{"lr": 0.1}, {"lr": 0.2}]
+    assert sweep(tmp_path, grid, steps=3) == [1, 1]
+    assert sweep(tmp_path, grid, steps=5) == [4, 4]
+
+
+def test_reading_the_loop_variables_keeps_nothing_alive_and_leaves_the_result_of_locals_alone():
+    def trials():
+        for _first, _second in [(1, 2), (1, 3)]:
+            model = nn.Linear(1, 1)
+            digest, reference = digest_of_loop_variables(), weakref.ref(model)
+            del model
+            yield digest, reference()
+
+    def with_locals(rate):
+        options = locals()
+        for _ in range(1):
+            digest_of_loop_variables()
+        return options
+
+    digests, models = zip(*trials(), strict=True)
+    assert digests[0] != digests[1] and models == (None, None)
+    assert with_locals(0.1) == {"rate": 0.1}
 
 
 def test_a_finished_job_without_a_seed_goes_on_although_its_initial_weights_differ(tmp_path):

@@ -391,10 +391,16 @@ def variables_of_loops(code: CodeType, offset: int) -> tuple[str, ...]:
         if one.opname == "FOR_ITER" and one.offset < offset < one.argval:
             for target in instructions[at + 1 :]:
                 if target.opname.startswith("STORE_"):
-                    names.append(str(target.argval))
+                    names += _stored_by(target)
                 elif not target.opname.startswith(("UNPACK_", "EXTENDED_ARG")):
                     break
     return tuple(names)
+
+
+def _stored_by(store: dis.Instruction) -> tuple[str, ...]:
+    """Return the variables that an instruction assigns. From Python 3.13 on, it may name two."""
+    variables = store.argval if isinstance(store.argval, tuple) else (store.argval,)
+    return variables[: store.opname.count("STORE_")]
 
 
 @lru_cache(256)
@@ -408,9 +414,8 @@ def targets_of_loop(code: CodeType, head: int) -> tuple[str, ...]:
     for one in following:
         if one.opname == "UNPACK_SEQUENCE":
             wanted += one.argval - 1
-        elif one.opname.startswith("STORE_"):  # from Python 3.13 on, one instruction may have two variables
-            variables = one.argval if isinstance(one.argval, tuple) else (one.argval,)
-            names += variables[: one.opname.count("STORE_")]
+        elif one.opname.startswith("STORE_"):
+            names += _stored_by(one)
         else:
             return ()
         if len(names) >= wanted:
