@@ -14,7 +14,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from taskgraph.checkpoints.inputs import ARGUMENTS, command_line, differences
+from taskgraph.checkpoints.inputs import ARGUMENTS, command_line, differences, is_only_longer
 from taskgraph.checkpoints.reading import read_summary
 from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.config import Config
@@ -165,6 +165,8 @@ def _compare_command_lines(manifest: Manifest, config: Config) -> None:
     """Warn if a checkpoint was written with another command line. Raise `UsageError` if the job is strict."""
     before, now = manifest.arguments, command_line(config)
     if before is None or now is None or before == now or config.resume == "changed":
+        return
+    if manifest.epochs and config.epochs and is_only_longer(before, now, manifest.epochs, config.epochs):
         return
     message = (
         f"the command line is {shlex.join(now)!r} and was {shlex.join(before)!r} when checkpoint {manifest.name} of "

@@ -33,6 +33,22 @@ def test_another_command_line_is_warned_of(start, caplog):
     assert "the command line is '--rate 1' and was '--rate 100'" in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("before", "now", "is_warned_of"),
+    [
+        ("--rate 1 --epochs 2", "--rate 1 --epochs 4", False),
+        ("--passes=1", "--passes=2", False),
+        ("--rate 1 --epochs 2", "--rate 2 --epochs 4", True),
+        ("--rate 1", "--rate 3", True),
+        ("--epochs 2", "--epochs 4 --fast", True),
+    ],
+)
+def test_the_argument_that_asks_for_more_epochs_is_no_difference(start, caplog, before, now, is_warned_of):
+    start(before, 2)
+    assert start(now, 4) == [2, 3]
+    assert ("the command line is" in caplog.text) == is_warned_of
+
+
 def test_a_strict_job_refuses_another_command_line_and_keeps_the_checkpoint(start):
     start("--rate 100", 2)
     with pytest.raises(tg.UsageError, match="strict, so it will not resume: the command line is '--rate 1'"):
