@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import re
 import sys
 import time
@@ -96,9 +95,8 @@ def test_a_job_whose_first_host_is_lost_is_queued_again_and_goes_on_from_its_che
     lab.boot("n1")
     assert job.finish() == "COMPLETED", job.text()
     assert job.results() == undisturbed(), job.text()
-    done = job.epochs()
-    began_again = next(number for before, number in itertools.pairwise(done) if number <= before)
-    assert began_again >= SHORT - 40
+    resumed_at = re.findall(r"goes on at epoch (\d+), from checkpoint", job.text())
+    assert resumed_at and int(resumed_at[-1]) >= SHORT - 40, job.text()
     assert_nothing_left(lab, lab.names)
 
 
