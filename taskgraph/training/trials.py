@@ -5,7 +5,7 @@
 3. An unfinished job is resumed with the edits, unless a sweep has gone on past it.
 4. A finished job with other settings is continued only on request. Otherwise it is kept, and the new one starts afresh.
 5. The earlier jobs of this run are other trials. One is continued only on request, or by another attempt at it.
-6. A job that a loop of the program has started for another item is another trial, however little its settings differ.
+6. A job that a loop has started for another item is another trial if its steps or settings differ, even unfinished.
 """
 
 from __future__ import annotations
