@@ -219,7 +219,9 @@ class TaskLog(TaskLogBase):
         """Return the state for a snapshot. It is empty if there are no rows."""
         if not self:
             return b""
-        self.rank.room -= self.encode() >> 10  # or frequent snapshots would copy the same rows over and over
+        unwritten = self.encode()
+        if self.rank is not None:  # a restored task is saved to measure it, before its rank has adopted the log
+            self.rank.room -= unwritten >> 10  # or frequent snapshots would copy the same rows over and over
         return pickle.dumps((self._written.segments, self._written.checksum, self._unwritten), protocol=5)
 
     def load(self, saved: bytes) -> None:

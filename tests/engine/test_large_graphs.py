@@ -89,6 +89,14 @@ def test_a_large_graph_survives_a_host_that_is_lost_during_a_copy(tmp_path, phas
     assert "1 failure survived" in done.stderr, done
 
 
+def test_a_large_task_that_has_logged_values_is_taken_over(tmp_path):
+    done = graph(tmp_path, env={"LOG": ""}, faults="kill rank=1 epoch=5", protect_every=1, log="values.csv")
+    assert_right(done, 2)
+    assert "1 failure survived" in done.stderr and "launching it again" not in done.stderr, done
+    rows = [line.split(",")[:2] for line in (tmp_path / "values.csv").read_text().splitlines()[1:]]
+    assert rows == [[str(epoch), str(task)] for epoch in range(EPOCHS) for task in range(2)]
+
+
 def test_a_graph_that_may_not_fit_and_has_no_store_is_warned(tmp_path):
     done = graph(tmp_path, within=with_free_memory(tmp_path, 150))
     assert_right(done, 2)

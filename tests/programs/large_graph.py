@@ -12,6 +12,7 @@ STOP        the epoch in which task 0 sends SIGUSR1 to its process
 DAMAGE      the epoch in which task 0 damages its file in the checkpoint before that epoch, once
 HANG        a task, a boundary and an epoch: the write of that task's file hangs until the epoch
 FINISH      the rank that marks the job as finished in the store is killed right after that, once
+LOG         each task logs its last value in each epoch
 MEMORY      ``exit`` prints the memory of its host, in units of a task's state
 """
 
@@ -75,6 +76,8 @@ class Part(tg.Task):
     def init(self, framework):
         self.id = framework.task_id
         self.u = framework.protect("u", initial(self.id))
+        if "LOG" in OPTIONS:  # the size of such a value is known only by saving the task, with its log
+            framework.protect("note", save=lambda: b"note", load=lambda saved: None)
         say(f"init {self.id} on {socket.gethostname()}")
 
     def set_epoch(self, ctx, epoch):
@@ -86,6 +89,8 @@ class Part(tg.Task):
 
     def step(self, ins, outs):
         advance(self.u, ins[0].get())
+        if "LOG" in OPTIONS:
+            self.ctx.log(last=self.u[-1])
         time.sleep(float(OPTIONS.get("PAUSE", 0)))
         if self.ctx.epoch == HANG[2]:
             store_responds.set()
