@@ -329,7 +329,7 @@ class CheckpointThread:
             except Exception:  # an error here must not end the job
                 log.exception("internal error while writing checkpoints; the job continues")
                 self._rounds.gate.open()
-                self._news.wait(60.0)
+                self._news.wait(0.0 if self._closing else 60.0)
         self.live.write_marks()
         if self._finished and self._decision is not None:
             self._write_end(self._decision)
