@@ -1,12 +1,15 @@
-"""Keep the garbage collector from running."""
+"""Choose when the garbage collector runs."""
 
 from __future__ import annotations
 
 import gc
+import math
+import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 _NEVER = 1 << 30
+_GROWTH_BYTES = 32 << 20
 
 
 @contextmanager
@@ -43,3 +46,31 @@ def without_full_collections() -> Iterator[None]:
     finally:
         if gc.get_threshold()[2] == _NEVER:  # else the program has made its own choice
             gc.set_threshold(*gc.get_threshold()[:2], before[2])
+
+
+class JobGarbage:
+    """Frees what finished jobs leave in reference cycles: their tasks, and their mappings of shared memory.
+
+    Python's collector counts objects and not bytes, so it may leave gigabytes there for many jobs. A collection after
+    every job would take longer than a small job in one process, so there is one only if the process has grown.
+    """
+
+    def __init__(self) -> None:
+        self._least_bytes = math.inf
+
+    @contextmanager
+    def collected(self) -> Iterator[None]:
+        """Run a job in this context."""
+        self._least_bytes = min(self._least_bytes, _resident_bytes())
+        try:
+            yield
+        finally:
+            if _resident_bytes() > self._least_bytes + _GROWTH_BYTES:
+                gc.collect()
+                self._least_bytes = _resident_bytes()
+
+
+def _resident_bytes() -> int:
+    with suppress(OSError), open("/proc/self/statm", "rb") as pages:
+        return int(pages.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    return 0

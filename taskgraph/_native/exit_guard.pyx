@@ -34,6 +34,7 @@ cdef extern from "<pthread.h>" nogil:
 
 cdef extern from "<unistd.h>" nogil:
     unsigned int sleep(unsigned int)
+    int close(int)
     int unlink(const char*)
     void _exit(int)
 
@@ -91,7 +92,7 @@ def limit(descriptors, bint is_gone, int grace_s, int status, files):
     Parameters
     ----------
     descriptors
-        Pidfds of these processes. They must stay open.
+        Pidfds of these processes. The guard owns them until the next call.
     is_gone
         True if one of them has ended already.
     grace_s
@@ -106,6 +107,8 @@ def limit(descriptors, bint is_gone, int grace_s, int status, files):
     for i in range(the_end.num_files):
         free(the_end.files[i])
     free(the_end.files)
+    for i in range(the_end.num_others):
+        close(the_end.others[i].fd)
     free(the_end.others)
     the_end.num_others = the_end.num_files = 0
     the_end.others = <pollfd*>calloc(len(descriptors) + 1, sizeof(pollfd))

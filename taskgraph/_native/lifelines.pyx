@@ -47,25 +47,25 @@ cdef struct Waiting:
     Lifeline* line
     int descriptor
 
-cdef list kept = []         # memory that the kernel or a thread may still use
+cdef list kept = []         # memory that a waiting thread may still use
+cdef list held = []         # the memory and the position of each lifeline that this process holds
 
 
 cdef Lifeline* lifeline(memory, Py_ssize_t at) except NULL:
-    """Return the lifeline at a position in a buffer. The buffer is kept for ever."""
+    """Return the lifeline at a position in a buffer. The caller must keep the buffer."""
     cdef unsigned char[::1] view = memory
     if not 0 <= at <= view.shape[0] - <Py_ssize_t>sizeof(Lifeline):
         raise ValueError(f"{view.shape[0]} bytes are too few for a lifeline at {at}")
-    kept.append(view)
     return <Lifeline*>&view[at]
 
 
 def hold(memory, Py_ssize_t at):
-    """Hold a lifeline until the calling thread ends, or its process dies.
+    """Hold a lifeline until the calling thread ends or holds another one, or its process dies.
 
     Parameters
     ----------
     memory
-        A writable buffer that is shared with the keeper. It stays mapped.
+        A writable buffer that is shared with the keeper.
     at
         The position of the lifeline in it, a multiple of 8: the first of 64 bytes that are zero.
     """
@@ -76,6 +76,11 @@ def hold(memory, Py_ssize_t at):
     pthread_mutexattr_setrobust(&attributes, PTHREAD_MUTEX_ROBUST)
     pthread_mutex_init(&line.mutex, &attributes)
     line.is_held = pthread_mutex_lock(&line.mutex) == 0
+    # The kernel follows a list through the mutexes that a thread holds, so each stays mapped until it is unlocked.
+    for earlier in held.copy():
+        if pthread_mutex_unlock(&lifeline(earlier[0], earlier[1]).mutex) == 0:
+            held.remove(earlier)
+    held.append((memory, at))
 
 
 def write_on_death(memory, Py_ssize_t at, int descriptor):
@@ -92,6 +97,7 @@ def write_on_death(memory, Py_ssize_t at, int descriptor):
     cdef pthread_t thread
     if not line.is_held:
         return False
+    kept.append(memoryview(memory))
     waiting = <Waiting*>malloc(sizeof(Waiting))
     if waiting == NULL:
         raise MemoryError

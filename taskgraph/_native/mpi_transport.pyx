@@ -919,6 +919,10 @@ cdef class MpiTransport(MpiSender):
         self.backlog.most_open = INT_MAX
         self.backlog.advance()
 
+    def abandon(self):
+        """End the progress thread, and leave the open requests to MPI. `close` might wait for a rank that is gone."""
+        self.progress.close()
+
     def close(self):
         """Cancel all open receives and remove completed sends. Return the number of incomplete sends."""
         # The progress thread reads the arrays of requests, so it has to end before they change.

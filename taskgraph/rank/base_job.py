@@ -16,7 +16,7 @@ from taskgraph.checkpoints.relative_place import with_place_of_command
 from taskgraph.checkpoints.same_name import JobNumber
 from taskgraph.config import KINDS, Config, ProgramKind
 from taskgraph.errors import UsageError
-from taskgraph.garbage import while_importing
+from taskgraph.garbage import JobGarbage, while_importing
 from taskgraph.ids import TaskId
 from taskgraph.notices import note_launchers
 from taskgraph.protocol.faults import Draw, Fault, parse
@@ -35,6 +35,8 @@ from taskgraph.watch.console.reporter import Reporter
 _MANY_TASKS = 100_000
 _TASK_BYTES, _PLACE_BYTES = 2048, 8
 """Lower bounds of what a task costs the process that runs it, and each process that knows where it runs."""
+
+_garbage = JobGarbage()
 
 
 class TaskBuilder(Protocol):
@@ -83,6 +85,18 @@ def _refuse_too_many(num_tasks: int, launched: Launched | None) -> None:
             f"num_tasks={num_tasks} needs at least {needed >> 20} MiB in each process, but only {free >> 20} MiB are "
             "free: use fewer tasks, and give each more work"
         )
+
+
+def _runner(launched: Launched | None) -> Callable[[JobDefinition, Reporter], int]:
+    """Import the function that runs a job: in one process, which needs neither MPI nor gRPC, or as a rank."""
+    if launched is None:
+        from taskgraph.rank.alone import run_alone
+
+        warn_of_lone_tasks(os.environ)
+        return run_alone
+    with while_importing():
+        from taskgraph.rank.rank import run_rank
+    return run_rank
 
 
 @cache  # a program may configure its job several times
@@ -160,26 +174,22 @@ class BaseJob:
             In a job with a single process, any exception of user code, unchanged.
         """
         self._before_start()
+        launched = detect(os.environ)
+        run = _runner(launched)
+        with _garbage.collected():
+            return self._start(run, launched)
+
+    def _start(self, run: Callable[[JobDefinition, Reporter], int], launched: Launched | None) -> int:
         advise_on_failure(None)
         program = self.program()
         number = self._number = None if program.config.checkpoint is None else JobNumber(program.config)
         if number is not None:
             program.config = number.config
-        launched = detect(os.environ)
         _refuse_too_many(self.config.num_tasks, launched)
         reporter = self._reporter(launched)
         with finalize_postponed(), ExitStack() as at_end:
             at_end.callback(lambda: reserve_log(program.config))  # the job may still get another number
-            if launched is None:
-                from taskgraph.rank.alone import run_alone
-
-                warn_of_lone_tasks(os.environ)
-                status = run_alone(program, reporter)
-            else:
-                with while_importing():
-                    from taskgraph.rank.rank import run_rank
-
-                status = run_rank(program, reporter)
+            status = run(program, reporter)
         if not status and number is not None:
             number.finish()
             advise_on_failure(number.config)

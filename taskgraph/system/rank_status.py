@@ -124,7 +124,7 @@ class RankStatusTable:
 
 
 def hold_lifeline(path: Path, index: int) -> None:
-    """Hold the lifeline of a rank as long as the calling thread lives."""
+    """Hold the lifeline of a rank until the calling thread ends, or starts its next job."""
     lifelines.hold(open_shared(path, LINE), index * LINE + 8 * _LIFELINE)
 
 

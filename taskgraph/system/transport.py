@@ -112,6 +112,9 @@ class Transport(Protocol):
     def deliver_early(self) -> None:
         """Deliver the messages of this generation that arrived before it was adopted."""
 
+    def abandon(self) -> None:
+        """Stop all work in the background after a failure, without waiting for another rank."""
+
     def close(self) -> int:
         """Cancel the open receives, and return the number of unfinished sends."""
 

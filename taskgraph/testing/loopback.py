@@ -142,6 +142,9 @@ class LoopbackTransport(Pump):
     def deliver_early(self) -> None:
         """Do nothing. With one generation, no message arrives early."""
 
+    def abandon(self) -> None:
+        """Do nothing: there is no work in the background."""
+
     def close(self) -> int:
         """Return 0: no send is ever pending."""
         return 0

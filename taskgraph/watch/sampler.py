@@ -86,19 +86,22 @@ class Sampler:
         self._longest: Event | None = None
         self._checkpoints: deque[Event] = deque(maxlen=16)
         self._telling = threading.Lock()
-        self._is_over = False
+        self._over = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="taskgraph-sampler", daemon=True)
         self._has_begun = False
 
     def start(self, worker: Worker, program: Watched | None) -> None:
         """Begin to sample. `program` is None for a graph program."""
         self._worker, self._program = worker, program
         self._has_begun = True
-        threading.Thread(target=self._run, name="taskgraph-sampler", daemon=True).start()
+        self._thread.start()
 
     def close(self) -> None:
-        """Tell the last status, and let the thread end. Idempotent."""
+        """Tell the last status, and end the thread, which would keep the tasks alive. Idempotent."""
         self.tell()
-        self._is_over = True
+        self._over.set()
+        if self._thread.is_alive():
+            self._thread.join(1.0)
 
     def note_checkpoint(self, event: Event, *, has_failed: bool = False) -> None:
         """Tell that this rank has completed a checkpoint, or has given one up; from any thread."""
@@ -118,9 +121,9 @@ class Sampler:
             while True:
                 wait_s = max(next_sample_s(time.time(), self._every_s), 0.001)
                 before, due, sleeps = due, time.monotonic() + wait_s, _sleeps()
-                time.sleep(wait_s)
+                self._over.wait(wait_s)
                 was_held, now = _sleeps() - sleeps > 1, time.monotonic()
-                if self._is_over:
+                if self._over.is_set():
                     return
                 with _racing():
                     activity = self._look(was_held=was_held, in_detail=now >= tell_at)
@@ -174,7 +177,7 @@ class Sampler:
     def tell(self) -> None:
         """Pass the status on now; from any thread."""
         with self._telling, _racing():
-            if self._has_begun and not self._is_over:
+            if self._has_begun and not self._over.is_set():
                 self._add_up()
                 self._survey()
                 self._tell(self._status())

@@ -11,13 +11,12 @@ import logging
 import time
 from collections.abc import Callable, Mapping
 from types import FrameType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from taskgraph import trace
 from taskgraph._native.channel import EpochRunner
 from taskgraph._native.fast_commit import FastCommit
 from taskgraph._native.graph_runner import GraphRunner
-from taskgraph.checkpoints.live_writer import LiveWriter
 from taskgraph.engine.worker import census
 from taskgraph.engine.worker.collectives import Collectives
 from taskgraph.engine.worker.composing import ChannelEnds
@@ -53,6 +52,9 @@ from taskgraph.snapshots.shutdowns import Shutdowns
 from taskgraph.snapshots.snapshot_interface import SnapshotStore
 from taskgraph.system.transport import Handlers, Transport
 from taskgraph.tasks.codec import Codec
+
+if TYPE_CHECKING:
+    from taskgraph.checkpoints.live_writer import LiveWriter
 
 log = logging.getLogger(__name__)
 
@@ -321,12 +323,14 @@ class Worker:
             self._delays.adopt(self._epochs.composing.way)
             self._delays.restored()
 
-    def close(self) -> int:
-        """Release all resources. Return the number of sends that MPI has not completed."""
+    def close(self, *, has_failed: bool = False) -> int:
+        """Release all resources. Return the number of sends that MPI has not completed, or 0 after a failure."""
         self._epochs.close()
         self._replicas.stop_audit()
         self._runner.close()
-        return self._transport.close() if self._transport is not None else 0
+        if self._transport is not None and has_failed:
+            self._transport.abandon()
+        return 0 if self._transport is None or has_failed else self._transport.close()
 
     def where(self) -> tuple[TaskId | None, Epoch | None]:
         """Return the task and the epoch whose user code is running or has just raised an error."""
