@@ -91,17 +91,17 @@ _LOADED_AT_ONCE = {
     "taskgraph.state.own_device": ("device",),
     "taskgraph.resume.clocks": (),  # it reads the clocks, to recognize the times that the script reads from now on
     "taskgraph.outputs.at_import": (),  # it records what the script does to files from now on
-    "taskgraph.graph.topology": ("topology",),
     "taskgraph.tasks.channel": ("InboundChannel", "OutboundChannel"),
     "taskgraph.tasks.collective": ("ABSENT", "CollectiveChannel"),
     "taskgraph.tasks.context": ("Context",),
     "taskgraph.tasks.framework": ("Framework",),
     "taskgraph.tasks.task": ("Task",),
-    "taskgraph.checkpoints.loading": ("load_checkpoint",),
 }
 """The public names of each module. These modules watch what a script does before its loop, so they cannot wait."""
 
 _LOADED_ON_USE = {
+    "taskgraph.checkpoints.loading": ("load_checkpoint",),
+    "taskgraph.graph.topology": ("topology",),
     "taskgraph.steps_loop.api": ("on_commit", "protect", "resuming", "steps"),
     "taskgraph.run_loop.comm.communicator": ("Comm",),
     "taskgraph.run_loop.api": ("run",),

@@ -8,6 +8,7 @@ import zipfile
 
 import pytest
 
+import taskgraph
 from taskgraph.state.entry_points import entry_points_of
 
 POINTS = "[some.group]\nname = module:function\n"
@@ -34,7 +35,54 @@ def test_a_keeper_does_not_import_numpy(tmp_path):
 
     modules = imported_by("-P", keeper.__file__, str(tmp_path / "gone"))
     assert "taskgraph.engine.keeper.keeper" in modules
-    assert "numpy" not in modules
+    assert not modules & {"numpy", "http.client"}
+
+
+def test_a_waiter_imports_little_more_than_ctypes():
+    program = (
+        "import sys, types; package = sys.modules['taskgraph'] = types.ModuleType('taskgraph');"
+        f"package.__path__ = {taskgraph.__path__}; import taskgraph.system.waiter.wait"
+    )
+    assert not imported_by("-I", "-S", "-c", program) & {"dataclasses", "logging", "pathlib", "shutil", "socket"}
+
+
+RECOVERING = """
+import sys
+import numpy as np
+import taskgraph as tg
+
+loaded = set()
+
+class Part(tg.Task):
+    def init(self, framework):
+        self.u = framework.protect("u", np.zeros(3))
+        if framework.task_id == 2:  # the survivors have no task with objects until they take this one over
+            self.history = framework.protect("history", {"epochs": [], "rng": np.random.default_rng(0)})
+
+    def set_epoch(self, ctx, epoch):
+        ctx.compose(self.step)
+
+    def step(self, ins, outs):
+        self.u += 1
+        if not loaded:
+            loaded.update(sys.modules)
+
+    def exit(self):
+        return self.u[0], sorted(sys.modules.keys() - loaded)
+
+tg.scratch(loaded)
+job = tg.Job("recovering", num_tasks=3, epochs=20, backups=1, checkpoint="saved", ranks_per_host=1)
+job.set_task_builder(lambda task_id: Part())
+job.start()
+if job.is_main:
+    print(*(f"{total} {imported}" for total, imported in job.results), sep="\\n")
+"""
+
+
+def test_a_recovery_imports_nothing(mpirun, tmp_path):
+    done = mpirun.run(RECOVERING, ranks=3, env={"TASKGRAPH_FAULTS": "kill rank=2 epoch=10"}, cwd=tmp_path)
+    assert "rank 2" in done.stderr
+    assert done.stdout.splitlines() == ["20.0 []"] * 3, done
 
 
 def test_a_script_that_looks_like_the_supervisor_finds_all_names(tmp_path):

@@ -24,6 +24,7 @@ LAYERS = (
     (
         "config",
         "errors",
+        "frozen",
         "garbage",
         "ids",
         "notices",

@@ -11,7 +11,7 @@ import shlex
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import TypeVar
 
 from taskgraph.checkpoints.inputs import ARGUMENTS, command_line, differences, is_only_longer
@@ -19,6 +19,7 @@ from taskgraph.checkpoints.reading import read_summary
 from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.config import Config
 from taskgraph.errors import CheckpointDamaged, CheckpointTooNew, CheckpointUnavailable, UsageError
+from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.protocol.attempts import are_of_one_run
 from taskgraph.protocol.checkpoints import Manifest, Name, in_order, inputs_of, is_extended
@@ -35,7 +36,7 @@ _SLOWEST = 1 << 20
 """The lowest accepted read rate of a store, in bytes per second."""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Candidates:
     """The checkpoints of unfinished work.
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import logging
 import time
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from taskgraph.checkpoints.inputs import command_line
 from taskgraph.checkpoints.place import without_login
 from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.config import Config
 from taskgraph.errors import CheckpointDamaged, CheckpointError, CheckpointTooNew
+from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch
 from taskgraph.protocol.checkpoints import (
     LARGE_BASE,
@@ -30,7 +31,7 @@ from taskgraph.protocol.numerics import Numerics
 log = logging.getLogger(__name__)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frozen(kw_only=True)
 class ResumePoint:
     """The state from which a run starts. It is the same on every rank.
 

@@ -7,12 +7,12 @@ can build any more.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
 from pathlib import Path
 
 import xxhash
 
 from taskgraph.checkpoints.file import Part, describe
+from taskgraph.frozen import frozen
 from taskgraph.ids import TaskId
 from taskgraph.protocol import typed_json
 from taskgraph.snapshots.replica import Replica
@@ -21,7 +21,7 @@ from taskgraph.system.files import write_atomically
 from taskgraph.tasks.on_commit import CALLS
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class TaskDescription:
     """Describes those snapshots of a task whose `Form` has the digest `form`. `Head` has the other fields."""
 

@@ -22,7 +22,7 @@ import itertools
 import json
 import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import cached_property
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -42,6 +42,7 @@ from taskgraph.checkpoints.blocks import (
     read_shares,
 )
 from taskgraph.errors import CheckpointDamaged
+from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Generation, TaskId
 from taskgraph.tasks.in_flight import without_calls
 from taskgraph.tasks.on_commit import CALLS
@@ -101,7 +102,7 @@ OBJECTS = Part("(protected objects)")
 """One of those of the objects of a graph (`taskgraph.snapshots.object_index`)."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frozen(kw_only=True)
 class Head:
     """The head of a file: whose state it holds, and in which parts.
 

@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence, Sized
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from taskgraph._native.committer import Committer
 from taskgraph._native.slots import SHARED
 from taskgraph._native.slotwriter import SlotWriter
 from taskgraph.checkpoints.descriptions import keep_descriptions
 from taskgraph.checkpoints.file import memory_of
-from taskgraph.checkpoints.task_files import TaskFiles
 from taskgraph.errors import EpochAborted, TaskgraphError
 from taskgraph.ids import Epoch, Generation, TaskId
 from taskgraph.protocol import messages as do
@@ -40,6 +39,9 @@ from taskgraph.snapshots.snapshot_writer import Landing, SnapshotWriter
 from taskgraph.system.transport import Transport
 from taskgraph.tasks.framework import LARGE_STATE, Stored
 from taskgraph.tasks.on_commit import CALLS
+
+if TYPE_CHECKING:
+    from taskgraph.checkpoints.task_files import TaskFiles
 
 
 class HostSnapshots:

@@ -36,7 +36,7 @@ ROOT: Rank = 0
 """The rank that does the steps of the start that only one rank may do."""
 HERE: Host = "localhost"
 """The host of a job in one process."""
-_NAP_S = 0.001
+_NAP_S, _LONGEST_NAP_S = 0.001, 0.004
 _REPORT_S = 2.0
 _SECRET = ("etcd_password",)
 
@@ -161,8 +161,9 @@ def _is_anywhere(communicator: Intracomm, is_here: bool) -> bool:
 
     flag = array("i", [is_here])
     arrived = communicator.Iallreduce(MPI.IN_PLACE, flag, MPI.MAX)
-    while not arrived.Test():
-        time.sleep(_NAP_S)
+    began = time.monotonic()
+    while not arrived.Test():  # most steps take microseconds, and a few wait for a new process
+        time.sleep(min((time.monotonic() - began) / 8, _LONGEST_NAP_S))
     return bool(flag[0])
 
 

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from pathlib import Path
 
 from taskgraph.config import Config
 from taskgraph.errors import UsageError
+from taskgraph.frozen import frozen
 from taskgraph.protocol import typed_json
 from taskgraph.protocol.crowds import operation_s
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frozen(kw_only=True)
 class EtcdAccess:
     """Endpoints and credentials of one etcd.
 

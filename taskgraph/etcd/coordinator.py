@@ -7,11 +7,12 @@ still holds the id of this attempt, so a rank of an earlier one cannot change an
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Protocol
 
+from taskgraph.frozen import frozen
 
-@dataclass(frozen=True, slots=True)
+
+@frozen
 class Put:
     """`key` has a new value."""
 
@@ -19,14 +20,14 @@ class Put:
     value: bytes
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Deleted:
     """`key` is gone: deleted, or its lease expired."""
 
     key: str
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Resync:
     """All keys that exist now, because events may have been missed. The first event of a watch is always a Resync."""
 
@@ -34,14 +35,14 @@ class Resync:
     why: str
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Unreachable:
     """No endpoint answers; the watch keeps trying. Sent once per outage, when it begins."""
 
     why: str
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Reachable:
     """The outage has ended. The missed events follow, or a Resync does."""
 

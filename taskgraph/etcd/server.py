@@ -18,8 +18,8 @@ import signal
 import socket
 import subprocess
 import time
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -27,6 +27,7 @@ from taskgraph.errors import CoordinatorError, UsageError
 from taskgraph.etcd.access import EtcdAccess
 from taskgraph.etcd.executable import architecture_variables, installed_etcd
 from taskgraph.etcd.tls import TlsFiles
+from taskgraph.frozen import frozen
 from taskgraph.system.addresses import connect_to_socket, endpoint
 from taskgraph.system.files import open_private
 from taskgraph.system.launcher import LAUNCHERS_OWN
@@ -63,7 +64,7 @@ _NOT_INHERITED = (*LAUNCHERS_OWN, "ETCD_", "TASKGRAPH_", "HTTP_PROXY", "HTTPS_PR
 """In either case. etcd connects to its own addresses, and would do that through a web proxy."""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class EtcdServer:
     """An etcd that was started. Another process can use it through a copy with the same first four fields.
 
@@ -131,7 +132,12 @@ class EtcdServer:
 
 
 def start(
-    directory: Path, timeout_s: float = 10.0, *, addresses: Sequence[str] = (), ends_with_parent: bool = False
+    directory: Path,
+    timeout_s: float = 10.0,
+    *,
+    addresses: Sequence[str] = (),
+    ends_with_parent: bool = False,
+    meanwhile: Callable[[], object] = lambda: None,
 ) -> EtcdServer:
     """Start an etcd and wait until it serves.
 
@@ -146,6 +152,8 @@ def start(
         in `directory`.
     ends_with_parent
         Let the kernel kill etcd when the calling thread ends.
+    meanwhile
+        Called after each spawn, while etcd waits to elect itself. Its time does not count toward the limit.
 
     Raises
     ------
@@ -162,7 +170,7 @@ def start(
     if addresses:
         TlsFiles(directory / "tls").make(addresses)
         endpoints = (endpoint(_LOOPBACK, port) for port in _free_ports())
-    return _start(find_etcd(), directory, endpoints, timeout_s, ends_with_parent)
+    return _start(find_etcd(), directory, endpoints, timeout_s, ends_with_parent, meanwhile)
 
 
 def _port(address: str) -> int:
@@ -187,7 +195,12 @@ def _is_free(port: int) -> bool:
 
 
 def _start(
-    program: Path, directory: Path, endpoints: Iterable[str], timeout_s: float, ends_with_parent: bool
+    program: Path,
+    directory: Path,
+    endpoints: Iterable[str],
+    timeout_s: float,
+    ends_with_parent: bool,
+    meanwhile: Callable[[], object] = lambda: None,
 ) -> EtcdServer:
     begin = time.monotonic()
     # fsync helps only if the machine crashes, which also ends the job. etcd 3.4 has another logger by default.
@@ -195,6 +208,9 @@ def _start(
     log_text = "no port was free"
     for address in endpoints:
         child, log_start = _spawn(program, directory, address, flags, ends_with_parent)
+        spawned = time.monotonic()
+        meanwhile()
+        timeout_s += time.monotonic() - spawned
         if _serves(child, address, TlsFiles(directory / "tls"), begin + timeout_s):
             server = _of(child, address, directory)
             log.info("etcd serves at %s after %.0f ms", server.endpoint, 1000 * (time.monotonic() - begin))
@@ -293,20 +309,19 @@ def _serves(child: subprocess.Popen[bytes], address: str, tls: TlsFiles, deadlin
 
 
 def _is_healthy(address: str, context: ssl.SSLContext | None, timeout_s: float) -> bool:
-    import http.client  # only the process that starts etcd needs it, and it imports `email` and `ssl`
+    """Request ``/health``. `http.client` would import twenty modules for this one line."""
+    with contextlib.suppress(OSError), _connect(address, context, timeout_s) as connection:
+        connection.sendall(b"GET /health HTTP/1.0\r\nHost: %s\r\n\r\n" % _LOOPBACK.encode())
+        with connection.makefile("rb") as response:
+            return response.readline().split()[1:2] == [b"200"]
+    return False
 
-    connection = http.client.HTTPConnection(_LOOPBACK, timeout=timeout_s)
-    if context is not None:
-        connection = http.client.HTTPSConnection(_LOOPBACK, _port(address), timeout=timeout_s, context=context)
-    try:
-        if context is None:
-            connection.sock = connect_to_socket(address, timeout_s)
-        connection.request("GET", "/health")
-        return connection.getresponse().status == http.client.OK
-    except (OSError, http.client.HTTPException):
-        return False
-    finally:
-        connection.close()
+
+def _connect(address: str, context: ssl.SSLContext | None, timeout_s: float) -> socket.socket:
+    if context is None:
+        return connect_to_socket(address, timeout_s)
+    with socket.create_connection((_LOOPBACK, _port(address)), timeout_s) as plain:
+        return context.wrap_socket(plain, server_hostname=_LOOPBACK)
 
 
 def _listens(pid: int, port: int) -> bool:

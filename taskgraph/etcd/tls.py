@@ -10,9 +10,10 @@ import datetime as dt
 import ipaddress
 import os
 from collections.abc import Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
+
+from taskgraph.frozen import frozen
 
 if TYPE_CHECKING:
     import ssl
@@ -22,7 +23,7 @@ _SKEW_DAYS = 1
 """Certificates are valid from one day before, because the clocks of hosts differ."""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class TlsFiles:
     """The certificates and keys of one run, in a private directory."""
 

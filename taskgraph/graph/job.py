@@ -22,8 +22,8 @@ from taskgraph.graph.driver import DriverVariables
 from taskgraph.graph.objects import ProtectedObjects
 from taskgraph.graph.placing import Place, Placing, Weights
 from taskgraph.graph.random_streams import SeededTask, build_seeded
+from taskgraph.graph.replay.recorder import TaskRecorder
 from taskgraph.graph.replicated import ReplicatedObject, replicated_of
-from taskgraph.graph.topology import Topology
 from taskgraph.graph.values import GraphCodec
 from taskgraph.ids import ReplicatedId, TaskId
 from taskgraph.protocol.placement import Placed
@@ -42,6 +42,8 @@ from taskgraph.watch.console.reporter import Reporter
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
+
+    from taskgraph.graph.topology import Topology
 
 _NOT_STARTED = (
     "job.is_main is False in every process until start() has returned. To do something once at the start, call "
@@ -305,8 +307,6 @@ class GraphDefinition(JobDefinition):
         return GraphAudit(self._variables, self, self._board, self._files)
 
     def recorder(self) -> ReplayRecorder:
-        from taskgraph.graph.replay.recorder import TaskRecorder  # few jobs need it
-
         return TaskRecorder(self.config, [*_started[: self._job._position], self._job.config.name])
 
     def wrap(self, task_id: TaskId, task: Task) -> Task:

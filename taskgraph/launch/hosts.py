@@ -10,10 +10,10 @@ import socket
 import subprocess
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from typing import Protocol
 
 from taskgraph.errors import UsageError
+from taskgraph.frozen import frozen
 from taskgraph.protocol.strength import is_same_host
 from taskgraph.system import slurm
 from taskgraph.system.addresses import own_addresses
@@ -53,7 +53,7 @@ class Orchestrator(Protocol):
         """Return at once whether one of these hosts is gone."""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class ThisMachine:
     """One machine, which has a slot for each rank that the user asks for."""
 
@@ -64,7 +64,7 @@ class ThisMachine:
         return {socket.gethostname(): self.slots}
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class ListedHosts:
     """The hosts of a list, which may change while the job runs.
 

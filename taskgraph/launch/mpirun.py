@@ -8,10 +8,11 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 from pathlib import Path
 
 from taskgraph.errors import UsageError
+from taskgraph.frozen import frozen
 from taskgraph.system.memory_file import memory_file
 from taskgraph.system.mpi import components_are_set, excluded_components
 from taskgraph.system.mpi_version import Mpi
@@ -48,7 +49,7 @@ _PASSED_ON = re.compile(
 )
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Launcher:
     """An MPI launcher.
 
@@ -133,7 +134,7 @@ def _belongs(launcher: Mpi, built: Mpi) -> bool:
     return launcher.fits(built)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frozen(kw_only=True)
 class Where:
     """The hosts and the number of ranks to start.
 

@@ -15,7 +15,6 @@ from dataclasses import replace
 from enum import IntEnum, auto
 from pathlib import Path
 
-from taskgraph.checkpoints.loading import ranks_of_checkpoint
 from taskgraph.checkpoints.same_name import numbered
 from taskgraph.config import from_environment
 from taskgraph.errors import TaskgraphError
@@ -102,6 +101,8 @@ def _has_entries(place: str) -> bool:
 
 
 def _of_checkpoints(environ: Mapping[str, str]) -> Outlook:
+    from taskgraph.checkpoints.loading import ranks_of_checkpoint  # only a loop with checkpoints comes here
+
     if (config := shown_config(sys.orig_argv, environ)) is None:
         return Outlook.MAY_RESUME
     try:

@@ -11,8 +11,8 @@ import math
 import struct
 from array import array
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
 
+from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Rank, TaskId
 from taskgraph.protocol.weights import even_out, heaviest_load, loads
 
@@ -38,7 +38,7 @@ def next_window(epochs: int) -> int:
     return min(2 * epochs, LONGEST_WINDOW)
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Report:
     """What some ranks have measured in one window.
 
@@ -105,7 +105,7 @@ class CommitWaits:
         return min(before, self._share)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frozen(kw_only=True)
 class Imbalance:
     """A layout that is better than the current one, by enough to pay for a move.
 

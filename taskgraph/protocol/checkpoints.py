@@ -22,11 +22,12 @@ import json
 import math
 import re
 from collections.abc import Collection, Iterable, Mapping, Set
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, replace
 from typing import Any, NamedTuple
 
 from taskgraph.config import Config, Inputs
 from taskgraph.errors import CheckpointTooNew
+from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Generation, TaskId
 from taskgraph.protocol import typed_json
 from taskgraph.protocol.attempts import are_of_one_run
@@ -71,7 +72,7 @@ class Name(NamedTuple):
         return found
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frozen(kw_only=True)
 class Manifest:
     """The description of a complete checkpoint.
 
@@ -222,7 +223,7 @@ def _read(fields: dict[str, Any]) -> Manifest:
     )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frozen(kw_only=True)
 class Survey:
     """What a store has of one job.
 

@@ -9,10 +9,11 @@ from __future__ import annotations
 import json
 import zlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import field
 from itertools import accumulate, chain, islice
 from operator import sub
 
+from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Generation, Host, Rank, TaskId
 from taskgraph.protocol.attempts import generations_before
 from taskgraph.protocol.checkpoints import Name
@@ -24,7 +25,7 @@ from taskgraph.protocol.strides import Repeat
 from taskgraph.protocol.task_ranges import counted, runs, spread, tasks_of, to_ranges
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frozen(kw_only=True)
 class Decision:
     """The decision that starts a generation.
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
+from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Rank, TaskId
 from taskgraph.protocol import typed_json
 from taskgraph.protocol.decision import Decision
@@ -20,7 +21,7 @@ LONGEST_LINE = 16
 """How many ranks may become the main one. Each of them costs it a connection."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frozen(kw_only=True)
 class Ending:
     """The end of a job. The first one that is written counts for every rank.
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
 from enum import Enum
 from typing import TypeAlias
 
+from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Generation, Host, Rank
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.decision import Decision
@@ -23,7 +23,7 @@ from taskgraph.protocol.reasons import Reason, decode_reason, encode_reason
 from taskgraph.protocol.tombstone import Evidence, Tombstone
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class RankDead:
     """A rank has got a tombstone."""
 
@@ -31,21 +31,21 @@ class RankDead:
     tombstone: Tombstone
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class HostKnown:
     """A host holds its lease."""
 
     host: Host
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class HostSilent:
     """The lease of a host has expired."""
 
     host: Host
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class InventoryPublished:
     """A host has published its inventory."""
 
@@ -53,14 +53,14 @@ class InventoryPublished:
     inventory: HostInventory
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Decided:
     """A generation has begun."""
 
     decision: Decision
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class MoveRequested:
     """The root wants this generation to begin, with tasks on other ranks."""
 
@@ -68,14 +68,14 @@ class MoveRequested:
     reason: Reason
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Ended:
     """The job is over."""
 
     ending: Ending
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class CheckpointWanted:
     """The snapshots of this boundary are to be written to a checkpoint.
 
@@ -94,7 +94,7 @@ class CheckpointWanted:
     base: Name | None = None
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class StopRequested:
     """A rank was asked to stop the job early, with a checkpoint to resume from.
 
@@ -115,7 +115,7 @@ class StopRequested:
     is_damaged: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class SaveRequested:
     """A rank has met an error. It ends the job when there is a checkpoint of its last boundary."""
 
@@ -123,7 +123,7 @@ class SaveRequested:
     generation: Generation
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class CheckpointFailed:
     """A rank cannot write its part of a checkpoint.
 
@@ -139,7 +139,7 @@ class CheckpointFailed:
     why: str
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class CheckpointComplete:
     """A checkpoint is complete. `exit_status` is that of its `Manifest`."""
 
@@ -303,7 +303,7 @@ def decision_key(generation: Generation) -> str:
     return f"gen/{generation}/decision"
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Write:
     """Create `entries` if every key of `absent` is absent."""
 

@@ -25,13 +25,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from enum import Enum, auto
 from itertools import islice
 from operator import indexOf
 from typing import TypeAlias
 
 from taskgraph.config import Placement
+from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Generation, Host, Rank, SidecarId
 from taskgraph.program_needs import OF_RUN, ProgramNeeds
 from taskgraph.protocol import crowds, etcd_keys
@@ -45,7 +46,7 @@ from taskgraph.protocol.resume import decide
 from taskgraph.protocol.tombstone import Evidence, RunningCode, Tombstone
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Over:
     """The end of the job, as `MarkOver` recorded it on a host."""
 
@@ -53,7 +54,7 @@ class Over:
     status: int
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class HostState:
     """The state that a sidecar reads from the shared memory of its host after raising the floor."""
 
@@ -63,28 +64,28 @@ class HostState:
     entered: Epoch = -1
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class FenceAndPublish:
     """Raise the floor of the host to `generation`, then read the state of the host and call `Failover.publish`."""
 
     generation: Generation
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class RaiseFloor:
     """Raise the floor of the host to `generation`."""
 
     generation: Generation
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Abort:
     """Set the abort flags of the host's ranks: ranks of a generation below this one leave their epoch."""
 
     generation: Generation
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Transact:
     """Execute this transaction in etcd, retry until etcd answers, then call `Failover.answered`."""
 
@@ -112,7 +113,7 @@ class WorkKind(Enum):
     """Leave as a rank that was declared dead, although no sign has come that the others continue."""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class DelayedWork:
     """The work that a sidecar does when its delay has passed.
 
@@ -130,7 +131,7 @@ class DelayedWork:
     rank: Rank = -1
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Wait:
     """Call `Failover.delay_passed` after this delay."""
 
@@ -138,14 +139,14 @@ class Wait:
     work: DelayedWork
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Adopt:
     """Pass this decision to the main thread. It replaces an earlier one that the main thread has not taken yet."""
 
     decision: Decision
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class LeaveDead:
     """Make the rank of this sidecar leave at once with this status, because it has a tombstone."""
 
@@ -157,7 +158,7 @@ FailoverAction: TypeAlias = FenceAndPublish | RaiseFloor | Abort | Transact | Wa
 FailoverActions: TypeAlias = tuple[FailoverAction, ...]
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class _DeathReport:
     tombstone: Tombstone
     host: Host | None

@@ -11,10 +11,11 @@ import json
 import zlib
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from typing import NamedTuple
 
 from taskgraph.config import SnapshotPlace
+from taskgraph.frozen import frozen
 from taskgraph.ids import Host, Rank
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.snapshot_plan import FEW_SLOTS, ON_DISK, SLOTS
@@ -106,7 +107,7 @@ class Level(NamedTuple):
     has_spare: bool = True
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frozen(kw_only=True)
 class Footprint:
     """The sizes of all tasks of a job, and the room of its hosts.
 

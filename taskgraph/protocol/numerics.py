@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Literal
 
+from taskgraph.frozen import frozen
 
-@dataclass(frozen=True, slots=True)
+
+@frozen
 class Library:
     """A numeric library as one process has loaded it.
 
@@ -29,7 +30,7 @@ class Library:
     age: int = 0
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Numerics:
     """The number of threads of a process, and its libraries."""
 

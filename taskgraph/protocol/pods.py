@@ -11,10 +11,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
 
+from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Generation, TaskId
 from taskgraph.protocol import typed_json
 from taskgraph.protocol.ending import STOPPED_EARLY
@@ -39,7 +39,7 @@ class Held(NamedTuple):
     boundary: Epoch
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frozen(kw_only=True)
 class PodRun:
     """What a new pod 0 has to know of the run.
 
@@ -72,7 +72,7 @@ class PodRun:
     status: int | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frozen(kw_only=True)
 class Pod:
     """What a pod reports of itself, twice a second.
 

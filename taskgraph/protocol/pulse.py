@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
+from taskgraph.frozen import frozen
 from taskgraph.ids import Host
 from taskgraph.program_needs import OF_RUN, ProgramNeeds
 from taskgraph.protocol import typed_json
 from taskgraph.protocol.lost_time import Ledger
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class JobPosition:
     """How far a job is, as people count it.
 
@@ -56,7 +55,7 @@ class JobPosition:
         return self.where or f"{self.unit} {self.done}" + (f" of {self.name}" if self.name else "")
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class OwnProgress:
     """How far a ready-made graph is by its own count, if its epochs mean nothing to its users.
 
@@ -86,7 +85,7 @@ class OwnProgress:
         return f"{count}, {self.detail}" if self.detail else count
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frozen(kw_only=True)
 class Pulse:
     """The state of a running job.
 

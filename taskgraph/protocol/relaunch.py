@@ -21,10 +21,11 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from itertools import pairwise
 from typing import NamedTuple, TypeAlias
 
+from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Host, TaskId
 from taskgraph.protocol.attempts import ATTEMPTS
 from taskgraph.protocol.ending import Ending
@@ -41,7 +42,7 @@ _CRASHES = (signal.SIGABRT, signal.SIGSEGV, signal.SIGBUS, signal.SIGILL, signal
 """Signals that end a program because of an error of its own."""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Wish:
     """What the received signals ask of a job.
 
@@ -96,7 +97,7 @@ class HostFailure(NamedTuple):
         return f"{'a device' if self.is_of_device else 'a rank'} on {self.host} failed with {self.why}"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frozen(kw_only=True)
 class EndedAttempt:
     """The known facts about an attempt that has ended.
 
@@ -174,7 +175,7 @@ class EndedAttempt:
         return self.failure is not None and self.failure.is_of_device
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Done:
     """The job is over, with this status."""
 
@@ -182,14 +183,14 @@ class Done:
     why: str = ""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Relaunch:
     """Start the launcher again."""
 
     why: str
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class GiveUp:
     """Exit with this status, which is not 0, and print the reason."""
 

@@ -12,13 +12,14 @@ https://github.com/SchedMD/slurm/blob/slurm-22-05-8-1/src/slurmd/slurmstepd/req.
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+
+from taskgraph.frozen import frozen
 
 MOST_RESTARTS = 20
 """A job that has been restarted so often, for whatever reason, is not requeued."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frozen(kw_only=True)
 class EndedBatchJob:
     """What is known of a batch job that has ended before its program had finished.
 

@@ -13,8 +13,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass
 
+from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Generation, Host, TaskId
 from taskgraph.protocol.attempts import GENERATIONS, first_generation, generations_before
 from taskgraph.protocol.decision import Decision
@@ -23,7 +23,7 @@ from taskgraph.protocol.placement import assign
 from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots, Pairs, first_decision_after_relaunch
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class RescuePlan:
     """What a rescue writes. One host makes the plan, and all others follow it.
 

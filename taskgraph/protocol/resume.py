@@ -19,11 +19,12 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping, Set
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from functools import partial
 from itertools import pairwise
 
 from taskgraph.config import Placement
+from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Host, Rank, TaskId
 from taskgraph.protocol.checkpoints import Name, few
 from taskgraph.protocol.decision import Decision
@@ -40,7 +41,7 @@ from taskgraph.protocol.strides import Repeat, known_committed
 from taskgraph.protocol.task_ranges import spread, tasks_of, to_ranges
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frozen(kw_only=True)
 class Resume:
     """The boundary to resume from, and what follows from it.
 
@@ -146,7 +147,7 @@ def resume(
     )
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class _Group:
     """Neighboring tasks with the same replicas and the same snapshots.
 

@@ -10,8 +10,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
+from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Generation, Host, Rank, TaskId
 from taskgraph.protocol.attempts import first_generation
 from taskgraph.protocol.decision import Decision, initial_decision
@@ -22,7 +23,7 @@ from taskgraph.protocol.resume import resume
 Pairs = tuple[tuple[Generation, Epoch], ...]
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class InheritedSnapshots:
     """The snapshots that one host holds of earlier attempts.
 
@@ -43,7 +44,7 @@ class InheritedSnapshots:
     entered: Epoch = -1
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class StateLost:
     """The job cannot resume. `why` is the reason."""
 

@@ -16,9 +16,9 @@ Each run has a file in the store, its heartbeat, which it renews while it lives.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from enum import Enum, auto
 
+from taskgraph.frozen import frozen
 from taskgraph.protocol import typed_json
 from taskgraph.protocol.attempts import are_of_one_run
 
@@ -34,7 +34,7 @@ RESCUE_S = 2.0
 """How much later than a new run the hosts of a dead one may notice its death, in seconds."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frozen(kw_only=True)
 class Heartbeat:
     """The record that a run keeps in the store.
 
@@ -146,7 +146,7 @@ def is_same_run(own: Heartbeat, other: Heartbeat) -> bool:
     return queued_again or are_of_one_run(own.run, other.run)
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class OtherRuns:
     """The result of reading all heartbeats.
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
 from enum import IntEnum
 from typing import NamedTuple, TypeAlias
+
+from taskgraph.frozen import frozen
 
 
 class Heard(IntEnum):
@@ -112,7 +113,7 @@ class LocalView(NamedTuple):
     has_left: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Meet:
     """Wait for all ranks, and report the tally to `StepsMember.met`. All of them must name the same place."""
 
@@ -120,24 +121,24 @@ class Meet:
     vote: StepsVote
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class ShareGaps:
     """Exchange what is not protected with all ranks. With `may_raise`, a strict job ends with an error."""
 
     may_raise: bool = True
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class TakeState:
     """Take the state of the innermost loop, and report to `StepsMember.state_taken`."""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class ReportUnsaved:
     """Record why the state could not be taken as a gap in the protection."""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class CommitBoundary:
     """Make the state that was taken a boundary, and report to `StepsMember.committed`.
 
@@ -165,48 +166,48 @@ class CommitBoundary:
     is_current: bool
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class MeasureCost:
     """Report the time since `TakeState` to `StepsMember.cost_measured`."""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class DeliverSignal:
     """Call the program's handler of a signal if one waits, and pause the boundaries."""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Say:
     """Print a line for the user."""
 
     text: str
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class ReportStale:
     """Name the values that the code before the loop has made differently than in the first run."""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class AbandonResume:
     """Leave the files for the next launch. If all ranks have refused to resume, also put back what they removed."""
 
     is_refused: bool
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class EndCheck:
     """Write the record for ``taskgraph check``, and end the process."""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class StopJob:
     """Stop the job with a checkpoint of its last boundary. With `waits`, first wait for the other ranks to end too."""
 
     waits: bool
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class FailJob:
     """End the job with the status of the program. `is_resuming`: it had not reached the saved step."""
 
@@ -214,19 +215,19 @@ class FailJob:
     is_resuming: bool
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Refuse:
     """End the job with an error, although the program has reported none."""
 
     why: str
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class FlushFiles:
     """Complete the program's files for the last boundary."""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Finish:
     """Take the last boundary, which marks the job as finished."""
 

@@ -22,9 +22,9 @@ loop because of a signal.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
 from enum import Enum, auto
 
+from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Rank
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.loop_stride import Stride
@@ -85,7 +85,7 @@ class StepsPhase(Enum):
     OVER = auto()
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class StepsOptions:
     """The options of a job that bear on its boundaries. They are equal on all ranks.
 

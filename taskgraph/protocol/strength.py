@@ -13,8 +13,8 @@ import heapq
 import itertools
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
 
+from taskgraph.frozen import frozen
 from taskgraph.protocol.placement import without_node
 from taskgraph.protocol.pulse import Pulse
 
@@ -22,7 +22,7 @@ SUSPECT = 3
 """After so many deaths on a host, a spare one takes its place."""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Plan:
     """Where the ranks of an attempt run.
 

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Any
 
 from taskgraph.errors import CheckpointDamaged
+from taskgraph.frozen import frozen
 from taskgraph.protocol import typed_json
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frozen(kw_only=True)
 class Summary:
     """Where a task of a loop program is.
 

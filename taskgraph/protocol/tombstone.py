@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
 from enum import Enum
 from itertools import starmap
 from typing import NamedTuple
 
+from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Rank, TaskId
 from taskgraph.protocol.task_ranges import tasks_of, to_ranges
 
@@ -46,7 +46,7 @@ class RunningCode(NamedTuple):
     epoch: Epoch
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Tombstone:
     """The permanent record that ranks are dead.
 

@@ -14,10 +14,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, field, replace
 from enum import IntEnum
 from typing import NamedTuple
 
+from taskgraph.frozen import frozen
 from taskgraph.protocol.paths import differing, listed, matches, outermost
 
 Facts = Mapping[str, str]
@@ -97,7 +98,7 @@ def changes(then: Facts, now: Facts) -> str:
     return f"{listed(names)} {'has' if len(names) == 1 else 'have'} changed" if names else ""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class CheckResult:
     """The outcome of ``taskgraph check``, as it is stored beside the checkpoints.
 
@@ -139,7 +140,7 @@ class CheckResult:
             return None
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class ResumeEvidence:
     """What one rank knows about the resumes of its job.
 

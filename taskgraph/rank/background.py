@@ -10,11 +10,9 @@ import time
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from taskgraph.checkpoints.gate import Gate
-from taskgraph.checkpoints.live_writer import LiveWriter
-from taskgraph.checkpoints.writer import CheckpointThread
 from taskgraph.engine.host.roster import leave
 from taskgraph.engine.host.stacks import StacksOnRequest, stacks_on_demand
 from taskgraph.engine.keeper.guard import KeeperGuard
@@ -55,6 +53,10 @@ from taskgraph.system.host_directory import HostDir
 from taskgraph.system.rank_status import RankStatusTable
 from taskgraph.watch.recorder import Sources
 from taskgraph.watch.timeline import Recovered, Timeline
+
+if TYPE_CHECKING:
+    from taskgraph.checkpoints.live_writer import LiveWriter
+    from taskgraph.checkpoints.writer import CheckpointThread
 
 log = logging.getLogger(__name__)
 

@@ -37,12 +37,12 @@ from taskgraph.protocol.ending import status_for_launcher
 from taskgraph.rank.refusal import is_first_to_print, print_refusals_once
 from taskgraph.system.host_directory import HostDir
 from taskgraph.system.launcher import detect, launchers, rank_in, survives
-from taskgraph.system.mpi_files import own_segments, remove_own_segments
+from taskgraph.system.mpi_files import own_segments, pmix_library, remove_own_segments
 from taskgraph.system.mpi_finalize import finalize_if_asked, never_finalize
 from taskgraph.system.processes import Process, open_pidfd
 from taskgraph.system.supervised import SupervisedAttempt
 from taskgraph.system.waiter import fork as waiter
-from taskgraph.system.waiter.pmix import announce_own_death
+from taskgraph.system.waiter.pmix import PmixClient
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -289,7 +289,8 @@ def fail_launch(status: int) -> NoReturn:
         with suppress(RuntimeError, OSError):  # `MPI.Exception` is a RuntimeError
             _exit.finished.communicator.Revoke()
             time.sleep(READ_S)
-            announce_own_death()
+            if (library := pmix_library()) is not None:
+                PmixClient(library).announce_death()
     time.sleep(READ_S)
     _exit_at_once(status)
 

@@ -7,6 +7,7 @@ error on its own would leave the others waiting in the next collective. So the s
 
 from __future__ import annotations
 
+import gc
 import itertools
 import logging
 import os
@@ -24,9 +25,6 @@ from taskgraph._native.exit_guard import exit_on_demand
 from taskgraph.checkpoints.catalog import CheckpointCatalog, ResumePoint
 from taskgraph.checkpoints.gate import Gate
 from taskgraph.checkpoints.heartbeat import HeartbeatWriter, open_heartbeat
-from taskgraph.checkpoints.rounds import CheckpointRounds
-from taskgraph.checkpoints.task_files import TaskFiles
-from taskgraph.checkpoints.writer import CheckpointThread
 from taskgraph.config import Config
 from taskgraph.engine.host.left_snapshots import RescueOrder
 from taskgraph.engine.host.roster import leave
@@ -37,6 +35,7 @@ from taskgraph.engine.worker.worker import Worker
 from taskgraph.etcd.access import EtcdAccess
 from taskgraph.etcd.board import EtcdBoard
 from taskgraph.etcd.client import EtcdCoordinator
+from taskgraph.garbage import while_importing
 from taskgraph.ids import Host, TaskId
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import Ending, JobEnded
@@ -62,7 +61,6 @@ from taskgraph.rank.exit import (
 )
 from taskgraph.rank.main_rank import MainRank
 from taskgraph.rank.observer import Observer
-from taskgraph.rank.probes.install import probe
 from taskgraph.rank.start.etcd import find_etcd
 from taskgraph.rank.start.handover import hand_over
 from taskgraph.rank.start.late import naming_late_ranks
@@ -100,6 +98,9 @@ from taskgraph.watch.record_place import RecordPlace
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
+
+    from taskgraph.checkpoints.task_files import TaskFiles
+    from taskgraph.checkpoints.writer import CheckpointThread
 
 log = logging.getLogger(__name__)
 
@@ -170,6 +171,8 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
             launch_id = SWEEPERS.agree(communicator, definition.config, site)
             directory, inherited = prepare_host(communicator, definition.config, site, launch_id)
             until_keeper.close()  # from now on the keeper cleans up
+            if job:  # while the keeper starts. Even a small job leaves descriptors in reference cycles
+                gc.collect()
             try:
                 return _run(definition, observer, communicator, site, directory, inherited, threads)
             except StartFailed:
@@ -280,6 +283,8 @@ def _run(
     """Complete the start on a prepared host, run the job, and return its status."""
     config = definition.config
     if config.faults or config.proof is not None:
+        from taskgraph.rank.probes.install import probe
+
         together(communicator, lambda: probe(config, site, directory))
     if config.record is not None:  # report a bad path now, not when the job has finished
         together(communicator, partial(RecordPlace.at, config.record, config.name))
@@ -403,6 +408,11 @@ def _checkpointing(
 ) -> tuple[TaskFiles | None, CheckpointThread | None]:
     if heartbeat is None:
         return None, None
+    with while_importing():
+        from taskgraph.checkpoints.rounds import CheckpointRounds
+        from taskgraph.checkpoints.task_files import TaskFiles
+        from taskgraph.checkpoints.writer import CheckpointThread
+
     config, store = definition.config, heartbeat.store
     shared.slots.room += 1  # for the snapshot that is held back while a checkpoint is written from it
     files = TaskFiles(store, shared.slots, config.num_tasks)
@@ -530,9 +540,8 @@ def _leave(
 ) -> int:
     """Choose the main rank, and return the status. After a loss or a failure, the process exits without MPI."""
     survived = background.has_lost
+    worker.close(has_failed=bool(ending.message) or survived)
     if not ending.message and not survived:
-        worker.close()
-
         # A rank may have died so late that no tombstone was written. Under ULFM the launcher lets the others run on,
         # and they would hang in MPI_Finalize. The barrier fails instead.
         survived = survives(os.environ) and not final_barrier(communicator)

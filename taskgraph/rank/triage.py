@@ -6,8 +6,8 @@ import logging
 import os
 import signal
 from collections.abc import Callable
-from dataclasses import dataclass
 
+from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Rank, TaskId
 from taskgraph.protocol.ending import Ending
 from taskgraph.rank.error_ending import ending_of_error
@@ -16,7 +16,7 @@ from taskgraph.rank.exit import exit_forked_child
 log = logging.getLogger(__name__)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frozen(kw_only=True)
 class Triage:
     """The first look at an exception on one rank.
 

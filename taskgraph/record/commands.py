@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Literal, TypeAlias
+
+from taskgraph.frozen import frozen
 
 Verb: TypeAlias = Literal["watch", "save", "stop", "stacks"]
 
@@ -12,7 +13,7 @@ WATCHED_S = 20.0
 STOPPED_BY_USER = "'taskgraph stop' was called"
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Answer:
     """The answer to any command but ``"watch"``.
 

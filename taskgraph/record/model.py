@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from itertools import pairwise, takewhile
 from typing import Literal, NamedTuple, TypeAlias
 
+from taskgraph.frozen import frozen
 from taskgraph.ids import Host, Rank, TaskId
 from taskgraph.protocol.pulse import JobPosition
 
@@ -24,7 +25,7 @@ RECENT_S = 30.0
 """What counts as recent, in seconds."""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Times:
     """Seconds by what they were spent on.
 
@@ -64,7 +65,7 @@ class Times:
         )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frozen(kw_only=True)
 class RankRecord:
     """One rank. After a relaunch, the rank with the same number continues it.
 
@@ -105,7 +106,7 @@ class RankRecord:
         return sum(stop - start for start, stop in self.tasks)
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Point:
     """The number of steps that the job had done at some time, in all its loops. It falls where steps run again."""
 
@@ -113,7 +114,7 @@ class Point:
     steps: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frozen(kw_only=True)
 class Event:
     """Something that has happened to a run.
 
@@ -149,7 +150,7 @@ class Event:
     where: str = ""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Variable:
     """A part of the saved state: its name in the program, and its size in all the tasks that have it."""
 
@@ -158,7 +159,7 @@ class Variable:
     num_tasks: int = 1
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class TaskTime:
     """How long the processors of a graph's task have recently taken in an epoch, and on which rank."""
 
@@ -189,7 +190,7 @@ class CurvePoint(NamedTuple):
         return float(self.mean)
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Curve:
     """Some of the values that were logged under a name, the oldest first."""
 
@@ -206,7 +207,7 @@ class Curve:
         return self.points[-1]
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Carried:
     """What it takes to go on with a record: who has written it, and the totals of the runs before that one."""
 
@@ -216,7 +217,7 @@ class Carried:
     failures: int = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frozen(kw_only=True)
 class Record:
     """A run, with the runs that it has resumed from. `taskgraph.record.bounds` keeps its size flat.
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 
+from taskgraph.frozen import frozen
 from taskgraph.ids import Generation
 from taskgraph.record import bounds, curves
 from taskgraph.record.model import Channel, Curve, Event, RankRecord, TaskTime, Variable
@@ -12,7 +12,7 @@ from taskgraph.record.model import Channel, Curve, Event, RankRecord, TaskTime, 
 _MAX_REASONS = 16
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frozen(kw_only=True)
 class Status:
     """The status of some ranks. They do not fill in their tasks: the recorder has these from the decision.
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
 from statistics import median_low
 
+from taskgraph.frozen import frozen
 from taskgraph.ids import Host, Rank
 from taskgraph.record.model import RankRecord, Times
 from taskgraph.record.words import percent, several
@@ -25,7 +25,7 @@ SIGMAS = 3.6
 FEWEST_SAMPLES = 20
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Stragglers:
     """Ranks that keep the others waiting.
 

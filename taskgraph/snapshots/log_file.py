@@ -21,12 +21,13 @@ import zlib
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import field
 from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
 from taskgraph.config import Config
+from taskgraph.frozen import frozen
 from taskgraph.ids import TaskId
 from taskgraph.protocol import typed_json
 from taskgraph.snapshots.log_table import HEADER, LogTable, Row
@@ -37,7 +38,7 @@ _taken: dict[Path, tuple[str | None, str]] = {}
 """The files that earlier jobs of this program have used, with their checkpoints and names."""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Written:
     """The rows of one task that are on disk.
 

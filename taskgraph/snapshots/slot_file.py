@@ -13,7 +13,6 @@ import itertools
 import mmap
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
@@ -21,6 +20,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 from taskgraph import spelling
 from taskgraph._native.mapped_file import MappedFile
 from taskgraph.errors import UsageError
+from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Generation, TaskId
 from taskgraph.snapshots.pages import Warming, in_background, populate, provide, remove
 
@@ -39,7 +39,7 @@ _FIRST_SIZE = 1 << 20
 _LONG = 16 << 20
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Form:
     """The form of the protected state of a task: arrays of fixed sizes, then byte strings of any size.
 

@@ -10,10 +10,10 @@ import contextlib
 import os
 import shutil
 import tempfile
-from dataclasses import dataclass
 from pathlib import Path
 
 from taskgraph.errors import UsageError
+from taskgraph.frozen import frozen
 from taskgraph.system.files import write_process
 from taskgraph.system.processes import Process
 from taskgraph.system.user_directory import (
@@ -27,7 +27,7 @@ from taskgraph.system.user_directory import (
 _ETCD_BYTES = 256 << 20  # etcd allocates its write-ahead log in steps of 64 MB, and may have two files of it
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class HostDir:
     """The directory of a host, made by `create`, and the paths of the files in it."""
 

@@ -193,3 +193,8 @@ def mapped_files(process: Process | None = None) -> frozenset[str]:
     except OSError:  # the process has ended
         return frozenset()
     return frozenset(field[5].rstrip("\n") for field in fields if len(field) == 6 and field[5].startswith("/"))
+
+
+def pmix_library(process: Process | None = None) -> str | None:
+    """Return the path of the ``libpmix`` that a process has loaded, if any; None: the calling process."""
+    return next((path for path in mapped_files(process) if os.path.basename(path).startswith("libpmix")), None)

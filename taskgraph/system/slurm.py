@@ -12,10 +12,10 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass
 from enum import Enum, auto
 
 from taskgraph.errors import UsageError
+from taskgraph.frozen import frozen
 from taskgraph.system.addresses import takes_connection
 from taskgraph.system.mpi_version import Mpi
 from taskgraph.system.processes import blocked
@@ -30,7 +30,7 @@ _COUNTS = re.compile(r"(\d+)(?:\(x(\d+)\))?")
 _TEXTS_OF_USER = re.compile(r"\sJobName=.*?(?=\sUserId=\S+ GroupId=)|\s(?:Command|SubmitLine|Comment)=.*", re.DOTALL)
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Allocation:
     """The resources that Slurm has allocated to this job.
 

@@ -11,7 +11,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from os import environ
 from typing import get_args
@@ -21,6 +21,7 @@ from taskgraph.config import Config
 from taskgraph.engine.site import Site
 from taskgraph.errors import TaskgraphError
 from taskgraph.etcd.coordinator import Coordinator
+from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import STOPPED_EARLY, Ending
@@ -51,7 +52,7 @@ _RECOVERY_S = 0.05
 """How long the record waits after a recovery, in seconds. Writing it holds the GIL, which the first epoch needs."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frozen(kw_only=True)
 class Sources:
     """What a recorder knows of the job. Any thread may call the functions.
 

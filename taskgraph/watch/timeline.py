@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
-from dataclasses import dataclass
 
+from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Rank
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.tombstone import Evidence, Tombstone
@@ -17,7 +17,7 @@ from taskgraph.protocol.tombstone import Evidence, Tombstone
 log = logging.getLogger(__name__)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frozen(kw_only=True)
 class Recovered:
     """A failure from which this rank has recovered, or a move. The times of a move count from its decision.
 

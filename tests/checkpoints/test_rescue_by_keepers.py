@@ -49,6 +49,22 @@ def test_a_run_that_follows_a_killed_launcher_at_once_waits_for_the_rescue(mpiru
     assert not [path.name for path in tmp_path.glob("cells/*") if path.name.startswith(("live", "rescue"))]
 
 
+def test_a_rescue_imports_nothing(mpirun, tmp_path):
+    job = mpirun.start(GRAPH, ranks=1, args=[10_000, 100], env=options(tmp_path) | {"PYTHONPROFILEIMPORTTIME": "1"})
+    job.wait_for_line("^epoch 1$", LIMIT_S)
+    hosts = all_directories(shared_memory())
+    directory = next(one for one, spec in hosts if job.pid in [launcher.pid for launcher in spec.launcher])
+    with open(directory.log) as log:
+        for epoch in range(2, 600):
+            job.wait_for_line(f"^epoch {epoch}$", LIMIT_S)
+            if "ready for a rescue" in directory.log.read_text():
+                break
+        job.kill()
+        job.finish(LIMIT_S, settle_s=30)
+        afterwards = log.read().partition("ready for a rescue")[2]
+    assert "is complete" in afterwards and "import time:" not in afterwards, afterwards
+
+
 def test_the_backups_stand_in_for_the_first_host(mpirun, tmp_path):
     env = options(tmp_path, backups=1, ranks_per_host=1, name=f"cells{os.getpid()}")
     first = mpirun.start(GRAPH, ranks=3, args=[EPOCHS, 300], env=env)

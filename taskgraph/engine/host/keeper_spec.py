@@ -5,10 +5,10 @@ from __future__ import annotations
 import hashlib
 import os
 import sys
-from dataclasses import dataclass
 from typing import Literal
 
 from taskgraph.config import Placement
+from taskgraph.frozen import frozen
 from taskgraph.ids import Host, Rank
 from taskgraph.program_needs import OF_RUN, ProgramNeeds
 from taskgraph.protocol import typed_json
@@ -24,7 +24,7 @@ def program_id(job: str) -> str:
     return hashlib.sha256(os.fsencode("\0".join(words))).hexdigest()[:16]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frozen(kw_only=True)
 class KeeperSpec:
     """The configuration of one keeper.
 

@@ -6,8 +6,8 @@ Keepers and the supervisor read this too, so it imports nothing that needs NumPy
 from __future__ import annotations
 
 from contextlib import closing, suppress
-from dataclasses import dataclass
 
+from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Host
 from taskgraph.protocol import typed_json
 from taskgraph.protocol.attempts import first_generation
@@ -21,8 +21,12 @@ from taskgraph.system.files import write_atomically
 from taskgraph.system.host_directory import HostDir
 from taskgraph.system.rank_status import RankStatusTable
 
+PREPARE_RESCUE_S = 3.0
+"""When keepers and sweepers import the code of the rescue, in seconds. Until then they would slow the start of the job,
+which has hardly any work to lose."""
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+
+@frozen(kw_only=True)
 class RescueOrder:
     """What a process without the program needs to write the snapshots of a host into a checkpoint.
 

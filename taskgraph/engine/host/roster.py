@@ -10,10 +10,10 @@ import contextlib
 import json
 import os
 from collections.abc import Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
 from taskgraph.errors import UsageError
+from taskgraph.frozen import frozen
 from taskgraph.system.files import write_process
 from taskgraph.system.host_directory import HostDir
 from taskgraph.system.mpi_files import LeftFile
@@ -22,7 +22,7 @@ from taskgraph.system.processes import Process
 _LEFT = ".left"
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class RosterEntry:
     """One rank of the host.
 

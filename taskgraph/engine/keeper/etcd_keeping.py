@@ -13,7 +13,7 @@ import logging
 import math
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from taskgraph.errors import CoordinatorError, UsageError
@@ -56,7 +56,7 @@ class EtcdKeeping:
         """Whether this keeper holds the lock, so that it runs the etcd."""
         return self._lock is not None
 
-    def begin(self, addresses: Sequence[str] = ()) -> EtcdAccess:
+    def begin(self, addresses: Sequence[str] = (), meanwhile: Callable[[], object] = lambda: None) -> EtcdAccess:
         """Start etcd, on its data if there are any, and return how to connect to it.
 
         Parameters
@@ -64,6 +64,8 @@ class EtcdKeeping:
         addresses
             The addresses at which other machines connect, with certificates. Empty: only this machine connects,
             without.
+        meanwhile
+            Called while a new etcd starts.
 
         Raises
         ------
@@ -79,7 +81,13 @@ class EtcdKeeping:
             if server is None:
                 raise UsageError(f"{self._data} is in use: another keeper of this machine runs the etcd of this run")
             return server.access()
-        return self._run(self._recorded(), LONGEST_START_S, addresses).access()
+        if (server := self._recorded()) is not None:
+            server = server.restart(LONGEST_START_S, ends_with_parent=True)
+        else:
+            server = etcd_server.start(
+                self._data, LONGEST_START_S, addresses=addresses, ends_with_parent=True, meanwhile=meanwhile
+            )
+        return self._adopt(server).access()
 
     def poll(self) -> Process | None:
         """Check that etcd runs. Restart it if it has ended, and take it over if its keeper has ended.
@@ -98,7 +106,7 @@ class EtcdKeeping:
             return None
         log.warning("the etcd of this job has exited: restarting it with its existing data")
         try:
-            return self._run(server, self._restart_s, ()).process
+            return self._adopt(server.restart(self._restart_s, ends_with_parent=True)).process
         except (CoordinatorError, UsageError) as error:
             log.error("the etcd of this job failed to restart: %s", error)
             self._not_before = time.monotonic() + _PAUSE_S
@@ -141,14 +149,10 @@ class EtcdKeeping:
         self._lock = locked
         return True
 
-    def _run(self, server: EtcdServer | None, timeout_s: float, addresses: Sequence[str]) -> EtcdServer:
-        if server is None:
-            self._server = etcd_server.start(self._data, timeout_s, addresses=addresses, ends_with_parent=True)
-        else:
-            self._server = server.restart(timeout_s, ends_with_parent=True)
-        fields = [self._server.pid, self._server.start_time, self._server.endpoint, self._server.directory]
-        write_atomically(self._record, json.dumps(fields))
-        return self._server
+    def _adopt(self, server: EtcdServer) -> EtcdServer:
+        self._server = server
+        write_atomically(self._record, json.dumps([server.pid, server.start_time, server.endpoint, server.directory]))
+        return server
 
     def _recorded(self) -> EtcdServer | None:
         """Return the etcd that was last started on these data, by any keeper."""

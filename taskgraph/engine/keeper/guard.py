@@ -165,4 +165,5 @@ def _spawn(directory: HostDir) -> None:
 def _environment() -> dict[str, str]:
     environment = {name: value for name, value in os.environ.items() if not name.startswith(LAUNCHERS_OWN)}
     environment["GRPC_ENABLE_FORK_SUPPORT"] = "0"  # the keeper starts etcd processes while threads of gRPC run
+    environment["OPENBLAS_NUM_THREADS"] = "1"  # it imports NumPy for a rescue, but never computes
     return environment

@@ -17,13 +17,15 @@ import logging
 import os
 import signal
 import tempfile
+import threading
 import time
 from functools import partial
 from importlib import import_module
+from typing import TYPE_CHECKING
 
 from taskgraph._native.exit_guard import demand_exit
 from taskgraph.engine.host.keeper_spec import KeeperSpec
-from taskgraph.engine.host.left_snapshots import RescueOrder
+from taskgraph.engine.host.left_snapshots import PREPARE_RESCUE_S, RescueOrder
 from taskgraph.engine.host.stale_runs import remove_dead_siblings, remove_left_by_launcher, remove_stale_runs
 from taskgraph.engine.keeper.departure_watch import DepartureWatch
 from taskgraph.engine.keeper.etcd_keeping import EtcdKeeping
@@ -39,6 +41,7 @@ from taskgraph.engine.sidecar.periodic import HostLease
 from taskgraph.engine.sidecar.recovery import Recovery
 from taskgraph.engine.sidecar.sidecar import Sidecar
 from taskgraph.errors import TaskgraphError, UsageError
+from taskgraph.etcd import bridge as etcd_bridge
 from taskgraph.etcd.access import EtcdAccess
 from taskgraph.etcd.coordinator import Coordinator
 from taskgraph.garbage import while_importing
@@ -57,6 +60,9 @@ from taskgraph.system.host_directory import HostDir
 from taskgraph.system.mpi_files import remove_empty_sessions, remove_lone_segments
 from taskgraph.system.processes import Process, alive, kill, kill_group
 from taskgraph.system.rank_status import OVER, RankStatusTable
+
+if TYPE_CHECKING:
+    from taskgraph.engine.host.rescue import Rescue
 
 log = logging.getLogger(__name__)
 
@@ -109,8 +115,9 @@ class Keeper:
                 remove_stale_runs(self._directory.base)
         remove_empty_sessions(tempfile.gettempdir())
         remove_lone_segments()
-        with while_importing():
-            import_module("taskgraph.etcd.client")  # only now: importing gRPC takes longer than starting an etcd
+        _import_client()
+        if self._spec.writes_checkpoints:
+            threading.Thread(target=self._prepare_rescue, name="taskgraph-rescue", daemon=True).start()
         with contextlib.suppress(OSError):  # the directory is gone or full
             write_atomically(self._directory.keeper_ready, "")
         for _ in range(_MOST_BUGS):
@@ -322,7 +329,7 @@ class Keeper:
         Write how to connect to it, or why it does not start, to the host's directory.
         """
         try:
-            access = etcd.begin(own_addresses() if self._spec.several_machines else ())
+            access = etcd.begin(own_addresses() if self._spec.several_machines else (), meanwhile=_import_client)
             write_atomically(self._directory.etcd_access, access.encode())
         except TaskgraphError as error:
             log.error("the job's etcd failed to start: %s", error)
@@ -415,14 +422,23 @@ class Keeper:
         # The ranks of a job that has finished may have been killed before its final checkpoint was complete.
         return self._ending.is_cut_short or (not self._ending.message and self._spec.writes_checkpoints)
 
+    def _prepare_rescue(self) -> None:
+        """Import all that a rescue needs, because the file system of the installation may be what ends the job."""
+        order = None
+        with contextlib.suppress(TaskgraphError, OSError):  # the rescue reports it
+            while order is None:
+                time.sleep(PREPARE_RESCUE_S)
+                order = RescueOrder.found_in(self._directory)
+            if not self._directory.sweeper.exists():
+                _rescue_of(self._directory, order).has_finished()  # a store imports more at its first request
+                log.info("ready for a rescue")
+
     def _rescue(self) -> None:
         if self._has_rescued or (order := RescueOrder.found_in(self._directory)) is None:
             return
         self._has_rescued = True  # a bug in the rescue must not prevent the clean-up
-        with while_importing():
-            from taskgraph.engine.host.rescue import Rescue  # it needs NumPy, and most jobs need no rescue
         try:
-            if (rescue := Rescue(self._directory, order)).wait_for_end():
+            if (rescue := _rescue_of(self._directory, order)).wait_for_end():
                 rescue.write()
         except (TaskgraphError, OSError) as error:
             log.warning("the last snapshots could not be saved: %s", error)
@@ -449,6 +465,20 @@ class Keeper:
             remove_left_by_launcher(self._host.files)
         elif self._spec.attempt is not None:  # the supervisor may still have to kill the launcher
             self._spec.attempt.leaves(self._directory.path.name, self._host.files)
+
+
+def _import_client() -> None:
+    """Import gRPC and protobuf. That takes as long as the start of etcd, so the two overlap."""
+    with while_importing():
+        import_module("taskgraph.etcd.client")
+        etcd_bridge.load()
+
+
+def _rescue_of(directory: HostDir, order: RescueOrder) -> Rescue:
+    with while_importing():
+        from taskgraph.engine.host.rescue import Rescue  # it needs NumPy, and the store's library
+
+        return Rescue(directory, order)
 
 
 def keep(path: str) -> None:

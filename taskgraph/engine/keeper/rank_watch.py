@@ -13,9 +13,9 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
 
 from taskgraph.engine.host.roster import RosterEntry
+from taskgraph.frozen import frozen
 from taskgraph.protocol.tombstone import STOPPED_S, Evidence
 from taskgraph.system.process_handle import ProcessExit, ProcessHandle, killed_for_memory
 from taskgraph.system.processes import Condition, Process, clock_of_machine, condition
@@ -27,7 +27,7 @@ _POLL_S = 0.1
 _POLL_PER_RANK_S = 0.001
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Death:
     """The death of a rank.
 

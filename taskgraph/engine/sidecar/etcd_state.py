@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
+from taskgraph.frozen import frozen
 from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.outage import gives_up
 from taskgraph.system.once import shared_logger
@@ -19,7 +18,7 @@ end is killed."""
 WIPED = "etcd has lost the keys of this run: it was wiped, or restored from an older state"
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Patience:
     """How long a sidecar waits for etcd.
 

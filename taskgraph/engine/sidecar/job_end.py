@@ -20,6 +20,7 @@ from typing import TypeAlias
 from taskgraph.engine.sidecar.etcd_state import WIPED, EtcdState
 from taskgraph.errors import CoordinatorError, CoordinatorUnreachable, RunWiped
 from taskgraph.etcd.coordinator import Coordinator, Deleted, KeyEvent, Put, Resync
+from taskgraph.frozen import frozen
 from taskgraph.ids import Host, SidecarId
 from taskgraph.protocol import etcd_keys
 from taskgraph.protocol.ending import Ending
@@ -39,17 +40,17 @@ class EndState(Enum):
     """An ending was delivered."""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class RunIsOurs:
     """The key ``run`` names our run."""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class RunIsAbsent:
     """There is no key ``run``."""
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class RunIsAnothers:
     """The key ``run`` names another run."""
 
@@ -61,21 +62,21 @@ class RunIsAnothers:
         return Ending(status=1, message=f"another run of this job has taken over its name (run {self.attempt_id})")
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class StatusSeen:
     """The key ``status`` has a value."""
 
     ending: Ending
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class EndRequested:
     """Code in this process requests this end of the job."""
 
     ending: Ending
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class SidecarFailed:
     """The sidecar itself cannot go on."""
 

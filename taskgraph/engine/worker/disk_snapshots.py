@@ -6,10 +6,10 @@ import logging
 import math
 import time
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from taskgraph import trace
 from taskgraph.checkpoints.blocks import Memory
-from taskgraph.checkpoints.live_writer import LiveWriter
 from taskgraph.checkpoints.loan import LentTask, borrowed
 from taskgraph.config import Config
 from taskgraph.engine.worker.control import Control
@@ -26,6 +26,9 @@ from taskgraph.protocol.snapshot_plan import Vote
 from taskgraph.record.activity import counts_as
 from taskgraph.snapshots.replicas import Replicas
 from taskgraph.system.transport import Transport
+
+if TYPE_CHECKING:
+    from taskgraph.checkpoints.live_writer import LiveWriter
 
 log = logging.getLogger(__name__)
 

@@ -11,6 +11,7 @@ from functools import cached_property, partial
 
 from taskgraph.config import variable_of
 from taskgraph.errors import UsageError
+from taskgraph.frozen import frozen
 from taskgraph.launch.batch_hosts import hosts_of_environment
 from taskgraph.launch.hostfile import HostOptions
 from taskgraph.launch.hosts import Hosts, ListedHosts, ThisMachine, is_this_machine, keeping_last, living_hosts
@@ -32,7 +33,7 @@ from taskgraph.system.thread_variables import OPENMP, SUPPLIED, count_in, count_
 _SPREADS = re.compile(r"map-by (node|ppr)|bynode|pernode|npersocket|ppn|perhost|(^| )-N ", re.IGNORECASE)
 
 
-@dataclass(frozen=True, slots=True)
+@frozen
 class Command:
     """How to start an attempt.
 

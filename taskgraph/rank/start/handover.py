@@ -24,11 +24,11 @@ def hand_over(
     communicator: Intracomm, decision: Decision, directory: HostDir
 ) -> tuple[Decision, dict[TaskId, HandedOver]]:
     """Return the first decision of an attempt, and the snapshots that this rank has received. All ranks call this."""
-    from mpi4py.util import pkl5  # a snapshot may have more than 2 GB
-
     decision, senders = handovers(decision)
     if not senders:
         return decision, {}
+    from mpi4py.util import pkl5  # a snapshot may have more than 2 GB
+
     large, rank, slots = pkl5.Intracomm(communicator), communicator.rank, SlotDir.open(directory.slots)
     # A rank that waited for its receiver would hold up its own sender, and so on through the whole job.
     own = [task for task, sender in senders.items() if sender == rank]

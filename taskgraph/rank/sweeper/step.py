@@ -9,9 +9,10 @@ import subprocess
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import field, replace
 from pathlib import Path
 
+from taskgraph.frozen import frozen
 from taskgraph.notices import notice
 from taskgraph.protocol import typed_json
 from taskgraph.system import slurm
@@ -29,7 +30,7 @@ _NOT_FOR_SWEEPERS = re.compile(
 """srun would take most of Slurm's variables for options, and they describe the step of the ranks."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@frozen(kw_only=True)
 class SweeperSpec:
     """The configuration of the sweepers of one launch, or of all attempts of a supervisor.
 

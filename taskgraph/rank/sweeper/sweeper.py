@@ -19,7 +19,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from taskgraph.engine.host.keeper_spec import KeeperSpec
-from taskgraph.engine.host.left_snapshots import RescueOrder
+from taskgraph.engine.host.left_snapshots import PREPARE_RESCUE_S, RescueOrder
 from taskgraph.engine.host.roster import read_roster
 from taskgraph.engine.host.stale_runs import remove_stale_runs
 from taskgraph.engine.keeper.guard import find_keepers
@@ -40,8 +40,6 @@ if TYPE_CHECKING:
 _LOOK_S = 0.2
 _IDLE_S = 1.0
 """How often it looks while ranks compute on the same cores, in seconds. The end of the launch wakes it at once."""
-_IMPORT_S = 3.0
-"""When the code of the rescue is imported, in seconds: after the start of the job, and before time is short."""
 _LEAVE_S = 5.0
 """How long the processes of a job that has ended in order may take to clean up, in seconds."""
 _HOLD_S = 3600.0
@@ -116,7 +114,7 @@ class Sweeper:
         return self._supervisor_has_left if self._launcher is None else not alive(self._launcher)
 
     def _wait_for_end_of_launch(self) -> None:
-        import_at = time.monotonic() + _IMPORT_S
+        import_at = time.monotonic() + PREPARE_RESCUE_S
         while not self._launch_has_ended() and not self._batch_job_ends():
             directories = self._own_directories()
             if time.monotonic() > import_at:

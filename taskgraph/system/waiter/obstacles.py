@@ -17,10 +17,9 @@ from pathlib import Path
 from taskgraph.config import from_environment, variable_of
 from taskgraph.system.driver_source import shows_steps, shows_tasks
 from taskgraph.system.launcher import ULFM, Obstacle, survives
-from taskgraph.system.mpi_files import mapped_files
+from taskgraph.system.mpi_files import pmix_library
 from taskgraph.system.network import fast_devices, forced_transport, lost_to_ulfm
 from taskgraph.system.processes import Condition, Process, read_stat
-from taskgraph.system.waiter.pmix import library_among
 
 
 def _too_late(what: str) -> Obstacle:
@@ -92,7 +91,7 @@ def pmix_of(launcher: Process) -> str | None:
         program = Path(f"/proc/{launcher.pid}/exe").readlink()
         places = [*program.parents, *Path(os.environ.get("OMPI_LIBDIR_LOC", "/")).parents]
         if any((place / _ULFM_SETTINGS).exists() for place in places):
-            return library_among(mapped_files(launcher))
+            return pmix_library(launcher)
     return None
 
 

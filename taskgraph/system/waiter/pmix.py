@@ -8,10 +8,6 @@ https://github.com/openpmix/openpmix/blob/v5.0.10/src/client/pmix_client.c#L665
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Iterable
-from pathlib import Path
-
-from taskgraph.system.mpi_files import mapped_files
 
 # These are fixed by the PMIx standard.
 # https://github.com/openpmix/openpmix/blob/v5.0.10/include/pmix_common.h.in
@@ -73,14 +69,3 @@ class PmixClient:
     def _call(self, function: str, *arguments: object) -> None:
         if (status := getattr(self._library, function)(*arguments)) not in (0, _OPERATION_SUCCEEDED):
             raise OSError(f"{function} returned {status}")
-
-
-def library_among(files: Iterable[str]) -> str | None:
-    """Return the path of ``libpmix`` among the files that a process has mapped, or None."""
-    return next((path for path in files if Path(path).name.startswith("libpmix")), None)
-
-
-def announce_own_death() -> None:
-    """Make the MPI of all other ranks treat this rank as dead. Raises OSError like `PmixClient`."""
-    if (library := library_among(mapped_files())) is not None:
-        PmixClient(library).announce_death()
