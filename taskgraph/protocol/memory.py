@@ -151,7 +151,7 @@ class Footprint:
 
     def encode(self) -> bytes:
         """Return the value of the key ``footprint``. Each sidecar gets it, so it is compressed."""
-        fields = {name: getattr(self, name) for name in self.__slots__} | {"sizes": counted(self.sizes)}
+        fields = {name: getattr(self, name) for name in self.__dataclass_fields__} | {"sizes": counted(self.sizes)}
         return zlib.compress(json.dumps(fields, separators=(",", ":")).encode())
 
     @classmethod

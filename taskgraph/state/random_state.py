@@ -112,7 +112,7 @@ def _watch_numpy(generator: Any) -> _Watched:
             (ctypes.c_char * 0)(), lambda: None, np.random.get_state, np.random.set_state, lambda state: True
         )
     memory = (ctypes.c_uint32 * 625).from_address(generator.ctypes.state_address)
-    words = np.frombuffer(memory, np.uint32)
+    words = np.asarray(memory)
 
     def write(state: Any) -> None:
         words[:624], words[624] = state[1], state[2]
