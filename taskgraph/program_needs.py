@@ -40,8 +40,9 @@ class ProgramNeeds:
         number of tasks, and their times say nothing about the load.
     declines_replacement
         Whether the job keeps its remaining ranks after a death, since they have work under way that no snapshot holds.
-    repeats_its_end
-        Whether a job without a number of epochs ends again by itself if it resumes from its final state.
+    returns_from_exit
+        Whether ``exit`` alone makes the results of a final state. Otherwise the program runs on from there, and ends
+        again by itself.
     """
 
     recovers_in_place: bool = True
@@ -56,9 +57,11 @@ class ProgramNeeds:
     redivides_state: bool = False
     has_task_per_rank: bool = False
     declines_replacement: bool = False
-    repeats_its_end: bool = False
+    returns_from_exit: bool = False
 
 
-OF_GRAPHS = ProgramNeeds(may_call_mpi=False, gathers_results=True, sorts_log_names=True, saves_process=False)
+OF_GRAPHS = ProgramNeeds(
+    may_call_mpi=False, gathers_results=True, sorts_log_names=True, saves_process=False, returns_from_exit=True
+)
 OF_RUN = ProgramNeeds(has_task_threads=True)
 OF_STEPS = ProgramNeeds(recovers_in_place=False, has_own_messages=True, calls_engine=True)

@@ -6,6 +6,7 @@ import gc
 import os
 import random
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
 from pathlib import Path
 
 import numpy as np
@@ -19,6 +20,7 @@ from taskgraph.system import thread_variables
 from taskgraph.system.processes import clock_of_machine, descendants
 from taskgraph.testing import spmd
 from tests import selection
+from tests.forked import ForkServer
 
 HAS_FIXED_SEEDS = os.environ.get("SEEDS") != "random"
 
@@ -115,11 +117,24 @@ def mpirun() -> Iterator[Jobs]:
     assert not left, "the test left behind: " + "; ".join(left)
 
 
+@pytest.fixture(scope="session")
+def forked() -> Iterator[ForkServer]:
+    """Run scripts of one process, without the time that Python and its imports take."""
+    with closing(ForkServer()) as server:
+        yield server
+
+
 @pytest.fixture(autouse=True)
 def no_files_of_other_tests() -> None:
     """Let each test stand for a new script. The files that earlier ones have opened would count as its inputs."""
     audit._read.clear()
     audit._overwritten.clear()
+
+
+@pytest.fixture(autouse=True)
+def as_in_a_notebook(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a test start a job again with other values, which then count as an edit and not as another trial."""
+    monkeypatch.setattr("taskgraph.system.invocation.is_interactive", lambda: True)
 
 
 @pytest.fixture(autouse=True)

@@ -7,22 +7,22 @@ access is repeated for a while, and then the run ends. Only damage lets a run pa
 from __future__ import annotations
 
 import logging
-import shlex
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
-from dataclasses import field
+from dataclasses import field, replace
 from typing import TypeVar
 
-from taskgraph.checkpoints.inputs import ARGUMENTS, command_line, differences, is_only_longer
+from taskgraph.checkpoints.comparison import compare_options, has_usable_tasks
 from taskgraph.checkpoints.reading import read_summary
 from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.config import Config
-from taskgraph.errors import CheckpointDamaged, CheckpointTooNew, CheckpointUnavailable, UsageError
+from taskgraph.errors import CheckpointDamaged, CheckpointError, CheckpointTooNew, CheckpointUnavailable, UsageError
 from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.protocol.attempts import are_of_one_run
-from taskgraph.protocol.checkpoints import Manifest, Name, in_order, inputs_of, is_extended
+from taskgraph.protocol.checkpoints import Manifest, Name, in_order
+from taskgraph.protocol.stored_jobs import StartAction, StartVerdict, StoredJob, decide
 
 log = logging.getLogger(__name__)
 
@@ -30,15 +30,13 @@ T = TypeVar("T")
 
 LIST_S = 60.0
 """How long the store may take to list its contents, in seconds."""
-_NAMED = 5
-"""How many differences an error message names."""
 _SLOWEST = 1 << 20
 """The lowest accepted read rate of a store, in bytes per second."""
 
 
 @frozen
 class Candidates:
-    """The checkpoints of unfinished work.
+    """The checkpoints that a job may start from.
 
     Attributes
     ----------
@@ -46,16 +44,25 @@ class Candidates:
         Those to try, the best first.
     damaged
         Those whose manifests are damaged, each with the reason.
-    is_extended
-        Whether the first one is the final state of a job that now goes further.
+    verdict
+        What the job does with the first one.
     is_repeated
         Whether an earlier attempt of this run has finished the job.
     """
 
     manifests: tuple[Manifest, ...] = ()
     damaged: Mapping[Name, str] = field(default_factory=dict)
-    is_extended: bool = False
+    verdict: StartVerdict = field(default_factory=StartVerdict)
     is_repeated: bool = False
+
+    @property
+    def otherwise(self) -> StartVerdict:
+        """The verdict if none of the checkpoints can be used."""
+        return StartVerdict(why="its checkpoints are damaged") if self.manifests else self.verdict
+
+    def lost_with(self, useless: Mapping[Name, str]) -> Mapping[Name, str]:
+        """Return the unfinished work that a fresh start would abandon, given the checkpoints with damaged files."""
+        return self.damaged if self.verdict.action is StartAction.RETURN else {**self.damaged, **useless}
 
 
 def allow_fresh_start(
@@ -100,136 +107,79 @@ def refuse_too_new(store: CheckpointStore, too_new: Mapping[Name, str], instead:
         )
 
 
-def candidates(store: CheckpointStore, config: Config, again: str | None = None) -> Candidates:
+def candidates(
+    store: CheckpointStore,
+    config: Config,
+    again: str | None = None,
+    compare: Callable[[StoredJob], StoredJob] = lambda job: job,
+) -> Candidates:
     """Return the checkpoints to try. Warn of those that cannot be used.
 
     Parameters
     ----------
     again
         The attempt, if it is not the first of its run. It always resumes from the checkpoints of the earlier ones.
+    compare
+        Adds what the kind of program knows to the comparison with a stored job.
 
     Raises
     ------
     UsageError
-        The best checkpoint has another number of tasks or other inputs, or lies beyond the last epoch of this job.
+        The job refuses its stored run.
     CheckpointError
         The store cannot be read, or has unfinished work in an unknown format.
     """
     if config.resume == "never" and again is None:
-        return Candidates()
-    found = ask(store, store.survey)
-    manifests = [one for one in found.complete if again is not None and are_of_one_run(one.name.run, again)]
-    is_repeated = any(one.origin in found.finished for one in manifests)
-    if not manifests and config.resume != "never":  # else other runs have written the rest, before or in the meantime
-        manifests = list(found.complete)
+        try:
+            found = within(LIST_S, store.survey, f"{store.url} did not respond")
+        except CheckpointError:  # such a job does not depend on the store
+            return Candidates()
+        found = replace(found, damaged={}, too_new={}, incomplete=())
+    else:
+        found = ask(store, store.survey)
+    own = [one for one in found.complete if again is not None and are_of_one_run(one.name.run, again)]
+    if not own and config.resume != "never":  # else other runs have written the rest, before or in the meantime
         afresh = ", or start from scratch with resume='never', which abandons the old state"
         refuse_too_new(store, found.unfinished(found.too_new), afresh)
-    complete, damaged = in_order(manifests, found.finished, config.epochs), found.unfinished(found.damaged)
-    extended = bool(complete) and is_extended(complete[0], config.epochs)
-    if not complete and config.resume == "require":
-        complete = [one for one in in_order(manifests, frozenset())[:1] if can_reopen(store, one, config)]
-        extended = bool(complete)
-    newest = complete[0].name.boundary if complete else -1
-    incomplete = {name: "it was not completed" for name in found.incomplete if name.boundary > newest}
-    for name, why in sorted((damaged | incomplete).items(), reverse=True):
-        pass_over(store, name, why)
-    is_afresh = not complete and not damaged and again is None
-    if is_afresh and config.resume == "idempotent" and found.finished:
-        _start_finished_job(store, config)
-    elif is_afresh and ARGUMENTS in config.inputs and (manifests or incomplete):
-        why = "has finished. To continue that run, pass resume='require'" if manifests else "has no complete checkpoint"
-        log.warning("job %r starts from the beginning, because its last run %s", config.name, why)
-    differs = difference(complete[0], config) if complete else None
-    if differs is None:
-        if complete and again is None:
-            _compare_command_lines(complete[0], config)
-        if complete and (former := ask(store, lambda: store.former_place(complete[0].name))):
-            log.warning("job %r found its checkpoints in %s, but writes new ones to %s", store.job, former, store.url)
-        usable = tuple(one for one in complete if _has_usable_tasks(one, config))
-        return Candidates(usable, damaged, extended, is_repeated)
-    there = f"checkpoint {complete[0].name} of job {config.name!r} at {store.url}"
-    if extended and config.resume != "require":
-        log.warning("the job starts from scratch, not from %s, the final state of the last run: %s", there, differs)
-        return Candidates((), damaged)
-    remedies = ["Use the same options to resume from it", "give this job another name="]
-    if _misfit(complete[0], config) is None:
-        if ARGUMENTS in config.inputs:
-            remedies.insert(1, "set inputs= to only the arguments that must stay the same")
-        remedies.append("accept the new inputs with resume='changed'")
-    raise UsageError(
-        f"{there} was written by a job with different options: {differs}. {', '.join(remedies)}, "
-        "or start from scratch with resume='never', which abandons the old state"
-    )
+    complete, damaged = in_order(own or found.complete, frozenset()), found.unfinished(found.damaged)
 
-
-def _compare_command_lines(manifest: Manifest, config: Config) -> None:
-    """Warn if a checkpoint was written with another command line. Raise `UsageError` if the job is strict."""
-    before, now = manifest.arguments, command_line(config)
-    if before is None or now is None or before == now or config.resume == "changed":
-        return
-    if manifest.epochs and config.epochs and is_only_longer(before, now, manifest.epochs, config.epochs):
-        return
-    message = (
-        f"the command line is {shlex.join(now)!r} and was {shlex.join(before)!r} when checkpoint {manifest.name} of "
-        f"job {config.name!r} was written. If this is a different computation, give it another name=, or start from "
-        "scratch with resume='never'. If it is the same, confirm that with resume='changed', or set inputs= to the "
-        "values that must stay the same"
-    )
-    if config.strict:
-        raise UsageError(f"the job is strict, so it will not resume: {message}")
-    log.warning("the job resumes, although %s", message)
-
-
-def _start_finished_job(store: CheckpointStore, config: Config) -> None:
-    """Warn, or raise `UsageError`, because a job with ``resume="idempotent"`` has finished, and is about to start."""
-    if config.needs.calls_engine:  # its program would have ended by now, had it found the final state
+    verdict = StartVerdict(why="its last run has no complete checkpoint" if found.incomplete and again is None else "")
+    if complete:
+        job = compare_options(complete[0], config, is_finished=complete[0].origin in found.finished)
+        job = compare(replace(job, is_relaunched=bool(own) or (again is not None and config.resume != "never")))
+        if job.is_finished and job.is_of_use(config):
+            job = replace(job, can_reopen=can_reopen(store, job.manifest, config))
+        verdict = decide(job, config)
+    elif config.resume == "idempotent" and config.needs.calls_engine and found.finished and not damaged and not again:
         raise UsageError(
             f"job {config.name!r} has finished, but {store.url} has no readable checkpoint of it. resume='idempotent' "
             "keeps its results: give this job another name=, or replace it with resume='auto'"
         )
-    log.warning(
-        "job %r starts from the beginning, although it has finished: resume='idempotent' skips a program only if it "
-        "ran to completion under 'taskgraph run', and its name=, checkpoint= and resume= are not computed at run time",
-        config.name,
-    )
+    if verdict.action is StartAction.REFUSE:
+        raise UsageError(f"checkpoint {complete[0].name} of job {config.name!r} at {store.url} {verdict.why}")
+
+    usable = [one for one in complete if verdict.action is not StartAction.AFRESH and has_usable_tasks(one, config)]
+    newest = usable[0].name.boundary if usable else -1
+    incomplete = {name: "it was not completed" for name in found.incomplete if name.boundary > newest}
+    for name, why in sorted((damaged | incomplete).items(), reverse=True):
+        pass_over(store, name, why)
+    if usable and (former := ask(store, lambda: store.former_place(usable[0].name))):
+        log.warning("job %r found its checkpoints in %s, but writes new ones to %s", store.job, former, store.url)
+    return Candidates(tuple(usable), damaged, verdict, any(one.origin in found.finished for one in own))
 
 
 def can_reopen(store: CheckpointStore, manifest: Manifest, config: Config) -> bool:
-    """Return whether ``resume="require"`` takes the final state of a finished job, to return its results again.
+    """Return whether a checkpoint is a final state from which the program can produce its results again.
 
-    A loop must be able to get more steps. A graph must have no epoch left, or it would run beyond its ``shutdown``.
+    Each task of a loop must have run it to its end, and no message may pass from there into the code after it.
     """
-    if not config.needs.saves_process:
-        return manifest.final and (config.needs.repeats_its_end or config.epochs == manifest.name.boundary)
-    summary = read_summary(store, manifest, 0) if manifest.final else None
-    return summary is not None and summary.can_go_on
-
-
-def _has_usable_tasks(manifest: Manifest, config: Config) -> bool:
-    if config.needs.has_task_per_rank or (config.needs.redivides_state and config.resume == "changed"):
-        return True
-    return manifest.num_tasks == config.num_tasks or bool(config.other_ranks and not config.needs.recovers_in_place)
-
-
-def _misfit(manifest: Manifest, config: Config) -> str | None:
-    """Return a difference that the user cannot accept with ``resume="changed"``, if there is one."""
-    if not _has_usable_tasks(manifest, config):
-        remedy = " (resume='changed' accepts that)" if config.needs.redivides_state else ""
-        return f"num_tasks is {config.num_tasks} and was {manifest.num_tasks}{remedy}"
-    if config.epochs is not None and manifest.name.boundary > config.epochs:
-        return f"epochs is {config.epochs}, but the job has already finished {manifest.name.boundary}"
-    return None
-
-
-def difference(manifest: Manifest, config: Config) -> str | None:
-    """Return why a job with this configuration cannot resume from a checkpoint, or None if it can."""
-    if misfit := _misfit(manifest, config):
-        return misfit
-    differ = differences(manifest.inputs, inputs_of(config)) if manifest.inputs else []  # format 1 has none
-    if config.resume == "changed":
-        return None
-    more = [f"{len(differ) - _NAMED} more differ"] if len(differ) > _NAMED else []
-    return "; ".join(differ[:_NAMED] + more) or None
+    if not manifest.final or not config.needs.saves_process:
+        return manifest.final
+    if config.resume == "require":  # its ranks read the other summaries, and explain what is missing
+        return (first := read_summary(store, manifest, 0)) is not None and first.can_go_on
+    summaries = [read_summary(store, manifest, task) for task in range(manifest.num_tasks)]
+    in_flight = [one.origin.get("in_flight_at_end") if one and one.can_go_on else None for one in summaries]
+    return None not in in_flight and not sum(filter(None, in_flight))
 
 
 def verified(store: CheckpointStore, manifest: Manifest, tasks: tuple[TaskId, ...], with_sizes: bool) -> Epoch | str:
@@ -284,7 +234,10 @@ def within(limit_s: float, function: Callable[[], T], complaint: str) -> T:
         except BaseException as error:
             answer.set_exception(error)
 
-    threading.Thread(target=call, name="taskgraph-checkpoint-look", daemon=True).start()
+    try:
+        threading.Thread(target=call, name="taskgraph-checkpoint-look", daemon=True).start()
+    except RuntimeError:  # Python 3.12 starts no thread in an exit handler
+        call()
     try:
         return answer.result(limit_s)
     except TimeoutError:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 import time
-from dataclasses import replace
+from contextlib import suppress
+from dataclasses import field, replace
 
 from taskgraph.checkpoints.inputs import command_line
 from taskgraph.checkpoints.place import without_login
@@ -26,7 +27,9 @@ from taskgraph.protocol.checkpoints import (
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.history import History
 from taskgraph.protocol.inventory import NO_END
+from taskgraph.protocol.job_facts import JobFacts
 from taskgraph.protocol.numerics import Numerics
+from taskgraph.protocol.stored_jobs import StartAction, StartVerdict
 
 log = logging.getLogger(__name__)
 
@@ -43,46 +46,64 @@ class ResumePoint:
         Identity of the run.
     newest
         The newest checkpoint, from which later generations may have to resume; None if there is none.
-    is_extended
-        True if `newest` is the final state of a finished run with fewer epochs.
+    verdict
+        What the job does with its stored run.
+    is_over
+        Whether the job only returns the results of `newest`, and so has nothing to store.
     useless
         Checkpoints that have a manifest but are damaged.
     origin
         The `Manifest.origin` of the checkpoints that this run writes.
     numerics
         The threads and libraries that `newest` has recorded, until the start replaces them by those of this run.
+    facts
+        The `Manifest.facts` of this run.
     """
 
     decision: Decision
     run: str
     newest: Name | None = None
-    is_extended: bool = False
+    verdict: StartVerdict = field(default_factory=StartVerdict)
+    is_over: bool = False
     useless: tuple[Name, ...] = ()
     origin: str
     numerics: Numerics | None = None
+    facts: JobFacts | None = None
 
     @classmethod
     def after(
-        cls, manifest: Manifest, decision: Decision, run: str, useless: tuple[Name, ...], is_extended: bool
+        cls,
+        manifest: Manifest,
+        decision: Decision,
+        run: str,
+        useless: tuple[Name, ...],
+        verdict: StartVerdict,
+        config: Config,
     ) -> ResumePoint:
         """Return the resume point of a run that continues from a checkpoint."""
-        origin = run if is_extended else manifest.origin  # a finished run stays marked as finished
+        if verdict.action is StartAction.RETURN and not manifest.final:
+            verdict = StartVerdict(StartAction.CONTINUE, "has lost its final checkpoint")
+        is_over = verdict.action is StartAction.RETURN and config.needs.returns_from_exit
+        # A finished run stays marked as finished, so whatever goes beyond it has an origin of its own.
+        origin = manifest.origin if is_over or verdict.action is StartAction.RESUME else run
         if decision.checkpoint is not None:
-            decision = replace(decision, exit_status=manifest.exit_status)
+            decision = replace(decision, exit_status=verdict.status if is_over else manifest.exit_status)
         return cls(
             decision=decision,
             run=run,
             newest=manifest.name,
-            is_extended=is_extended,
+            verdict=verdict,
+            is_over=is_over,
             useless=useless,
             origin=origin,
             numerics=manifest.numerics,
         )
 
-    def where(self, url: str | None) -> str:
-        """Describe the location of `newest` for the user."""
-        shown = without_login(str(url))
-        return f"{shown}, the final state of a finished run" if self.is_extended else shown
+    def where(self, config: Config) -> str:
+        """Say where `newest` is, and why the job starts from it."""
+        final = "" if self.verdict.action is StartAction.RESUME else ", the final state of a finished run"
+        returns = ", so it returns the results of that run" if self.verdict.action is StartAction.RETURN else ""
+        return f"{without_login(str(config.checkpoint))}{final}: job {config.name!r} {self.verdict.why}{returns}"
 
 
 class CheckpointCatalog:
@@ -115,6 +136,12 @@ class CheckpointCatalog:
         self._written = self._before = resume_point.newest
         self._unreadable: set[Name] = set()
         self._reported: set[str] = set()
+        self._failed: set[Name] = set()
+
+    @property
+    def is_over(self) -> bool:
+        """See `ResumePoint`."""
+        return self._resume_point.is_over
 
     @property
     def newest(self) -> Name | None:
@@ -197,6 +224,7 @@ class CheckpointCatalog:
             sizes=(0,) * self._config.num_tasks,
             arguments=self._arguments,
             numerics=self._resume_point.numerics,
+            facts=self._resume_point.facts,
         )
 
     def resumes_from(self, name: Name) -> None:
@@ -254,13 +282,23 @@ class CheckpointCatalog:
         for name in old:
             self.store.remove(name)
             self._complete.pop(name, None)
-        for origin in finished - {manifest.origin for manifest in self._complete.values()}:
+        origins = {manifest.origin for manifest in self._complete.values()}
+        for origin in finished - origins:
             self.store.forget(origin)
+        if old:
+            self.store.keep_notes({*origins, *others})
+
+    def discard(self, failed: Name | None = None) -> None:
+        """Remove the files of a checkpoint that has failed, and those that slow ranks have added to earlier ones."""
+        self._failed |= {failed} if failed else set()
+        with suppress(CheckpointError):
+            for name in self._failed.intersection(self.store.names() if self._failed else ()):
+                if self.store.manifest(name) is None:
+                    self.store.remove(name)
 
     def end(self, busy: Name | None) -> None:
-        """Mark the job as finished, so that the next run of its name starts from scratch."""
-        if busy is not None:
-            self.store.remove(busy)
+        """Mark the job as finished. Call this only once its final state is stored."""
+        self.discard(busy)
         if self.store.names():
             self.store.finish(self._resume_point.origin)
             self.prune(None)

@@ -146,7 +146,9 @@ class Head:
 
     def encode(self) -> bytes:
         """Return the bytes of the file that precede the first part."""
-        body = json.dumps({name: getattr(self, name) for name in self.__dataclass_fields__}, separators=(",", ":")).encode()
+        body = json.dumps(
+            {name: getattr(self, name) for name in self.__dataclass_fields__}, separators=(",", ":")
+        ).encode()
         return _LEAD.pack(_MAGIC, len(body)) + body
 
 

@@ -23,7 +23,7 @@ from taskgraph import trace
 from taskgraph.checkpoints.catalog import CheckpointCatalog
 from taskgraph.checkpoints.gate import Gate
 from taskgraph.checkpoints.loan import Loan
-from taskgraph.checkpoints.schedule import LIMIT_S, CheckpointSchedule
+from taskgraph.checkpoints.schedule import LIMIT_S, NOT_FINAL, CheckpointSchedule
 from taskgraph.config import Config
 from taskgraph.errors import CheckpointError, CoordinatorError
 from taskgraph.etcd.coordinator import Coordinator
@@ -146,6 +146,11 @@ class CheckpointRounds:
     def busy(self) -> Name | None:
         """The checkpoint that is being written."""
         return None if self._round is None else Name(self._round.boundary, self._run, self._round.generation)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the store has the end of the job from an earlier run."""
+        return self._catalog.is_over
 
     @property
     def newest(self) -> Name | None:
@@ -431,6 +436,7 @@ class CheckpointRounds:
             self._catalog.take_back(name)
 
     def _give_up(self, why: str) -> None:
+        self._catalog.discard(self.busy)
         failed, self._round, self._is_hurried = self._round, None, False
         self.on_failed(why)
         if self._save is not None:  # the rank with the error waits for the outcome
@@ -459,9 +465,10 @@ class CheckpointRounds:
         if self._catalog.has(boundary):
             self._catalog.was_shut_down = was_shut_down
             self._catalog.make_final()
+            self._catalog.end(None)
         else:
-            log.warning("THE FINAL STATE WAS NOT SAVED: it could not be written to %s", self._catalog.store.url)
-        self._catalog.end(None)
+            self._catalog.discard()
+            log.warning(NOT_FINAL, f"it could not be written to {self._catalog.store.url}")
 
     def announce_final_base(self, last: Name) -> Name | None:
         """Choose the base of the final state, and tell the other ranks through the store: etcd may be gone."""
@@ -483,6 +490,11 @@ class CheckpointRounds:
                     return Name.parse(note.decode(errors="replace").strip())
                 time.sleep(max(POLL_S, waited_s / 2))
         return None
+
+    def give_up_end(self, last: Name, why: object) -> None:
+        """Say that the final state is not stored, and free the room that its files take."""
+        self._catalog.discard(last)
+        log.warning(NOT_FINAL, why)
 
     def end(
         self,
@@ -508,12 +520,9 @@ class CheckpointRounds:
         sizes: dict[TaskId, int] = {}
         while not self._are_written(last, sizes, has_base=base is not None):
             if not is_patient():
-                log.warning(
-                    "THE FINAL STATE WAS NOT SAVED: the files of tasks %s were not written to %s in time",
-                    self._missing(last),
-                    store.url,
+                self.give_up_end(
+                    last, f"the files of tasks {self._missing(last)} were not written to {store.url} in time"
                 )
-                self._catalog.end(last)
                 return
             time.sleep(_pause_s(self._clock() - began))
         if base is None:  # the files seen first may have been of a round, and replaced

@@ -25,6 +25,8 @@ END_S = 10.0
 JOIN_S = 0.2
 """How long the end of the job waits for the thread before it looks at the progress again, in seconds."""
 
+NOT_FINAL = "THE FINAL STATE WAS NOT SAVED: %s. The next run of this job may resume from its last checkpoint"
+
 
 class CheckpointSchedule:
     """The time at which the next checkpoint is due: it depends on what the last one has cost, and on failures.

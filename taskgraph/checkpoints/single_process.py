@@ -24,7 +24,7 @@ from taskgraph.checkpoints.catalog import CheckpointCatalog
 from taskgraph.checkpoints.file import Head, describe, parts_of_file
 from taskgraph.checkpoints.loan import Loan, borrowed
 from taskgraph.checkpoints.private_copies import PrivateCopies
-from taskgraph.checkpoints.schedule import END_S, JOIN_S, CheckpointSchedule
+from taskgraph.checkpoints.schedule import END_S, JOIN_S, NOT_FINAL, CheckpointSchedule
 from taskgraph.checkpoints.sharing import TaskFile, write_tasks
 from taskgraph.checkpoints.stop_signals import StopSignals
 from taskgraph.checkpoints.task_files import CheckpointReader
@@ -265,6 +265,8 @@ class SingleProcessCheckpoints(NoSnapshots):
     def _write_live(self, order: do.TakeSnapshot, replicas: Replicas) -> None:
         """Write the live state if a checkpoint is due or the job ends here, and wait for that."""
         name = Name(order.boundary, self._run, 0)
+        if order.boundary == self._first and self._ends(order):  # an earlier run was stopped in ``exit``
+            self._to_mark = [one.id for one in replicas.primaries if one.calls or one.overrides_committed]
         if order.boundary == self._first or self._is_writing or not (self._ends(order) or self._is_due(name.boundary)):
             return
         # A loop that is restored at its end finishes by itself.
@@ -384,6 +386,7 @@ class SingleProcessCheckpoints(NoSnapshots):
         except CheckpointError as error:
             if self._stop is not None:
                 self._stop.has_failed = True
+            self._catalog.discard(name)
             self._schedule.failed(name.boundary, error, self._catalog.newest, stops=self._stop is not None)
         else:
             self._schedule.completed(began)
@@ -421,9 +424,12 @@ class SingleProcessCheckpoints(NoSnapshots):
                 for task in self._to_mark:
                     self._catalog.store.mark_called(newest, task)
                 self._catalog.make_final()
+            else:
+                raise CheckpointError(f"it could not be written to {self._catalog.store.url}")
             self._catalog.end(None)
         except CheckpointError as error:
-            log.warning("%s; the next run of this job may resume from its last checkpoint", error)
+            self._catalog.discard(self._last and self._last[0])
+            log.warning(NOT_FINAL, error)
 
     def save_before_error(self) -> None:
         """Write the recent copy, because an error ends the job, and tell the user."""
@@ -440,7 +446,7 @@ class SingleProcessCheckpoints(NoSnapshots):
         if self._watcher is not None:  # its signal must not find the default handler
             self._watcher.join(END_S)
         self._signals.close()
-        if self._wait() and finished:
+        if self._wait() and finished and not self._catalog.is_over:
             self._start(self._write_end)
             self._wait()
 

@@ -12,7 +12,8 @@
     <url>/<job>/task-<id>-epoch-<epoch>.replay              a replay (`taskgraph.graph.replay.file`)
     <url>/<job>/live.<run>                                  renewed while the run lives (`protocol.single_run`)
     <url>/<job>/rescue.<run>/                               notes of the hosts of a dead run (`engine.host.rescue`)
-    <url>/<job>/requeued                                    why taskgraph has requeued the batch job, for its next run
+    <url>/<job>/notes.<run>/                                what the ranks have seen of that job (`protocol.job_facts`)
+    <url>/<job>/history.json                                the parameters of finished jobs, which outlive their files
 
 A file gets its name only when it is complete: it is renamed, or the store shows an object only after its upload. This
 module uses only names that it has made, and never touches other files of the directory.
@@ -29,7 +30,7 @@ import secrets
 import shutil
 import stat
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
 from pathlib import PurePosixPath
@@ -48,7 +49,9 @@ from taskgraph.errors import (
     UsageError,
 )
 from taskgraph.ids import TaskId
+from taskgraph.protocol import typed_json
 from taskgraph.protocol.checkpoints import Manifest, Name, Survey, few
+from taskgraph.protocol.job_facts import JobNote
 from taskgraph.protocol.single_run import Heartbeat
 from taskgraph.system.once import shared_logger
 from taskgraph.system.write_behind import WriteBehind
@@ -60,7 +63,7 @@ T = TypeVar("T")
 MANIFEST = "manifest"
 _FINISHED = "finished."
 _VERDICT = "verdict.json"
-_REQUEUED = "requeued"
+_HISTORY, _MOST_HISTORY = "history.json", 1000
 _OBJECT_STORES = frozenset({"s3", "s3a", "gs", "gcs", "az", "abfs", "abfss", "adl", "oss", "oci", "r2"})
 _MOST_MANIFEST = 256 << 20
 _LIVE = re.compile(r"live\.([0-9a-f]{16})")
@@ -318,6 +321,20 @@ class CheckpointStore:
             return self._read(f"{self.path}/{_FINISHED}{origin}", _MOST_MANIFEST).partition(b"\n")[2]
         return b""
 
+    def notes(self, origin: str) -> list[JobNote]:
+        """Return what `put_note` was given for a job. If one of the notes cannot be read, none counts."""
+        directory = f"{self.path}/notes.{origin}"
+        with self._converted_errors("read the notes of a job"), contextlib.suppress(ValueError, FileNotFoundError):
+            files = [file for file in self._list(directory) if not file.endswith(".part")]
+            return [typed_json.loads(JobNote, self._read(f"{directory}/{file}", _MOST_MANIFEST)) for file in files]
+        return []
+
+    def history(self) -> list[Mapping[str, int]]:
+        """Return what `add_to_history` was given."""
+        with self._converted_errors("read the history"), contextlib.suppress(ValueError, FileNotFoundError):
+            return typed_json.loads(list[Mapping[str, int]], self._read(f"{self.path}/{_HISTORY}", _MOST_MANIFEST))
+        return []
+
     def check_result(self) -> str:
         """Return the text that `put_check_result` was given last; empty if there is none."""
         with self._converted_errors("read the result of the last check"), contextlib.suppress(FileNotFoundError):
@@ -460,6 +477,25 @@ class CheckpointStore:
         with self._converted_errors("mark the job as finished"):
             self._make(self.path)
             self._put_bytes(f"{self.path}/{_FINISHED}{origin}", b"finished\n" + note)
+
+    def put_note(self, origin: str, name: str, note: JobNote) -> None:
+        """Store a note on a job, in place of an earlier one with this name."""
+        with self._converted_errors("store a note on the job"):
+            self._make(f"{self.path}/notes.{origin}")
+            self._put_bytes(f"{self.path}/notes.{origin}/{name}", typed_json.dumps(note))
+
+    def keep_notes(self, origins: Container[str]) -> None:
+        """Remove the notes of all other jobs."""
+        for kind, _, origin in (entry.partition(".") for entry in self._file_names(own=True)):
+            if kind == "notes" and _LIVE.fullmatch(f"live.{origin}") and origin not in origins:
+                with self._converted_errors("remove old notes"), contextlib.suppress(FileNotFoundError):
+                    (_remove_local if self._is_local else self._remove_directory)(f"{self.path}/notes.{origin}")
+
+    def add_to_history(self, parameters: Mapping[str, int]) -> None:
+        """Remember the parameters of a job that has reached its end."""
+        if parameters not in (known := self.history()):
+            with self._converted_errors("write the history"):
+                self._put_bytes(f"{self.path}/{_HISTORY}", typed_json.dumps([*known, parameters][-_MOST_HISTORY:]))
 
     def put_check_result(self, text: str) -> None:
         """Store the result of a check of the job's program, in place of any earlier one."""
@@ -624,19 +660,6 @@ class CheckpointStore:
                 with contextlib.suppress(FileExistsError):
                     (os.replace if replaces else os.link)(draft, path)
                 self._discard(draft)
-
-    def put_requeue_note(self, text: str) -> None:
-        """Leave the reason for a requeue."""
-        with self._converted_errors("note the requeue"):
-            self._put_bytes(f"{self.path}/{_REQUEUED}", text.encode())
-
-    def take_requeue_note(self) -> str:
-        """Return and remove the text that `put_requeue_note` was given; empty if there is none."""
-        with self._converted_errors("read the note of a requeue"), contextlib.suppress(FileNotFoundError):
-            text = self._read(f"{self.path}/{_REQUEUED}", _MOST_HEARTBEAT).decode(errors="replace")
-            self._fs.rm_file(f"{self.path}/{_REQUEUED}")
-            return text
-        return ""
 
     # ---- files ----
 

@@ -15,7 +15,8 @@ import signal
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import astuple
 
 from taskgraph.checkpoints.blocks import PIECE_BYTES
@@ -28,7 +29,7 @@ from taskgraph.checkpoints.task_files import TaskFiles
 from taskgraph.config import Config
 from taskgraph.errors import CheckpointError, CoordinatorError
 from taskgraph.etcd.coordinator import Coordinator
-from taskgraph.ids import Epoch, Rank
+from taskgraph.ids import Epoch, Rank, TaskId
 from taskgraph.protocol import etcd_keys
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.decision import Decision
@@ -331,7 +332,7 @@ class CheckpointThread:
                 self._rounds.gate.open()
                 self._news.wait(0.0 if self._closing else 60.0)
         self.live.write_marks()
-        if self._finished and self._decision is not None:
+        if self._finished and self._decision is not None and not self._rounds.is_over:
             self._write_end(self._decision)
 
     @property
@@ -369,7 +370,7 @@ class CheckpointThread:
             return POLL_S
         began = time.monotonic()
         name = Name(wanted.boundary, self._run, wanted.generation)
-        if name == self._whole:  # the root may have taken the sizes of these files
+        if name == self._whole and self._still_has(name, tasks):  # the root may have taken the sizes of these files
             self._written = wanted
             return 0.0
         why = self._write_files(name, wanted.base, decision, lambda: self._is_wanted(wanted))
@@ -379,6 +380,12 @@ class CheckpointThread:
             log.info("rank=%d boundary=%d is not written: %s", self._rank, wanted.boundary, why or "it is gone")
             self._rounds.report(CheckpointFailed(wanted.boundary, wanted.generation, self._rank, why))
         return 0.0
+
+    def _still_has(self, name: Name, tasks: Sequence[TaskId]) -> bool:
+        """Return False if the root has given a checkpoint up, and removed the files of this rank."""
+        with suppress(CheckpointError):
+            return not tasks or bool(self._heartbeat.store.arrived(name, tasks[:1], has_base=True))
+        return False
 
     def _write_files(
         self, name: Name, base: Name | None, decision: Decision, may_go_on: Callable[[], bool]
@@ -419,7 +426,7 @@ class CheckpointThread:
                 was_shut_down=self._was_shut_down,
             )
         except CheckpointError as error:
-            log.warning("%s; the next run of this job may resume from its last checkpoint", error)
+            self._rounds.give_up_end(name, error)
 
     def _end_on_disk(self, decision: Decision, boundary: Epoch) -> None:
         if self._is_root:

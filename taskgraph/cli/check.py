@@ -91,4 +91,6 @@ def check(
     click.echo("\n".join(report(found)))
     if found.first.uses_steps:
         remember(request.result_of(found), found.first.own_options)
+    else:
+        click.echo(f"Only job {job} of the driver was checked. If it starts more, check the next with --job {job + 1}.")
     sys.exit(LOST if found.lost or found.results or found.first.gaps else UNDECIDED if found.unrepeatable else 0)

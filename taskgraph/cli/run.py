@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 import click
 
 from taskgraph.checkpoints.place import locate
+from taskgraph.checkpoints.series import note_requeue
 from taskgraph.cli.driver import DriverCommand
 from taskgraph.cli.times import Seconds
 from taskgraph.config import Config, refuse_unknown
@@ -242,6 +243,8 @@ def run(
             idempotent.note_success()
         is_unfinished = status == STOPPED_EARLY and not supervisor.was_stopped_by_user
         if requeue and is_unfinished and (allocation := launch.allocation) is not None:
+            if config is not None and config.checkpoint is not None:
+                note_requeue(config.checkpoint, "it had stopped unfinished")
             _requeue(allocation.job, supervisor.broken_hosts)
     except TaskgraphError as error:
         raise click.ClickException(str(error)) from error

@@ -85,7 +85,7 @@ def choose_checkpoints(
                 return beginning_of(definition, framework, task, {}, {})
         return {}
 
-    config = number.choose(partial(call_with_zeros, beginning_of_copy), share, conclude)
+    config = number.choose(conclude, partial(call_with_zeros, beginning_of_copy), share)
     if before and (changed := driver.changed_since(before)):
         log.warning("%s", changed_by_init(changed, "to find the job's checkpoints"))
     return config

@@ -28,9 +28,10 @@ from taskgraph.graph.values import GraphCodec
 from taskgraph.ids import ReplicatedId, TaskId
 from taskgraph.protocol.placement import Placed
 from taskgraph.protocol.pulse import OwnProgress
+from taskgraph.rank.after_job import PROGRAM_END
 from taskgraph.rank.base_job import BaseJob
 from taskgraph.resume.program_files import program_files, versions_of
-from taskgraph.snapshots.definition import Audit, Board, Encoded, JobDefinition, JoinedRanks, ReplayRecorder
+from taskgraph.snapshots.definition import Audit, Board, Encoded, JobDefinition, JoinedRanks, ReplayRecorder, UserCode
 from taskgraph.snapshots.replica import Replica
 from taskgraph.state import own_device
 from taskgraph.system.launcher import Launched
@@ -91,7 +92,8 @@ class Job(BaseJob):
     resume
         Whether to resume from the newest complete checkpoint. ``"auto"``, the default, resumes if there is one.
         ``"never"`` starts over, and ``"require"`` fails if there is none. ``"changed"`` is like ``"auto"`` but accepts
-        different inputs. ``"idempotent"`` is like ``"auto"``, but ``taskgraph run`` does not rerun a finished program.
+        different inputs. A finished job returns its stored results if its program was interrupted and nothing has
+        changed since. With ``"idempotent"`` it does so even if its program has finished.
         Only ``"require"`` accepts another user's checkpoints.
     inputs
         What the results depend on, such as parameters and input arrays: the result of `argparse`, a dict, a data class,
@@ -179,6 +181,7 @@ class Job(BaseJob):
             The job has not finished: it was not started, has failed, or was stopped. Or its results did not fit into
             memory.
         """
+        PROGRAM_END.unread = False
         if self._refusal:
             raise UsageError(self._refusal)
         if self._results is None:
@@ -203,6 +206,7 @@ class Job(BaseJob):
     @property
     def is_main(self) -> bool:
         """Whether the job has finished, and this is the one process that should print or store its results."""
+        PROGRAM_END.unread = False
         if self._is_main is None:
             self._is_main = False
             log.warning(_NOT_STARTED)
@@ -271,7 +275,7 @@ class GraphDefinition(JobDefinition):
     codec = GraphCodec
 
     def __init__(self, job: Job, build: Callable[[TaskId], object]) -> None:
-        job._encoded, job._results, job._is_main, job._number = None, None, False, None
+        job._encoded, job._results, job._is_main = None, None, False
         job._refusal = ""
         config = job.config
         super().__init__(config, partial(build_seeded, config.seed, build) if config.random_streams else build)
@@ -283,6 +287,10 @@ class GraphDefinition(JobDefinition):
         # Now, because any rank may have to build task 0 later, when the files have been edited.
         self._files = {} if config.checkpoint is None else versions_of(program_files(with_inputs=True))
 
+    def user_code(self) -> UserCode:
+        linkages = {f"the linkage {name}": linkage for name, linkage in self.linkages.items()}
+        return UserCode({"the task builder": self._job._build, **linkages})
+
     def identity(self) -> Inputs:
         """Add the driver's lists of files: with a fixed number of tasks, one more file changes their shares."""
         identity = super().identity()
@@ -293,15 +301,21 @@ class GraphDefinition(JobDefinition):
 
     def agree(self, communicator: Intracomm | None) -> None:
         """Choose among the checkpoints of the job's name. Each rank compares its share of the tasks with them."""
-        if (number := self._job._number) is not None:
+        if (stored := self._job._stored) is not None:
             share = slice(None) if communicator is None else slice(communicator.rank, None, communicator.size)
-            self.config = choose_checkpoints(number, self, self._variables, share, partial(conclude, communicator))
+            self.config = choose_checkpoints(
+                stored.number, self, self._variables, share, partial(conclude, communicator)
+            )
 
     def place(self, workers: int) -> Placed:
         return Placed() if self._job._placing is None else self._job._placing(workers)
 
     def joined(self, ranks: JoinedRanks) -> None:
         self._board = ranks.board
+
+    def takes_tasks(self, tasks: Sequence[TaskId]) -> None:
+        if self._job._stored is not None:
+            self._job._stored.evidence.watch_driver()
 
     def audit(self) -> Audit | None:
         return GraphAudit(self._variables, self, self._board, self._files)

@@ -177,7 +177,7 @@ class _PoolJob(Job):
         )
         if self.config.check is not None:
             raise UsageError("'taskgraph check' compares saved variables, and a pool has none: use 'taskgraph chaos'")
-        needs = replace(self.config.needs, declines_replacement=True, has_task_per_rank=True, repeats_its_end=True)
+        needs = replace(self.config.needs, declines_replacement=True, has_task_per_rank=True, returns_from_exit=False)
         self.config = replace(self.config, epochs=None, needs=needs)
 
     def run_inline(self, program: PoolProgram, books: Bookkeeper) -> Any:

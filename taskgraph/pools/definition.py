@@ -8,13 +8,14 @@ from typing import TYPE_CHECKING
 
 from taskgraph.checkpoints.file import OBJECTS
 from taskgraph.checkpoints.store import CheckpointStore
+from taskgraph.engine.site import conclude
 from taskgraph.errors import UsageError
 from taskgraph.graph.job import GraphDefinition, Job
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.pools.records import RecordedResults
 from taskgraph.pools.tasks import PoolRank
 from taskgraph.protocol.checkpoints import Manifest
-from taskgraph.snapshots.definition import JoinedRanks
+from taskgraph.snapshots.definition import JoinedRanks, UserCode
 from taskgraph.snapshots.replica import Replica
 from taskgraph.tasks.framework import Framework
 from taskgraph.tasks.task import Task
@@ -38,8 +39,14 @@ class PoolDefinition(GraphDefinition):
         super().__init__(job, build)
         self._records, self._rank = records, rank
 
+    def user_code(self) -> UserCode:
+        """Return nothing: the keys of the recorded results tell whether they apply."""
+        return UserCode()
+
     def agree(self, communicator: Intracomm | None) -> None:
-        """Take the checkpoint at this job's position in the program. The keys tell whether its results apply."""
+        """Take the checkpoint with this job's ``inputs=``, or else that at its position in the program."""
+        if (stored := self._job._stored) is not None:
+            self.config = stored.number.choose(partial(conclude, communicator))
 
     def joined(self, ranks: JoinedRanks) -> None:
         """Tell the rank about its host."""

@@ -3,7 +3,7 @@
 1. A checkpoint without a valid manifest does not exist. The manifest is written last.
 2. Only the last run that started from scratch and the runs that continued it count. Of these, the last one comes first.
    Runs are ordered by numbers that they take in the store, never by a clock.
-3. A finished job is continued only if it now has more epochs, or if it is a loop and ``resume="require"``.
+3. `taskgraph.protocol.stored_jobs` says whether a run uses them, and what it does with those of a finished job.
 4. Checkpoints of an abandoned history do not count (`taskgraph.protocol.history`).
 5. A checkpoint is removed only once two newer ones are complete that do not build on it, only by the run that wrote the
    newest, and never while another run that wrote it may be alive. One that is written after an error does not count
@@ -33,6 +33,7 @@ from taskgraph.protocol import typed_json
 from taskgraph.protocol.attempts import are_of_one_run
 from taskgraph.protocol.history import History, in_current_history
 from taskgraph.protocol.inventory import NO_END
+from taskgraph.protocol.job_facts import JobFacts
 from taskgraph.protocol.numerics import Numerics
 from taskgraph.protocol.paths import listed
 
@@ -114,6 +115,8 @@ class Manifest:
         The threads and numeric libraries of rank 0. None: they were not recorded.
     exit_status
         The status with which a task has ended the job in this state, if ``exit`` has yet to be called; else `NO_END`.
+    facts
+        What tells this job from others. None: they were not recorded.
     """
 
     job: str
@@ -135,6 +138,7 @@ class Manifest:
     arguments: tuple[str, ...] | None = None
     numerics: Numerics | None = None
     exit_status: int = NO_END
+    facts: JobFacts | None = None
 
     def encode(self) -> bytes:
         """Return the content of the manifest file."""
@@ -159,6 +163,7 @@ class Manifest:
                 "arguments": self.arguments,
                 "numerics": self.numerics and asdict(self.numerics),
                 "exit_status": self.exit_status,
+                "facts": self.facts and typed_json.fields_of(self.facts),
             },
             separators=(",", ":"),
         ).encode()
@@ -220,6 +225,7 @@ def _read(fields: dict[str, Any]) -> Manifest:
         arguments=None if fields.get("arguments") is None else tuple(map(str, fields["arguments"])),
         numerics=None if fields.get("numerics") is None else typed_json.convert(Numerics, fields["numerics"]),
         exit_status=int(fields.get("exit_status", NO_END)),
+        facts=None if fields.get("facts") is None else typed_json.convert(JobFacts, fields["facts"]),
     )
 
 
@@ -265,7 +271,7 @@ LARGE_BASE = 16 << 20
 """Up to this size of the base, in bytes, the first and the final checkpoint of a run contain the whole state."""
 
 
-def in_order(manifests: Iterable[Manifest], finished: Set[str], epochs: int | None = None) -> list[Manifest]:
+def in_order(manifests: Iterable[Manifest], finished: Set[str]) -> list[Manifest]:
     """Return the checkpoints that a job may resume from, the best first.
 
     Parameters
@@ -274,14 +280,10 @@ def in_order(manifests: Iterable[Manifest], finished: Set[str], epochs: int | No
         All manifests of one job.
     finished
         The origins of jobs that have finished.
-    epochs
-        The number of epochs that the job has now.
     """
     ordered = _by_age(manifests)
     own = [one for one in ordered if one.origin == ordered[0].origin]
-    if own and own[0].origin in finished and not any(is_extended(one, epochs) for one in own):
-        return []
-    return own
+    return [] if own and own[0].origin in finished else own
 
 
 def _by_age(manifests: Iterable[Manifest]) -> list[Manifest]:
@@ -305,12 +307,6 @@ def template_of(task: TaskId, saved: int) -> TaskId:
 def share_of(task: TaskId, saved: int, tasks: int) -> range:
     """Return the files that one of `tasks` reads whole, of a checkpoint that has `saved` ones. A new rank has none."""
     return range(task, saved, tasks)
-
-
-def is_extended(manifest: Manifest, epochs: int | None) -> bool:
-    """Return True if a job that finished its last epoch in this state now has more epochs."""
-    last = None if manifest.was_shut_down else manifest.epochs
-    return manifest.final and last == manifest.name.boundary and epochs is not None and epochs > last
 
 
 def number_of(run: str, manifests: Iterable[Manifest]) -> int:

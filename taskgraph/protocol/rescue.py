@@ -2,8 +2,8 @@
 
 1. A rescue writes the boundary at which a relaunch on the same hosts would resume. So the rules of `protocol.resume`
    hold: the boundary is committed, and belongs to the current history.
-2. It never writes the boundary at which the job ends. A checkpoint does not say that a task has asked for the end, so
-   the next run would compute further epochs.
+2. If the job ends at that boundary, the checkpoint says so, or the next run would compute further epochs. A program
+   that could not end from there gets the boundary before.
 3. The checkpoint counts as one of the run that took the snapshots. The checkpoints of a run are ordered by their
    boundaries, so it cannot outrank a later one.
 4. It has a generation of its own, so it shares no directory with a checkpoint that the ranks have left half written.
@@ -33,19 +33,24 @@ class RescuePlan:
         Those of the checkpoint.
     writers
         The host that writes each task.
+    exit_status
+        The status with which the job ends at the boundary, or `NO_END`.
     """
 
     boundary: Epoch
     generation: Generation
     history: Pairs
     writers: tuple[Host, ...]
+    exit_status: int = NO_END
 
     def tasks_of(self, host: Host) -> list[TaskId]:
         """Return the tasks that a host writes."""
         return [task for task, writer in enumerate(self.writers) if writer == host]
 
 
-def plan_rescue(held: Mapping[Host, InheritedSnapshots], num_tasks: int, lookahead: int) -> RescuePlan | None:
+def plan_rescue(
+    held: Mapping[Host, InheritedSnapshots], num_tasks: int, lookahead: int, *, saves_end: bool = False
+) -> RescuePlan | None:
     """Return how to save the snapshots that some hosts hold, or None if they have no boundary of all tasks."""
     attempt = max(max(snapshots.generation for snapshots in held.values()), 0) // GENERATIONS
     hosts = sorted(held)
@@ -58,12 +63,13 @@ def plan_rescue(held: Mapping[Host, InheritedSnapshots], num_tasks: int, lookahe
         return found if isinstance(found, Decision) else None
 
     decision = decide(None)
-    if decision is not None and ends_job(decision):
+    if decision is not None and ends_job(decision) and not saves_end:
         decision = decide(decision.boundary)
     if decision is None or decision.rebuild:
         return None
     unused_generation = first_generation(attempt + 1) - 1
-    return RescuePlan(decision.boundary, unused_generation, decision.earlier, _writers(decision, held))
+    writers = _writers(decision, held)
+    return RescuePlan(decision.boundary, unused_generation, decision.earlier, writers, decision.exit_status)
 
 
 def is_of_rescue(generation: Generation) -> bool:

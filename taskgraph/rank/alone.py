@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import closing, nullcontext
 from dataclasses import replace
 from functools import partial
+from typing import TYPE_CHECKING
 
 from taskgraph.checkpoints.catalog import CheckpointCatalog, ResumePoint
 from taskgraph.checkpoints.check import CheckRecorder
@@ -20,6 +21,7 @@ from taskgraph.errors import TaskgraphError
 from taskgraph.ids import Epoch
 from taskgraph.protocol.ending import JobEnded
 from taskgraph.protocol.placement import assign
+from taskgraph.rank.after_job import PROGRAM_END
 from taskgraph.rank.error_ending import ending_of_error
 from taskgraph.rank.observer import Observer
 from taskgraph.rank.probes.checked import CheckedCheckpoints
@@ -28,6 +30,9 @@ from taskgraph.rank.start.resume_point import compare_with_checkpoint, find_resu
 from taskgraph.rank.threads.agreement import JobThreads
 from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.snapshots.snapshot_interface import NoSnapshots
+
+if TYPE_CHECKING:
+    from taskgraph.rank.stored_run import StoredRun
 
 log = logging.getLogger(__name__)
 
@@ -65,7 +70,7 @@ class Alone(Control):
         self._observer.close()
 
 
-def run_alone(definition: JobDefinition, observer: Observer) -> int:
+def run_alone(definition: JobDefinition, observer: Observer, stored: StoredRun | None) -> int:
     """Run every task in this process, and return the status of the job. Exceptions of user code are not wrapped.
 
     Raises
@@ -74,10 +79,12 @@ def run_alone(definition: JobDefinition, observer: Observer) -> int:
         User code called ``sys.exit()`` or ``sys.exit(0)`` in the middle of the job, which would look like success.
     """
     with closing(JobThreads(definition, None, None)) as threads:
-        return _start(definition, observer, threads)
+        return _start(definition, observer, threads, stored)
 
 
-def _start(definition: JobDefinition, observer: Observer, threads: JobThreads) -> int:
+def _start(definition: JobDefinition, observer: Observer, threads: JobThreads, stored: StoredRun | None) -> int:
+    if stored is not None:
+        stored.describe(partial(conclude, None))
     definition.agree(None)
     # Fewer snapshots would save nothing here. With one per epoch, functions that wait for a commit are called at once.
     config = definition.config = replace(definition.config, protect_every=1)
@@ -89,7 +96,7 @@ def _start(definition: JobDefinition, observer: Observer, threads: JobThreads) -
     layout = assign(config.num_tasks, [HERE], config.backups, config.placement)
     heartbeat = open_heartbeat(config, secrets.token_hex(8), alone=True)
     with nullcontext() if heartbeat is None else closing(heartbeat):
-        resume_point = threads.settle(find_resume_point_alone(config, layout, heartbeat), observer.advise)
+        resume_point = threads.settle(find_resume_point_alone(config, layout, heartbeat, stored), observer.advise)
         return _run(definition, observer, resume_point, heartbeat)
 
 
@@ -99,7 +106,7 @@ def _run(
     config = definition.config
     if heartbeat is not None and (name := resume_point.decision.checkpoint) is not None:
         compare_with_checkpoint(definition, heartbeat.store, name, range(config.num_tasks))(partial(conclude, None))
-        observer.resumes(name, resume_point.where(config.checkpoint))
+        observer.resumes(name, resume_point.where(config))
     checkpoints = None if heartbeat is None else _checkpoints(definition, resume_point, heartbeat)
     if checkpoints is not None:
         definition.use_checkpoints(checkpoints)
@@ -118,6 +125,7 @@ def _run(
         return status
     except JobEnded as ended:
         observer.failed(ended.ending)
+        PROGRAM_END.end_job(ended.ending, is_main=False)
         return ended.ending.status
     except BaseException as error:
         if checkpoints is not None:

@@ -9,11 +9,10 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from functools import cache, wraps
 from types import FunctionType
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from taskgraph.checkpoints.inputs import describe
 from taskgraph.checkpoints.relative_place import with_place_of_command
-from taskgraph.checkpoints.same_name import JobNumber
 from taskgraph.config import KINDS, Config, ProgramKind
 from taskgraph.errors import UsageError
 from taskgraph.garbage import JobGarbage, while_importing
@@ -21,7 +20,7 @@ from taskgraph.ids import TaskId
 from taskgraph.notices import note_launchers
 from taskgraph.protocol.faults import Draw, Fault, parse
 from taskgraph.rank import exit  # noqa: F401  # it must register its exit handler before the program does
-from taskgraph.rank.after_job import advise_on_failure
+from taskgraph.rank.after_job import PROGRAM_END
 from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.snapshots.log_file import reserve_log
 from taskgraph.system.launcher import Launched, detect, launchers, rank_in, warn_of_lone_tasks
@@ -32,9 +31,14 @@ from taskgraph.system.warning_handler import name_warnings
 from taskgraph.tasks.task import Task
 from taskgraph.watch.console.reporter import Reporter
 
+if TYPE_CHECKING:
+    from taskgraph.rank.stored_run import StoredRun
+
 _MANY_TASKS = 100_000
 _TASK_BYTES, _PLACE_BYTES = 2048, 8
 """Lower bounds of what a task costs the process that runs it, and each process that knows where it runs."""
+
+_Runner: TypeAlias = "Callable[[JobDefinition, Reporter, StoredRun | None], int]"
 
 _garbage = JobGarbage()
 
@@ -87,7 +91,7 @@ def _refuse_too_many(num_tasks: int, launched: Launched | None) -> None:
         )
 
 
-def _runner(launched: Launched | None) -> Callable[[JobDefinition, Reporter], int]:
+def _runner(launched: Launched | None) -> _Runner:
     """Import the function that runs a job: in one process, which needs neither MPI nor gRPC, or as a rank."""
     if launched is None:
         from taskgraph.rank.alone import run_alone
@@ -134,7 +138,7 @@ class BaseJob:
             self.config = with_place_of_command(self.config)
         parse(self.config.faults)  # raises UsageError now instead of later on every rank
         self._build: Callable[[TaskId], object] | None = None
-        self._number: JobNumber | None = None
+        self._stored: StoredRun | None = None
 
     def set_task_builder(self, builder: Callable[[TaskId], Task] | TaskBuilder) -> None:
         """Set the function that creates tasks: a callable of the task id, or an object with ``build(task_id)``."""
@@ -179,20 +183,20 @@ class BaseJob:
         with _garbage.collected():
             return self._start(run, launched)
 
-    def _start(self, run: Callable[[JobDefinition, Reporter], int], launched: Launched | None) -> int:
-        advise_on_failure(None)
-        program = self.program()
-        number = self._number = None if program.config.checkpoint is None else JobNumber(program.config)
-        if number is not None:
-            program.config = number.config
+    def _start(self, run: _Runner, launched: Launched | None) -> int:
+        PROGRAM_END.begin_job()
+        program, status = self.program(), None
         _refuse_too_many(self.config.num_tasks, launched)
         reporter = self._reporter(launched)
         with finalize_postponed(), ExitStack() as at_end:
             at_end.callback(lambda: reserve_log(program.config))  # the job may still get another number
-            status = run(program, reporter)
-        if not status and number is not None:
-            number.finish()
-            advise_on_failure(number.config)
+            if program.config.checkpoint is not None:
+                with while_importing():
+                    from taskgraph.rank.stored_run import StoredRun
+                stored = self._stored = StoredRun(program)
+                at_end.callback(setattr, self, "_stored", None)
+                at_end.callback(lambda: stored.end(status))
+            status = run(program, reporter, self._stored)
         return status
 
     def _before_start(self) -> None:

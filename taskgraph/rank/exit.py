@@ -347,6 +347,9 @@ def _exit_noted(status: Any = None, /) -> NoReturn:
 
 _exit_at_once = os._exit
 
+before_os_exit: list[Callable[[int], None]] = []
+"""Called with the status if the program calls `os._exit` after a job has finished."""
+
 
 def _exit_told(status: int) -> NoReturn:
     """Replace `os._exit`, and report the status first.
@@ -354,6 +357,8 @@ def _exit_told(status: int) -> NoReturn:
     `os._exit` runs no exit handlers, so the supervisor would hear nothing and conclude that the process was killed.
     """
     if _exit.finished is not None and _exit.finished.is_main:
+        for function in before_os_exit:
+            function(status & 0xFF)
         _exit.done_with_job()
     _exit.tell(status & 0xFF)
     _exit_at_once(status)

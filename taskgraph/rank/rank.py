@@ -45,6 +45,7 @@ from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots
 from taskgraph.protocol.strides import stride_length
 from taskgraph.rank.account import open_ledger
 from taskgraph.rank.admission import Admission
+from taskgraph.rank.after_job import PROGRAM_END
 from taskgraph.rank.background import BackgroundThreads, Shared
 from taskgraph.rank.control import RankControl
 from taskgraph.rank.end_requests import EndRequests
@@ -101,6 +102,7 @@ if TYPE_CHECKING:
 
     from taskgraph.checkpoints.task_files import TaskFiles
     from taskgraph.checkpoints.writer import CheckpointThread
+    from taskgraph.rank.stored_run import StoredRun
 
 log = logging.getLogger(__name__)
 
@@ -111,7 +113,7 @@ _jobs = itertools.count()
 """The number of the next job that this process starts."""
 
 
-def run_rank(definition: JobDefinition, observer: Observer) -> int:
+def run_rank(definition: JobDefinition, observer: Observer, stored: StoredRun | None) -> int:
     """Run this process's rank, and return the status of the job.
 
     An exception in user code ends the job on every rank. The rank whose ending was the first reports it to the
@@ -167,14 +169,17 @@ def run_rank(definition: JobDefinition, observer: Observer) -> int:
                 attempt.defined(definition.identity())
                 _note_program(attempt, definition.config)
             threads = until_end.enter_context(closing(JobThreads(definition, communicator, site)))
+            if stored is not None:
+                stored.describe(partial(conclude, communicator))
             definition.agree(communicator)
-            launch_id = SWEEPERS.agree(communicator, definition.config, site)
+            series = None if stored is None else stored.evidence.mark
+            launch_id = SWEEPERS.agree(communicator, definition.config, site, series)
             directory, inherited = prepare_host(communicator, definition.config, site, launch_id)
             until_keeper.close()  # from now on the keeper cleans up
             if job:  # while the keeper starts. Even a small job leaves descriptors in reference cycles
                 gc.collect()
             try:
-                return _run(definition, observer, communicator, site, directory, inherited, threads)
+                return _run(definition, observer, communicator, site, directory, inherited, threads, stored)
             except StartFailed:
                 directory.mark_over()
                 raise
@@ -279,6 +284,7 @@ def _run(
     directory: HostDir,
     inherited: Mapping[Host, InheritedSnapshots],
     threads: JobThreads,
+    stored: StoredRun | None,
 ) -> int:
     """Complete the start on a prepared host, run the job, and return its status."""
     config = definition.config
@@ -305,7 +311,7 @@ def _run(
         # one.
         placed = placed_by_user(communicator, definition)
         layout = lay_out(config, site, placed.primaries)
-        resume_point = find_resume_point(communicator, config, site, layout, inherited, heartbeat)
+        resume_point = find_resume_point(communicator, config, site, layout, inherited, heartbeat, stored)
         resume_point = threads.settle(resume_point, observer.advise)
         if heartbeat is not None:
             _accept_checkpoint(definition, observer, communicator, site, heartbeat, resume_point)
@@ -383,7 +389,7 @@ def _accept_checkpoint(
     compare = together(communicator, partial(compare_with_checkpoint, definition, heartbeat.store, name, own))
     together(communicator, partial(compare, partial(conclude, communicator)))
     if site.rank == ROOT:
-        observer.resumes(name, resume_point.where(definition.config.checkpoint))
+        observer.resumes(name, resume_point.where(definition.config))
 
 
 def _arrange_rescue(
@@ -392,7 +398,7 @@ def _arrange_rescue(
     """Let sweepers or keepers save the snapshots if the launch ends early, and say why an earlier one was requeued."""
     SWEEPERS.start()
     if site.attempt is None and site.rank == ROOT and site.job == 0:
-        explain_restart(None if heartbeat is None else heartbeat.store)
+        explain_restart(config)
     if heartbeat is not None and config.check is None:
         permit_rescue(config, site, directory, heartbeat, resume_point)
 
@@ -552,9 +558,12 @@ def _leave(
         if main.is_lost:
             ending = background.lose_result()
         else:
+            if main.is_main and worker.has_values and background.has_died(ROOT):
+                PROGRAM_END.unread = True
             worker.hand_results_over(is_main=main.is_main)
             note_finished(ending.status, communicator, is_main=main.is_main)
 
+    PROGRAM_END.end_job(ending, is_main=main is not None and main.is_main)
     trace.reached("end", ending)
     waiter.leave_job()
     if site.attempt is not None and not ending.lost:  # the job must not be launched again

@@ -14,7 +14,7 @@ from taskgraph.checkpoints.inputs import ARGUMENTS
 from taskgraph.checkpoints.loading import tasks_of_checkpoint
 from taskgraph.checkpoints.same_name import numbered
 from taskgraph.config import Config, ProgramKind, from_environment
-from taskgraph.engine.site import together
+from taskgraph.engine.site import conclude, together
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.protocol.checkpoints import Manifest
@@ -35,7 +35,7 @@ from taskgraph.run_loop.sandbox.undone_files import allow_files
 from taskgraph.run_loop.sandbox.world import allow_world
 from taskgraph.run_loop.task import LoopTask
 from taskgraph.run_loop.watched import WatchedTasks
-from taskgraph.snapshots.definition import Conclude, JobDefinition
+from taskgraph.snapshots.definition import Conclude, JobDefinition, UserCode
 from taskgraph.state import holdings, patches, random_state, seeds
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.cpython.trials import require_loops
@@ -62,6 +62,7 @@ class _LoopJob(BaseJob):
     def __init__(self, name: str, tasks: int, **options: Any) -> None:
         super().__init__(name, tasks, **options)
         self.made: dict[TaskId, LoopTask] = {}
+        self.code = UserCode()
         self.private: PrivateValues | None = None
         self.provenance: Provenance | None = None
 
@@ -95,10 +96,16 @@ class _RunDefinition(JobDefinition):
         super().__init__(job.config, build)
         self._job, self.watched = job, WatchedTasks(job.made)
 
+    def user_code(self) -> UserCode:
+        return self._job.code
+
     def agree(self, communicator: Intracomm | None) -> None:
         assert self._job.private is not None
         if communicator is not None:
             together(communicator, partial(keep_differing, self._job.private, communicator))
+        if (stored := self._job._stored) is not None:
+            stored.evidence.watch_driver()
+            self.config = stored.number.choose(partial(conclude, communicator))
 
     def resumes(self, manifest: Manifest, summaries: Mapping[TaskId, Summary], conclude: Conclude) -> None:
         if self._job.provenance is not None:
@@ -264,6 +271,7 @@ def _start(stack: ExitStack, job: _LoopJob, program: Program) -> int:
     job.set_task_builder(build)
     job.private, program.reporter.is_strict = program.private, bool(job.config.strict)
     if job.config.checkpoint is not None:
+        job.code = UserCode({"the function": program.function, **program.given})
         job.provenance = program.provenance = Provenance(program.function, program.given.values(), job.config)
     for forget in (stop_recording, allow_files, allow_world, remove_temporary, seeds.watch):
         stack.callback(forget)

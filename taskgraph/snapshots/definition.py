@@ -31,6 +31,24 @@ Encoded = list[Any]
 """The result of a task, as the frames of a `Codec`. None has no frame."""
 
 
+class UserCode(NamedTuple):
+    """What a job runs of its driver. The values that this can reach decide whether stored results are still valid.
+
+    Attributes
+    ----------
+    roots
+        Functions, classes and objects, by their names in messages.
+    restored
+        Objects that the kind of program compares and restores by itself.
+    has_parameters
+        Whether these values also tell the job from others of its name.
+    """
+
+    roots: Mapping[str, object] = {}
+    restored: Collection[object] = ()
+    has_parameters: bool = True
+
+
 class JobDefinition:
     """A job as its driver has defined it, the same on every rank. A kind of program overrides what it needs.
 
@@ -46,17 +64,24 @@ class JobDefinition:
         and send through a mailbox.
     watched
         Tells the sampler what the program does. None: the worker knows that.
+    before_exit
+        Called with the tasks of this rank and the status of the job, once the last epoch is committed.
     """
 
     codec: ClassVar[type[Codec]] = Codec
     linkages: Mapping[str, Linkage] = {}
     user_tasks: UserTasks | None = None
     watched: Watched | None = None
+    before_exit: Callable[[Sequence[Replica], int], None] | None = None
 
     def __init__(self, config: Config, build: Callable[[TaskId], object]) -> None:
         self.config, self.build = config, build
 
     # ---- the start ----
+
+    def user_code(self) -> UserCode:
+        """Return what the job runs of its driver. Called only if the job has checkpoints."""
+        return UserCode()
 
     def identity(self) -> Inputs:
         """Return what new ranks must have in common with these to take over from them."""

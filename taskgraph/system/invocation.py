@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from collections.abc import Mapping
 from functools import cache
 
@@ -39,9 +40,19 @@ def inherited_environment() -> Mapping[str, str]:
     return dict(entry.partition("=")[::2] for entry in entries if entry)
 
 
+def is_interactive() -> bool:
+    """Return whether this process is a prompt or a notebook, where the user edits the program while it runs."""
+    return hasattr(sys, "ps1") or "ipykernel" in sys.modules
+
+
+def batch_job_ids(environ: Mapping[str, str]) -> list[str]:
+    """Return the ids that batch systems have given to the job around this process."""
+    return [environ[name].partition(".")[0] for name in _JOB_IDS if environ.get(name)]  # PBS appends its server
+
+
 def temporary_directories(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the directories that last only as long as the batch job, by the variables that name them."""
-    ids = [environ[name].partition(".")[0] for name in _JOB_IDS if environ.get(name)]  # PBS appends its server
+    ids = batch_job_ids(environ)
     found = {}
     for name in (*_ALWAYS_OF_JOB, *_SOMETIMES_OF_JOB):
         path = environ.get(name, "").rstrip("/")

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from taskgraph.checkpoints.beginning import FILE, POSITION
-from taskgraph.checkpoints.candidates import difference
 from taskgraph.checkpoints.same_name import JobNumber, identity_of
 from taskgraph.engine.site import conclude
 from taskgraph.graph.job import GraphDefinition, Job
 from taskgraph.ids import Epoch, ReplicatedId, TaskId
-from taskgraph.protocol.paths import listed
-from taskgraph.snapshots.definition import Audit, Encoded, JoinedRanks, ReplayRecorder
+from taskgraph.protocol.paths import differing, listed
+from taskgraph.rank.after_job import PROGRAM_END
+from taskgraph.snapshots.definition import Audit, Encoded, JoinedRanks, ReplayRecorder, UserCode
 from taskgraph.snapshots.replica import Replica
 from taskgraph.state import own_device
 from taskgraph.state.adapter import load_adapters
@@ -88,6 +88,12 @@ class TrainerDefinition(GraphDefinition):
     def _build_learner(self, task_id: TaskId) -> Learner:
         return Learner(self._process, self._saved, self._audit, self._handover)
 
+    def user_code(self) -> UserCode:
+        """Return the functions, the data and the settings. Finer rules tell trials apart (`trials`)."""
+        recipe = self._process.recipe
+        roots = vars(recipe) | {"batches": repr(replace(recipe.batches, sampler=None)), "the model": type(recipe.model)}
+        return UserCode(roots, [*recipe.saved_objects().values(), *recipe.model.parameters()], has_parameters=False)
+
     def agree(self, communicator: Intracomm | None) -> None:
         """Choose among the checkpoints of the job's name, and print what the user should know before the start."""
         self._process.tasks_cooperate = True  # a replay does not get here
@@ -97,7 +103,8 @@ class TrainerDefinition(GraphDefinition):
             advice += advice_on_modes(model) + advice_on_hooks(model, self.config.num_tasks)
             for text in advice + self._handover.advice():
                 log.warning("%s", text)
-        if (number := self._job._number) is not None:
+        if (stored := self._job._stored) is not None:
+            number = stored.number
             used = _started[identity_of(self._job.config)]
             self._began[POSITION] = len(used) + 1
             used.append(conclude(communicator, None, lambda _: self._choose(number, used)))
@@ -109,19 +116,21 @@ class TrainerDefinition(GraphDefinition):
         config, own = self.config, beginning_in(self._began)
         assert own is not None and self._objective is not None and config.epochs is not None
         trials, differences = {}, {}
-        for job in number.saved_jobs():
-            parts = self._objective.differences(job.began)
-            differences[job.number] = [part for part in parts if job.is_finished or part != CALLBACKS]
-            fits, began = difference(job.manifest, config) is None, beginning_in(job.began)
-            trials[job.number] = SavedTrial(
+        for one, job in number.stored_jobs().items():
+            saved = number.beginning(one, job.manifest, 0)
+            parts, began = self._objective.differences(saved), beginning_in(saved)
+            number.note_tasks(job.manifest, [*parts, *differing(own._asdict(), (began or own)._asdict())])
+            differences[one] = [part for part in parts if job.is_finished or part != CALLBACKS]
+            fits = not job.misfit and (not job.inputs or config.resume == "changed")
+            trials[one] = SavedTrial(
                 own if began is None and fits and config.inputs else began,
-                job.began.get(POSITION, job.number),
+                saved.get(POSITION, one),
                 job.manifest.written,
                 job.is_finished,
                 fits,
                 (job.manifest.epochs or 0) < config.epochs,
-                not differences[job.number],
-                self._objective.has_same_item(job.began),
+                not differences[one],
+                self._objective.has_same_item(saved),
             )
         choice = choose(own, len(used) + 1, trials, used, insists=config.resume in ("require", "changed"))
         if choice.kept is not None:
@@ -177,6 +186,7 @@ class TrainerDefinition(GraphDefinition):
         """Complete the user's objects."""
         assert not refusal, "a trainer insists on its results"
         _interrupted.pop(self._process.recipe.optimizers[0], None)
+        PROGRAM_END.unread = False  # every rank gets the trained model
         codec = self.codec()
         self._handover.finish((codec.decode(frames) for _, frames in sorted(results.items())), is_main=is_main)
         super().take_results({task: [] for task in results}, is_main=is_main)

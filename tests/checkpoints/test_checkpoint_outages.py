@@ -163,7 +163,7 @@ def size(comm):
 def test_a_loop_program_takes_its_number_of_tasks_from_a_store_that_fails_at_first(tmp_path, break_reads):
     options = {"name": "size", "checkpoint": tmp_path, "progress": "off"}
     assert tg.run(size, tasks=3, **options) == 3
-    same_name._finished.clear()  # as in the next run of the program
+    same_name._known.clear()  # as in the next run of the program
     break_reads("manifest", [0])
     assert tg.run(size, **options) == 3
 

@@ -8,25 +8,12 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 import taskgraph as tg
 from taskgraph.checkpoints import same_name
 from taskgraph.graph.beginning import beginning_of
-from taskgraph.protocol.job_numbers import choose_number
 
-NUMBERS = st.sets(st.integers(1, 6))
 DIFFERS = "began with other values there"
-
-
-@given(st.integers(1, 6), NUMBERS, NUMBERS, NUMBERS)
-def test_without_a_match_a_job_touches_no_checkpoints_but_those_at_its_position(position, equal, existing, used):
-    number = choose_number(position, equal, existing, used)
-    if equal:
-        assert number in equal and (number == position or position not in equal)
-    else:
-        assert number not in used and (number == position or (position in used and number not in existing))
 
 
 class Fit(tg.Task):
@@ -52,13 +39,13 @@ def program(tmp_path):
     """Return a function that runs trials as a new run of a program would. It returns the first epochs and results."""
 
     def run(*rates, stop=None, epochs=(10,) * 9, **options):
-        same_name._finished.clear()
-        found = []
+        same_name._known.clear()
+        found, stops = [], tg.scratch([stop])  # or the stop would be a parameter
         for rate, count in zip(rates, epochs, strict=False):
             begun = []
             job = tg.Job("fit", num_tasks=2, epochs=count, checkpoint=tmp_path, **options)
             # Only the last task has the rate of the trial.
-            job.set_task_builder(lambda task, r=rate, b=begun: Fit(r * task, 4 if task and r == stop else None, b))
+            job.set_task_builder(lambda task, r=rate, b=begun: Fit(r * task, 4 if task and r in stops else None, b))
             if job.start():
                 break
             found.append((begun[0], job.results[1]))
@@ -95,7 +82,7 @@ def test_after_an_edit_the_job_takes_the_checkpoint_at_its_position_and_names_wh
 
 def test_a_longer_job_goes_on_from_the_one_that_began_alike_and_from_no_other(program, caplog):
     assert program(1, 2, 2, 3, epochs=(10, 10, 20, 30)) == [(0, 10), (0, 20), (10, 40), (0, 90)]
-    assert caplog.text.count("starts from the beginning as 'fit.job3'") == 1
+    assert caplog.text.count("job 'fit.job3' starts from the beginning") == 1
 
 
 def test_checkpoints_without_checksums_go_by_their_position(program, monkeypatch, caplog):
@@ -143,13 +130,13 @@ def folds(tmp_path):
     """Return a function like that of `program`, for trials that differ only in their data or in a linkage."""
 
     def run(*numbers, stop=None, data=lambda fold: 0, neighbor=lambda fold: 0):
-        same_name._finished.clear()
-        first_epochs = []
+        same_name._known.clear()
+        first_epochs, stops = [], tg.scratch([stop])
         for fold in numbers:
             begun = []
 
             def build(task_id, fold=fold, begun=begun):
-                task = Fit(1, 4 if fold == stop else None, begun)
+                task = Fit(1, 4 if fold in stops else None, begun)
                 task.data = data(fold)
                 return task
 

@@ -323,3 +323,44 @@ def test_a_healthy_job_says_nothing_of_all_this_and_its_step_ends_with_it(lab, s
     job.cancel()
     assert job.results() == plain.results(EPOCHS) and MISSING not in job.text() and "Slurm step" not in job.text()
     assert_nothing_left(lab, lab.names)
+
+
+# ---- scripts of several runs ----
+
+SWEEP = PROGRAMS / "one_of_a_sweep.py"
+
+
+def sweep(script, rates, epochs, *sbatch):
+    loop = f"for rate in {' '.join(map(str, rates))}; do {script.line(program=SWEEP, arguments=[epochs])} $rate; done"
+    text = f'[ -z "$SLURM_RESTART_COUNT" ] || srun true\n{loop}'
+    return script.submit(text, *sbatch, env={"TASKGRAPH_RESUME": "idempotent"})
+
+
+def assert_swept(script, rates, epochs, *jobs):
+    text = "".join(job.text() for job in jobs)
+    results = {int(path.suffix[1:]): float(path.read_text()) for path in script.directory.glob("result.*")}
+    assert results == {rate: epochs * rate for rate in rates}, text
+    assert sum(len(job.epochs()) for job in jobs) <= epochs * len(rates) + 3 * len(jobs), text
+
+
+@pytest.mark.timeout(900)
+def test_a_shell_loop_of_nine_runs_finishes_across_time_limits(script):
+    rates, jobs = range(1, 10), []
+    while not jobs or jobs[-1].finish() == "TIMEOUT":
+        assert len(jobs) < 8, jobs[-1].text()
+        jobs.append(sweep(script, rates, 35, "--time=1"))
+    assert len(jobs) > 1 and jobs[-1].finish() == "COMPLETED", jobs[-1].text()
+    assert_swept(script, rates, 35, *jobs)
+
+
+@pytest.mark.parametrize("moment", ["^epoch 10$", "^writing 1$(?s:.*)^epoch 10$", "^writing 100$"])
+def test_two_runs_with_one_name_are_right_after_a_lost_host_in_either_or_in_the_output(lab, script, moment):
+    (script.directory / "slow.100").touch()
+    job = sweep(script, [1, 100], 20)
+    job.wait_for_line(moment)
+    lab.power_off("n2", silently=False)
+    lab.wait_for(lambda: lab.state(job.number) not in ("RUNNING", "COMPLETING"), "the job has left its hosts", 120)
+    (script.directory / "slow.100").unlink()
+    lab.boot("n2")
+    assert (job.finish(), restarts(lab, job)) == ("COMPLETED", 1), job.text()
+    assert_swept(script, [1, 100], 20, job)

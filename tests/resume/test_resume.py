@@ -69,7 +69,7 @@ def run(tmp_path, monkeypatch):
         linecache.clearcache()
         audit._overwritten.clear()  # the user has edited the files, and not the job
         monkeypatch.setenv("TASKGRAPH_RESUME", resume)
-        monkeypatch.setattr("taskgraph.checkpoints.same_name._finished", {})
+        monkeypatch.setattr("taskgraph.checkpoints.same_name._known", {})
         return runpy.run_path("job.py", run_name="__main__")["found"]
 
     monkeypatch.setenv("STOP", "1")
@@ -187,7 +187,7 @@ def passes_a_message_out_of_its_loop(comm, steps):
 def test_a_finished_loop_whose_messages_outlast_it_is_refused(tmp_path, monkeypatch):
     options = {"tasks": 2, "name": "out", "checkpoint": tmp_path, "inputs": {}, "progress": "off"}
     tg.run(passes_a_message_out_of_its_loop, args=(3,), **options)
-    monkeypatch.setattr("taskgraph.checkpoints.same_name._finished", {})
+    monkeypatch.setattr("taskgraph.checkpoints.same_name._known", {})
     with pytest.raises(tg.UsageError, match="has finished, and cannot be extended"):
         tg.run(passes_a_message_out_of_its_loop, args=(5,), resume="require", **options)
 

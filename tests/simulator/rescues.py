@@ -24,7 +24,7 @@ def try_rescue(world: World, turn: int) -> None:
     if not hosts or world.schedule.tasks > 100:
         return
     held = {name: _held(world, host) for name, host in hosts.items()}
-    plan = plan_rescue(held, world.schedule.tasks, world.schedule.lookahead)
+    plan = plan_rescue(held, world.schedule.tasks, world.schedule.lookahead, saves_end=(saves_end := turn % 3 == 2))
     if plan is None:
         return
     slots = []
@@ -33,8 +33,8 @@ def try_rescue(world: World, turn: int) -> None:
         slots.append(max(found, key=lambda slot: slot.id.generation))  # as `SlotDir.find` chooses
     if not all(in_current_history(plan.boundary, slot.id.generation, dict(plan.history)) for slot in slots):
         world.checks.bad("a rescue writes a snapshot of an abandoned history", str(plan))
-    if any(slot.id.exit_status != NO_END for slot in slots):
-        world.checks.bad("a rescue writes the boundary at which a task has ended the job", str(plan))
+    if max(slot.id.exit_status for slot in slots) > (plan.exit_status if saves_end else NO_END):
+        world.checks.bad("a rescue writes the boundary at which a task has ended the job, as if it went on", str(plan))
     world.checks.rescued(plan.boundary, [slot.value for slot in slots])
     world.stats["rescues"] += 1
 

@@ -44,7 +44,7 @@ class Script:
 
     def train(self, folder, stop_at=None, *, is_new_program=True, **options):
         if is_new_program:
-            same_name._finished.clear()
+            same_name._known.clear()
             definition._started.clear()
         made = self.made = tg.scratch([])
 
@@ -232,7 +232,7 @@ def trial(folder, criterion, activation, steps):
 def test_a_longer_trial_with_another_loss_or_activation_starts_afresh(tmp_path, second, skips_finished):
     trial(tmp_path, nn.MSELoss(), nn.Tanh, 2)
     if skips_finished:
-        same_name._finished.clear()
+        same_name._known.clear()
         definition._started.clear()
     assert trial(tmp_path, *second, 4) == trial(None, *second, 4)
 
@@ -288,7 +288,7 @@ FIRST_TRIAL |= {"root": "/a", "transform": "torch.sin", "sampler": None, "schedu
 
 def first_step_of_program(folder, **edits):
     """Run `TRIAL` as a new program, such as a sweep that has skipped its finished trials."""
-    same_name._finished.clear()
+    same_name._known.clear()
     definition._started.clear()
     script = {"__name__": "__main__", "steps": tg.scratch([])}
     with mock.patch.dict(os.environ, SLURM_TMPDIR=f"/scratch/{os.urandom(4).hex()}"):
@@ -341,7 +341,7 @@ def test_a_log_uniform_value_is_not_taken_for_a_clock_reading(tmp_path):
 
 def sweep(folder, grid, steps=3, stop_at=None, **options):
     """Train each item of a grid in a new program, and return the first step of each."""
-    same_name._finished.clear()
+    same_name._known.clear()
     definition._started.clear()
     first_steps = []
     for item in grid:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import sys
+from collections.abc import Mapping
 from typing import Literal
 
 from taskgraph.config import Placement
@@ -18,9 +19,10 @@ from taskgraph.system.supervised import SupervisedAttempt
 EtcdPart = Literal["none", "serve", "stand by", "elsewhere"]
 
 
-def program_id(job: str) -> str:
-    """Return a digest that is the same whenever a batch script runs this job with these arguments."""
+def program_id(job: str, variables: Mapping[str, str]) -> str:
+    """Return a digest that is the same whenever a batch script runs this job with these arguments and variables."""
     words = [os.environ.get("SLURM_JOB_ID", ""), job, *map(str, sys.argv[1:])]  # programs put paths and numbers there
+    words += variables.values()
     return hashlib.sha256(os.fsencode("\0".join(words))).hexdigest()[:16]
 
 

@@ -42,6 +42,8 @@ class RescueOrder:
         This host, its position among those of the attempt, and their number.
     lookahead
         That of the first generation. No later one has more.
+    saves_end
+        Whether the next run can call ``exit`` from the boundary at which the job ends.
     """
 
     url: str
@@ -51,6 +53,7 @@ class RescueOrder:
     position: int
     hosts: int
     lookahead: int
+    saves_end: bool = False
 
     def leave_in(self, directory: HostDir) -> None:
         """Put the order beside the snapshots, so that a relaunch inherits both."""

@@ -36,6 +36,7 @@ from taskgraph.protocol import typed_json
 from taskgraph.protocol.attempts import are_of_one_run
 from taskgraph.protocol.checkpoints import Manifest, Name, in_order, number_of
 from taskgraph.protocol.inventory import HostInventory
+from taskgraph.protocol.on_disk import recorded_status
 from taskgraph.protocol.rescue import RescuePlan, plan_rescue
 from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots
 from taskgraph.protocol.single_run import BEAT_S, LEAVE_S, SILENT_S, Heartbeat, ProcessSigns, silence_limit_s
@@ -76,6 +77,11 @@ class Rescue:
         self._reports: dict[str, tuple[Host, InheritedSnapshots]] = {}
         self._beaten_at = -math.inf
         self.deadline = math.inf
+
+    @property
+    def url(self) -> str:
+        """The place of the checkpoints."""
+        return self._order.url
 
     def wait_for_end(
         self, silent_s: Callable[[], float | None] = lambda: None, is_over: Callable[[], bool] = lambda: False
@@ -139,14 +145,10 @@ class Rescue:
         return self._newest(self._store.survey().complete)
 
     def has_finished(self) -> bool:
-        """Return whether this run of the job has finished, or a later one has."""
-        found = self._store.survey()
-        later = [manifest for manifest in found.complete if manifest.written > self._template.written]
-        return any(manifest.origin in found.finished for manifest in (self._template, *later))
-
-    def note_requeue(self, why: str) -> None:
-        """Leave the reason for a requeue to the next run, whose output may replace that of this one."""
-        self._store.put_requeue_note(why)
+        """Return whether this run of the job has finished, or a later one of the same command has."""
+        found, own = self._store.survey(), self._template
+        later = [one for one in found.complete if one.written > own.written and _command(one) == _command(own)]
+        return any(manifest.origin in found.finished for manifest in (own, *later))
 
     # ---- the steps ----
 
@@ -189,7 +191,8 @@ class Rescue:
     def _propose(self, *, is_last_try: bool) -> bool:
         """Publish a plan and return True, or end the rescue if no plan can save anything."""
         held = dict(self._reports.values())
-        plan = plan_rescue(held, self._template.num_tasks, self._order.lookahead) if held else None
+        order, tasks = self._order, self._template.num_tasks
+        plan = plan_rescue(held, tasks, order.lookahead, saves_end=order.saves_end) if held else None
         if plan is not None and self._is_worth(plan):
             self._store.put_rescue_note(self._run, _PLAN, typed_json.dumps(plan), replaces=False)
             return True
@@ -219,6 +222,7 @@ class Rescue:
         number = number_of(self._run, self._store.survey().complete)
         if self._heartbeat() is None:
             raise _Revoked
+        ran_out = plan.boundary == self._template.epochs and not plan.exit_status
         self._store.complete(
             replace(
                 self._template,
@@ -227,6 +231,7 @@ class Rescue:
                 history=dict(plan.history),
                 written=time.time(),
                 sizes=tuple(sizes[task] for task in tasks),
+                exit_status=recorded_status(plan.exit_status, ran_out=ran_out),
                 after_error=True,  # the state may be what has ended the job, so it displaces no other checkpoint
             )
         )
@@ -259,3 +264,7 @@ class Rescue:
         """Return the newest checkpoint of this computation."""
         own = [manifest for manifest in manifests if manifest.origin == self._template.origin]
         return next(iter(in_order(own, frozenset())), None)
+
+
+def _command(manifest: Manifest) -> object:
+    return manifest.facts and manifest.facts.command

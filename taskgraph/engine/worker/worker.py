@@ -290,6 +290,11 @@ class Worker:
             return self._decision.layout.primary(0) == self._rank
         return self._results.is_complete or bool(self._results.refusal)
 
+    @property
+    def has_values(self) -> bool:
+        """Whether the ``exit`` of some task has returned more than None."""
+        return any(self._results.known.values())
+
     def hand_results_over(self, *, is_main: bool) -> None:
         """Give the results of a graph that has finished to its driver. The main rank completes the log file."""
         if is_main:
@@ -561,6 +566,8 @@ class Worker:
         self._errors.rollbacks.before_exit()
         self._control.finishing()
         self._replicas.shutdowns.decided = self._member.exit_status
+        if self._definition.before_exit is not None:
+            self._definition.before_exit(self.primaries, self._member.exit_status)
         if trace.hook is not None:
             tasks = set(action.tasks) - self._results.known.keys()
             exiting = [replica for replica in self._replicas if replica.id in tasks]

@@ -25,6 +25,8 @@ from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots
 from taskgraph.rank.start.etcd import own_etcd
 from taskgraph.rank.start.inheritance import inherit, pass_on, remove_cancelled, remove_of_job, remove_of_other_ranks
 from taskgraph.rank.start.skipped_jobs import forget_if_displaced
+from taskgraph.resume.program_files import source_files
+from taskgraph.resume.surroundings import environment_of
 from taskgraph.snapshots.commit_record import CommitRecords
 from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.snapshots.slots import SlotDir
@@ -166,7 +168,7 @@ def _spec(config: Config, site: Site, launch_id: str) -> KeeperSpec:
         etcd=_etcd_part(config, site),
         several_machines=site.machine_count > 1,
         launch_id=launch_id,
-        program=program_id(config.name),
+        program=program_id(config.name, environment_of(dict(source_files(["__main__"])).values(), "")),
     )
 
 

@@ -9,11 +9,10 @@ from contextlib import suppress
 from taskgraph.checkpoints.catalog import CheckpointCatalog, ResumePoint
 from taskgraph.checkpoints.heartbeat import HeartbeatWriter
 from taskgraph.checkpoints.place import locate
-from taskgraph.checkpoints.store import CheckpointStore
+from taskgraph.checkpoints.series import why_requeued
 from taskgraph.config import Config
 from taskgraph.engine.host.left_snapshots import RescueOrder
 from taskgraph.engine.site import Site
-from taskgraph.errors import CheckpointError
 from taskgraph.system import slurm
 from taskgraph.system.files import read_process
 from taskgraph.system.host_directory import HostDir
@@ -41,19 +40,16 @@ def permit_rescue(
             position=site.host_index,
             hosts=len(set(site.hosts)),
             lookahead=resume_point.decision.lookahead,
+            saves_end=config.needs.returns_from_exit,
         )
         with suppress(OSError):  # shared memory is full, which the first snapshot reports
             order.leave_in(directory)
 
 
-def explain_restart(store: CheckpointStore | None) -> None:
+def explain_restart(config: Config) -> None:
     """Say that Slurm has restarted the batch job, and why if that is known. The old output may have been replaced."""
     if not slurm.in_batch_job(os.environ) or not (restarts := slurm.restarts(os.environ)):
         return
-    number, note = slurm.job_id(os.environ), ""
-    with suppress(CheckpointError):
-        note = "" if store is None else store.take_requeue_note()
-    _, is_ours, why = note.partition(f"{number} {restarts} ")
-    log.warning(
-        "this is restart %d of Slurm job %s%s", restarts, number, f": it was requeued because {why}" if is_ours else ""
-    )
+    why = config.checkpoint and why_requeued(config.checkpoint)
+    reason = f": it was requeued because {why}" if why else ""
+    log.warning("this is restart %d of Slurm job %s%s", restarts, slurm.job_id(os.environ), reason)

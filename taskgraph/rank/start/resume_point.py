@@ -39,6 +39,8 @@ from taskgraph.system.once import shared_logger
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
+    from taskgraph.rank.stored_run import StoredRun
+
 log = shared_logger(__name__)
 
 
@@ -100,6 +102,7 @@ def find_resume_point(
     layout: Layout,
     inherited: Mapping[Host, InheritedSnapshots],
     heartbeat: HeartbeatWriter | None,
+    stored: StoredRun | None,
 ) -> ResumePoint:
     """Find the state from which the job resumes. If a checkpoint is damaged, warn and try the one before it.
 
@@ -122,16 +125,26 @@ def find_resume_point(
         shows, store.owner = communicator.bcast((shows, store.owner), root=ROOT)
         if shows:
             warn_if_not_shared(communicator, site, store)
-    choices = together(communicator, lambda: _choices(config, site, store))
+    choices = together(communicator, lambda: _choices(config, site, store, stored))
     attempt = 0 if site.attempt is None else site.attempt.number
-    begun = from_all(communicator, site.attempt is not None and site.attempt.has_begun_before())
+    had_begun = from_all(communicator, site.attempt is not None and site.attempt.has_begun_before())
     host_of = dict(enumerate(site.hosts))
     found: Candidates = communicator.bcast(choices, root=ROOT)
 
     def decide(checkpoint: Name | None) -> Decision:
         return first_decision(
-            config, attempt, host_of, layout, inherited, checkpoint, had_begun=any(begun), is_repeated=found.is_repeated
+            config,
+            attempt,
+            host_of,
+            layout,
+            inherited,
+            checkpoint,
+            had_begun=any(had_begun),
+            is_repeated=found.is_repeated,
         )
+
+    def begun(point: ResumePoint) -> ResumePoint:
+        return point if stored is None or store is None else stored.begin(point, store, is_root=site.rank == ROOT)
 
     manifests, useless = found.manifests, dict[Name, str]()
     for manifest in manifests:
@@ -148,17 +161,19 @@ def find_resume_point(
                 continue
             committed_called = min(answer for answer in answers if isinstance(answer, int))
             decision = replace(decision, committed_called=min(committed_called, decision.boundary))
-        return ResumePoint.after(manifest, decision, site.attempt_id, tuple(useless), found.is_extended)
+        return begun(ResumePoint.after(manifest, decision, site.attempt_id, tuple(useless), found.verdict, config))
     decision = together(communicator, lambda: decide(None))
     if store is not None and not decision.boundary:  # else it resumes from the snapshots of an earlier attempt
-        damaged = {**found.damaged, **useless}
+        damaged = found.lost_with(useless)
         together(communicator, lambda: allow_fresh_start(store, config, damaged, is_first=attempt == 0))
         if site.rank == ROOT and attempt == 0:
             warn_of_unfinished_sibling(config)
-    return ResumePoint(decision=decision, run=site.attempt_id, origin=site.attempt_id)
+    return begun(ResumePoint(decision=decision, run=site.attempt_id, origin=site.attempt_id, verdict=found.otherwise))
 
 
-def find_resume_point_alone(config: Config, layout: Layout, heartbeat: HeartbeatWriter | None) -> ResumePoint:
+def find_resume_point_alone(
+    config: Config, layout: Layout, heartbeat: HeartbeatWriter | None, stored: StoredRun | None
+) -> ResumePoint:
     """Do the same as `find_resume_point` for a job in one process.
 
     Raises
@@ -166,23 +181,24 @@ def find_resume_point_alone(config: Config, layout: Layout, heartbeat: Heartbeat
     TaskgraphError
         In the cases in which `find_resume_point` raises StartFailed.
     """
-    run = "" if heartbeat is None else heartbeat.run
-    if heartbeat is not None:
-        heartbeat.enter()
-        store = heartbeat.store
-        found = candidates(store, config)
-        manifests, useless = found.manifests, dict[Name, str]()
-        for manifest in manifests:
-            committed_called = verified(store, manifest, _files_read(manifest, range(config.num_tasks), config), True)
-            if isinstance(committed_called, str):
-                useless[manifest.name] = committed_called
-                pass_over(store, manifest.name, committed_called)
-                continue
-            decision = initial_decision({0: HERE}, layout, checkpoint=manifest.name, committed_called=committed_called)
-            return ResumePoint.after(manifest, decision, run, tuple(useless), found.is_extended)
-        allow_fresh_start(store, config, {**found.damaged, **useless})
-        warn_of_unfinished_sibling(config)
-    return ResumePoint(decision=initial_decision({0: HERE}, layout), run=run, origin=run)
+    afresh = initial_decision({0: HERE}, layout)
+    if heartbeat is None or stored is None:
+        return ResumePoint(decision=afresh, run="", origin="")
+    heartbeat.enter()
+    store, run = heartbeat.store, heartbeat.run
+    found, useless = candidates(store, config, None, stored.number.compare), dict[Name, str]()
+    for manifest in found.manifests:
+        committed_called = verified(store, manifest, _files_read(manifest, range(config.num_tasks), config), True)
+        if isinstance(committed_called, str):
+            useless[manifest.name] = committed_called
+            pass_over(store, manifest.name, committed_called)
+            continue
+        decision = initial_decision({0: HERE}, layout, checkpoint=manifest.name, committed_called=committed_called)
+        point = ResumePoint.after(manifest, decision, run, tuple(useless), found.verdict, config)
+        return stored.begin(point, store, is_root=True)
+    allow_fresh_start(store, config, found.lost_with(useless))
+    warn_of_unfinished_sibling(config)
+    return stored.begin(ResumePoint(decision=afresh, run=run, origin=run, verdict=found.otherwise), store, is_root=True)
 
 
 def compare_with_checkpoint(
@@ -218,11 +234,11 @@ def _files_read(manifest: Manifest, tasks: Iterable[TaskId], config: Config) -> 
     return tuple(file for task in tasks for file in share_of(task, manifest.num_tasks, config.num_tasks))
 
 
-def _choices(config: Config, site: Site, store: CheckpointStore | None) -> Candidates:
-    if store is None or site.rank != ROOT:
+def _choices(config: Config, site: Site, store: CheckpointStore | None, stored: StoredRun | None) -> Candidates:
+    if store is None or stored is None or site.rank != ROOT:
         return Candidates()
     again = site.attempt_id if site.attempt is not None and site.attempt.number else None
-    return candidates(store, config, again)
+    return candidates(store, config, again, stored.number.compare)
 
 
 def warn_if_not_shared(communicator: Intracomm, site: Site, store: CheckpointStore) -> None:

@@ -9,6 +9,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from taskgraph.checkpoints.series import note_requeue
 from taskgraph.errors import TaskgraphError
 from taskgraph.notices import line_start, notice
 from taskgraph.protocol.requeue import EndedBatchJob, shows_cancellation, shows_lost_daemon, why_not_requeue
@@ -86,6 +87,12 @@ class MissingResult:
             limit_s = min(_ANSWER_S, 0.3 * self._spec.kill_wait_s)
             self._lost = ThreadPoolExecutor(1).submit(slurm.lost_hosts, self._spec.hosts, self._environ, limit_s)
 
+    def has_lost_program(self) -> bool:
+        """Return whether the launch has ended before its program, although no job may have been running."""
+        if not self._is_batch_job or not self._spec.launchers:
+            return False
+        return bool(self._lost_daemon() if self._spec.series is None else self._spec.series.read())
+
     def is_responsible(self) -> bool:
         """Return whether this sweeper has to stay until the batch job ends."""
         self.look_for_lost_hosts()
@@ -93,29 +100,33 @@ class MissingResult:
             self.has_lost_first_host = self._spec.hosts[0] in self._lost.result()
         return self._lost is not None and (self._position == 0 or self.has_lost_first_host)
 
-    def report(self, name: str, rescue: Rescue | None, ended_at: float) -> None:
+    def report(self, name: str | None, rescue: Rescue | None, ended_at: float) -> None:
         """Requeue the job if that is right, and end its output with what has become of it.
 
         Parameters
         ----------
         name
-            The name of the job.
+            The name of the job that was cut short. None: the program was between its jobs, or after them.
         ended_at
             When this step got SIGTERM, by `time.monotonic`.
         """
         saved = ""
-        if rescue is not None:
+        if rescue is not None and name is not None:
             try:
                 if rescue.has_finished():
-                    return
-                saved = _what_is_saved(rescue.outcome(), self.problem)
+                    name = None
+                else:
+                    saved = _what_is_saved(rescue.outcome(), self.problem)
             except TaskgraphError as error:
                 saved = f". Its checkpoints cannot be read: {error}"
+        if name is None and not self.has_lost_program():
+            return
         time.sleep(max(ended_at + _NOTICE_S - time.monotonic(), 0.0))
         was_cut_off = self._was_cut_off()
         loss = self._lost_hosts() or ("" if was_cut_off else self._lost_daemon())  # Slurm's SIGTERM kills daemons too
         cause = f", because {loss}" if loss else ""
-        message = f"THE RESULT IS MISSING: job {name!r} did not finish{cause}{saved}"
+        what = "the program" if name is None else f"job {name!r}"
+        message = f"THE RESULT IS MISSING: {what} did not finish{cause}{saved}"
         message += f". {self._requeue(loss, was_cut_off, rescue)}"
         any(output.append(message) for output in self._outputs)
 
@@ -135,9 +146,8 @@ class MissingResult:
                 slurm.requeue(number, self._environ)
         except TaskgraphError as error:
             return f"Slurm job {number} was not requeued: {error}. {again}"
-        if why_not is None and rescue is not None:
-            with suppress(TaskgraphError):
-                rescue.note_requeue(f"{number} {job.restarts + 1} {loss}")
+        for url in {one.url for one in (self._spec.series, rescue) if one is not None and why_not is None}:
+            note_requeue(url, loss)
         if why_not is None or is_queued:
             return f"Slurm job {number} has been requeued"
         return f"Slurm job {number} was not requeued, because {why_not}. {again}" if why_not else again

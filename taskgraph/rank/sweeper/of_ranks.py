@@ -9,6 +9,7 @@ import socket
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from taskgraph.checkpoints.series import StoreMark
 from taskgraph.config import Config
 from taskgraph.engine.site import ROOT, Site
 from taskgraph.protocol.strength import same_hosts
@@ -31,7 +32,7 @@ class LaunchSweepers:
         self._launch_id = ""
         self._spec: SweeperSpec | None = None
 
-    def agree(self, communicator: Intracomm, config: Config, site: Site) -> str:
+    def agree(self, communicator: Intracomm, config: Config, site: Site, series: StoreMark | None) -> str:
         """Return the id by which sweepers recognize the directories of a job. All ranks call this together."""
         if site.attempt is not None:
             return site.attempt.supervisor_id
@@ -42,7 +43,7 @@ class LaunchSweepers:
             launcher = next(iter(launchers(Process.current())), None) if is_first_here else None
             found = communicator.gather(launcher and (machine(), socket.gethostname(), launcher), root=ROOT)
             if found and any(found) and slurm.in_batch_job(os.environ) and "SLURM_JOB_NODELIST" in os.environ:
-                self._spec = _spec(self._launch_id, list(filter(None, found)))
+                self._spec = _spec(self._launch_id, list(filter(None, found)), series)
         return self._launch_id
 
     def start(self) -> None:
@@ -60,7 +61,7 @@ class LaunchSweepers:
 SWEEPERS = LaunchSweepers()
 
 
-def _spec(launch_id: str, machines: list[tuple[str, str, Process]]) -> SweeperSpec:
+def _spec(launch_id: str, machines: list[tuple[str, str, Process]], series: StoreMark | None) -> SweeperSpec:
     allocated = slurm.expand_hosts(os.environ["SLURM_JOB_NODELIST"])
     used = [host for host, names in same_hosts(allocated, [name for _, name, _ in machines]).items() if names]
     return SweeperSpec(
@@ -68,6 +69,7 @@ def _spec(launch_id: str, machines: list[tuple[str, str, Process]]) -> SweeperSp
         hosts=tuple(used if len(used) == len(machines) else allocated),  # Slurm may have other names for them
         starter=Process.current(),
         launchers={machine: launcher for machine, _, launcher in machines},
+        series=series,
         launcher_output=_output_of(launchers(Process.current())),
     )
 

@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import field, replace
 from pathlib import Path
 
+from taskgraph.checkpoints.series import StoreMark
 from taskgraph.frozen import frozen
 from taskgraph.notices import notice
 from taskgraph.protocol import typed_json
@@ -46,6 +47,8 @@ class SweeperSpec:
         The launcher's process on each machine. Empty: the starter is a supervisor, whose end closes standard input.
     launcher_output
         The file to which the launcher writes its errors, if it is known.
+    series
+        The file that exists until the program has ended in order, if it has one.
     kill_wait_s
         The time between SIGTERM and SIGKILL when Slurm ends the batch job.
     """
@@ -55,6 +58,7 @@ class SweeperSpec:
     starter: Process
     launchers: Mapping[str, Process] = field(default_factory=dict)
     launcher_output: str = ""
+    series: StoreMark | None = None
     kill_wait_s: float = 30.0
 
     def encode(self) -> str:

@@ -81,13 +81,9 @@ class Sweeper:
             remove_if_empty(of_user)
         # Ranks that Slurm has stopped may have saved their state, but their output may have died with the script.
         self._is_unfinished |= self._batch_job_ends() and bool(self._rescues)
-        if (
-            self._job is not None
-            and self._is_unfinished
-            and not self._is_explained()
-            and self._missing.is_responsible()
-        ):
-            self._see_batch_job_out(self._job)
+        is_missing = self._is_unfinished or self._missing.has_lost_program()
+        if is_missing and not self._is_explained() and self._missing.is_responsible():
+            self._see_batch_job_out(self._job if self._is_unfinished else None)
 
     # ---- waiting ----
 
@@ -199,23 +195,29 @@ class Sweeper:
             self._watch.wait(_LOOK_S / 4)
         return self._is_told_over
 
-    def _see_batch_job_out(self, job: KeeperSpec) -> None:
+    def _see_batch_job_out(self, job: KeeperSpec | None) -> None:
         """Wait until the script has ended, and then requeue the job or say that its result is missing."""
         may_be_deserted = self._missing.has_lost_first_host or self._launcher is None
         ask_at, ask_until = 0.0, time.monotonic() + _HOLD_S * may_be_deserted
         while not self._batch_job_ends():
-            if any(spec.program == job.program and spec.launch_id != job.launch_id for _, spec in _all_directories()):
+            if job is not None and any(_repeats(job, spec) for _, spec in _all_directories()):
                 return  # the script runs the job again, and that launch has its own sweepers
             if ask_at <= (now := time.monotonic()) < ask_until:
                 ask_at = now + _ASK_S
                 with suppress(TaskgraphError):
                     slurm.requeue_deserted(os.environ)
             self._watch.wait(_LOOK_S / 2)
-        self._missing.report(job.job, next(reversed(self._rescues.values()), None), self._ended_at)
+        self._missing.report(
+            None if job is None else job.job, next(reversed(self._rescues.values()), None), self._ended_at
+        )
 
 
 def _all_directories() -> list[tuple[HostDir, KeeperSpec]]:
     return list(inheritance.all_directories(shared_memory()))
+
+
+def _repeats(job: KeeperSpec, other: KeeperSpec) -> bool:
+    return other.program == job.program and other.launch_id != job.launch_id
 
 
 def _has_ranks(directory: HostDir) -> bool:
