@@ -301,4 +301,7 @@ class CheckpointCatalog:
         self.discard(busy)
         if self.store.names():
             self.store.finish(self._resume_point.origin)
-            self.prune(None)
+            try:
+                self.prune(None)
+            except CheckpointError as error:
+                log.warning("the final state is saved, but older checkpoints were not removed: %s", error)

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import re
 import secrets
-from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import NamedTuple, Protocol
@@ -22,7 +22,7 @@ from taskgraph.checkpoints.place import anchored
 from taskgraph.checkpoints.series import StoreMark, why_requeued
 from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.config import Config
-from taskgraph.errors import TaskgraphError
+from taskgraph.errors import CheckpointUnavailable, TaskgraphError
 from taskgraph.ids import TaskId
 from taskgraph.protocol.checkpoints import Manifest, Name, Survey, in_order, inputs_of
 from taskgraph.protocol.job_facts import JobFacts, JobNote
@@ -124,7 +124,7 @@ class JobNumber:
         def collect(_: object) -> JobFacts:
             series = ""
             if evidence.mark is not None:
-                with suppress(TaskgraphError):  # the job says what is wrong with the store
+                with self._reading():
                     series = ask(self._store(1), evidence.mark.read) or secrets.token_hex(8)
             return replace(evidence.facts(), position=self._position, series=series)
 
@@ -239,6 +239,12 @@ class JobNumber:
 
     def _choose_among(self, jobs: dict[int, StoredJob], first_task: Mapping[str, int]) -> tuple[int, int]:
         """Return the number and the position of this job."""
+        for last in self._jobs.started[-1:]:
+            found = None if last.is_finished or last.number in jobs else self._survey(last.number)
+            if found is not None and (
+                found.damaged or found.too_new
+            ):  # this may be a retry, which must not ignore them
+                return last.number, last.position
         taken = {number for number, one in self._own.items() if one.is_finished} | jobs.keys()
         for number, job in list(jobs.items()):
             if job.position != self._position and not self._has_parameters(number, job):
@@ -276,7 +282,7 @@ class JobNumber:
         if job.is_finished or then is None or now is None:
             return ""
         notes = []
-        with suppress(TaskgraphError):
+        with self._reading():
             store = self._store(number)
             notes = ask(store, partial(store.notes, job.manifest.origin))
         batch_runs = {(then.batch_job, then.restarts), *(note.resumed_by for note in notes)}
@@ -300,10 +306,19 @@ class JobNumber:
         found = parameters_of(last.num_tasks, last.inputs, last.facts or JobFacts(), self.beginning(number, last, 0))
         return found | {"epochs": last.epochs or 0}
 
-    # ---- the store, whose failures the job reports once it has its number ----
+    # ---- the store ----
+
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        """Ignore the errors that the job reports once it has its number. An outage could make that number wrong."""
+        try:
+            yield
+        except TaskgraphError as error:
+            if isinstance(error, CheckpointUnavailable) and self._given.resume != "never":
+                raise
 
     def _numbers(self) -> list[int]:
-        with suppress(TaskgraphError):
+        with self._reading():
             store = self._store(1)
             pattern = re.compile(re.escape(self._given.name[:_LONGEST]) + r"\.job([1-9][0-9]*)")
             return sorted({1, *(int(one[1]) for one in map(pattern.fullmatch, ask(store, store.other_jobs)) if one)})
@@ -311,7 +326,7 @@ class JobNumber:
 
     def _survey(self, number: int) -> Survey | None:
         if (survey := self._jobs.surveys.get(number)) is None:
-            with suppress(TaskgraphError):
+            with self._reading():
                 store = self._store(number)
                 attempt = SupervisedAttempt.of(self._given.supervised)
                 if attempt is None or not attempt.number:  # a later attempt inherits the snapshots instead
@@ -322,7 +337,7 @@ class JobNumber:
         return survey
 
     def _history(self) -> list[Mapping[str, int]]:
-        with suppress(TaskgraphError):
+        with self._reading():
             return [one for store in map(self._store, self._numbers()) for one in ask(store, store.history)]
         return []
 
@@ -343,4 +358,5 @@ class JobNumber:
     def _store(self, number: int) -> CheckpointStore:
         assert self._given.checkpoint is not None
         trusting = self._given.resume == "require"
-        return CheckpointStore(self._given.checkpoint, self.name(number), trusting=trusting, patience_s=0)
+        patience_s = 0 if self._given.resume == "never" else self._given.checkpoint_timeout_s
+        return CheckpointStore(self._given.checkpoint, self.name(number), trusting=trusting, patience_s=patience_s)

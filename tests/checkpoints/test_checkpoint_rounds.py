@@ -81,7 +81,7 @@ class There:
             rounds = CheckpointRounds(
                 self.config, RUN, shelf, self.coordinator, lambda: self.boundary, Gate(1), lambda: self.now
             )
-            heartbeat = SimpleNamespace(mark_begun=lambda: None)
+            heartbeat = SimpleNamespace(mark_begun=lambda: None, store=self.store)
             one = CheckpointThread(
                 self.config, RUN, rank, self.slots, self.commits, self.coordinator, files, rounds, heartbeat
             )
@@ -354,7 +354,7 @@ def test_where_a_rank_does_not_write_the_job_ends_all_the_same(there, monkeypatc
     end(there, 0)
     assert "THE FINAL STATE WAS NOT SAVED: the files of tasks 1 were not written" in caplog.text
     assert there.complete() == [5]
-    assert there.store.finished() == {RUN}
+    assert not there.store.finished()
 
 
 # ---- the end before the end ----
