@@ -150,9 +150,10 @@ def is_ours(value: object) -> bool:
     return is_our_module(type(value).__module__) and not isinstance(value, Missing | ctypes.Array)
 
 
-def is_our_module(name: str) -> bool:
+def is_our_module(name: object) -> bool:
     """Return whether a module is part of the framework. The trainer is a program like those of users."""
-    return name.startswith("taskgraph.") and not name.startswith("taskgraph.training.")
+    # A metaclass may have a descriptor in place of the name.
+    return isinstance(name, str) and name.startswith("taskgraph.") and not name.startswith("taskgraph.training.")
 
 
 class Missing:

@@ -5,10 +5,14 @@ from __future__ import annotations
 import mmap
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import product
 from pathlib import Path
 
-_FILES = {"": ("memory.max", "anon", "shmem"), "memory": ("memory.limit_in_bytes", "total_rss", "total_shmem")}
-"""For cgroups of version 2 and 1: the file with the limit, and the counters of what the kernel cannot take back."""
+_FILES = {
+    "": (("memory.max", "memory.high"), ("anon", "shmem")),
+    "memory": (("memory.limit_in_bytes",), ("total_rss", "total_shmem")),
+}
+"""For cgroups of version 2 and 1: the files with limits, and the counters of what the kernel cannot take back."""
 
 
 def available_memory(groups: Path = Path("/proc/self/cgroup"), root: Path = Path("/sys/fs/cgroup")) -> int:
@@ -27,8 +31,8 @@ def _below_limits(groups: Path, root: Path) -> Iterator[int]:
     lines = groups.read_text(encoding="utf-8").splitlines() if groups.exists() else []
     for _, controller, path in (line.split(":", 2) for line in lines):
         if controller in _FILES:
-            limit, *used = _FILES[controller]
-            for group in (Path(path), *Path(path).parents):
+            limits, used = _FILES[controller]
+            for group, limit in product((Path(path), *Path(path).parents), limits):
                 directory = root / controller / group.relative_to("/")
                 with suppress(OSError, ValueError):  # it is not visible from here, or its limit is "max"
                     counters = dict(map(str.split, (directory / "memory.stat").read_text().splitlines()))

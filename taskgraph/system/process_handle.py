@@ -55,7 +55,7 @@ class ProcessHandle:
         self._pidfd = -1 if descriptor is None else descriptor
         self._stat = -1
         self._status: int | None = None
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has already ended
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):  # it has already ended
             self._stat = os.open(f"/proc/{process.pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
 
     def condition(self) -> Condition:

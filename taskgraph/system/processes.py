@@ -33,6 +33,8 @@ if os.getppid() == int(sys.argv[1]):
     os.execv(sys.argv[2], sys.argv[2:])
 """
 _EXITING = 0x4  # PF_EXITING: set as soon as a process dies, long before its memory is freed and its pidfd fires
+_HIDDEN = -1
+"""The start time of another user's process that the mount option ``hidepid`` keeps us from reading."""
 
 
 class Condition(Enum):
@@ -102,13 +104,13 @@ def clock_of_machine() -> float:
 
 
 def read_stat(pid: int) -> Stat | None:
-    """Read ``/proc/PID/stat``. None if there is no such process."""
+    """Read ``/proc/PID/stat``. None if there is no such process, or if it is hidden from this user."""
     try:
         with open(f"/proc/{pid}/stat", encoding="utf-8", errors="replace") as file:
             text = file.read()
-    except (FileNotFoundError, ProcessLookupError):
+    except (FileNotFoundError, ProcessLookupError, PermissionError):
         return None
-    return parse_stat(text)
+    return parse_stat(text) if text else None
 
 
 def parse_stat(text: str) -> Stat:
@@ -121,8 +123,19 @@ def parse_stat(text: str) -> Stat:
 
 def condition(process: Process) -> Condition:
     """Return the current condition of a process."""
+    if process.start == _HIDDEN:
+        return Condition.RUNNING if _is_of_other_user(process.pid) else Condition.GONE
     found = read_stat(process.pid)
     return Condition.GONE if found is None or found.start != process.start else found.condition
+
+
+def _is_of_other_user(pid: int) -> bool:
+    """Return whether a process exists that we may not signal. ``hidepid`` does not conceal that."""
+    try:
+        os.kill(pid, 0)
+    except OSError as error:
+        return isinstance(error, PermissionError)
+    return False
 
 
 def alive(process: Process) -> bool:
@@ -132,6 +145,8 @@ def alive(process: Process) -> bool:
 
 def name(process: Process) -> str:
     """Return the command name, truncated by the kernel to 15 characters; empty if the process has ended."""
+    if process.start == _HIDDEN:  # root's slurmstepd is the parent of all that Slurm starts
+        return "slurmstepd" if "SLURM_JOB_ID" in os.environ else ""
     found = read_stat(process.pid)
     return found.name if found is not None and found.start == process.start else ""
 
@@ -143,13 +158,15 @@ def environment_of(process: Process) -> dict[str, str]:
 
 
 def ancestors(process: Process) -> Iterator[Process]:
-    """Yield the parent of a process, the parent's parent and so on, without init."""
+    """Yield the parent of a process, the parent's parent and so on, without init. A hidden one is the last."""
     found = read_stat(process.pid)
     while found is not None and found.parent > 1:
         pid = found.parent
         found = read_stat(pid)
         if found is not None:
             yield Process(pid, found.start)
+        elif _is_of_other_user(pid):
+            yield Process(pid, _HIDDEN)
 
 
 def all_processes() -> Iterator[Process]:
@@ -299,7 +316,7 @@ def open_pidfd(process: Process) -> int | None:
     except (AttributeError, OSError):
         return -1 if alive(process) else None
     found = read_stat(process.pid)  # after the open: now the descriptor cannot change its process
-    if found is None or found.start != process.start:
+    if process.start != (_HIDDEN if found is None else found.start):
         os.close(descriptor)
         return None
     return descriptor

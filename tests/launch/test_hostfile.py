@@ -93,6 +93,8 @@ def test_the_limit_of_a_batch_job_bounds_the_memory_that_is_available(tmp_path):
         (tmp_path / group / "memory.max").write_text(limit)
         (tmp_path / group / "memory.stat").write_text("anon 300\nfile 500\nshmem 100\n")
     assert available_memory(tmp_path / "cgroup", tmp_path) == 600
+    (tmp_path / "job" / "memory.high").write_text("900")
+    assert available_memory(tmp_path / "cgroup", tmp_path) == 500
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dis
 import re
+import sys
 from collections.abc import Iterable, Iterator
 from types import CodeType
 from typing import NamedTuple
@@ -56,6 +57,8 @@ def occurrences(codes: Iterable[CodeType], *operations: str) -> Iterator[Occurre
                 is_load = before.endswith(("LOAD_FAST", "LOAD_FAST_BORROW"))
                 is_self = is_load and variable == 0 and code.co_varnames[0] == "self"
                 argument = arguments[at] | (high << 8 if before == "EXTENDED_ARG" else 0)
+                if dis.opname[kind] == "IMPORT_NAME" and sys.version_info >= (3, 15):
+                    argument >>= 2  # the low bits say whether the import is lazy
                 yield Occurrence(code, argument, is_self)
 
 
