@@ -33,6 +33,8 @@ class StoreMark(NamedTuple):
         with suppress(Exception):  # each filesystem has errors of its own
             place = locate(self.url, os.environ)
             place.fs.invalidate_cache(place.path)
+            if place.is_local:  # NFS then forgets what it knew of the directory
+                os.close(os.open(place.path, os.O_RDONLY | os.O_DIRECTORY))
             if place.fs.isfile(path := f"{place.path}/{self.name}"):
                 return str(place.fs.cat_file(path).decode())
         return ""

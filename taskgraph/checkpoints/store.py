@@ -12,6 +12,7 @@
     <url>/<job>/task-<id>-epoch-<epoch>.replay              a replay (`taskgraph.graph.replay.file`)
     <url>/<job>/live.<run>                                  renewed while the run lives (`protocol.single_run`)
     <url>/<job>/rescue.<run>/                               notes of the hosts of a dead run (`engine.host.rescue`)
+    <url>/<job>/ending.<run>                                Slurm is ending the batch job of that run
     <url>/<job>/notes.<run>/                                what the ranks have seen of that job (`protocol.job_facts`)
     <url>/<job>/history.json                                the parameters of finished jobs, which outlive their files
 
@@ -614,6 +615,7 @@ class CheckpointStore:
         """Remove the heartbeat of a run, and then the notes of its rescue."""
         with self._converted_errors(f"remove live.{run}"), contextlib.suppress(FileNotFoundError):
             self._fs.rm_file(f"{self.path}/live.{run}")
+        self._discard(f"{self.path}/ending.{run}")
         with contextlib.suppress(Exception):  # there are none, or a host that is still adding one removes them all
             if self._is_local:
                 _remove_local(f"{self.path}/rescue.{run}")
@@ -621,6 +623,17 @@ class CheckpointStore:
                 self._remove_directory(f"{self.path}/rescue.{run}")
 
     # ---- dead runs ----
+
+    def announce_end(self, run: str) -> None:
+        """Tell the hosts of a run that Slurm is ending its batch job. The note goes with the heartbeat."""
+        with self._converted_errors(f"write ending.{run}"):
+            self._fs.pipe_file(f"{self.path}/ending.{run}", b"ending\n")
+        if not self.sees_heartbeat(run):
+            self._discard(f"{self.path}/ending.{run}")
+
+    def is_end_announced(self, run: str) -> bool:
+        """Return whether `announce_end` has been called."""
+        return f"ending.{run}" in self._file_names(own=True)
 
     def rescue_notes(self, run: str) -> Mapping[str, object]:
         """Return the names of the notes of a rescue, each with a description that changes whenever it is written."""
@@ -641,7 +654,7 @@ class CheckpointStore:
         ----------
         replaces
             If False, an existing note stays. Of several writers at the same moment exactly one wins in a directory,
-            where ``link`` is atomic even over NFS. In another kind of store the last one does.
+            where ``link`` is atomic even over NFS, and on S3. In another kind of store the last one may.
         """
         directory = f"{self.path}/rescue.{run}"
         path, draft = f"{directory}/{note}", f"{directory}/{note}.{secrets.token_hex(4)}.part"
@@ -649,7 +662,7 @@ class CheckpointStore:
             if not self._is_local:
                 if replaces or not self.rescue_note(run, note):
                     self._make(directory)
-                    self._put_bytes(path, content)
+                    (self._put_bytes if replaces else self._put_if_absent)(path, content)
                 return
             # A missing directory means that the user has deleted the job, or that the rescue is over.
             with contextlib.suppress(FileNotFoundError):
@@ -712,6 +725,8 @@ class CheckpointStore:
         return {name: entry.get("size") for name, entry in self._entries(directory).items()}
 
     def _entries(self, directory: str) -> Mapping[str, Mapping[str, Any]]:
+        if self._is_local:
+            return _local_entries(directory)
         self._fs.invalidate_cache(directory)
         try:
             entries = self._fs.ls(directory, detail=True)
@@ -721,10 +736,13 @@ class CheckpointStore:
 
     def _make(self, directory: str) -> None:
         if self._is_local:
-            os.makedirs(self._base, exist_ok=True)
-            for made in (self.path, directory):
-                with contextlib.suppress(FileExistsError):
-                    os.mkdir(made, 0o700)
+            for made, mode in ((self._base or "/", 0o777), (self.path, 0o700), (directory, 0o700)):
+                try:
+                    if not os.path.isdir(made):
+                        os.makedirs(made, mode)
+                except OSError:  # another host may have been faster
+                    if not _appears(made):
+                        raise
         elif not self._has_objects:  # there it would create the bucket, and need rights on all of it
             self._fs.makedirs(directory, exist_ok=True)
 
@@ -777,6 +795,14 @@ class CheckpointStore:
         self._put(path, fill)
         self._sync(os.path.dirname(path))
 
+    def _put_if_absent(self, path: str, content: bytes) -> None:
+        if self._has_objects:
+            with contextlib.suppress(Exception):  # it exists, or the store or its library has no conditional writes
+                self._fs.pipe_file(path, content, mode="create")
+        self._fs.invalidate_cache(path)
+        if not self._fs.exists(path):
+            self._put_bytes(path, content)
+
     def _rename(self, draft: str, path: str) -> None:
         if self._is_local:
             os.replace(draft, path)
@@ -813,6 +839,39 @@ def _failure(url: str, doing: str, error: Exception) -> CheckpointError:
     lasts = isinstance(error, _LASTING) or (isinstance(error, OSError) and error.errno in _LASTING_NUMBERS)
     kind = CheckpointError if lasts else CheckpointUnavailable
     return kind(f"{url}: cannot {doing}: {type(error).__name__}: {error}")
+
+
+def _local_entries(directory: str) -> dict[str, dict[str, int]]:
+    """List a directory that other hosts are changing. What they remove meanwhile is left out."""
+    for tries_left in reversed(range(_READS)):
+        try:
+            names = os.listdir(directory)
+            break
+        except FileNotFoundError:
+            if not _appears(directory) or not tries_left:
+                return {}
+        except OSError as error:
+            if error.errno != errno.ESTALE or not tries_left:
+                raise
+    entries = {}
+    for name in names:
+        try:
+            status = os.stat(f"{directory}/{name}")
+        except OSError as error:
+            if error.errno not in (errno.ENOENT, errno.ESTALE, errno.ELOOP):
+                raise
+        else:
+            entries[name] = {"size": status.st_size, "uid": status.st_uid, "mtime": status.st_mtime_ns}
+    return entries
+
+
+def _appears(path: str) -> bool:
+    """Return whether a missing path exists after all. NFS remembers an absence until the parent is opened: nfs(5)."""
+    parent = os.path.dirname(path)
+    if parent != path and (os.path.isdir(parent) or _appears(parent)):
+        with contextlib.suppress(OSError):  # we may be allowed to enter it, but not to read it
+            os.close(os.open(parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+    return os.path.exists(path)
 
 
 def _remove_local(checkpoint: str) -> None:

@@ -21,9 +21,10 @@ import hashlib
 import json
 import logging
 import math
+import threading
 import time
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 
 from taskgraph.checkpoints.heartbeat import first_heartbeat, signs_of
@@ -75,7 +76,7 @@ class Rescue:
         self._id = hashlib.sha256(order.host.encode()).hexdigest()[:16]
         self._run = self._template.name.run
         self._reports: dict[str, tuple[Host, InheritedSnapshots]] = {}
-        self._beaten_at = -math.inf
+        self._is_revoked = False
         self.deadline = math.inf
 
     @property
@@ -126,8 +127,11 @@ class Rescue:
         self._run, plan = heartbeat.run, None
         try:
             self._report()
-            if (plan := self._agree(hosts or self._order.hosts)) is not None:
-                self._carry_out(plan)
+            with self._beating():
+                plan = self._agree(hosts or self._order.hosts)
+                is_complete = plan is not None and self._carry_out(plan)
+            if is_complete or self._is_revoked:
+                raise _Revoked
         except _Revoked:
             self._store.remove_heartbeat(self._run)  # this host may have written a note after the others were removed
             if plan is not None and self._store.manifest(name := self._name(plan)) is None:
@@ -149,6 +153,15 @@ class Rescue:
         found, own = self._store.survey(), self._template
         later = [one for one in found.complete if one.written > own.written and _command(one) == _command(own)]
         return any(manifest.origin in found.finished for manifest in (own, *later))
+
+    def announce_end(self) -> None:
+        """Tell the other hosts that Slurm is ending the batch job, unless the run is already over."""
+        if (heartbeat := self._heartbeat()) is not None:
+            self._store.announce_end(heartbeat.run)
+
+    def is_end_announced(self) -> bool:
+        """Return whether another host has called `announce_end`."""
+        return (heartbeat := self._heartbeat()) is not None and self._store.is_end_announced(heartbeat.run)
 
     # ---- the steps ----
 
@@ -208,7 +221,8 @@ class Rescue:
         is_newer = plan.boundary > max(newest.name.boundary, self._template.name.boundary)
         return is_newer and self._template.origin not in found.finished
 
-    def _carry_out(self, plan: RescuePlan) -> None:
+    def _carry_out(self, plan: RescuePlan) -> bool:
+        """Write the files of this host. Return whether they were the last, and the checkpoint is complete."""
         name, tasks = self._name(plan), range(self._template.num_tasks)
         self._store.prepare(name)
         files = TaskFiles(self._store, SlotDir.open(self._directory.slots), len(tasks))
@@ -217,7 +231,7 @@ class Rescue:
             raise CheckpointError(f"the snapshots on {self._order.host} were not written: {why}")
         sizes = self._store.arrived(name, tasks, has_base=False)
         if len(sizes) < len(tasks):
-            return
+            return False
         # The number is taken before the last look at the heartbeat. A run that begins later takes a higher one.
         number = number_of(self._run, self._store.survey().complete)
         if self._heartbeat() is None:
@@ -236,21 +250,38 @@ class Rescue:
             )
         )
         log.info("checkpoint %s is complete", name)
-        self._store.remove_heartbeat(self._run)
+        return True
 
     # ---- the store ----
 
     def _goes_on(self) -> bool:
-        """Show that the rescue is under way. Return False if its time is up, and raise if its permit is gone."""
-        if (now := time.monotonic()) >= self._beaten_at + BEAT_S / 2:
-            if self._heartbeat() is None:
-                raise _Revoked
-            with suppress(CheckpointError):  # another host has just finished, and removed the notes
-                self._store.put_rescue_note(self._run, _BEAT + self._id, str(now).encode())
-            if self._heartbeat() is None:
-                raise _Revoked
-            self._beaten_at = now
-        return now < self.deadline
+        """Return False if the time of the rescue is up, and raise if its permit is gone."""
+        if self._is_revoked:
+            raise _Revoked
+        return time.monotonic() < self.deadline
+
+    @contextmanager
+    def _beating(self) -> Iterator[None]:
+        """Show that the rescue is under way, and watch its permit. The writer must not wait for these requests."""
+        over = threading.Event()
+
+        def beat() -> None:
+            while not self._is_revoked:
+                with suppress(CheckpointError):  # another host may just have finished, and removed the notes
+                    self._store.put_rescue_note(self._run, _BEAT + self._id, str(time.monotonic()).encode())
+                with suppress(CheckpointError):
+                    self._is_revoked = not self._store.sees_heartbeat(self._run)
+                if over.wait(BEAT_S / 2):
+                    return
+
+        self._is_revoked = False
+        thread = threading.Thread(target=beat, name="taskgraph-rescue-beat", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            over.set()
+            thread.join(SILENT_S)
 
     def _heartbeat(self) -> Heartbeat | None:
         """Return the heartbeat of the run. A later attempt of a supervisor may have written it."""
