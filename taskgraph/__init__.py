@@ -128,7 +128,7 @@ def _is_supervisor() -> bool:
     """Return whether this process is ``taskgraph run`` or becomes it. It runs no user code, and needs no NumPy."""
     command = sys.orig_argv[-len(sys.argv) :]  # with -m, `sys.argv` does not have the name of the module yet
     name = os.path.basename(command[0]) if command else ""
-    return name == "taskgraph-prterun" or (name == "taskgraph" and command[1:2] == ["run"])
+    return name == "taskgraph-prterun-plan" or (name == "taskgraph" and command[1:2] == ["run"])
 
 
 if not TYPE_CHECKING:  # a type checker would accept every name

@@ -29,8 +29,11 @@ def split(words: Sequence[str], marks: Collection[str] = ()) -> tuple[list[str],
     The driver begins with the first Python file, or with the first word in `marks` if that comes earlier. As in a
     command for ``mpirun``, ``python`` and its options may come before it. This ``python`` is left out.
     """
-    at = next((at for at, word in enumerate(words) if word in marks or word.endswith(".py")), len(words))
+    # An option or an exported variable may name a Python file or an interpreter too.
+    plain = [at for at, word in enumerate(words) if not word.startswith("-") and list(words[at - 1 : at]) != ["-x"]]
+    starts = (at for at, word in enumerate(words) if word in marks or (at in plain and word.endswith(".py")))
+    at = next(starts, len(words))
     for interpreter, word in enumerate(words[:at]):
-        if _PYTHON.fullmatch(word):
+        if interpreter in plain and _PYTHON.fullmatch(word):
             return list(words[:interpreter]), list(words[interpreter + 1 :])
     return list(words[:at]), list(words[at:])

@@ -1,9 +1,6 @@
-"""``taskgraph-prterun``: makes an unchanged ``mpirun`` command run a taskgraph job as ``taskgraph run`` does.
+"""Decide whether an unchanged ``mpirun`` command runs under ``taskgraph run``.
 
-Open MPI 5's ``mpirun`` only executes its runtime's launcher, or else the program that ``OMPI_PRTERUN`` names:
-https://github.com/open-mpi/ompi/blob/v5.0.10/ompi/tools/mpirun/main.c
-
-A site may set that variable for all users, so every other command goes back to ``mpirun`` as it came.
+The shell script ``taskgraph-prterun`` beside this file asks that, and executes the answer.
 """
 
 from __future__ import annotations
@@ -12,14 +9,12 @@ import os
 import re
 import shutil
 import sys
-from collections.abc import Mapping, Sequence
-from pathlib import Path
-from typing import NoReturn
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import chdir
+from itertools import pairwise
 
 from taskgraph.config import variable_of
-from taskgraph.notices import say
 from taskgraph.system.driver_source import shows_job
-from taskgraph.system.launcher import PRTERUN
 
 _PYTHON = re.compile(r"(.*/)?python[\d.]*")
 _RANKS = ("-n", "-np", "--n", "--np", "-c")
@@ -45,15 +40,21 @@ def supervised_command(words: Sequence[str], environ: Mapping[str, str]) -> list
         return None
     options, program = list(words[:at]), list(words[at:])
     as_python = program if _PYTHON.fullmatch(program[0]) else ["python", shutil.which(program[0]) or ""]
-    if _ONLY_PRINTS.intersection(options) or not shows_job(as_python):
-        return None
+    if as_python[1:3] in (["-m", "mpi4py"], ["-m", "mpi4py.run"]):
+        as_python = ["python", *as_python[3:]]
+    directory = next((value for option, value in pairwise(options) if option.lstrip("-") in ("wd", "wdir")), None)
+    with chdir(directory or "."):
+        if _ONLY_PRINTS.intersection(options) or not shows_job(as_python):
+            return None
+    if directory is not None:
+        return "it has --wdir: change to that directory before mpirun instead"
     if _SEVERAL_PROGRAMS.intersection(words):
         return "it starts several programs"
     if not _has_only_options(options):
         return "another program starts Python"
     if not set(_RANKS).intersection(options) and any(map(_COUNTS_RANKS.fullmatch, options)):
         return "its options imply the number of ranks: give that number with -n too"
-    return [python, "-P", "-m", "taskgraph", "run", *map(_for_taskgraph, options), "--", *program]
+    return [python, "-P", "-m", "taskgraph", "run", *_for_taskgraph(options), "--", *program]
 
 
 def _python_of(word: str, environ: Mapping[str, str]) -> str | None:
@@ -82,33 +83,16 @@ def _has_only_options(words: Sequence[str]) -> bool:
 _WRAPPERS = ("env", "time", "nice", "numactl", "taskset", "gdb", "valgrind", "strace", "perf")
 
 
-def _for_taskgraph(option: str) -> str:
-    """Spell an option so that ``taskgraph run`` reads it as Open MPI does. It would take ``-nolocal`` for a ``-n``."""
-    if option in _RANKS:
-        return "-n"
-    return f"-{option}" if re.fullmatch(r"-n[a-z-]+", option) else option
+def _for_taskgraph(options: Iterable[str]) -> Iterator[str]:
+    """Wrap all options but the number of ranks, which ``taskgraph run`` could otherwise take for its own."""
+    words = iter(options)
+    for word in words:
+        yield from ("-n", next(words, "")) if word in _RANKS else [f"--launcher-word={word}"]
 
 
-def main() -> NoReturn:
-    """Replace this process by ``taskgraph run`` or by ``mpirun``."""
-    is_from_mpirun = os.environ.pop(PRTERUN, None) is not None and "OMPI_LIBDIR_LOC" in os.environ
-    if not is_from_mpirun:
-        say(f"this program is for Open MPI 5's mpirun to execute: export {PRTERUN}={sys.argv[0]}, and run mpirun")
-        sys.exit(2)
+def main() -> None:
+    """Print the supervised command, each word followed by a null byte. Or why a job cannot have one, or nothing."""
     command = supervised_command(sys.argv[1:], os.environ)
     if isinstance(command, str):
-        say(f"this job runs under plain mpirun, although {PRTERUN} is set, because {command}")
-    if not isinstance(command, list):
-        command = [_mpirun(os.environ), *sys.argv[1:]]
-    os.execv(command[0], command)
-
-
-def _mpirun(environ: Mapping[str, str]) -> str:
-    """Return the program that has executed this one. It has left its name and the place of its libraries."""
-    name = environ.get("OMPI_TOOL_NAME", "mpirun")
-    beside = [str(place / "bin") for place in Path(environ["OMPI_LIBDIR_LOC"]).parents[:1]]
-    found = shutil.which(name, path=os.pathsep.join([*beside, environ.get("PATH", os.defpath)]))
-    if found is None:
-        say(f"{name} is not on PATH: add its directory, or unset {PRTERUN}")
-        sys.exit(127)
-    return found
+        command = ["--because", command]
+    sys.stdout.buffer.writelines(os.fsencode(word) + b"\0" for word in command or ())

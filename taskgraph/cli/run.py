@@ -143,6 +143,7 @@ def default_budget(limit_s: float | None) -> float:
 @ULFM
 @LAUNCHER
 @click.option("--dry-run", is_flag=True, help="Print the hosts and the launch line, and do nothing.")
+@click.option("--launcher-word", "launcher_words", multiple=True, hidden=True)  # for `taskgraph.cli.prterun`
 @click.argument("options", nargs=-1, type=click.UNPROCESSED, metavar="DRIVER.PY [ARGUMENTS]")
 @click.pass_context
 def run(
@@ -164,6 +165,7 @@ def run(
     ulfm: bool | None,
     launcher: str,
     dry_run: bool,
+    launcher_words: Sequence[str],
     options: Sequence[str],
 ) -> None:
     """Run a driver under the launcher of the MPI that taskgraph uses.
@@ -196,7 +198,7 @@ def run(
         launch = Launch(
             program=words,
             environ=os.environ,
-            options=options,
+            options=(*launcher_words, *options),
             ranks=ranks,
             spares=spare_hosts,
             torch=torch,

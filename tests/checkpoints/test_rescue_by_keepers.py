@@ -3,6 +3,7 @@
 import os
 import re
 import signal
+import subprocess
 import sys
 from pathlib import Path
 
@@ -94,7 +95,11 @@ def test_a_killed_supervisor_leaves_a_checkpoint(tmp_path):
 
 def test_with_prterun_the_unchanged_mpirun_relaunches_a_loop_that_loses_a_rank(mpirun, tmp_path):
     env = {"OMPI_PRTERUN": str(PRTERUN), "TASKGRAPH_FAULTS": "kill rank=1 step=20"}
-    done = mpirun.run(PROGRAMS / "as_steps.py", ranks=2, args=[EPOCHS, 20], env=env, cwd=tmp_path, timeout_s=LIMIT_S)
+    (tmp_path / "hosts").write_text("localhost slots=2")
+    flags = ["-machinefile", "hosts", "-report-bindings", "-x", "CONFIG=small.py"]
+    done = mpirun.run(
+        PROGRAMS / "as_steps.py", ranks=2, args=[EPOCHS, 20], env=env, flags=flags, cwd=tmp_path, timeout_s=LIMIT_S
+    )
     assert done.status == 0 and "launching it again" in done.stderr, done
     assert set(re.findall("result.*", done.stdout)) == plain.results(EPOCHS, count=2)
 
@@ -103,3 +108,16 @@ def test_with_prterun_any_other_program_runs_as_it_would(mpirun, tmp_path):
     (tmp_path / "other.py").write_text("import os, sys; print(os.getenv('TASKGRAPH_SUPERVISED')); sys.exit(3)")
     done = mpirun.run(tmp_path / "other.py", ranks=1, env={"OMPI_PRTERUN": str(PRTERUN)})
     assert (done.status, done.stdout) == (3, "None\n"), done
+
+
+def test_with_prterun_the_home_of_another_python_does_no_harm():
+    env = os.environ | {"OMPI_PRTERUN": str(PRTERUN), "PYTHONHOME": "/nowhere"}
+    command = ["mpirun", "--allow-run-as-root", "-n", "1", "printenv", "PYTHONHOME"]
+    done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=LIMIT_S)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "/nowhere\n", "")
+
+
+def test_with_prterun_a_job_that_the_supervisor_refuses_runs_without_it(mpirun, tmp_path):
+    (tmp_path / "job.py").write_text("import taskgraph as tg; print(tg.Job.__name__)")
+    done = mpirun.run(tmp_path / "job.py", ranks=1, env={"OMPI_PRTERUN": str(PRTERUN), "TASKGRAPH_OF_THE_SITE": "1"})
+    assert (done.status, done.stdout) == (0, "Job\n") and "runs under plain mpirun" in done.stderr, done

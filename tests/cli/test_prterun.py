@@ -24,12 +24,14 @@ def command(tmp_path, monkeypatch):
     [
         ("-n 6 PY job.py --size 3", "-n 6 -- PY job.py --size 3"),
         ("-np 2 --mca btl self,tcp -x A=1 PY -u job.py -n 1", "-n 2 --mca btl self,tcp -x A=1 -- PY -u job.py -n 1"),
-        ("-c 4 -npernode 2 ./job.py", "-n 4 --npernode 2 -- ./job.py"),
+        ("-c 4 -npernode 2 ./job.py", "-n 4 -npernode 2 -- ./job.py"),
+        ("-report-bindings PY -m mpi4py job.py", "-report-bindings -- PY -m mpi4py job.py"),
         ("PY -m job", "-- PY -m job"),
     ],
 )
 def test_a_job_is_supervised_with_the_options_of_the_user(command, line, expected):
-    assert command(line) == [*RUN, *expected.replace("PY", sys.executable).split()]
+    words = [word.removeprefix("--launcher-word=") for word in command(line)]
+    assert words == [*RUN, *expected.replace("PY", sys.executable).split()]
 
 
 @pytest.mark.parametrize("line", ["--version", "--help PY job.py", "-n 2 hostname", "-n 2 PY reads.py", "PY -c pass"])
