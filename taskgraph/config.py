@@ -236,6 +236,9 @@ class Config:
     """How long your code may continue after the job fails."""
     directory: Annotated[str | None, takes.TEXT._replace(is_keyword=False)] = None
     """[Replaces `/dev/shm`](clusters.md#shared-memory)."""
+    sweepers: Annotated[int, takes.FLAG._replace(is_keyword=False)] = 1
+    """With `0`, a Slurm job starts no [step of its own](clusters.md#for-administrators), and has no rescue if Slurm
+    ends it."""
     waiter: Annotated[int, takes.FLAG._replace(is_keyword=False)] = 1
     """With `0`, [a job under plain `mpirun`](failures.md#under-plain-mpirun) does not fork, and ends if any rank
     dies."""

@@ -30,9 +30,13 @@ class Deadline:
                 threading.Thread(target=self._ask, name="taskgraph-deadline", daemon=True).start()
         return self._at - now
 
+    def ask_again(self) -> None:
+        """Let the next look ask Slurm, because a preemption may have moved the end."""
+        self._asked_at = -math.inf
+
     def _ask(self) -> None:
         with CHILD_USAGE.own_child():
-            left_s = slurm.seconds_left(self._environ)
+            left_s = slurm.seconds_left(self._environ, self._at - time.monotonic())
         self._at = time.monotonic() + left_s
 
 

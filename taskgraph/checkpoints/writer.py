@@ -20,6 +20,7 @@ from contextlib import suppress
 from dataclasses import astuple
 
 from taskgraph.checkpoints.blocks import PIECE_BYTES
+from taskgraph.checkpoints.deadline import DEADLINE
 from taskgraph.checkpoints.heartbeat import HeartbeatWriter
 from taskgraph.checkpoints.live_writer import LiveWriter
 from taskgraph.checkpoints.rounds import POLL_S, CheckpointRounds, first_wanted
@@ -46,6 +47,7 @@ from taskgraph.protocol.history import History
 from taskgraph.protocol.stopping import Amend, after_signal, saved_before_error
 from taskgraph.snapshots.commit_record import CommitRecords
 from taskgraph.snapshots.slots import SlotDir
+from taskgraph.system.host_directory import HostDir
 
 log = logging.getLogger(__name__)
 
@@ -351,7 +353,7 @@ class CheckpointThread:
         self.live.run_once()
         if decision.live[0] == self._rank:  # before the write, so that the measured cost of a checkpoint includes it
             self._rounds.enter(decision)
-            if is_asked:
+            if is_asked or self._is_warned():
                 self._rounds.hurry()
             while self._reports and self._save_generation <= decision.generation:  # else a request would be dropped
                 self._rounds.on_report(self._reports.popleft())
@@ -359,6 +361,14 @@ class CheckpointThread:
         if wanted is not None and wanted != self._written:
             wait_s = min(wait_s, self._write(decision, wanted))
         return wait_s
+
+    def _is_warned(self) -> bool:
+        """Return True once after Slurm has signalled the sweeper of this host, as at the start of a grace time."""
+        with suppress(OSError):
+            HostDir(self._slots.path.parent).warning.unlink()
+            DEADLINE.ask_again()
+            return True
+        return False
 
     def _write(self, decision: Decision, wanted: CheckpointWanted) -> float:
         """Write the files of this rank's tasks, once the boundary is safe."""

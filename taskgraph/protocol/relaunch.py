@@ -143,7 +143,7 @@ class EndedAttempt:
     is_out_of_memory
         Whether the kernel has killed a process of this machine for lack of memory during the attempt.
     lost_host
-        Whether an orchestrator has taken away one of its hosts.
+        Whether an orchestrator has taken away one of its hosts, or one was lost before the job began.
     failure
         The exception that has ended it, if a host may be to blame.
     """

@@ -62,6 +62,11 @@ def shows_cancellation(line: str, job_number: str) -> bool:
     return re.search(rf"\*\*\* JOB {job_number} ON \S+ (CANCELLED|FAILED)", line) is not None
 
 
+def is_of_requeue(line: str) -> bool:
+    """Return whether such a notice has a reason after which the job runs again. It may be that of an earlier run."""
+    return re.search(r"DUE TO (JOB REQUEUE|PREEMPTION|NODE FAILURE)", line) is not None
+
+
 def shows_lost_daemon(line: str) -> bool:
     """Return whether a line of output is Open MPI's notice that it has lost its daemon on another host."""
     return "has lost communication with a remote daemon" in line

@@ -64,6 +64,11 @@ class HostDir:
         return self.path / "keeper"
 
     @property
+    def warning(self) -> Path:
+        """Exists if Slurm has warned of the end of the batch job, until the root has asked for a checkpoint."""
+        return self.path / "warning"
+
+    @property
     def sweeper(self) -> Path:
         """The process id of the sweeper, to which the keeper leaves the snapshots of an unfinished job."""
         return self.path / "sweeper"

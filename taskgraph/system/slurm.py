@@ -2,26 +2,32 @@
 
 from __future__ import annotations
 
+import glob
 import itertools
 import math
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from enum import Enum, auto
+from typing import NamedTuple
 
 from taskgraph.errors import UsageError
 from taskgraph.frozen import frozen
 from taskgraph.system.addresses import takes_connection
 from taskgraph.system.mpi_version import Mpi
-from taskgraph.system.processes import blocked
+from taskgraph.system.processes import Process, all_processes, blocked, environment_of
 
 _ASK_S = 30.0
+_CONFIGURATIONS = ("/etc/slurm/slurm.conf", "/run/slurm/conf/slurm.conf")  # the second on a site without config files
 _ANSWER_S = 3.0
+_LOCAL = {"SCONTROL_LOCAL": "1"}
+"""Spares the controller a second request, about federations."""
 _SLURMD_PORT = 6818
 _KILL_WAIT_S = 30
 _LIVES = ("RUNNING", "SUSPENDED", "STOPPED", "CONFIGURING", "RESIZING", "SIGNALING", "STAGE_OUT")
@@ -165,15 +171,23 @@ def live_hosts(hosts: Sequence[str], environ: Mapping[str, str]) -> tuple[str, .
 def lost_hosts(hosts: Sequence[str], environ: Mapping[str, str], limit_s: float = _ANSWER_S) -> list[str]:
     """Return the hosts whose slurmd accepts no connection within a time."""
     port, known = slurmd_port(environ), addresses(hosts, environ)
+    if not known:  # Slurm has not answered, and a name that only Slurm can resolve is no sign of a loss
+        hosts = list(filter(_is_resolved, hosts))
     with ThreadPoolExecutor(64) as pool:
         answers = list(pool.map(lambda host: takes_connection(f"{known.get(host, host)}:{port}", limit_s), hosts))
     return [host for host, answered in zip(hosts, answers, strict=True) if not answered]
 
 
+def _is_resolved(host: str) -> bool:
+    with suppress(OSError):
+        return bool(socket.getaddrinfo(host, None))
+    return False
+
+
 def addresses(hosts: Sequence[str], environ: Mapping[str, str]) -> dict[str, str]:
     """Return the address by which Slurm reaches each host. Its name may be known to nobody else."""
     try:
-        nodes = _ask(["scontrol", "-o", "show", "node", ",".join(hosts)], environ) if hosts else ""
+        nodes = _ask(["scontrol", "-o", "show", "node", ",".join(hosts)], {**environ, **_LOCAL}, 10.0) if hosts else ""
     except UsageError:
         return {}
     return dict(re.findall(r"^NodeName=(\S+) .*?\bNodeAddr=(\S+)", nodes, re.MULTILINE))
@@ -185,10 +199,20 @@ def slurmd_port(environ: Mapping[str, str]) -> int:
 
 
 def _setting(name: str, environ: Mapping[str, str]) -> int | None:
-    with suppress(UsageError):
-        match = re.search(rf"^{name}\s*=\s*(\d+)", _ask(["scontrol", "show", "config"], environ), re.MULTILINE)
-        return int(match[1]) if match else None
-    return None
+    """Return a number from Slurm's configuration. The controller is asked only if its file does not tell."""
+    pattern, text = re.compile(rf"^\s*{name}\s*=\s*(\d+)", re.MULTILINE | re.IGNORECASE), configuration(environ)
+    if not pattern.search(text) and (not text or re.search(r"^\s*include\s", text, re.MULTILINE | re.IGNORECASE)):
+        with suppress(UsageError):
+            text = _ask(["scontrol", "show", "config"], environ)
+    return next(map(int, reversed(pattern.findall(text))), None)
+
+
+def configuration(environ: Mapping[str, str]) -> str:
+    """Return the text of ``slurm.conf``, without comments. Empty: it cannot be read."""
+    for path in [environ["SLURM_CONF"]] if "SLURM_CONF" in environ else _CONFIGURATIONS:
+        with suppress(OSError), open(path, encoding="utf-8", errors="replace") as file:
+            return re.sub("#.*", "", file.read())
+    return ""
 
 
 class BatchState(Enum):
@@ -222,11 +246,9 @@ def batch_state(environ: Mapping[str, str]) -> BatchState:
 
 
 def is_ending(environ: Mapping[str, str]) -> bool:
-    """Return whether Slurm is ending the batch job. If it does not answer, assume that."""
-    with suppress(UsageError):
-        fields = _fields(environ)
-        return fields.get("JobState") not in _LIVES or _is_queued_again(fields, environ)
-    return True
+    """Return whether Slurm is ending the batch job. Raises UsageError if it does not answer."""
+    fields = _fields(environ)
+    return fields["JobState"] not in _LIVES or _is_queued_again(fields, environ)
 
 
 def restarts(environ: Mapping[str, str]) -> int:
@@ -238,17 +260,50 @@ def _is_queued_again(fields: Mapping[str, str], environ: Mapping[str, str]) -> b
     return int(fields.get("Restarts", restarts(environ))) != restarts(environ)
 
 
-def requeue_state(environ: Mapping[str, str]) -> tuple[bool, bool]:
-    """Return whether the batch job has been requeued since this run began, and whether it may be. Raises UsageError."""
-    fields = _fields(environ)
-    return _is_queued_again(fields, environ), fields.get("Requeue") == "1"
+class RequeueState(NamedTuple):
+    """Whether a batch job has been requeued since this run began, and whether it may be.
+
+    Attributes
+    ----------
+    error_file
+        A pattern for `glob` that matches the file to which Slurm writes its notices. Empty: Slurm does not say.
+    """
+
+    is_queued: bool
+    is_allowed: bool
+    error_file: str
 
 
-def standard_error(environ: Mapping[str, str]) -> str | None:
-    """Return the file with the errors of the batch script, or None if there is no script. Raises UsageError."""
-    shown = _ask(["scontrol", "show", "job", job_id(environ)], environ)
-    paths = re.findall(r"^ +StdErr=(.*)$", shown, re.MULTILINE)
-    return str(paths[-1]) if paths else None
+def requeue_state(environ: Mapping[str, str], limit_s: float) -> RequeueState:
+    """Ask Slurm for the state of the batch job. Raises UsageError."""
+    shown = _ask(["scontrol", "show", "job", job_id(environ)], {**environ, **_LOCAL}, limit_s)
+    fields = _checked(parse_job(shown))
+    return RequeueState(_is_queued_again(fields, environ), fields.get("Requeue") == "1", error_file(shown, environ))
+
+
+def error_file(shown: str, environ: Mapping[str, str]) -> str:
+    """Return a pattern for the error file that ``scontrol show job`` names.
+
+    From 25.11 on, ``StdErr`` is blank unless the user has set it. Older versions leave some placeholders unexpanded.
+    """
+    paths = dict(re.findall(r"^ +(StdErr|StdOut)=(.*)$", shown, re.MULTILINE))
+
+    def expand(found: re.Match[str]) -> str:
+        number = environ["SLURM_JOB_ID"].zfill(int(found[1] or 0))
+        return {"%": "%", "j": number, "J": f"{number}*"}.get(found[2], "*")
+
+    return re.sub(r"%(\d*)([%a-zA-Z])", expand, glob.escape(paths.get("StdErr") or paths.get("StdOut", "")))
+
+
+def batch_shell(environ: Mapping[str, str]) -> Process | None:
+    """Return the process of the batch script, if it runs on this machine."""
+    for process in all_processes():
+        with suppress(OSError):  # it belongs to another user, or has just ended
+            its = environment_of(process)
+            is_task = its.get("SLURM_TASK_PID") == str(process.pid) and "SLURM_STEP_ID" not in its
+            if is_task and its.get("SLURM_JOB_ID") == environ["SLURM_JOB_ID"]:
+                return process
+    return None
 
 
 def kill_wait_s(environ: Mapping[str, str]) -> float:
@@ -304,13 +359,17 @@ def shown_fate(fields: Mapping[str, str], restarts: str) -> BatchFate:
     return BatchFate.TO_BE_QUEUED if is_preempted else BatchFate.CANCELLED
 
 
-def seconds_left(environ: Mapping[str, str]) -> float:
-    """Return the time until Slurm ends the batch job of this environment; infinite if that is not known."""
+def seconds_left(environ: Mapping[str, str], known_s: float = math.inf) -> float:
+    """Return the time until Slurm ends the batch job, or infinity. `known_s` counts if Slurm does not answer."""
     if not in_batch_job(environ):
         return math.inf
+    asked_at = time.monotonic()
     try:
         end = _fields({**environ, "SLURM_TIME_FORMAT": "%s"}).get("EndTime", "")
-    except UsageError:  # a container has only the variable, which Slurm sets from version 23.02 on
+    except UsageError:
+        if known_s < math.inf:
+            return known_s - (time.monotonic() - asked_at)
+        # A container has only the variable, which Slurm sets from version 23.02 on.
         end = environ.get("SLURM_JOB_END_TIME", "")
     return int(end) - time.time() if end.isdecimal() else math.inf  # a job without a limit ends at "Unknown"
 
@@ -332,7 +391,13 @@ def requeue_deserted(environ: Mapping[str, str]) -> bool:
 
 
 def _fields(environ: Mapping[str, str]) -> dict[str, str]:
-    return parse_job(_ask(["scontrol", "-o", "show", "job", job_id(environ)], environ))
+    return _checked(parse_job(_ask(["scontrol", "-o", "show", "job", job_id(environ)], {**environ, **_LOCAL})))
+
+
+def _checked(fields: dict[str, str]) -> dict[str, str]:
+    if not fields.get("JobState"):
+        raise UsageError("scontrol does not show the state of the job")
+    return fields
 
 
 def parse_job(line: str) -> dict[str, str]:
@@ -372,9 +437,9 @@ def exclude(job: str, environ: Mapping[str, str], hosts: Sequence[str]) -> None:
         _ask(["scontrol", "update", f"JobId={job}", f"ExcNodeList={excluded}"], environ)
 
 
-def _ask(command: Sequence[str], environ: Mapping[str, str]) -> str:
+def _ask(command: Sequence[str], environ: Mapping[str, str], limit_s: float = _ASK_S) -> str:
     try:
-        answer = subprocess.run(command, capture_output=True, text=True, timeout=_ASK_S, env=dict(environ))
+        answer = subprocess.run(command, capture_output=True, text=True, timeout=limit_s, env=dict(environ))
     except (OSError, subprocess.TimeoutExpired) as error:
         raise UsageError(f"cannot run {' '.join(command)}: {error}") from error
     if answer.returncode != 0:

@@ -69,6 +69,7 @@ log = logging.getLogger(__name__)
 _LOOK_S = 0.5
 _RELEASE_S = 1.0
 _EXIT_S = 0.5
+_ASKING_HOSTS = 3
 _MOST_BUGS = 20
 _BUG_WAIT_S = 0.1
 
@@ -100,7 +101,8 @@ class Keeper:
         self._deaths: list[Death] = []
         self._died: list[Death] = []
         self._last_rank = LastRank(spec.launcher[0]) if spec.ends_launcher else None
-        self._relaunch_wait = RelaunchWait(spec.supervisor, spec.attempt)
+        turn, last = (rank // (_ASKING_HOSTS * len(spec.ranks)) for rank in (spec.ranks[0], spec.job_ranks - 1))
+        self._relaunch_wait = RelaunchWait(spec.supervisor, spec.attempt, turn=turn, turns=max(turn, last) + 1)
         self._access: EtcdAccess | None = None
         self._failover: Failover | None = None
         self._has_rescued = False

@@ -8,6 +8,7 @@ In a pod, the keeper holds them as long as the pod's agent lives: Kubernetes may
 
 from __future__ import annotations
 
+import itertools
 import logging
 import math
 import os
@@ -42,6 +43,8 @@ class RelaunchWait:
         The process of the supervisor, if it runs on this machine. Otherwise the agent of the pod stands for it.
     attempt
         The attempt of this keeper. A process of a later one shows that the supervisor lives, wherever that runs.
+    turn, turns
+        The keepers of a job take turns to ask Slurm, so that their requests do not grow with the number of hosts.
     batch_state
         Returns the state of the allocation in which this process was started, given the environment.
     requeue
@@ -53,12 +56,15 @@ class RelaunchWait:
         supervisor: Process | None,
         attempt: SupervisedAttempt | None = None,
         *,
+        turn: int = 0,
+        turns: int = 1,
         batch_state: Callable[[Mapping[str, str]], BatchState] = slurm.batch_state,
         requeue: Callable[[Mapping[str, str]], bool] = slurm.requeue_deserted,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._supervisor = supervisor or _agent(os.environ)
         self._attempt = attempt
+        self._has_turn = itertools.cycle(one == turn for one in range(turns))
         self._batch_state = batch_state
         self._requeue = requeue
         self._clock = clock
@@ -82,7 +88,8 @@ class RelaunchWait:
             self._queried_at, self._began = now, now if self._began == -math.inf else self._began
             if self._attempt is not None and _has_successor(self._attempt):
                 self._awaited_s = now - self._began
-            self._state = self._batch_state(os.environ)
+            if next(self._has_turn):
+                self._state = self._batch_state(os.environ)
         return self._state is BatchState.RUNS
 
     def hand_back(self) -> None:

@@ -16,6 +16,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from types import FrameType
 
+from taskgraph.config import from_environment
 from taskgraph.engine.host.early_failures import take_failures
 from taskgraph.engine.host.stale_runs import remove_stale_runs
 from taskgraph.engine.host.start_cleanup import killed_ranks, wait_for_orphans
@@ -37,11 +38,14 @@ from taskgraph.rank.start import inheritance
 from taskgraph.rank.sweeper.step import SweeperSpec, sweeping
 from taskgraph.record.commands import STOPPED_BY_USER
 from taskgraph.system import slurm
+from taskgraph.system.driver_source import shows_job
 from taskgraph.system.processes import Process
 from taskgraph.system.user_directory import shared_memory
 
 _LOOK_S, _HURRY_S, _PAUSE_S = 0.25, 0.05, 0.01
 """How often the supervisor looks, in seconds: usually, while new ranks start, and while the old ones end."""
+_PROBE_S = 30.0
+"""How long a job may take to begin before its hosts are probed for the first time, in seconds."""
 _SEARCH_S = 1.0
 """How often it searches the processes of the job, in seconds."""
 _HUNG_S = 5.0
@@ -164,7 +168,8 @@ class Supervisor:
         hosts = () if self._launch.allocation is None else tuple(self._launch.allocation.slots)
         if len(hosts) > 1:
             slurm.find_srun(self._launch.environ)
-        return hosts if shutil.which("srun", path=self._launch.environ.get("PATH")) else ()
+        are_wanted = from_environment("sweepers", self._launch.environ) != 0
+        return hosts if are_wanted and shutil.which("srun", path=self._launch.environ.get("PATH")) else ()
 
     # ---- one attempt ----
 
@@ -177,7 +182,11 @@ class Supervisor:
             replacement = self._replacement = Replacement(
                 self._launch, running, self._say, takes_all=self._orchestrator is not None
             )
-            ended = replace(self._wait(running, replacement), lost_host=self._has_lost_host(running))
+            ended = self._wait(running, replacement)
+            # The launcher may return any status, even 0, if it has lost a host before the job.
+            is_early = ended.boundary is None and ended.ending is None and not ended.interrupted
+            may_have_failed = is_early and bool(ended.status or shows_job(self._launch.program))
+            ended = replace(ended, lost_host=self._has_lost_host(running, probes=may_have_failed))
             self._attempts.append(replace(ended, failure=self._aftermath.failure_in(running, ended)))
             self._aftermath.suspect_variables(running, self._attempts[-1])
             self._retired.append(running)
@@ -185,8 +194,11 @@ class Supervisor:
                 replacement.cancel()
         return after(self._attempts, self._limit)
 
-    def _has_lost_host(self, running: Running) -> bool:
-        return self._orchestrator is not None and self._orchestrator.has_lost(running.plan.ranks_of)
+    def _has_lost_host(self, running: Running, *, probes: bool) -> bool:
+        """Return whether a host of an attempt is gone. Without an orchestrator only a probe tells, in seconds."""
+        if self._orchestrator is not None:
+            return self._orchestrator.has_lost(running.plan.ranks_of)
+        return probes and not running.plan.ranks_of.keys() <= self._launch.hosts_now(()).keys()
 
     def _start(self, attempt: Attempt) -> Running:
         replacement, self._replacement = self._replacement, None
@@ -230,7 +242,8 @@ class Supervisor:
         attempt, launcher = running.attempt, running.launcher
         start_s = None if self._launch_s is None else 2 * self._launch_s
         hang = HangWatch(running, self._hang_timeout_s or math.inf, start_s, self._say)
-        searched_at, hung_at = 0.0, math.inf
+        searched_at, hung_at, began = 0.0, math.inf, time.monotonic()
+        probe_at = began + _PROBE_S if shows_job(self._launch.program) else math.inf
         while True:
             running.wait(_PAUSE_S if replacement.is_requested else _HURRY_S if replacement.plan else _LOOK_S)
             self._keep_notes(attempt)
@@ -246,8 +259,10 @@ class Supervisor:
                 return running.outcome(1, self._wish.end)  # its launcher may wait for a lost host: it is ended later
             if now - searched_at >= _SEARCH_S:
                 searched_at, why = now, running.why_hung()
-                if not attempt.has_begun and self._has_lost_host(running):
+                if not attempt.has_begun and self._has_lost_host(running, probes=now >= probe_at):
                     why = "a host was lost while the job was starting"
+                elif now >= probe_at:  # a driver may load its data for long, and each probe asks Slurm
+                    probe_at = now + min(now - began, 10 * _PROBE_S)
                 hung_at = math.inf if why is None else min(hung_at, now)
                 if now - hung_at > _HUNG_S:
                     self._say(f"{why}, but the launcher has not exited: terminating it")

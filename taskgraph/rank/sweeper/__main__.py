@@ -29,4 +29,4 @@ def main(role: str, spec: str) -> None:
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main(sys.argv[1], "".join(sys.argv[2:]))

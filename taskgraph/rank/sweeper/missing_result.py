@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import os
 import time
 from collections.abc import Iterator, Mapping
@@ -12,7 +13,13 @@ from typing import TYPE_CHECKING
 from taskgraph.checkpoints.series import note_requeue
 from taskgraph.errors import TaskgraphError
 from taskgraph.notices import line_start, notice
-from taskgraph.protocol.requeue import EndedBatchJob, shows_cancellation, shows_lost_daemon, why_not_requeue
+from taskgraph.protocol.requeue import (
+    EndedBatchJob,
+    is_of_requeue,
+    shows_cancellation,
+    shows_lost_daemon,
+    why_not_requeue,
+)
 from taskgraph.rank.sweeper.step import SweeperSpec
 from taskgraph.system import slurm
 
@@ -30,9 +37,9 @@ _TAIL = 16 << 20
 class _Output:
     """The part of a file that is written from now on. The earlier part may be that of another run."""
 
-    def __init__(self, path: str) -> None:
-        self.path = path
-        self._start = os.path.getsize(path) if os.path.isfile(path) else None
+    def __init__(self, path: str, *, is_whole: bool = False) -> None:
+        self.path, self.is_whole = path, is_whole
+        self._start = (0 if is_whole else os.path.getsize(path)) if os.path.isfile(path) else None
 
     def lines(self) -> Iterator[str]:
         """Yield the lines. Raises OSError if they cannot be read."""
@@ -68,28 +75,30 @@ class MissingResult:
         self._spec, self._environ = spec, environ
         self._position = int(environ.get("SLURM_PROCID", "0"))
         self._outputs: list[_Output] = []
-        self._is_batch_job = False
+        self._is_batch_job = bool(spec.script_output) or environ.get("ENVIRONMENT") == "BATCH"
         self._lost: Future[list[str]] | None = None
         self.problem = ""
         self.has_lost_first_host = False
 
     def begin(self) -> None:
-        """Find the job's standard error, and that of the launcher."""
-        if self._position <= 1:
-            with suppress(TaskgraphError):
-                if (path := slurm.standard_error(self._environ)) is not None:  # an interactive job has none
-                    self._is_batch_job = True
-                    self._outputs = [_Output(path), _Output(self._spec.launcher_output)]
+        """Note how long the output files are."""
+        if self.is_leader:
+            self._outputs = [_Output(self._spec.script_output), _Output(self._spec.launcher_output)]
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this is one of the two sweepers that talk to Slurm. Sites limit the rate of a user's requests."""
+        return self._position <= 1
 
     def look_for_lost_hosts(self) -> None:
         """Begin to ask which hosts are gone. A silent one takes seconds, which a rescue cannot spare."""
-        if self._lost is None and self._position <= 1 and self._is_batch_job:
+        if self._lost is None and self.is_leader and self._is_batch_job:
             limit_s = min(_ANSWER_S, 0.3 * self._spec.kill_wait_s)
             self._lost = ThreadPoolExecutor(1).submit(slurm.lost_hosts, self._spec.hosts, self._environ, limit_s)
 
     def has_lost_program(self) -> bool:
         """Return whether the launch has ended before its program, although no job may have been running."""
-        if not self._is_batch_job or not self._spec.launchers:
+        if not (self.is_leader and self._is_batch_job and self._spec.launchers):
             return False
         return bool(self._lost_daemon() if self._spec.series is None else self._spec.series.read())
 
@@ -122,39 +131,51 @@ class MissingResult:
         if name is None and not self.has_lost_program():
             return
         time.sleep(max(ended_at + _NOTICE_S - time.monotonic(), 0.0))
-        was_cut_off = self._was_cut_off()
-        loss = self._lost_hosts() or ("" if was_cut_off else self._lost_daemon())  # Slurm's SIGTERM kills daemons too
-        cause = f", because {loss}" if loss else ""
-        what = "the program" if name is None else f"job {name!r}"
-        message = f"THE RESULT IS MISSING: {what} did not finish{cause}{saved}"
-        message += f". {self._requeue(loss, was_cut_off, rescue)}"
+        loss, number = self._lost_hosts(), slurm.job_id(self._environ)
+        try:
+            state = slurm.requeue_state(
+                self._environ, max(ended_at + 0.9 * self._spec.kill_wait_s - time.monotonic(), 1)
+            )
+            was_cut_off = self._was_cut_off(state.error_file)
+            loss = loss or ("" if was_cut_off or state.is_queued else self._lost_daemon())  # SIGTERM kills daemons too
+            sequel = self._requeue(loss, state, was_cut_off, rescue)
+        except TaskgraphError as error:
+            sequel = (
+                f"taskgraph has not requeued Slurm job {number}: {error}. If Slurm does not either, submit it again"
+            )
+        what, cause = "the program" if name is None else f"job {name!r}", f", because {loss}" if loss else ""
+        message = f"THE RESULT IS MISSING: {what} did not finish{cause}{saved}. {sequel}"
         any(output.append(message) for output in self._outputs)
 
-    def _requeue(self, loss: str, was_cut_off: bool | None, rescue: Rescue | None) -> str:
+    def _requeue(self, loss: str, state: slurm.RequeueState, was_cut_off: bool | None, rescue: Rescue | None) -> str:
         """Requeue the job if that is right. Return what happens next, or what the user has to do."""
         number, again = slurm.job_id(self._environ), "Submit it again"
-        try:
-            is_queued, allows_requeue = slurm.requeue_state(self._environ)
-            job = EndedBatchJob(
-                loss=loss,
-                restarts=slurm.restarts(self._environ),
-                is_queued=is_queued,
-                allows_requeue=allows_requeue,
-                was_cut_off=was_cut_off,
-            )
-            if (why_not := why_not_requeue(job)) is None:
-                slurm.requeue(number, self._environ)
-        except TaskgraphError as error:
-            return f"Slurm job {number} was not requeued: {error}. {again}"
-        for url in {one.url for one in (self._spec.series, rescue) if one is not None and why_not is None}:
-            note_requeue(url, loss)
-        if why_not is None or is_queued:
+        job = EndedBatchJob(
+            loss=loss,
+            restarts=slurm.restarts(self._environ),
+            is_queued=state.is_queued,
+            allows_requeue=state.is_allowed,
+            was_cut_off=was_cut_off,
+        )
+        if (why_not := why_not_requeue(job)) is None:
+            slurm.requeue(number, self._environ)
+            for url in {one.url for one in (self._spec.series, rescue) if one is not None}:
+                note_requeue(url, loss)
+        if why_not is None or state.is_queued:
             return f"Slurm job {number} has been requeued"
         return f"Slurm job {number} was not requeued, because {why_not}. {again}" if why_not else again
 
-    def _was_cut_off(self) -> bool | None:
+    def _was_cut_off(self, pattern: str) -> bool | None:
+        """Look for Slurm's notice in its error file. That is the script's too, unless the script has redirected it."""
+        paths = [os.path.realpath(path) for path in glob.glob(pattern)]
+        if self._outputs[0].path not in paths:
+            if len(paths) != 1:
+                return None
+            self._outputs.insert(0, _Output(paths[0], is_whole=True))
         with suppress(OSError):
-            return any(shows_cancellation(line, self._environ["SLURM_JOB_ID"]) for line in self._outputs[0].lines())
+            output = self._outputs[0]
+            notices = (line for line in output.lines() if shows_cancellation(line, self._environ["SLURM_JOB_ID"]))
+            return any(not (output.is_whole and is_of_requeue(line)) for line in notices)
         return None
 
     def _lost_hosts(self) -> str:
@@ -165,7 +186,7 @@ class MissingResult:
     def _lost_daemon(self) -> str:
         for output in self._outputs:
             with suppress(OSError):
-                if any(map(shows_lost_daemon, output.lines())):
+                if not output.is_whole and any(map(shows_lost_daemon, output.lines())):
                     return "mpirun lost its daemon on another host"
         return ""
 

@@ -6,14 +6,13 @@ import logging
 import os
 import shutil
 import socket
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from taskgraph.checkpoints.series import StoreMark
 from taskgraph.config import Config
 from taskgraph.engine.site import ROOT, Site
 from taskgraph.protocol.strength import same_hosts
-from taskgraph.rank.sweeper.step import SweeperSpec, start_sweepers, without_sweepers
+from taskgraph.rank.sweeper.step import SweeperSpec, error_file_of, start_sweepers, without_sweepers
 from taskgraph.system import slurm
 from taskgraph.system.host_directory import machine
 from taskgraph.system.launcher import launchers
@@ -37,13 +36,18 @@ class LaunchSweepers:
         if site.attempt is not None:
             return site.attempt.supervisor_id
         are_needed = config.checkpoint is not None or site.machine_count > 1
-        if not self._launch_id and are_needed and config.check is None:
+        if not self._launch_id and are_needed and config.sweepers and config.check is None:
             self._launch_id = site.attempt_id
             is_first_here = site.machines.index(site.machines[site.rank]) == site.rank
             launcher = next(iter(launchers(Process.current())), None) if is_first_here else None
             found = communicator.gather(launcher and (machine(), socket.gethostname(), launcher), root=ROOT)
-            if found and any(found) and slurm.in_batch_job(os.environ) and "SLURM_JOB_NODELIST" in os.environ:
-                self._spec = _spec(self._launch_id, list(filter(None, found)), series)
+            if found and slurm.in_batch_job(os.environ) and "SLURM_JOB_NODELIST" in os.environ:
+                if "SLURM_HET_SIZE" in os.environ:
+                    log.warning("%s", without_sweepers("the job is heterogeneous"))
+                elif sum(map(bool, found)) < site.machine_count:
+                    log.warning("%s", without_sweepers("the ranks cannot see the process that has launched them"))
+                else:
+                    self._spec = _spec(self._launch_id, list(filter(None, found)), series)
         return self._launch_id
 
     def start(self) -> None:
@@ -70,11 +74,5 @@ def _spec(launch_id: str, machines: list[tuple[str, str, Process]], series: Stor
         starter=Process.current(),
         launchers={machine: launcher for machine, _, launcher in machines},
         series=series,
-        launcher_output=_output_of(launchers(Process.current())),
+        launcher_output=error_file_of(launchers(Process.current())),
     )
-
-
-def _output_of(launched_by: tuple[Process, ...]) -> str:
-    with suppress(OSError, IndexError):
-        return os.readlink(f"/proc/{launched_by[-1].pid}/fd/2")
-    return ""

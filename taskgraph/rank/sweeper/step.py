@@ -7,7 +7,7 @@ import re
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import field, replace
 from pathlib import Path
@@ -25,6 +25,8 @@ READY = "taskgraph's sweeper runs"
 """What each sweeper prints when it has started."""
 _PROGRAM = str(Path(__file__).resolve().with_name("__main__.py"))
 _END_S = 5.0
+_WORD = 100_000
+"""Linux refuses an argument of more than 128 KiB, which the launchers of 1,500 hosts would fill."""
 _NOT_FOR_SWEEPERS = re.compile(
     r"(SLURM|SRUN)_(?!JOB_ID$|CONF|ARRAY_|RESTART_COUNT$|CLUSTER_NAME$|JWT$)\w+|LD_PRELOAD|TASKGRAPH_SUPERVISED"
 )
@@ -45,8 +47,8 @@ class SweeperSpec:
         The process that has asked for them.
     launchers
         The launcher's process on each machine. Empty: the starter is a supervisor, whose end closes standard input.
-    launcher_output
-        The file to which the launcher writes its errors, if it is known.
+    launcher_output, script_output
+        The files to which the launcher and the batch script write their errors, if they are known.
     series
         The file that exists until the program has ended in order, if it has one.
     kill_wait_s
@@ -58,6 +60,7 @@ class SweeperSpec:
     starter: Process
     launchers: Mapping[str, Process] = field(default_factory=dict)
     launcher_output: str = ""
+    script_output: str = ""
     series: StoreMark | None = None
     kill_wait_s: float = 30.0
 
@@ -106,7 +109,16 @@ def _spawn(command: list[str], environ: Mapping[str, str], stdin: int) -> subpro
 
 
 def _command(role: str, spec: SweeperSpec) -> list[str]:
-    return [sys.executable, "-P", _PROGRAM, role, spec.encode()]
+    text = spec.encode()
+    return [sys.executable, "-P", _PROGRAM, role, *(text[at : at + _WORD] for at in range(0, len(text), _WORD))]
+
+
+def error_file_of(processes: Sequence[Process]) -> str:
+    """Return the standard error of the last of some processes that lets us see it, or an empty text."""
+    for process in reversed(processes):
+        with suppress(OSError):
+            return os.readlink(f"/proc/{process.pid}/fd/2")
+    return ""
 
 
 def run_step(spec: SweeperSpec) -> None:
@@ -115,7 +127,10 @@ def run_step(spec: SweeperSpec) -> None:
     options = [f"--nodelist={','.join(spec.hosts)}", f"--nodes={hosts}", f"--ntasks={hosts}", "--ntasks-per-node=1"]
     options += ["--overlap", "--mem=0", "--gres=none", "--cpu-bind=none"]  # it takes nothing from the user's steps
     options += ["--no-kill", "--kill-on-bad-exit=0", "--wait=0", "--mpi=none", "--export=ALL", "--chdir=/"]
-    sweeper = _command("sweep", replace(spec, kill_wait_s=slurm.kill_wait_s(os.environ)))
+    if "SLINGSHOT_VNIS" in os.environ or "hpe_slingshot" in slurm.configuration(os.environ):
+        options.append("--network=no_vni")  # a node has network slots for only three steps
+    output = error_file_of([shell] if (shell := slurm.batch_shell(os.environ)) else [])
+    sweeper = _command("sweep", replace(spec, script_output=output, kill_wait_s=slurm.kill_wait_s(os.environ)))
     command = ["srun", "--quiet", "--unbuffered", "--job-name=taskgraph-sweeper", *options, *sweeper]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as srun:
         assert srun.stdout is not None

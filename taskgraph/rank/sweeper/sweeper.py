@@ -16,6 +16,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from queue import SimpleQueue
 from typing import TYPE_CHECKING
 
 from taskgraph.engine.host.keeper_spec import KeeperSpec
@@ -52,8 +53,8 @@ class Sweeper:
     def __init__(self, spec: SweeperSpec) -> None:
         self._spec = spec
         self._launcher = spec.launchers.get(machine())
-        self._watch = Watch()
-        self._signalled_at: float | None = None
+        self._watch, self._signals = Watch(), SimpleQueue[float]()
+        self._signalled_at = -math.inf  # of a SIGTERM whose meaning is not known to be a mere warning
         self._ended_at = self._deadline = math.inf  # finite once Slurm is ending the batch job
         self._supervisor_has_left = self._is_told_over = False
         self._rescues: dict[tuple[HostDir, RescueOrder], Rescue] = {}
@@ -72,6 +73,7 @@ class Sweeper:
         else:
             self._watch.add(self._launcher)
         self._missing.begin()
+        threading.Thread(target=self._follow_signals, daemon=True).start()
 
         self._wait_for_end_of_launch()
         self._sweep(self._own_directories())
@@ -80,7 +82,7 @@ class Sweeper:
         for of_user in shared_memory().glob(f"taskgraph-{os.geteuid()}*"):
             remove_if_empty(of_user)
         # Ranks that Slurm has stopped may have saved their state, but their output may have died with the script.
-        self._is_unfinished |= self._batch_job_ends() and bool(self._rescues)
+        self._is_unfinished |= self._may_be_ending() and bool(self._rescues)
         is_missing = self._is_unfinished or self._missing.has_lost_program()
         if is_missing and not self._is_explained() and self._missing.is_responsible():
             self._see_batch_job_out(self._job if self._is_unfinished else None)
@@ -88,8 +90,45 @@ class Sweeper:
     # ---- waiting ----
 
     def _on_sigterm(self) -> None:
-        self._signalled_at = self._signalled_at or time.monotonic()
-        self._watch.wake()
+        self._signalled_at = time.monotonic()
+        self._signals.put(self._signalled_at)
+
+    def _follow_signals(self) -> None:
+        while True:
+            self._find_out(self._signals.get())
+
+    def _find_out(self, signalled_at: float) -> None:
+        """Find out whether Slurm is ending the batch job. SIGTERM may also be a warning, or begin a grace time."""
+        directories = self._own_directories()
+        for directory in directories:
+            with suppress(OSError):
+                directory.warning.touch()
+        is_ending = None
+        while is_ending is None and self._signalled_at == signalled_at and self._may_be_ending():
+            with suppress(TaskgraphError, OSError):
+                is_ending = self._ask(directories)
+            time.sleep(_LOOK_S if is_ending is None else 0)
+        if is_ending and not self._batch_job_ends():
+            self._ended_at = signalled_at
+            self._deadline = signalled_at + 0.8 * self._spec.kill_wait_s  # the rest is for the requeue
+            for rescue in list(self._rescues.values()):
+                rescue.deadline = self._deadline
+            self._watch.wake()
+            with suppress(TaskgraphError, OSError):
+                for rescue in filter(None, map(self._rescue_of, directories if self._missing.is_leader else ())):
+                    rescue.announce_end()
+        elif self._signalled_at == signalled_at:
+            self._signalled_at = -math.inf
+
+    def _ask(self, directories: list[HostDir]) -> bool | None:
+        """Ask Slurm, or else the store for what the leaders have heard. None: there is no answer yet."""
+        if self._missing.is_leader:
+            return slurm.is_ending(os.environ)
+        return any(rescue.is_end_announced() for rescue in filter(None, map(self._rescue_of, directories))) or None
+
+    def _may_be_ending(self) -> bool:
+        """Return whether SIGKILL may be on its way. A rescue does not wait for Slurm to confirm that."""
+        return self._batch_job_ends() or time.monotonic() < self._signalled_at + self._spec.kill_wait_s
 
     def _listen(self) -> None:
         self._is_told_over = bool(sys.stdin.readline())
@@ -97,13 +136,7 @@ class Sweeper:
         self._watch.wake()
 
     def _batch_job_ends(self) -> bool:
-        """Return whether Slurm is ending the batch job. SIGTERM alone may be a warning that the user has asked for."""
-        signalled_at, self._signalled_at = self._signalled_at, None
-        if signalled_at is not None and self._deadline == math.inf and slurm.is_ending(os.environ):
-            self._ended_at = signalled_at
-            self._deadline = signalled_at + 0.8 * self._spec.kill_wait_s  # the rest is for the requeue
-            for rescue in list(self._rescues.values()):
-                rescue.deadline = self._deadline
+        """Return whether Slurm is known to be ending the batch job."""
         return self._deadline < math.inf
 
     def _launch_has_ended(self) -> bool:
@@ -138,8 +171,7 @@ class Sweeper:
         if directories:
             with ThreadPoolExecutor(len(directories)) as pool:  # the hosts of a machine wait for each other
                 sweeps = [pool.submit(self._sweep_one, directory) for directory in directories]
-                while not all(sweep.done() for sweep in sweeps):
-                    self._batch_job_ends()
+                while not all(sweep.done() for sweep in sweeps):  # the signal handler needs this thread
                     self._watch.wait(_LOOK_S / 4)
             for sweep in sweeps:
                 sweep.result()
@@ -153,7 +185,7 @@ class Sweeper:
         # Ranks may use Slurm's grace time for a handler of their own. A keeper needs only a moment after them.
         until = time.monotonic() + _LEAVE_S
         while _has_processes(directory) and not self._is_told_over and time.monotonic() < min(until, self._deadline):
-            if self._deadline < math.inf and _has_ranks(directory):
+            if self._may_be_ending() and _has_ranks(directory):
                 until = time.monotonic() + _LEAVE_S
             time.sleep(_LOOK_S / 4)
         self._is_unfinished |= directory.slots.exists() and not directory.over.exists()
@@ -168,18 +200,17 @@ class Sweeper:
         if (directory, order) not in self._rescues:
             from taskgraph.engine.host.rescue import Rescue
 
-            rescue = self._rescues[directory, order] = Rescue(directory, order)
-            rescue.deadline = self._deadline
+            self._rescues.setdefault((directory, order), Rescue(directory, order)).deadline = self._deadline
         return self._rescues[directory, order]
 
     def _save(self, directory: HostDir, rescue: Rescue) -> None:
         def is_over() -> bool:
-            is_last_attempt = self._is_told_over or self._deadline < math.inf
+            is_last_attempt = self._is_told_over or self._may_be_ending()
             return is_last_attempt and not _has_ranks(directory)
 
         # Ranks that have got SIGTERM write a checkpoint by themselves. They cannot if their heartbeat has stopped.
         def silent_s() -> float | None:
-            return min(SILENT_S, 0.3 * self._spec.kill_wait_s) if self._deadline < math.inf else None
+            return min(SILENT_S, 0.3 * self._spec.kill_wait_s) if self._may_be_ending() else None
 
         if rescue.wait_for_end(silent_s, is_over) and not directory.over.exists():
             self._missing.look_for_lost_hosts()
@@ -200,16 +231,17 @@ class Sweeper:
         may_be_deserted = self._missing.has_lost_first_host or self._launcher is None
         ask_at, ask_until = 0.0, time.monotonic() + _HOLD_S * may_be_deserted
         while not self._batch_job_ends():
+            if self._may_be_ending() and time.monotonic() > self._signalled_at + 0.7 * self._spec.kill_wait_s:
+                break  # Slurm does not answer, but the result is missing in any case
             if job is not None and any(_repeats(job, spec) for _, spec in _all_directories()):
                 return  # the script runs the job again, and that launch has its own sweepers
-            if ask_at <= (now := time.monotonic()) < ask_until:
+            if ask_at <= (now := time.monotonic()) < ask_until and not self._may_be_ending():
                 ask_at = now + _ASK_S
                 with suppress(TaskgraphError):
                     slurm.requeue_deserted(os.environ)
             self._watch.wait(_LOOK_S / 2)
-        self._missing.report(
-            None if job is None else job.job, next(reversed(self._rescues.values()), None), self._ended_at
-        )
+        ended_at = self._ended_at if self._batch_job_ends() else self._signalled_at
+        self._missing.report(None if job is None else job.job, next(reversed(self._rescues.values()), None), ended_at)
 
 
 def _all_directories() -> list[tuple[HostDir, KeeperSpec]]:
