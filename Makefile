@@ -21,6 +21,8 @@
 #     oldest-torch-test  the trainer with PyTorch 2.6, NumPy 2.0 and timm from conda-forge; needs micromamba
 # make gpu-test      the tests of tests/devices on CUDA and NCCL, in place of the stand-in for a GPU
 # make cluster-test  test jobs on several hosts: a Slurm cluster on this machine, as root, on Debian or Ubuntu
+# make slurm-test    the tests of plain batch scripts in that cluster, with Debian's newer Slurms and their rate limit
+# make nfs-test      checkpoints and the rescue on NFS 3 and 4, in such a cluster within User-Mode Linux; as root, on x86-64
 # make open-mpi-6-test  the same cluster with Debian unstable's Open MPI 6. WHEEL=dist/... tests a wheel, not the source
 # make mpich-cluster-test  the tests of plain batch scripts in that cluster, with conda-forge's MPICH; needs micromamba
 # make scale-test    a job of 128 ranks on 32 such hosts, without Slurm; needs 16 GB. SCALE=8x2: 8 ranks, 2 on each host
@@ -70,7 +72,7 @@ JOBS := 2
 PYTEST := python -m pytest -W error -n $(JOBS) --dist loadfile
 
 .PHONY: build demo test test-rest test-all lint types tests soak-test torch-test libraries-test gpu-test cluster-test scale-test \
-    open-mpi-6-test mpich-cluster-test kubernetes-test pythons-test etcd-test wheels wheel-test browser-test docs pictures constraints clean
+    slurm-test nfs-test open-mpi-6-test mpich-cluster-test kubernetes-test pythons-test etcd-test wheels wheel-test browser-test docs pictures constraints clean
 
 build: $(VENV)/.compiled
 
@@ -182,6 +184,20 @@ gpu-test: build $(VENV)/.torch
 cluster-test: build $(VENV)/.torch
 	python -m pytest -W error tests/cluster tests/checkpoints/test_checkpoint_file.py
 	python -m pytest -W error -m useradd
+
+# Debian unstable builds Slurm without PMIx, so srun is tested with trixie's. MPI_Init fails there in PMIx's gds/shmem2.
+WITH_SLURM = python buildsystem/with_packages.py build/slurm-$(1) $(1) slurmctld slurmd slurm-client munge libpmix-dev --
+BATCH_TESTS := python -m pytest -W error tests/cluster/test_own_script.py tests/cluster/test_site.py
+
+slurm-test: build $(VENV)/.torch
+	python tests/cluster/lab.py prepare
+	$(call WITH_SLURM,unstable) $(BATCH_TESTS) -k 'not srun and not trainer'
+	PMIX_MCA_gds=hash $(call WITH_SLURM,trixie) $(BATCH_TESTS) -k 'srun or trainer'
+
+nfs-test: build $(VENV)/.extra-test
+	python tests/cluster/lab.py prepare
+	python buildsystem/with_packages.py build/nfs unstable user-mode-linux nfs-kernel-server nfs-common rpcbind kmod -- \
+	    tests/nfs/in_guest.sh build/nfs python -m pytest -W error -p no:cacheprovider tests/nfs
 
 mpich-cluster-test: build
 	buildsystem/test-with-conda.sh $(VENV)/mpich \

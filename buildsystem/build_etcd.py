@@ -54,15 +54,15 @@ class Package:
     name: str = field(compare=False)
 
 
-class Unstable:
-    """Debian unstable, with package lists of its own. Packages are unpacked into `root`, and never installed."""
+class Suite:
+    """A suite of Debian, with package lists of its own. Packages are unpacked into `root`, and never installed."""
 
-    def __init__(self, work: Path) -> None:
+    def __init__(self, work: Path, name: str = "unstable") -> None:
         self._work, self.root = work, work / "root"
         for part in ("lists/partial", "cache/archives/partial", "packages"):
             (work / part).mkdir(parents=True)
         (work / "status").touch()
-        archive = f"[signed-by={KEYRING}] {MIRROR} unstable main"
+        archive = f"[signed-by={KEYRING}] {MIRROR} {name} main"
         (work / "sources.list").write_text(f"deb {archive}\ndeb-src {archive}\n")
         self._apt("update", "--error-on=any")
 
@@ -106,7 +106,7 @@ class Unstable:
         return None if done.returncode else self._work / name
 
 
-def notices_of(debian: Unstable, package: Package, compiled: list[Path]) -> Iterator[tuple[PurePosixPath, bytes]]:
+def notices_of(debian: Suite, package: Package, compiled: list[Path]) -> Iterator[tuple[PurePosixPath, bytes]]:
     """Yield the authors' own license and notice files. Debian's packages should have the notices, but some do not."""
     if (upstream := debian.upstream(package)) is None:
         print(f"warning: the mirror lacks the source of {package.source}: check for a NOTICE upstream", file=sys.stderr)
@@ -136,7 +136,7 @@ def compile_etcd(root: Path, executable: Path) -> list[Path]:
     return [Path(line).resolve() for line in listed.splitlines() if line]
 
 
-def write_licenses(debian: Unstable, used: Mapping[Package, list[Path]], directory: Path) -> None:
+def write_licenses(debian: Suite, used: Mapping[Package, list[Path]], directory: Path) -> None:
     """Write a folder for each project, and ``COMPONENTS.txt`` with the name, version and licenses of each."""
     components = []
     for package, compiled in sorted(used.items()):
@@ -162,7 +162,7 @@ def main(directory: Path) -> None:
     (directory / "bin").mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=directory) as name:
         work = Path(name)
-        debian = Unstable(work)
+        debian = Suite(work)
         owners = debian.unpack("golang-etcd-server-dev", "golang-go")
         used = defaultdict(list)
         for file in compile_etcd(debian.root, work / "etcd"):

@@ -11,7 +11,7 @@ import re
 import sys
 from pathlib import Path
 
-from build_etcd import Unstable
+from build_etcd import Suite
 
 # Programs of the system stay as they are, and no test needs the compilers of AMD's GPUs.
 _WANTED = re.compile(r"(?!.*(systemd|perl|llvm|clang|z3|amd|hsa))(lib|ibverbs|openmpi|prrte|zlib)")
@@ -19,7 +19,7 @@ _WANTED = re.compile(r"(?!.*(systemd|perl|llvm|clang|z3|amd|hsa))(lib|ibverbs|op
 
 def main(directory: Path) -> None:
     """Unpack the packages, and add the names that Debian's alternatives would provide."""
-    debian = Unstable(directory)
+    debian = Suite(directory)
     debian.unpack("openmpi-bin", only=_WANTED, also=["libopenmpi-dev"])
     for name in ("mpirun", "mpiexec", "mpicc"):
         (debian.root / "usr" / "bin" / name).symlink_to(f"{name}.openmpi")

@@ -145,7 +145,7 @@ def ranks(lab: Lab, host: str, program: Path = RING) -> list[int]:
 
 def kill(lab: Lab, host: str, pid: int) -> None:
     """Kill a process on a host with -9."""
-    lab.run(host, "kill", "-9", pid)
+    lab.admin(host, "kill", "-9", pid)
 
 
 def kill_all(lab: Lab, hosts: Sequence[str]) -> None:
@@ -153,7 +153,7 @@ def kill_all(lab: Lab, hosts: Sequence[str]) -> None:
 
     def kill_there(host: str) -> None:
         while found := [pid for pid, words in lab.processes(host).items() if not words.startswith("slurmstepd")]:
-            lab.run(host, "sh", "-c", 'kill -9 "$@" || true', "sh", *found)
+            lab.admin(host, "sh", "-c", 'kill -9 "$@" || true', "sh", *found)
 
     with ThreadPoolExecutor(len(hosts)) as pool:
         list(pool.map(kill_there, hosts))
@@ -165,7 +165,7 @@ def leftovers(lab: Lab, hosts: Sequence[str]) -> list[str]:
     for host in hosts:
         found += [f"{host}: {words}" for words in lab.processes(host).values()]
         for place in ("/dev/shm", "/tmp"):
-            names = lab.run(host, "ls", "-A", place).split()
+            names = lab.admin(host, "ls", "-A", place).split()
             names = [name for name in names if not name.startswith("hydra_hwloc_")]  # MPICH tells nobody of this one
             kept = {path.parts[2] for path in (lab.directory, ROOT, Path(sys.prefix)) if path.parts[1] == "tmp"}
             found += [f"{host}: {place}/{name}" for name in names if place != "/tmp" or name not in kept]

@@ -11,11 +11,11 @@ FABRIC = (
 
 @contextmanager
 def changed(lab, host, change, undo):
-    lab.run(host, "sh", "-ec", change)
+    lab.admin(host, "sh", "-ec", change)
     try:
         yield
     finally:
-        lab.run(host, "sh", "-ec", undo)
+        lab.admin(host, "sh", "-ec", undo)
 
 
 def with_fabric(lab):

@@ -1,28 +1,45 @@
-"""One cluster for all tests of this directory."""
+"""One cluster for all tests of this directory that ask for the same site."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from functools import lru_cache
 
 import pytest
 from batch import Batch
 from lab import Lab, cluster
 
 
+def site_of(item: pytest.Item) -> dict[str, object]:
+    return marker.kwargs if (marker := item.get_closest_marker("site")) else {}
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    items.sort(key=lambda item: sorted(map(str, site_of(item).items())))
+
+
 @pytest.fixture(scope="session")
-def cluster_lab() -> Iterator[Lab]:
+def lab_for() -> Iterator[Callable[..., Lab]]:
     if os.geteuid() != 0:
         pytest.skip("a cluster on one machine needs root")
-    with cluster(3) as lab:
-        yield lab
+    with ExitStack() as current:
+
+        @lru_cache(1)
+        def build(**site: object) -> Lab:
+            current.close()
+            return current.enter_context(cluster(3, **site))
+
+        yield build
 
 
 @pytest.fixture
-def lab(cluster_lab: Lab) -> Iterator[Lab]:
+def lab(lab_for: Callable[..., Lab], request: pytest.FixtureRequest) -> Iterator[Lab]:
     """Return the cluster with all hosts up, also after a test that took some down."""
-    yield cluster_lab
-    cluster_lab.restore()
+    lab = lab_for(**site_of(request.node))
+    yield lab
+    lab.restore()
 
 
 _STOOD_STILL: dict[str, float] = {}

@@ -4,11 +4,16 @@ A host has its own processes, network, name, ``/dev/shm``, ``/run`` and ``/tmp``
 Hosts meet on a bridge in a network namespace of its own, so that nothing of this machine's network is touched. The head
 runs slurmctld and is where jobs are submitted; ``n1``, ``n2``, ... run slurmd. A lab may also do without Slurm.
 
+With Slurm it resembles a real site. Jobs and commands run as an ordinary user who exists only on these hosts, ``/proc``
+hides the processes of others, tasks have cgroups, and each job has its own ``/tmp`` and ``/dev/shm``. From Slurm 23.02
+on, the controller also limits the rate of the user's requests, and `KillWait` has its usual value.
+
 Needs root, on Debian or Ubuntu. As a program, ``python lab.py shell [HOSTS]`` gives a shell on the head.
 """
 
 from __future__ import annotations
 
+import compileall
 import os
 import re
 import shutil
@@ -44,6 +49,9 @@ _UP_S = 60.0
 _MOST_WITH_ARP = 10
 """All namespaces share one table of neighbors, which learns at most 1024. More hosts are told of each other."""
 _OWN = ("ps", "munged", "slurmd", "slurmctld", "dropbear")
+USER, _UID = "labuser", 4711
+_REPLACED = (Path("/tmp"), Path("/root"))
+"""Each host has empty ones, apart from what the tests need of them."""
 
 
 def prepare() -> None:
@@ -76,12 +84,32 @@ class Lab:
     slurmd_timeout_s
         After so many seconds Slurm gives a silent node up.
     has_slurm
-        Without Slurm, jobs are launched by `serve_ssh`.
+        Without Slurm, jobs are launched by `serve_ssh`, as root.
+    has_private_tmp
+        Whether jobs get their own ``/tmp`` and ``/dev/shm``, unless that would hide the checkout from them.
+    hidepid
+        The option of ``/proc``.
+    settings
+        Lines of ``slurm.conf`` to replace.
     """
 
-    def __init__(self, hosts: int = 3, *, cpus: int = 4, slurmd_timeout_s: int = 30, has_slurm: bool = True) -> None:
+    def __init__(
+        self,
+        hosts: int = 3,
+        *,
+        cpus: int = 4,
+        slurmd_timeout_s: int = 30,
+        has_slurm: bool = True,
+        has_private_tmp: bool = True,
+        hidepid: int = 2,
+        settings: Sequence[str] = (),
+    ) -> None:
         self.names = tuple(f"n{number}" for number in range(1, hosts + 1))
-        self.directory = Path(tempfile.mkdtemp(prefix="cluster-"))
+        self.directory = Path(tempfile.mkdtemp(prefix="cluster-", dir="/var/tmp"))
+        self._has_private_tmp = has_private_tmp and not any(
+            path.is_relative_to("/tmp") for path in _shared_with_hosts()
+        )
+        self._hidepid, self._settings = hidepid, settings
         self._cpus = cpus
         self._timeout_s = slurmd_timeout_s
         self._prefix = f"tg{os.getpid()}"
@@ -134,7 +162,7 @@ class Lab:
                     *self._in_own_cgroup(name),
                     *("nsenter", f"--net=/run/netns/{self._netns(name)}"),
                     *("unshare", "--uts", "--ipc", "--cgroup", "--mount", "--pid", "--fork", "--kill-child"),
-                    *(sys.executable, __file__, "_init", str(self.directory), name),
+                    *(sys.executable, __file__, "_init", str(self.directory), name, str(self._hidepid)),
                 ],
                 stdin=subprocess.DEVNULL,
                 stdout=console,
@@ -153,6 +181,7 @@ class Lab:
         if self._cgroup is None:
             return []
         groups = [Path(tempfile.mkdtemp(prefix=name, dir=self._cgroup))]
+        groups[0].chmod(0o755)
         if self.memory is not None:
             groups.append(self.memory / name)
             groups[-1].mkdir(exist_ok=True)
@@ -183,13 +212,13 @@ class Lab:
                 self.heal(name)
         self.wait_for(self._usable, "all hosts are idle")
         for name in self.names:  # what one test has left shall not fail the next one
-            self.run(name, "sh", "-c", "rm -rf /dev/shm/* /tmp/prted.* /tmp/ompi.*")
+            self.admin(name, "sh", "-c", "rm -rf /dev/shm/* /tmp/prted.* /tmp/ompi.*")
 
     def _usable(self) -> bool:
-        down = self.run(HEAD, "sinfo", "-h", "-N", "-t", "down,drain", "-o", "%N").split()
+        down = self.admin(HEAD, "sinfo", "-h", "-N", "-t", "down,drain", "-o", "%N").split()
         for name in down:
             with suppress(AssertionError):
-                self.run(HEAD, "scontrol", "update", f"nodename={name}", "state=resume")
+                self.admin(HEAD, "scontrol", "update", f"nodename={name}", "state=resume")
         return self._idle() == len(self.names)
 
     def _kill(self, name: str) -> None:
@@ -203,20 +232,43 @@ class Lab:
 
     # ---- commands ----
 
-    def command(self, name: str, words: Sequence[object], env: Mapping[str, str] | None = None) -> list[str]:
-        """Return the command that runs another on a host, in this directory."""
-        variables = {"HOSTNAME": name, "PATH": _path(), "OMP_NUM_THREADS": "1", **(env or {})}
-        settings = [f"{key}={value}" for key, value in variables.items()]
-        inside = ["/bin/sh", "-c", 'cd "$0"; exec "$@"', os.getcwd(), *map(str, words)]
-        return ["nsenter", "-t", str(self._inits[name]), "--all", "--", "env", *settings, *inside]
+    def command(
+        self, name: str, words: Sequence[object], env: Mapping[str, str] | None = None, *, as_root: bool = False
+    ) -> list[str]:
+        """Return the command that runs another on a host: as the user at home, or as root in this directory."""
+        variables, directory, become = {"HOSTNAME": name, "PATH": _path(), "OMP_NUM_THREADS": "1"}, os.getcwd(), []
+        if self._has_slurm and not as_root:
+            self._give_to_user()
+            directory, become = str(self.directory), ["setpriv", f"--reuid={_UID}", f"--regid={_UID}", "--clear-groups"]
+            variables |= {"HOME": directory, "USER": USER, "LOGNAME": USER}
+        settings = [f"{key}={value}" for key, value in {**variables, **(env or {})}.items()]
+        inside = ["/bin/sh", "-c", 'cd "$0"; exec "$@"', directory, *map(str, words)]
+        return ["nsenter", "-t", str(self._inits[name]), "--all", "--", *become, "env", *settings, *inside]
 
-    def run(self, name: str, *words: object, env: Mapping[str, str] | None = None, timeout_s: float = 60.0) -> str:
+    def _give_to_user(self) -> None:
+        """Let the user write to the directories that a test has made."""
+        for path in (self.directory, *self.directory.iterdir()):
+            if path.is_dir() and path.name not in (HEAD, *self.names, "slurm", "state"):
+                with suppress(FileNotFoundError):
+                    os.chown(path, _UID, _UID)
+
+    def run(
+        self,
+        name: str,
+        *words: object,
+        env: Mapping[str, str] | None = None,
+        timeout_s: float = 60.0,
+        as_root: bool = False,
+    ) -> str:
         """Run a command on a host, and return what it prints."""
-        done = subprocess.run(
-            self.command(name, words, env), capture_output=True, text=True, timeout=timeout_s, stdin=subprocess.DEVNULL
-        )
+        command = self.command(name, words, env, as_root=as_root)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=timeout_s, stdin=subprocess.DEVNULL)
         assert done.returncode == 0, f"{words} on {name}: {done.returncode}\n{done.stdout}\n{done.stderr}"
         return done.stdout
+
+    def admin(self, name: str, *words: object, **options: Any) -> str:
+        """Run a command as root: to change the cluster, or to watch it without using up the user's requests."""
+        return self.run(name, *words, as_root=True, **options)
 
     def submit(self, script: Path, *arguments: object, env: Mapping[str, str] | None = None) -> int:
         """Submit a batch script, and return the number of the job."""
@@ -229,21 +281,23 @@ class Lab:
         (home / ".ssh").mkdir()
         _run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", home / "key")
         (home / "key.pub").rename(home / ".ssh" / "authorized_keys")
-        self.run(HEAD, "dropbearkey", "-t", "ed25519", "-f", home / "host-key")
-        (home / "passwd").write_text(f"root:x:0:0::{home}:/bin/sh\n")
+        self.admin(HEAD, "dropbearkey", "-t", "ed25519", "-f", home / "host-key")
+        (home / "passwd").write_text(f"root:x:0:0::{home}:/bin/sh\n{USER}:x:{_UID}:{_UID}::{home}:/bin/sh\n")
         (home / "config").write_text(
             f"IdentityFile {home}/key\nStrictHostKeyChecking no\nUserKnownHostsFile /dev/null\nLogLevel error\n"
             f"BatchMode yes\nConnectTimeout 3\nHost {NAMELESS}\nHostName {self.address(NAMELESS)}\n"
         )
+        if self._has_slurm:
+            _run("chown", "-R", _UID, home)
         serve = f"mount --bind {home}/passwd /etc/passwd && dropbear -s -r {home}/host-key -P /run/dropbear.pid"
         for name in names:
-            self.run(name, "unshare", "--mount", "sh", "-c", f"{serve} > /dev/null 2>&1")
+            self.admin(name, "unshare", "--mount", "sh", "-c", f"{serve} > /dev/null 2>&1")
         return f"ssh -F {home}/config"
 
     def state(self, job: int) -> str:
         """Return the state of a job as Slurm calls it; empty when it has been forgotten."""
         words = ["scontrol", "-o", "show", "job", job]
-        done = subprocess.run(self.command(HEAD, words), capture_output=True, text=True, timeout=_UP_S)
+        done = subprocess.run(self.command(HEAD, words, as_root=True), capture_output=True, text=True, timeout=_UP_S)
         assert done.returncode == 0 or "Invalid job id" in done.stderr, done
         return done.stdout.partition("JobState=")[2].split()[0] if "JobState=" in done.stdout else ""
 
@@ -257,12 +311,12 @@ class Lab:
 
     def processes(self, name: str) -> dict[int, str]:
         """Return the processes on a host as it numbers them, with their command lines, without those of the lab."""
-        lines = self.run(name, "ps", "-eo", "pid=,args=", "ww").splitlines()
+        lines = self.admin(name, "ps", "-eo", "pid=,args=", "ww").splitlines()
         table = {int(pid): words for pid, words in (line.split(maxsplit=1) for line in lines)}
         return {pid: words for pid, words in table.items() if pid != 1 and Path(words.split()[0]).name not in _OWN}
 
     def _idle(self) -> int:
-        return len(set(self.run(HEAD, "sinfo", "-h", "-N", "-t", "idle", "-o", "%N").split()))
+        return len(set(self.admin(HEAD, "sinfo", "-h", "-N", "-t", "idle", "-o", "%N").split()))
 
     # ---- wires and files ----
 
@@ -299,6 +353,8 @@ class Lab:
         names = (HEAD, *self.names)
         hosts = "".join(f"{self.address(name)} {name}\n" for name in names if name != NAMELESS or not self._has_slurm)
         (self.directory / "hosts").write_text("127.0.0.1 localhost\n" + hosts)
+        for file, rest in (("passwd", f"{_UID}::{self.directory}:/bin/bash"), ("group", "")):
+            (self.directory / file).write_text(f"{Path('/etc', file).read_text()}{USER}:x:{_UID}:{rest}\n")
         if not self._has_slurm:
             return
         key = self.directory / "munge.key"
@@ -309,8 +365,23 @@ class Lab:
         nodes = f"NodeName={','.join(self.names)} NodeAddr={','.join(map(self.address, self.names))} CPUs={self._cpus}"
         tracks = "cgroup" if self._cgroup else "linuxproc"
         config = _CONFIG.format(lab=self.directory, nodes=nodes, tracks=tracks, timeout_s=self._timeout_s)
-        (self.directory / "slurm" / "slurm.conf").write_text(config)
-        (self.directory / "slurm" / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\nCgroupAutomount=no\n")
+        settings = ["TaskPlugin=task/cgroup"] if self.memory else []
+        if self._has_private_tmp:
+            settings += ["JobContainerType=job_container/tmpfs", "PrologFlags=Contain"]
+        if slurm_version() >= (23, 2):
+            settings += ["SlurmctldParameters=preempt_send_user_signal,rl_enable", "KillWait=30"]
+        for line in (*settings, *self._settings):
+            config = f"{line}\n" + re.sub(rf"(?m)^{line.partition('=')[0]}=.*\n", "", config)
+        etc = self.directory / "slurm"
+        (etc / "slurm.conf").write_text(config)
+        (etc / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\nConstrainRAMSpace=yes\n")
+        (etc / "job_container.conf").write_text("AutoBasePath=true\nBasePath=/run/jobs\n")
+
+
+def slurm_version() -> tuple[int, ...]:
+    """Return the year and the month of the Slurm that the lab runs."""
+    shown = subprocess.run([shutil.which("slurmd", path=_path()), "-V"], capture_output=True, text=True, timeout=_UP_S)
+    return tuple(map(int, re.findall(r"\d+", shown.stdout)[:2]))
 
 
 _CONFIG = """\
@@ -341,7 +412,7 @@ PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
 SlurmctldParameters=preempt_send_user_signal
 SchedulerParameters=bf_interval=5,sched_interval=5,requeue_delay=0
-{nodes} RealMemory=2000 State=UNKNOWN
+{nodes} RealMemory=16000 State=UNKNOWN
 PartitionName=main Nodes=ALL Default=YES MaxTime=INFINITE State=UP OverSubscribe=NO PriorityTier=1 GraceTime=20
 PartitionName=urgent Nodes=ALL MaxTime=INFINITE State=UP OverSubscribe=NO PriorityTier=10 PreemptMode=OFF
 """
@@ -365,32 +436,33 @@ def _remove_cgroup(group: Path) -> None:
         time.sleep(0.05)
 
 
-def _shared_with_hosts(lab: Path) -> Iterator[Path]:
-    """Yield what lies below /tmp and every host has to see."""
-    for path in (lab, ROOT, Path(sys.prefix), Path(sys.base_prefix)):
-        if path.is_relative_to("/tmp"):
-            yield path
+def _shared_with_hosts() -> list[Path]:
+    """Return what every host has to see, although it lies in a directory that the host replaces."""
+    needed = ROOT, Path(sys.prefix), Path(sys.base_prefix)
+    return [path for path in needed if any(map(path.is_relative_to, _REPLACED))]
 
 
 def _mount(*words: object) -> None:
     _run("mount", *words)
 
 
-def _init(lab: Path, name: str) -> None:
+def _init(lab: Path, name: str, hidepid: str) -> None:
     """Be process 1 of a host."""
     _run("hostname", name)
-    _mount("-t", "proc", "proc", "/proc")
+    _mount("-t", "proc", "-o", f"hidepid={hidepid}", "proc", "/proc")
     _mount("-t", "tmpfs", "-o", "mode=755", "tmpfs", "/run")
     _mount("-t", "tmpfs", "-o", "mode=1777", "tmpfs", "/dev/shm")
-    kept = [(path, Path("/run/shared") / str(number)) for number, path in enumerate(_shared_with_hosts(lab))]
+    kept = [(path, Path("/run/shared") / str(number)) for number, path in enumerate(_shared_with_hosts())]
     for path, aside in kept:
         aside.mkdir(parents=True)
         _mount("--rbind", path, aside)
     _mount("-t", "tmpfs", "-o", "mode=1777", "tmpfs", "/tmp")
+    _mount("-t", "tmpfs", "-o", "mode=755", "tmpfs", "/root")
     for path, aside in kept:
         path.mkdir(parents=True, exist_ok=True)
         _mount("--rbind", aside, path)
-    _mount("--bind", lab / "hosts", "/etc/hosts")
+    for file in ("hosts", "passwd", "group"):
+        _mount("--bind", lab / file, f"/etc/{file}")
     if (lab / "slurm").exists():
         _start_slurm(lab, name)
     (lab / name / "ready").touch()
@@ -425,6 +497,7 @@ def _start_slurm(lab: Path, name: str) -> None:
 def cluster(hosts: int = 3, **options: Any) -> Iterator[Lab]:
     """Install what is missing, and set a cluster up for as long as the context lasts."""
     prepare()
+    compileall.compile_dir(ROOT / "taskgraph", quiet=2)  # the user cannot store bytecode there
     before = signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
     try:
         with Lab(hosts, **options) as lab:
@@ -434,9 +507,12 @@ def cluster(hosts: int = 3, **options: Any) -> Iterator[Lab]:
 
 
 def main() -> None:
-    """Be process 1 of a host, or give a shell on the head of a cluster."""
+    """Be process 1 of a host, install the packages, or give a shell on the head of a cluster."""
     if sys.argv[1:2] == ["_init"]:
-        _init(Path(sys.argv[2]), sys.argv[3])
+        _init(Path(sys.argv[2]), *sys.argv[3:])
+    if sys.argv[1:] == ["prepare"]:
+        prepare()
+        return
     with cluster(int(sys.argv[2]) if len(sys.argv) > 2 else 3) as lab:
         print(f"hosts {', '.join(lab.names)}; logs in {lab.directory}", flush=True)
         subprocess.run(lab.command(HEAD, ["/bin/bash"]), check=False)

@@ -52,8 +52,8 @@ def test_a_task_of_an_array_that_stops_is_queued_again_alone(
     lab.wait_for(lambda: job.epochs().count(20) == 2, "both tasks run", LIMIT_S)
     lab.run(HEAD, "scancel", "--signal=USR1", "--batch", f"{job.number}_1")
     lab.wait_for(lambda: job.epochs().count(EPOCHS - 1) == 2, "both tasks reach their end", LIMIT_S)
-    lab.wait_for(lambda: not lab.run(HEAD, "squeue", "--noheader").strip(), "the array has ended", LIMIT_S)
-    shown = [lab.run(HEAD, "scontrol", "-o", "show", "job", f"{job.number}_{task}") for task in (0, 1)]
+    lab.wait_for(lambda: not lab.admin(HEAD, "squeue", "--noheader").strip(), "the array has ended", LIMIT_S)
+    shown = [lab.admin(HEAD, "scontrol", "-o", "show", "job", f"{job.number}_{task}") for task in (0, 1)]
     assert [re.findall(r"JobState=(\w+).*Restarts=(\d+)", one) for one in shown] == [
         [("COMPLETED", "0")],
         [("COMPLETED", "1")],
@@ -67,7 +67,7 @@ def test_the_warning_before_the_time_limit_does_the_same(
     job = submit(ring("--requeue", epochs=60, ms=1000), *TWO_HOSTS, "--time=1", "--signal=B:USR1@15", env=checkpoint)
     job.wait_for_line("requeuing Slurm job")
     job.wait_for_line(r"^epoch \d+$")
-    lab.run(HEAD, "scontrol", "update", f"jobid={job.number}", "timelimit=10")
+    lab.admin(HEAD, "scontrol", "update", f"jobid={job.number}", "timelimit=10")
     assert_gone_on(job, epochs=60)
     assert_nothing_left(lab, lab.names)
 
@@ -103,12 +103,12 @@ def test_a_job_whose_first_host_is_lost_is_queued_again_and_goes_on_from_its_che
 def test_a_whole_job_that_is_suspended_and_resumed_accuses_nobody(lab: Lab, submit: Callable[..., Batch]):
     job = submit(ring(ms=100), *TWO_HOSTS)
     job.wait_for_line(f"^epoch {SHORT}$")
-    lab.run(HEAD, "scontrol", "suspend", job.number)
+    lab.admin(HEAD, "scontrol", "suspend", job.number)
     time.sleep(3)  # Slurm sends SIGTSTP, and freezes the processes 2 s later
     before = len(job.epochs())
     time.sleep(PAST_LEASE_S)
     assert len(job.epochs()) <= before + 1
-    lab.run(HEAD, "scontrol", "resume", job.number)
+    lab.admin(HEAD, "scontrol", "resume", job.number)
     assert job.finish() == "COMPLETED", job.text()
     assert job.results() == undisturbed()
     assert "lost" not in job.text()
@@ -116,6 +116,7 @@ def test_a_whole_job_that_is_suspended_and_resumed_accuses_nobody(lab: Lab, subm
     assert_nothing_left(lab, lab.names)
 
 
+@pytest.mark.site(has_private_tmp=False)
 def test_after_a_job_is_cancelled_nothing_is_left(lab: Lab, submit: Callable[..., Batch]):
     job = submit(ring(), *TWO_HOSTS)
     job.wait_for_line("^epoch 20$")

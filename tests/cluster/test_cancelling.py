@@ -28,7 +28,7 @@ def submit_ring(submit, place, *sbatch, flags=(), ms=100):
 
 
 def restarts(lab, job):
-    return int(re.findall(r"Restarts=(\d+)", lab.run(HEAD, "scontrol", "-o", "show", "job", job.number))[0])
+    return int(re.findall(r"Restarts=(\d+)", lab.admin(HEAD, "scontrol", "-o", "show", "job", job.number))[0])
 
 
 @pytest.mark.parametrize(("hosts", "launcher"), [(1, "mpirun"), (2, "mpirun"), (2, "srun")])

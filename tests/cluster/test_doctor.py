@@ -6,12 +6,15 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from batch import assert_nothing_left
 from changes import changed, with_fabric
 from lab import ROOT
 
 DOCTOR = [sys.executable, "-m", "taskgraph", "doctor"]
 THREE = ("--nodes=3", "--ntasks-per-node=2")
+
+pytestmark = pytest.mark.site(has_private_tmp=False)  # these tests look at the memory of the hosts
 
 
 def problems(text):
@@ -24,7 +27,7 @@ def problems(text):
 def alone(lab, *words, before="", **env):
     """Run the doctor on the first host, outside of Slurm, and return its status and the problems."""
     command = ["unshare", "--mount", "sh", "-ec", f'{before}\nexec "$@"', "sh", *DOCTOR, "--json", *words]
-    command = lab.command("n1", command, {"PYTHONPATH": str(ROOT), **env})
+    command = lab.command("n1", command, {"PYTHONPATH": str(ROOT), **env}, as_root=True)
     done = subprocess.run(command, capture_output=True, text=True, timeout=300, stdin=subprocess.DEVNULL)
     assert done.stdout, done
     return done.returncode, problems(done.stdout)
@@ -47,7 +50,7 @@ def test_what_is_wrong_with_some_hosts_is_named(lab, submit):
         changed(lab, "n2", "mount -t tmpfs -o size=400m tmpfs /dev/shm", "umount -l /dev/shm"),
         changed(lab, "n3", "mkdir -p /run/systemd/seats", "rm -r /run/systemd"),
     ):
-        job = submit([*limited, *DOCTOR, "--json", "--ulfm", "--checkpoint", "/run/for-doctor"], *THREE)
+        job = submit([*limited, *DOCTOR, "--json", "--ulfm", "--checkpoint", "/tmp/for-doctor"], *THREE)
         assert job.finish() == "FAILED", job.text()
     found = problems(job.text())
     for said in [

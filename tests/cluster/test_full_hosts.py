@@ -74,9 +74,9 @@ def test_it_survives_a_dead_rank_a_lost_host_and_the_time_limit(lab, start, fold
     assert "launching it again" not in job.text(), job.text()
 
     # Slurm refuses to update a job once it has taken a node from it. The signal comes in about two minutes.
-    shown = lab.run(HEAD, "scontrol", "-o", "show", "job", job.number)
+    shown = lab.admin(HEAD, "scontrol", "-o", "show", "job", job.number)
     minutes = int(re.search(r"RunTime=\d+:(\d+)", shown)[1]) + 6
-    lab.run(HEAD, "scontrol", "update", f"job={job.number}", f"TimeLimit={minutes}")
+    lab.admin(HEAD, "scontrol", "update", f"job={job.number}", f"TimeLimit={minutes}")
 
     lab.power_off("n2")
     wait_for_progress(job, r"init \d on n3")

@@ -21,6 +21,8 @@ LONGEST_S = 3.0
 """How long after its start, or after its first epoch, a run is killed at the latest."""
 THREE_HOSTS = ("--nodes=3", "--ntasks-per-node=2", "--no-kill", "--no-requeue")
 
+pytestmark = pytest.mark.site(has_private_tmp=False)  # these tests look at the memory of the hosts
+
 
 def complete(store: CheckpointStore) -> dict[Name, Manifest]:
     """Return the complete checkpoints that there are."""

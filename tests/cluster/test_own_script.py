@@ -26,6 +26,8 @@ THREE = ("--nodes=3", "--ntasks-per-node=2")
 IS_OPEN_MPI = built_with().name == "Open MPI"  # `make mpich-cluster-test` runs some of these tests too
 LAUNCHERS = {"mpirun": "mpirun --bind-to none -n 6", "srun": "srun --mpi=pmix"}
 MISSING = "THE RESULT IS MISSING"
+SHARED_TMP = pytest.mark.site(has_private_tmp=False)
+"""Without it, Slurm removes whatever a job leaves in shared memory."""
 
 
 class Script:
@@ -42,8 +44,6 @@ class Script:
 
     def submit(self, text, *sbatch, env=None):
         settings = {
-            "OMPI_ALLOW_RUN_AS_ROOT": "1",
-            "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
             "OMPI_MCA_mpi_yield_when_idle": "1",
             "TORCHINDUCTOR_CACHE_DIR": str(self.directory),
             "TASKGRAPH_CHECKPOINT": str(self.place),
@@ -60,7 +60,7 @@ def script(lab, submit):
 
 
 def restarts(lab, job):
-    return int(re.findall(r"Restarts=(\d+)", lab.run(HEAD, "scontrol", "-o", "show", "job", job.number))[0])
+    return int(re.findall(r"Restarts=(\d+)", lab.admin(HEAD, "scontrol", "-o", "show", "job", job.number))[0])
 
 
 def assert_no_work_lost(*jobs, expected=None, most_repeated=3):
@@ -86,6 +86,7 @@ def resume(lab, script, first, line, **expectations):
 # ---- Slurm ends the job ----
 
 
+@SHARED_TMP
 @pytest.mark.parametrize("launcher", [*LAUNCHERS, "taskgraph run"])
 def test_a_cancelled_job_resumes_where_it_was_and_does_not_come_back_by_itself(lab, script, launcher):
     job = script.submit(script.line(launcher))
@@ -100,7 +101,7 @@ def test_a_job_has_a_checkpoint_before_its_time_limit_and_keeps_what_it_does_aft
     epochs = 450  # Slurm looks at the limits every 30 s
     job = script.submit(script.line(launcher, arguments=(epochs, MS)), "--time=1")
     lab.wait_for(lambda: list(script.place.glob("*/*/manifest")), "there is a checkpoint", 90)
-    end = lab.run(HEAD, "squeue", "-h", "-j", job.number, "-o", "%e", env={"SLURM_TIME_FORMAT": "%s"})
+    end = lab.admin(HEAD, "squeue", "-h", "-j", job.number, "-o", "%e", env={"SLURM_TIME_FORMAT": "%s"})
     assert time.time() < int(end), job.text()
     early = tg.load_checkpoint(script.place).epoch
     assert job.finish() == "TIMEOUT" and max(job.epochs()) > early + 20, job.text()
@@ -154,6 +155,7 @@ def test_a_job_that_loses_a_host_comes_back_before_the_jobs_that_depend_on_it(la
     assert_no_work_lost(job, expected=plain.results(epochs))
 
 
+@SHARED_TMP
 def test_a_job_that_loses_a_daemon_is_requeued_and_its_next_run_says_why(lab, script):
     job = script.submit(script.line())
     job.wait_for_line("^epoch 20$")
@@ -198,7 +200,7 @@ def test_only_the_task_of_an_array_that_has_lost_its_daemon_comes_back(lab, scri
     job = script.submit(f'echo "task $SLURM_ARRAY_TASK_ID starts"\n{script.line()}', "--array=0-1%1")
     job.wait_for_line("^task 1 starts$(?s:.*)^epoch 20$")  # the last task has the number of the whole array
     kill(lab, "n2", pids(lab, "n2", r"^\S*prted")[0])
-    lab.wait_for(lambda: not lab.run(HEAD, "squeue", "-h", "-j", job.number), "the array has ended", 180)
+    lab.wait_for(lambda: not lab.admin(HEAD, "squeue", "-h", "-j", job.number), "the array has ended", 180)
     assert re.findall(r"task (\d) starts", job.text()) == ["0", "1", "1"], job.text()
     assert job.text().count("result 0") == 2 and job.results() == plain.results(EPOCHS)
     assert job.epochs().count(0) == 2, job.text()
@@ -316,10 +318,11 @@ def test_with_one_variable_the_unchanged_command_survives_a_host_whose_connectio
     assert_nothing_left(lab, ["n1", "n3"])
 
 
+@SHARED_TMP
 def test_a_healthy_job_says_nothing_of_all_this_and_its_step_ends_with_it(lab, script):
     job = script.submit(f"{script.line(arguments=(EPOCHS, 20))}\necho goes on\nsleep 100")
     job.wait_for_line("^goes on$")
-    lab.wait_for(lambda: "sweeper" not in lab.run(HEAD, "squeue", "-h", "-s", "-o", "%j"), "the step has ended", 20)
+    lab.wait_for(lambda: "sweeper" not in lab.admin(HEAD, "squeue", "-h", "-s", "-o", "%j"), "the step has ended", 20)
     job.cancel()
     assert job.results() == plain.results(EPOCHS) and MISSING not in job.text() and "Slurm step" not in job.text()
     assert_nothing_left(lab, lab.names)

@@ -25,10 +25,10 @@ def test_a_pool_loses_a_host_and_meets_the_time_limit(lab: Lab, submit: Callable
     lab.power_off("n3")
     job.wait_for_line("the pool continues on 2 ranks|starts main again, with its")
     job.wait_for_line("^map 4$")
-    lab.run(HEAD, "scontrol", "update", f"jobid={job.number}", "endtime=now+60")
+    lab.admin(HEAD, "scontrol", "update", f"jobid={job.number}", "endtime=now+60")
     job.wait_for_line("requeuing Slurm job")
     lab.wait_for(lambda: lab.state(job.number) != "RUNNING", "the job is queued again")
-    lab.run(HEAD, "scontrol", "update", f"jobid={job.number}", "timelimit=10")
+    lab.admin(HEAD, "scontrol", "update", f"jobid={job.number}", "timelimit=10")
     lab.boot("n3")
 
     assert job.finish() == "COMPLETED", job.text()

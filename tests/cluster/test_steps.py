@@ -66,8 +66,8 @@ def test_an_array_of_a_generated_script_is_a_chain_whose_last_link_finds_the_job
     lab.wait_for(lambda: out.exists() and "step 60" in out.read_text(), "the first task computes", LIMIT_S)
     (supervisor,) = pids(lab, "n1", "taskgraph run")
     lab.run("n1", "kill", "-USR1", supervisor)  # scancel --signal fails while other tasks of the array are pending
-    lab.wait_for(lambda: not lab.run(HEAD, "squeue", "--noheader").strip(), "the array has ended", LIMIT_S)
+    lab.wait_for(lambda: not lab.admin(HEAD, "squeue", "--noheader").strip(), "the array has ended", LIMIT_S)
     lines = out.read_text().splitlines()
     assert lines.count("step 0") == 1 and expected <= set(lines), lines
     assert "has finished" in lines[-1], lines
-    assert "JobState=COMPLETED" in lab.run(HEAD, "scontrol", "-o", "show", "job", f"{job}_3")
+    assert "JobState=COMPLETED" in lab.admin(HEAD, "scontrol", "-o", "show", "job", f"{job}_3")

@@ -42,6 +42,8 @@ for place in sys.argv[1:]:
 print("\\n".join(opened))
 """
 
+pytestmark = pytest.mark.site(has_private_tmp=False)  # these tests look at the memory of the hosts
+
 
 @pytest.fixture
 def job(submit: Callable[..., Batch]) -> Batch:
@@ -51,23 +53,23 @@ def job(submit: Callable[..., Batch]) -> Batch:
 
 
 def test_another_host_without_a_certificate_gets_nothing_from_etcd(lab: Lab, job: Batch):
-    sockets = lab.run("n1", "cat", "/proc/net/tcp").splitlines()[1:]
+    sockets = lab.admin("n1", "cat", "/proc/net/tcp").splitlines()[1:]
     outside = [
         fields[1] for line in sockets if (fields := line.split())[3] == "0A" and not fields[1].startswith("0100007F")
     ]
     ports = {int(where.partition(":")[2], 16) for where in outside}
     etcd = [port for port in ports if 20_000 <= port < 32_000]
     assert etcd, "etcd listens beyond loopback, as ranks of another host need it"
-    heard = json.loads(lab.run("n3", sys.executable, "-c", KNOCK, lab.address("n1"), *etcd))
+    heard = json.loads(lab.admin("n3", sys.executable, "-c", KNOCK, lab.address("n1"), *etcd))
     assert not [url for url, text in heard.items() if "health" in text], heard
-    assert json.loads(lab.run("n1", sys.executable, "-c", KNOCK, "127.0.0.1", *etcd)) != {}
+    assert json.loads(lab.admin("n1", sys.executable, "-c", KNOCK, "127.0.0.1", *etcd)) != {}
     job.cancel()
     assert_nothing_left(lab, lab.names, 40.0)
 
 
 def test_another_user_can_read_nothing_of_it(lab: Lab, job: Batch):
     for host in ("n1", "n2"):
-        assert "taskgraph-" in lab.run(host, "ls", "/dev/shm")
-        assert lab.run(host, sys.executable, "-c", PRY, "/dev/shm").split() == []
+        assert "taskgraph-" in lab.admin(host, "ls", "/dev/shm")
+        assert lab.admin(host, sys.executable, "-c", PRY, "/dev/shm").split() == []
     job.cancel()
     assert_nothing_left(lab, lab.names, 40.0)

@@ -1,0 +1,108 @@
+"""What taskgraph asks of a site, and how it copes with what a site refuses."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from batch import kill, pids
+from lab import HEAD, USER, slurm_version
+from test_own_script import EPOCHS, GRAPH, LAUNCHERS, MISSING, Script, assert_no_work_lost, restarts, resume
+
+import taskgraph as tg
+from tests.programs.batch import plain
+
+PRTERUN = {"OMPI_PRTERUN": str(Path(sys.executable).with_name("taskgraph-prterun"))}
+
+
+@pytest.fixture
+def script(lab, submit):
+    return Script(lab, submit)
+
+
+def requests_of_user(lab):
+    counted = re.search(rf"{USER} .*count:(\d+)", lab.admin(HEAD, "sdiag"))
+    return int(counted[1]) if counted else 0
+
+
+def test_a_healthy_launch_makes_at_most_11_requests(lab, script):
+    job = script.submit(script.line(arguments=(EPOCHS, 100)) + "\nsleep 2", "--hold")
+    before = requests_of_user(lab)
+    lab.admin(HEAD, "scontrol", "release", job.number)
+    assert (job.finish(), job.results()) == ("COMPLETED", plain.results(EPOCHS)), job.text()
+    assert requests_of_user(lab) - before <= 11, lab.admin(HEAD, "sdiag")
+
+
+def test_only_the_first_two_hosts_ask_slurm_when_it_ends_the_job(lab, script):
+    spy = script.directory / "scontrol"
+    spy.write_text(f'#!/bin/sh\nhostname >> {spy}.callers\nexec /usr/bin/scontrol "$@"\n')
+    spy.chmod(0o755)
+    job = script.submit(f"PATH={script.directory}:$PATH\n{script.line()}")
+    job.wait_for_line("^epoch 20$")
+    lab.run(HEAD, "scancel", job.number)
+    job.finish()
+    assert set(spy.with_suffix(".callers").read_text().split()) == {"n1", "n2"}
+    assert tg.load_checkpoint(script.place).epoch >= 19, job.text()
+
+
+@pytest.mark.parametrize("launcher", LAUNCHERS)
+def test_the_rescue_does_not_wait_for_a_controller_that_100_other_hosts_are_asking(lab, script, launcher):
+    if slurm_version() < (23, 2):
+        pytest.skip("this Slurm has no rate limit: see 'make slurm-test'")
+    job = script.submit(script.line(launcher))
+    job.wait_for_line("^epoch 10$")
+    ask = f"for host in $(seq 100); do timeout 40 scontrol show job {job.number} & done; wait"
+    with subprocess.Popen(lab.command(HEAD, ["sh", "-c", ask]), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL):
+        job.wait_for_line("^epoch 20$")
+        lab.admin(HEAD, "scancel", job.number)
+        assert job.finish() == "CANCELLED"
+    resume(lab, script, job, script.line(launcher))
+
+
+@pytest.mark.parametrize("launcher", ["mpirun", "taskgraph run"])
+def test_the_sweepers_can_be_turned_off(lab, script, launcher):
+    job = script.submit(script.line(launcher), env={"TASKGRAPH_SWEEPERS": "0"})
+    job.wait_for_line("^epoch 20$")
+    assert "sweeper" not in lab.admin(HEAD, "squeue", "-h", "-s", "-o", "%j")
+    assert (job.finish(), job.results()) == ("COMPLETED", plain.results(EPOCHS)), job.text()
+
+
+@pytest.mark.site(hidepid=1)
+def test_under_srun_a_job_is_rescued_although_the_processes_of_others_cannot_be_read(lab, script):
+    job = script.submit(script.line("srun"))
+    job.wait_for_line("^epoch 20$")
+    kill(lab, "n2", pids(lab, "n2", GRAPH.name)[0])
+    job.finish()
+    resume(lab, script, job, script.line("srun"))
+
+
+def test_a_job_is_requeued_although_its_error_file_has_placeholders_and_the_script_redirects_it(lab, script):
+    job = script.submit(f"exec 2> own.log\n{script.line()}", "--error=errors.%N.%5j")
+    job.wait_for_line("^epoch 20$")
+    kill(lab, "n2", pids(lab, "n2", r"^\S*prted")[0])
+    assert (job.finish(), restarts(lab, job)) == ("COMPLETED", 1), job.text()
+    assert MISSING in (script.directory / f"errors.n1.{job.number:05}").read_text()
+    assert_no_work_lost(job)
+
+
+def test_mpirun_on_one_host_writes_a_checkpoint_in_the_grace_time_of_a_preemption(lab, script):
+    job = script.submit(script.line("mpirun --bind-to none -n 2", arguments=(1000, 200)), "--nodes=1")
+    job.wait_for_line("^epoch 10$")
+    script.submit("true", "--partition=urgent", "--exclusive")
+    lab.wait_for(lambda: list(script.place.glob("*/*/manifest")), "there is a checkpoint")
+    assert (lab.state(job.number), restarts(lab, job)) == ("RUNNING", 0), job.text()
+
+
+@pytest.mark.parametrize("silently", [False, True])
+def test_a_supervised_launch_survives_a_host_that_is_lost_before_its_job_and_so_does_the_next(lab, script, silently):
+    loads = "import os, time\nprint('loading', flush=True)\nwhile not os.path.exists('loaded'): time.sleep(0.1)\n"
+    driver = script.directory / "driver.py"
+    driver.write_text(f"import sys; sys.path.append({str(GRAPH.parent)!r})\n{loads}{GRAPH.read_text()}")
+    line = script.line(program=driver, arguments=(EPOCHS, 0))
+    job = script.submit(f"{line} && {line}", "--no-kill", env=PRTERUN)
+    job.wait_for_line("(loading(?s:.*)){6}")
+    lab.power_off("n2", silently=silently)
+    (script.directory / "loaded").touch()
+    assert (job.finish(), restarts(lab, job)) == ("COMPLETED", 0), job.text()
+    assert job.results() == plain.results(EPOCHS) and job.text().count("result 0") == 2, job.text()
