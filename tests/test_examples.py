@@ -76,7 +76,7 @@ def test_a_graph_finds_the_same_as_its_twin_in_mpi4py(name):
     assert under_mpirun(EXAMPLES / "mpi4py" / f"{name}.py", ranks=2).startswith(f"{found}; checksum")
 
 
-@pytest.mark.soak_except(2)
+@pytest.mark.soak
 @pytest.mark.parametrize("name", [*LOOPS, "train"])
 def test_an_example_prints_the_same_as_its_twin_in_mpi4py(name):
     example, twin = RUN / f"{name}.py", EXAMPLES / "mpi4py" / f"{name}.py"
@@ -112,6 +112,7 @@ def test_the_smallest_graph_computes_its_sums():
     in_one_process(EXAMPLES / "regression.py", "--tasks", "1")
 
 
+@pytest.mark.soak
 def test_the_first_program_gives_the_same_weights_on_four_ranks_and_in_one_process():
     alone = in_one_process(PROGRAMS / "logreg.py")
     assert len(re.findall(r"\d\.\d+", alone)) == 64
@@ -127,7 +128,7 @@ def killed(mpirun, script: Path, fault: str, **options: str) -> spmd.Completed:
     return done
 
 
-@pytest.mark.soak_except(0, 4)
+@pytest.mark.soak
 @pytest.mark.parametrize("name", GRAPHS)
 def test_a_graph_agrees_with_its_reference_and_has_the_same_bits_after_the_loss_of_a_host(mpirun, name):
     script = EXAMPLES / f"{name}.py"
@@ -136,7 +137,7 @@ def test_a_graph_agrees_with_its_reference_and_has_the_same_bits_after_the_loss_
     assert killed(mpirun, script, "kill-host host=0 epoch=10 phase=send", ranks_per_host="2").stdout == undisturbed
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(("name", "epoch"), [("dropout", 100), ("local_sgd", 15)])
 def test_a_graph_with_pytorch_has_the_same_bits_after_a_kill(mpirun, tmp_path, monkeypatch, name, epoch):
     monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", str(tmp_path))  # PyTorch leaves a directory behind
@@ -146,6 +147,7 @@ def test_a_graph_with_pytorch_has_the_same_bits_after_a_kill(mpirun, tmp_path, m
     assert killed(mpirun, script, f"kill rank=1 epoch={epoch} phase=send").stdout == undisturbed
 
 
+@pytest.mark.soak
 def test_training_on_files_logs_the_loss_of_scikit_learn_and_the_same_after_a_kill(mpirun, tmp_path, monkeypatch):
     from sklearn import datasets, linear_model, metrics, preprocessing
 
@@ -174,6 +176,7 @@ def from_readme(name: str, directory: Path) -> tuple[Path, str, list[str]]:
     return directory / name, fault, [line for line in output.splitlines() if not line.startswith("taskgraph: ")]
 
 
+@pytest.mark.soak
 @pytest.mark.usefixtures("new_account")
 def test_the_script_of_the_readme_keeps_its_work_and_prints_what_the_readme_shows(tmp_path):
     script, fault, shown = from_readme("relax.py", tmp_path)

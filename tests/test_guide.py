@@ -68,6 +68,7 @@ def in_one_process(program, directory):
     return subprocess.run([sys.executable, script], stdout=subprocess.PIPE, text=True, check=True, timeout=120).stdout
 
 
+@pytest.mark.soak
 def test_the_tutorial_for_graphs_shows_what_its_program_prints_with_a_kill_and_after_its_changes(mpirun, tmp_path):
     program = first_block(GRAPH_TUTORIAL, "python")
     alone, killed, converged = re.findall(r"```console\n.*\n(?:taskgraph: .*\n)*([^`]*)```", GRAPH_TUTORIAL)
@@ -89,7 +90,7 @@ def test_the_three_kinds_of_one_program_print_the_number_that_the_page_shows(tmp
     assert (done.status, done.stdout) == (0, shown), done
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(("ranks", "env"), [(4, {}), (1, {"TASKGRAPH_REHEARSE": "1"})], ids=["once", "1600 restarts"])
 def test_the_program_of_the_guide_to_loops_prints_what_the_guide_shows(mpirun, ranks, env):
     done = mpirun.run(first_block(LOOPS, "python"), ranks=ranks, env=env, timeout_s=240)
