@@ -59,6 +59,7 @@ def test_without_them_a_draw_is_named_but_ends_no_job(caplog):
     assert "possibly NOT PROTECTED: np.random of numba is a random number generator" in caplog.text
 
 
+@pytest.mark.soak
 def test_the_calls_of_a_pool_and_its_main_draw_the_same_in_each_run():
     def main(pool):
         return [draw(), *pool.map(lambda number: draw(), range(3)), draw()]

@@ -73,6 +73,7 @@ def replace_workers(batches):
     batches.restore(progress)
 
 
+@pytest.mark.soak_except(1, 2)
 @pytest.mark.parametrize(
     ("dataset", "is_persistent", "most", "reloads"),
     [(Augmented, False, None, 0), (Augmented, True, 5, 0), (Remembering, False, None, 2), (Stream, False, None, 3)],

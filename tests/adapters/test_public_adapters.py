@@ -6,6 +6,7 @@ import taskgraph as tg
 from tests.scripts import run, stopped_and_resumed, survives, write
 
 
+@pytest.mark.soak
 def test_a_declared_handle_is_made_again_and_a_declared_copy_replaces_a_lossy_pickle(tmp_path):
     source = """
         import select
@@ -23,6 +24,7 @@ def test_a_declared_handle_is_made_again_and_a_declared_copy_replaces_a_lossy_pi
     assert stopped_and_resumed(write(tmp_path, source), strict=1)[1].stdout == "1.8\n"
 
 
+@pytest.mark.soak
 def test_a_declared_kind_restores_an_object_in_place_and_keeps_what_it_shares(tmp_path):
     source = """
         class Mesh:
@@ -44,6 +46,7 @@ def test_a_declared_kind_restores_an_object_in_place_and_keeps_what_it_shares(tm
     assert stopped_and_resumed(write(tmp_path, source), strict=1)[1].stdout == "18.0 12 True\n"
 
 
+@pytest.mark.soak
 def test_the_file_of_a_library_with_a_buffer_goes_back(tmp_path):
     source = """
         class Writer:

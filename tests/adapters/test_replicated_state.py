@@ -36,6 +36,7 @@ SOURCE = """
 """
 
 
+@pytest.mark.soak
 @pytest.mark.torch
 def test_parameters_gradients_and_their_moments_are_shared_and_nothing_else(tmp_path):
     pytest.importorskip("torch")

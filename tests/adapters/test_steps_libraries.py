@@ -79,6 +79,7 @@ def test_ddp_goes_on_within_an_epoch_of_a_loader_with_workers(tmp_path):
     survives(tmp_path, source, "epoch 1, batch 2", flags=["--torch"], env=env)
 
 
+@pytest.mark.soak
 @needs("torch", "tensorboard")
 def test_tensorboard_has_each_point_once(tmp_path):
     source = """
@@ -226,7 +227,7 @@ REFUSED = {
 """What has to be installed, and the code before the loop. h5py has MPI where mpi4py-fft is."""
 
 
-@pytest.mark.soak_except(0, 2)
+@pytest.mark.soak
 @pytest.mark.parametrize("line", [pytest.param(one, marks=needs(*of), id=name) for name, (of, one) in REFUSED.items()])
 def test_where_run_refuses_a_communicator_it_names_steps(tmp_path, line):
     source = f"""
@@ -242,6 +243,7 @@ def test_where_run_refuses_a_communicator_it_names_steps(tmp_path, line):
     assert "write `for step in tg.steps(n)` without tg.run" in done.stderr, done
 
 
+@pytest.mark.soak
 @needs("networkx")
 def test_the_first_call_of_an_algorithm_of_networkx_changes_no_state(tmp_path):
     source = """
