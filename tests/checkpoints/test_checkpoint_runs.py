@@ -78,6 +78,7 @@ def _names(url):
     return CheckpointStore(str(url), "alone").names()
 
 
+@pytest.mark.soak
 def test_after_a_kill_the_job_begins_at_once_where_it_was(tmp_path, long_run, capfd):
     os.kill(long_run.pid, signal.SIGKILL)
     long_run.wait()
@@ -98,6 +99,7 @@ def test_a_run_of_another_machine_is_seen_by_its_heartbeat(tmp_path, long_run, m
     assert job(tmp_path).start() == 0
 
 
+@pytest.mark.soak
 def test_the_command_lists_the_run_that_lives_and_the_final_state(tmp_path, long_run, capsys):
     def listed() -> str:
         with pytest.raises(SystemExit):

@@ -57,7 +57,7 @@ def objects(url: str) -> dict[str, str]:
     return {path: about["ETag"] for path, about in files.items() if "/live." not in path}
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_job_outlasts_a_slow_and_busy_store_and_goes_on_from_its_newest_checkpoint(s3, url, right, capfd):
     newest = fail_in(url, 14)
     errors = ["SlowDown"] * 3

@@ -272,6 +272,7 @@ print(t.RESULTS)
     assert done.stdout == f"{RESULTS}\n"
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("every", ["auto", 1, 100])
 def test_a_signal_ends_the_job_after_its_epoch_with_a_checkpoint(tmp_path, right, every, capfd):
     program = f"""

@@ -24,7 +24,7 @@ def signal_all(job, number):
             os.kill(process.pid, number)
 
 
-@pytest.mark.soak_except(0, 1, 2)
+@pytest.mark.soak_except(0, 1)
 @pytest.mark.parametrize(
     ("launcher", "kind", "number"),
     [

@@ -66,6 +66,7 @@ def test_a_rescue_imports_nothing(mpirun, tmp_path):
     assert "is complete" in afterwards and "import time:" not in afterwards, afterwards
 
 
+@pytest.mark.soak
 def test_the_backups_stand_in_for_the_first_host(mpirun, tmp_path):
     env = options(tmp_path, backups=1, ranks_per_host=1, name=f"cells{os.getpid()}")
     first = mpirun.start(GRAPH, ranks=3, args=[EPOCHS, 300], env=env)

@@ -53,6 +53,7 @@ def assert_resumes_at(step, folder):
     assert done.stdout.splitlines() == [*(f"step {number}" for number in range(step, 12)), TOTAL], done
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("launcher", ["python", "mpirun"])
 def test_a_signal_in_a_long_step_saves_the_last_boundary_at_once_and_then_the_next(launcher, tmp_path):
     with started(launcher, tmp_path, "long step") as job:
@@ -87,7 +88,7 @@ def test_a_large_state_with_slow_steps_loses_no_step_by_a_signal(launcher, step,
     assert done.stdout.splitlines() == [*(f"step {one}" for one in range(saved, 7)), "total 84.0 84.0"], done
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize("launcher", ["python", "mpirun", "taskgraph run"])
 def test_a_step_that_outlasts_the_timeout_is_given_up_and_the_status_is_75(launcher, tmp_path):
     with started(launcher, tmp_path, "long step", stop_timeout_s=1, abort_grace_s=0.2) as job:
@@ -125,6 +126,7 @@ def test_sigterm_to_all_processes_at_once_loses_no_step(tmp_path):
     assert_resumes_at(step_named(done), tmp_path)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("launcher", ["python", "mpirun"])
 def test_an_error_saves_the_last_snapshot_and_the_mended_program_goes_on_from_it(launcher, tmp_path):
     with started(launcher, tmp_path, "error") as job:
@@ -160,7 +162,7 @@ def test_a_second_signal_ends_a_function_without_steps(launcher, tmp_path):
     assert "has no state to save" in done.stderr
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(("event", "faults"), [("pool", ""), ("child", "kill rank=1 step=6")])
 def test_children_of_a_rank_end_by_sigterm_and_with_their_rank(event, faults, tmp_path):
     with started("mpirun", tmp_path, event, faults=faults) as job:

@@ -21,7 +21,7 @@ def test_one_process_copies_only_the_arrays_that_have_changed():
     assert bytes(second[1]) == arrays[1].tobytes() != bytes(first[1])
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize("ranks", [2, 1])
 def test_the_final_state_of_a_resumed_run_has_only_the_changes(mpirun, tmp_path, ranks):
     for epochs in 2, 12:
