@@ -132,6 +132,7 @@ def chaos(*words, env=()):
     )
 
 
+@pytest.mark.soak_except(1, 2, 3)
 @pytest.mark.parametrize(
     ("words", "said"),
     [
@@ -161,6 +162,7 @@ def test_a_launch_line_that_survives_nothing_is_refused():
     assert done.returncode == 1 and "ends when one of its ranks dies, because TASKGRAPH_WAITER" in done.stderr, done
 
 
+@pytest.mark.soak
 def test_of_a_driver_that_fails_at_once_the_last_lines_are_shown():
     done = chaos("--", "mpirun", "--with-ft", "ulfm", "-n", "1", "--allow-run-as-root", sys.executable, "drivr.py")
     first, last = done.stderr.splitlines()
@@ -249,6 +251,7 @@ def test_a_driver_that_does_something_else_each_time_is_told_so_once(tmp_path):
     assert re.search(r"two runs without failures differ too:\n +task 0: x\[1, 2\] is [\d.]+ without", done.stderr), done
 
 
+@pytest.mark.soak
 def test_equal_objects_are_right_and_what_libraries_leave_is_a_remark(tmp_path):
     step = """self.seen.setdefault("words", set()).update(["even", "odd", "prime"][: self.epoch])
         self.seen[f"epoch {self.epoch}"] = self.seen.pop("calls")

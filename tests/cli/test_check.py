@@ -90,6 +90,7 @@ def test_a_short_program_whose_state_is_kept_passes_and_its_own_checkpoints_are_
     assert not (tmp_path / "own").exists()
 
 
+@pytest.mark.soak
 def test_a_program_that_does_not_repeat_itself_is_told_from_one_that_loses_state(tmp_path):
     source = loop("began = time.perf_counter()\ntotal += step\ntook.append(time.perf_counter() - began)", "took = []")
     done = check(tmp_path, source)
@@ -120,6 +121,7 @@ GRAPH = """
 """
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("value", "status", "said"),
     [("self.rng.random()", 0, "from epoch 10 to epoch 20"), ("ctypes.CDLL(None).rand()", 1, "  total, at epoch 11")],
@@ -129,6 +131,7 @@ def test_a_graph_is_checked_too(tmp_path, value, status, said):
     assert (done.returncode, said in done.stdout) == (status, True), done
 
 
+@pytest.mark.soak_except(1)
 @pytest.mark.parametrize(
     ("source", "said"),
     [

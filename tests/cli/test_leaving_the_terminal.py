@@ -43,6 +43,7 @@ def test_under_nohup_the_supervisor_can_still_end_its_launcher(tmp_path):
     assert "killing it" not in done.stderr
 
 
+@pytest.mark.soak
 def test_a_job_whose_output_nobody_reads_is_relaunched_and_finishes(tmp_path):
     source = """
     for step in tg.steps(60):

@@ -71,6 +71,7 @@ def test_the_other_commands_do_not_load_the_libraries_of_the_report():
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60).stdout == "set()\n"
 
 
+@pytest.mark.soak
 def test_the_report_of_a_real_job_has_the_names_of_its_program_as_text(mpirun):
     program = """
         import time, numpy as np, taskgraph as tg

@@ -86,6 +86,7 @@ def test_a_job_to_which_nothing_happens_is_launched_once_and_its_status_is_the_j
     assert "relaunch" not in done.stderr
 
 
+@pytest.mark.soak
 def test_an_error_of_the_program_ends_the_job_and_is_told_once():
     with supervised([2, 10, 0, "raises"], ranks=2) as job:
         done = job.finish(LIMIT_S)
@@ -158,7 +159,7 @@ def starts(tmp_path):
     return write
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize("options", [["--with-ft", "no"], []], ids=["launcher", "supervisor"])
 def test_a_driver_of_which_one_rank_fails_while_the_others_start_is_not_launched_again(starts, options):
     """Without fault tolerance the launcher ends the other ranks, and otherwise the supervisor does."""
@@ -225,7 +226,7 @@ def to_group(job, number):
     os.killpg(job.pid, number)
 
 
-@pytest.mark.soak_except(0, 4)
+@pytest.mark.soak_except(0)
 @pytest.mark.parametrize(
     ("number", "send"),
     [
@@ -245,7 +246,7 @@ def test_a_signal_ends_the_job_and_leaves_nothing(number, send):
     assert "launching it again" not in done.stderr
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize("send", [to_supervisor, to_group])
 @pytest.mark.parametrize("fate", ["time.sleep(600)", "raise RuntimeError('no input')"])
 def test_a_signal_ends_a_job_whose_ranks_wait_for_one_that_does_not_start(starts, fate, send):
@@ -257,7 +258,7 @@ def test_a_signal_ends_a_job_whose_ranks_wait_for_one_that_does_not_start(starts
     assert done.status in ([143] if "sleep" in fate else [143, 1]), done  # the launcher may have seen to it before
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])
 def test_a_job_with_checkpoints_gets_the_chance_to_write_one(tmp_path, number):
     with supervised([2, 10_000, 10], ranks=2, env={"TASKGRAPH_CHECKPOINT": str(tmp_path / "kept")}) as job:
