@@ -45,6 +45,7 @@ sys.exit(status)
 """
 
 
+@pytest.mark.soak
 @pytest.mark.torch
 def test_tensors_arrive_on_their_device_within_a_rank_between_ranks_and_after_a_kill(tmp_path, mpirun, env):
     (tmp_path / "graph.py").write_text(GRAPH)
