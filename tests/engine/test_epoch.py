@@ -73,8 +73,7 @@ def test_results_are_the_same_to_the_bit_on_any_number_of_ranks(num_tasks, edges
     assert result(ranks) == result(1)
 
 
-@pytest.mark.slow
-@pytest.mark.soak_except(1)
+@pytest.mark.soak
 @on_any_ranks
 @settings(max_examples=25)
 @given(num_tasks=st.integers(1, 400), graphs=st.lists(st.integers(0, 3), min_size=1, max_size=6))
@@ -85,7 +84,7 @@ def test_many_tasks_compute_the_same_as_one_after_the_other_whatever_graph_each_
     assert [states[task] for task in range(num_tasks)] == drawn.expected(graphs, num_tasks)
 
 
-@pytest.mark.soak_except(1)
+@pytest.mark.soak
 @pytest.mark.parametrize("fault", ["", "kill rank=1 epoch=5 nth=150"])
 def test_many_tasks_with_graphs_that_change_compute_the_same_under_mpi_also_after_a_death(mpirun, fault):
     """The death comes when some tasks of the rank have run, and others have not composed."""

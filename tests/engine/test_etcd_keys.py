@@ -42,6 +42,7 @@ def assert_all_go(keys) -> None:
     assert left == []
 
 
+@pytest.mark.soak
 def test_nothing_stays_after_a_job_that_ended_well_or_lost_a_rank(mpirun, own_etcd, keys):
     for fates in ([], ["1:3:signal=9"]):
         job = start(mpirun, own_etcd, 8, 0.05, *fates)

@@ -15,7 +15,7 @@ LEASE_S = 2.0
 SHORT_LEASE = {"TASKGRAPH_LEASE_S": str(LEASE_S)}
 
 
-@pytest.mark.soak_except(1)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("fate", "words"),
     [("exit=3", "exited with code 3"), ("signal=9", "killed by SIGKILL")],

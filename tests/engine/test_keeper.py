@@ -49,6 +49,7 @@ def test_after_a_normal_end_nothing_is_left_though_the_processes_live_on(there: 
     assert there.launcher.poll() is None
 
 
+@pytest.mark.soak
 def test_when_the_launcher_is_killed_nothing_is_left(there: Machine) -> None:
     host = there.host(2)
     there.rank(host, 0)
@@ -75,6 +76,7 @@ def test_what_mpi_made_is_removed_when_the_launcher_was_killed(there: Machine, t
     assert [session.exists(), segment.exists(), other.exists()] == [False, False, True]
 
 
+@pytest.mark.soak
 def test_what_mpi_made_is_left_to_a_launcher_that_lives(there: Machine, tmp_path: Path) -> None:
     session = tmp_path / "ompi.77"
     session.mkdir(mode=0o700)
@@ -103,6 +105,7 @@ def test_when_keeper_and_launcher_are_killed_at_once_nothing_is_left(there: Mach
     there.assert_all_gone()
 
 
+@pytest.mark.soak
 def test_when_all_ranks_and_the_launcher_are_killed_nothing_is_left(there: Machine) -> None:
     host = there.host(2)
     there.rank(host, 0)
@@ -228,6 +231,7 @@ def test_nobody_waits_for_a_slow_shell_to_start_the_keeper(
     there.assert_all_gone()
 
 
+@pytest.mark.soak
 def test_a_rank_that_comes_after_its_launcher_was_killed_does_not_live_on(there: Machine) -> None:
     host = there.host(2)
     there.rank(host, 0)

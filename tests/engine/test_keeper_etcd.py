@@ -32,6 +32,7 @@ def there(tmp_path: Path) -> Iterator[Machine]:
     there.close()
 
 
+@pytest.mark.soak
 def test_a_keeper_that_is_killed_comes_back_with_etcd_and_its_data(there: Machine) -> None:
     host = there.host(1)
     there.rank(host)
@@ -131,6 +132,7 @@ def test_the_keeper_with_etcd_lets_others_go_first(there: Machine) -> None:
     there.assert_all_gone()
 
 
+@pytest.mark.soak
 def test_the_users_etcd_hears_of_the_ending_and_keeps_nothing(there: Machine, tmp_path: Path) -> None:
     keeping = EtcdKeeping(tmp_path / "users-etcd")
     access = keeping.begin()

@@ -69,7 +69,7 @@ def with_free_memory(folder, mib):
 # ---- in memory ----
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(("backups", "every"), [(1, 1), (1, "auto"), (0, 2)])
 def test_a_host_keeps_two_snapshots_of_each_task_and_no_other_copy(tmp_path, directory, backups, every):
     options = {"backups": backups, "protect_every": every, "ranks_per_host": 1, "directory": directory}
@@ -89,6 +89,7 @@ def test_a_large_graph_survives_a_host_that_is_lost_during_a_copy(tmp_path, phas
     assert "1 failure survived" in done.stderr, done
 
 
+@pytest.mark.soak
 def test_a_large_task_that_has_logged_values_is_taken_over(tmp_path):
     done = graph(tmp_path, env={"LOG": ""}, faults="kill rank=1 epoch=5", protect_every=1, log="values.csv")
     assert_right(done, 2)
@@ -97,6 +98,7 @@ def test_a_large_task_that_has_logged_values_is_taken_over(tmp_path):
     assert rows == [[str(epoch), str(task)] for epoch in range(EPOCHS) for task in range(2)]
 
 
+@pytest.mark.soak
 def test_a_graph_that_may_not_fit_and_has_no_store_is_warned(tmp_path):
     done = graph(tmp_path, within=with_free_memory(tmp_path, 150))
     assert_right(done, 2)
@@ -129,7 +131,7 @@ WRITERS = [
 ]
 
 
-@pytest.mark.soak_except(0, 2)
+@pytest.mark.soak
 @pytest.mark.parametrize("fault", WRITERS)
 def test_a_writer_may_be_killed_at_every_phase(tmp_path, fault):
     done = graph(tmp_path, 3, ranks_per_host=1, faults=fault, **ON_DISK)
@@ -137,7 +139,7 @@ def test_a_writer_may_be_killed_at_every_phase(tmp_path, fault):
     assert "1 failure survived" in done.stderr and epochs_run(done).count(0) == 1, done
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(("first", "then"), [("disk", "memory"), ("memory", "disk"), ("disk", "disk")])
 def test_a_job_that_was_stopped_resumes_at_either_level(tmp_path, first, then):
     env = {"CALLS": "calls", "PAUSE": "0.2"}
@@ -149,7 +151,7 @@ def test_a_job_that_was_stopped_resumes_at_either_level(tmp_path, first, then):
     assert set((tmp_path / "calls").read_text().split()) == set(map(str, range(20)))
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize("killed", [[0, 1], [1]], ids=["relaunched", "in place"])
 def test_a_job_that_a_task_has_ended_does_not_run_on_after_a_failure_in_exit(tmp_path, killed):
     faults = "; ".join(f"kill rank={rank} epoch=7 phase=commit.exiting" for rank in killed)
@@ -165,6 +167,7 @@ def test_a_relaunch_repeats_a_job_whose_end_only_its_store_has_recorded(tmp_path
     assert "launching it again" in done.stderr, done
 
 
+@pytest.mark.soak
 def test_a_damaged_checkpoint_in_a_recovery_leads_to_the_one_before(tmp_path):
     done = graph(tmp_path, env={"DAMAGE": "6"}, faults="kill rank=0 epoch=7", **ON_DISK)
     assert_right(done, 2)
@@ -199,6 +202,7 @@ def test_a_snapshot_in_each_epoch_on_disk_is_announced(tmp_path):
 # ---- recoveries with little room ----
 
 
+@pytest.mark.soak
 def test_backups_are_given_up_if_the_survivors_have_no_room_for_them(tmp_path):
     options = {"backups": 1, "protect_every": 2, "ranks_per_host": 1, "faults": "kill-host host=1 epoch=5"}
     done = graph(tmp_path, 3, 64, within=with_free_memory(tmp_path, 1400), **options)
@@ -215,6 +219,7 @@ def test_new_ranks_are_launched_if_the_survivors_cannot_hold_the_lost_tasks(tmp_
     assert done.stderr.count("snapshots do not fit into memory") == 1 and epochs_run(done).count(2) == 1, done
 
 
+@pytest.mark.soak
 def test_under_mpirun_a_lack_of_room_before_the_first_checkpoint_gives_status_75_and_a_checkpoint(tmp_path):
     launch = *with_free_memory(tmp_path, 880), "env", "-u", "OMPI_MCA_btl", *mpirun.command(2, [])[:-1]
     options = {"backups": 1, "protect_every": 2, "ranks_per_host": 1, "checkpoint": "saved", "checkpoint_every": 100}
@@ -240,7 +245,7 @@ def test_results_that_do_not_fit_are_refused_after_the_final_checkpoint(tmp_path
     assert saved.is_final and xxhash.xxh3_64_hexdigest(saved[2]["u"]) == plain(3).split()[-1]
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize("results", ["all", "main"])
 def test_large_results_that_fit_arrive_even_if_a_rank_dies_at_the_end(tmp_path, results):
     faults = "kill rank=2 epoch=7 phase=commit.exiting"
@@ -268,6 +273,7 @@ else:
 """
 
 
+@pytest.mark.soak_except(0)
 @pytest.mark.parametrize("kind", ["tg.steps", "tg.run"])
 def test_a_loop_keeps_its_snapshots_on_disk_if_it_is_told_to(tmp_path, directory, kind):
     script = write(tmp_path, LOOP)
@@ -280,6 +286,7 @@ def test_a_loop_keeps_its_snapshots_on_disk_if_it_is_told_to(tmp_path, directory
     assert max(sizes_mib) < 24, "a rank's state is in shared memory"
 
 
+@pytest.mark.soak
 def test_a_job_in_one_process_keeps_no_copy_on_disk(tmp_path, directory):
     env = {"MEMORY": "", "SHUTDOWN": "", "CALLS": "calls"}
     stopped = graph(tmp_path, 2, 64, ranks=None, env=env | {"STOP": "3"}, directory=directory, **ON_DISK)
@@ -315,6 +322,7 @@ print("trained")
 """
 
 
+@pytest.mark.soak
 @pytest.mark.torch
 def test_a_rank_without_tasks_gets_the_trained_model_however_little_memory_seems_free(tmp_path):
     done = run(write(tmp_path, TRAINING), ranks=2, flags=FLAGS, within=with_free_memory(tmp_path, 2))

@@ -190,6 +190,7 @@ sys.exit(job.start())
 """
 
 
+@pytest.mark.soak
 def test_injected_deaths_are_not_blamed_on_the_task(mpirun):
     faults = "; ".join(str(kill_at(rank, 3)) for rank in (0, 1, 2))
     done = mpirun.run(ALONE, ranks=4, env={"TASKGRAPH_FAULTS": faults}, ulfm=True, timeout_s=90)
@@ -211,7 +212,7 @@ tg.run(crash, tasks=3)
 """
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("how", "ended"),
     [
