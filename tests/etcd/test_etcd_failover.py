@@ -62,6 +62,7 @@ def in_use(coordinator: EtcdCoordinator) -> str:
     return coordinator._channel.endpoint().address
 
 
+@pytest.mark.soak
 def test_losing_the_member_in_use_loses_no_event(cluster: Cluster, connect):
     coordinator = connect()
     coordinator.claim("run")
@@ -104,6 +105,7 @@ def test_many_keys_go_into_one_transaction_within_the_usual_limits_of_a_server(c
     CoordinatorContract.test_hundreds_of_keys_are_written_in_one_transaction(None, coordinator)  # type: ignore[arg-type]
 
 
+@pytest.mark.soak
 def test_an_endpoint_that_is_down_is_passed_over_at_the_start(cluster: Cluster, connect):
     down, *_ = cluster.names
     cluster.kill(down)

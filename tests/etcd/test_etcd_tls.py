@@ -66,7 +66,7 @@ def test_a_stranger_is_refused_at_every_address(server: EtcdServer, tmp_path: Pa
             urllib.request.urlopen(f"http://{address}:{port}/health", timeout=5)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("missing", [{"cert": None, "key": None}, {"ca": None, "cert": None, "key": None}])
 def test_a_client_without_a_certificate_is_refused(server: EtcdServer, missing: dict[str, None]):
     with closing(EtcdCoordinator(replace(server.access(), timeout_s=2.0, **missing), "job")) as coordinator:

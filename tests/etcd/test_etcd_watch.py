@@ -191,6 +191,7 @@ def test_an_etcd_that_was_put_back_to_an_older_state_is_noticed(own_etcd, connec
     assert "went back" in resync.why
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("key", ["forgotten", "dead/1"])
 def test_an_event_that_etcd_may_still_forget_is_told_only_if_it_can_be_written_again(own_etcd, connect, claimed, key):
     """A release that tells watchers before it writes its log starts, when killed just then, with the log of before."""
