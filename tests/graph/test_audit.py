@@ -469,7 +469,7 @@ sys.exit(job.start())
 """
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     "env",
     [{"TASKGRAPH_BACKUPS": "1", "TASKGRAPH_RANKS_PER_HOST": "1"}, {"TASKGRAPH_FAULTS": "kill rank=1 epoch=50"}],
@@ -500,6 +500,7 @@ sys.exit(job.start())
 """
 
 
+@pytest.mark.soak
 def test_a_finding_on_one_rank_ends_a_strict_job_on_all(mpirun):
     done = mpirun.run(FORGETFUL, ranks=2, env={"TASKGRAPH_STRICT": "1"})
     assert done.status == 1, done

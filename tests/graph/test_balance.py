@@ -32,7 +32,7 @@ def slow_tasks_by_rank(done) -> list[int]:
     return sorted(Counter(re.findall(r"task [0-3] ends on rank (\d+)", done.stderr)).values())
 
 
-@pytest.mark.soak_except(0, 1)
+@pytest.mark.soak_except(0)
 @pytest.mark.parametrize(
     ("ranks", "env", "options"),
     [
@@ -57,7 +57,7 @@ def test_a_move_evens_the_work_out_says_so_once_and_is_no_failure(mpirun, tmp_pa
     assert all(f"task {one.task} ends on rank {one.rank}" in done.stderr for one in record.task_times)
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     "fault",
     [
@@ -74,7 +74,7 @@ def test_a_death_within_or_after_a_move_is_survived(mpirun, fault):
     assert "1 failure survived" in done.stderr, done
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("env", "options", "remedy"),
     [
@@ -88,6 +88,7 @@ def test_an_imbalance_that_stays_is_named_once(mpirun, env, options, remedy):
     assert len(re.findall(rf"rank 0 has \S+ times the mean work, .*: {remedy}", done.stderr)) == 1, done
 
 
+@pytest.mark.soak
 def test_weights_count_when_the_tasks_of_a_dead_rank_are_shared_out(mpirun):
     done = mpirun.run(PROGRAM, ranks=3, args=[EPOCHS, 0, "weighted=1"], env={"TASKGRAPH_FAULTS": "kill rank=0 epoch=9"})
     assert (done.status, sorted(set(done.stdout.splitlines()))) == (0, undisturbed()), done

@@ -87,6 +87,7 @@ def test_a_delay_is_a_number_of_epochs(delay):
         heard(1, delays=(delay, delay))
 
 
+@pytest.mark.soak
 def test_random_graphs_with_delays_in_each_kind_of_collective_have_the_result_of_a_plain_loop():
     command = [sys.executable, RANDOM, "--sleep", "0", "--epochs", "20", "--seeds", *map(str, range(20))]
     printed = subprocess.run(command, capture_output=True, text=True, check=True, timeout=120).stdout

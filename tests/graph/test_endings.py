@@ -21,6 +21,7 @@ def test_a_recovery_keeps_a_shutdown_from_a_callback(mpirun, tmp_path, option, r
     assert set(logged(tmp_path)) == set(range(22))
 
 
+@pytest.mark.soak
 def test_such_a_shutdown_is_named_once_and_repeats_no_call_when_ranks_have_run_ahead(mpirun, tmp_path):
     env = {"TASKGRAPH_LOOKAHEAD": "16", "TASKGRAPH_PROTECT_EVERY": "8"}
     done = mpirun.run(PROGRAM, ranks=2, args=["--call-ends", 20], env=env, cwd=tmp_path)
@@ -29,7 +30,7 @@ def test_such_a_shutdown_is_named_once_and_repeats_no_call_when_ranks_have_run_a
     assert done.stderr.count("call shutdown in a processor") == 1
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize("lookahead", ["0", "16"])
 def test_an_error_leaves_the_calls_of_all_epochs_before_it(mpirun, tmp_path, lookahead):
     env = {"TASKGRAPH_LOOKAHEAD": lookahead, "TASKGRAPH_PROTECT_EVERY": "40"}
@@ -47,6 +48,7 @@ def test_with_checkpoints_these_calls_are_left_to_the_resume(mpirun, tmp_path):
     assert logged(tmp_path) == list(range(300))
 
 
+@pytest.mark.soak
 def test_more_epochs_do_not_continue_a_job_that_shut_down_in_its_last_one(mpirun, tmp_path):
     for epochs in 30, 60:
         arguments = ["--epoch-ends", 29, "--epochs", epochs]

@@ -254,6 +254,7 @@ def epochs_in_hdf5(path):
         return list(file)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("driver", "append", "read"),
     [

@@ -50,7 +50,7 @@ RING = """
 """
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(("channels", "arrays", "delay"), [(1, 200, 0), (200, 1, 2)], ids=["many arrays", "burst"])
 def test_a_job_survives_the_death_of_a_flooded_rank(mpirun, channels, arrays, delay):
     env = FEW_FRAGMENTS | {"TASKGRAPH_FAULTS": "kill rank=1 epoch=3 phase=send"}

@@ -23,13 +23,14 @@ def verdicts(done):
     return re.findall(r"(?m)^seed .* (\w+)$", done.stdout)
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(("ranks", "seeds"), [(3, range(1, 4)), (2, range(4, 8)), (4, range(8, 12))])
 def test_random_graphs_have_the_result_of_a_plain_loop_with_any_lookahead(mpirun, ranks, seeds):
     done = mpirun.run(RANDOM, ranks=ranks, args=["--seeds", *seeds, "--lookaheads", 0, 1, 8], timeout_s=180)
     assert verdicts(done) == ["right"] * 3 * len(seeds)
 
 
+@pytest.mark.soak
 def test_the_values_on_their_way_survive_the_loss_of_a_host(mpirun):
     env = {"TASKGRAPH_BACKUPS": "1", "TASKGRAPH_RANKS_PER_HOST": "1", "TASKGRAPH_PROTECT_EVERY": "7"}
     env["TASKGRAPH_FAULTS"] = "kill-host host=1 epoch=25"
@@ -38,6 +39,7 @@ def test_the_values_on_their_way_survive_the_loss_of_a_host(mpirun):
     assert "takes over" in done.stderr
 
 
+@pytest.mark.soak
 def test_a_stop_leaves_a_checkpoint_that_resumes_on_another_number_of_ranks(mpirun, tmp_path):
     env, arguments = {"TASKGRAPH_CHECKPOINT": "saved"}, ["--seeds", 4, "--epochs", 200]
     stopped = mpirun.run(RANDOM, ranks=3, args=[*arguments, "--stop-at", 30], env=env, cwd=tmp_path)
@@ -77,7 +79,7 @@ def test_only_epochs_up_to_the_earliest_shutdown_count_although_later_ones_have_
     assert "results [21, 21]" in done.stdout
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("case", "message"),
     [
@@ -142,6 +144,7 @@ def test_slow_epochs_shorten_the_lookahead_to_keep_max_lost_s(mpirun, tmp_path):
     assert int(re.search(r"epochs? (\d+)[\w -]* repeated", done.stderr)[1]) >= 50, done
 
 
+@pytest.mark.soak
 def test_a_rank_that_waits_far_ahead_is_no_hang(tmp_path):
     command = [sys.executable, "-m", "taskgraph", "run", "-n", "2", "--hang-timeout", "3s", PROGRAMS / "callbacks.py"]
     done = subprocess.run(

@@ -176,6 +176,7 @@ raise SystemExit(job.start())
 """
 
 
+@pytest.mark.soak
 def test_the_last_line_after_a_recovery_names_what_is_possibly_not_protected(mpirun):
     done = mpirun.run(COUNTS_IN_A_DEFAULT, ranks=2, ulfm=True, env={"TASKGRAPH_FAULTS": "kill rank=0 epoch=20"})
     assert done.status == 0, done

@@ -189,7 +189,7 @@ sys.exit(job.start())
 """
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(("wrong_from", "epochs"), [(0, 1), (0, 2), (1, 5), (4, 5)])
 def test_a_value_that_holds_nobody_up_ends_the_job_before_anything_is_called_of_its_epoch(mpirun, wrong_from, epochs):
     done = mpirun.run(UNHEARD, ranks=3, args=[wrong_from, epochs])

@@ -146,6 +146,7 @@ def test_an_interrupt_of_one_rank_while_the_job_starts_ends_it(mpirun, ulfm):
     assert "rank 1: KeyboardInterrupt" in line
 
 
+@pytest.mark.soak
 def test_a_fault_of_ours_on_one_rank_while_the_job_starts_ends_it(mpirun):
     program = """
         import os, sys
@@ -164,6 +165,7 @@ def test_a_fault_of_ours_on_one_rank_while_the_job_starts_ends_it(mpirun):
     assert "rank 1: the job could not start: OSError: no room for a fault" in line
 
 
+@pytest.mark.soak
 def test_a_cycle_over_ranks_is_found_and_named(mpirun):
     done = mpirun.run(PROGRAM, ranks=3, args=["cycle"])
     assert done.status == 1
@@ -172,6 +174,7 @@ def test_a_cycle_over_ranks_is_found_and_named(mpirun):
     assert done.stderr.count("in a cycle") <= 1, done
 
 
+@pytest.mark.soak
 def test_a_rank_deep_in_c_code_does_not_hold_up_the_end(mpirun):
     job = mpirun.start(PROGRAM, ranks=3, args=["raises beside C code"], env={"TASKGRAPH_ABORT_GRACE_S": "1"})
     job.wait_for_line("in C")
@@ -188,6 +191,7 @@ def test_a_rank_in_c_code_is_killed_by_its_keeper_where_the_launcher_does_not(mp
     assert "a mistake of mine" in done.stderr
 
 
+@pytest.mark.soak
 def test_an_interrupt_ends_a_job_once(mpirun):
     done = mpirun.run(PROGRAM, ranks=3, args=["interrupted"], timeout_s=25)
     assert done.status != 0
@@ -195,6 +199,7 @@ def test_an_interrupt_ends_a_job_once(mpirun):
     assert "KeyboardInterrupt" in done.stderr
 
 
+@pytest.mark.soak
 def test_an_interrupt_from_the_terminal_ends_a_job_without_many_words(mpirun):
     job = mpirun.start(PROGRAM, ranks=3, args=["stays in C code"])
     job.wait_for_line("in C")
@@ -213,6 +218,7 @@ def test_a_killed_mpirun_leaves_no_rank_no_etcd_and_no_file(mpirun):
     job.finish(timeout_s=25)  # fails where anything is left ten seconds later
 
 
+@pytest.mark.soak
 def test_options_that_differ_between_ranks_are_named(mpirun):
     program = """
         import os, sys
@@ -273,6 +279,7 @@ def test_an_mpi_that_nobody_has_started_is_named(mpirun):
     assert "call MPI.Init_thread() before start()" in done.stdout
 
 
+@pytest.mark.soak
 def test_every_rank_returns_the_status_of_the_job(mpirun):
     program = """
         import taskgraph as tg

@@ -86,6 +86,7 @@ sys.exit(job.start())
 """
 
 
+@pytest.mark.soak
 def test_a_large_value_travels_over_tcp_while_its_sender_computes(mpirun, tmp_path):
     tcp = {"OMPI_MCA_btl": "self,tcp", "OMPI_MCA_btl_tcp_if_include": "lo"}
     done = mpirun.run(WAITS_FOR_ITS_RECEIVER, ranks=2, env=tcp, cwd=tmp_path)

@@ -33,6 +33,7 @@ def right():
     return sorted(said(alone.stdout, "result"))
 
 
+@pytest.mark.soak
 def test_a_large_state_is_saved_rarely_and_a_kill_leaves_its_bits_and_makes_each_call_once(mpirun, tmp_path):
     arguments = ["--trace", "--calls", "--kill-at", "200"]
     done = mpirun.run(PROGRAM, args=arguments, ranks=2, ulfm=True, env=TWO_HOSTS, cwd=tmp_path)
@@ -41,7 +42,7 @@ def test_a_large_state_is_saved_rarely_and_a_kill_leaves_its_bits_and_makes_each
     assert said(done.stdout, "call") == [[str(epoch)] for epoch in range(EPOCHS)]
 
 
-@pytest.mark.soak_except(0, 1)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("arguments", "every", "step"),
     [(["--rows", "10"], None, 1), (["--committed", "--rows", "5000"], None, 1), (["--committed"], "50", 50)],
@@ -60,6 +61,7 @@ def test_a_task_that_overrides_committed_is_paced_if_the_user_asks_for_it(mpirun
     assert len(boundaries(mpirun.run(PROGRAM, args=["--trace", "--committed"], ranks=2, env=env))) < EPOCHS / 3
 
 
+@pytest.mark.soak
 def test_a_stop_gets_its_snapshot_and_the_next_run_resumes_there(mpirun, tmp_path):
     env = {"TASKGRAPH_CHECKPOINT": "saved"}
     arguments = ["--stop-at", "100", "--sleep", "0.01", "--calls"]
@@ -71,7 +73,7 @@ def test_a_stop_gets_its_snapshot_and_the_next_run_resumes_there(mpirun, tmp_pat
     assert {int(epoch) for (epoch,) in said(stopped.stdout + resumed.stdout, "call")} == set(range(EPOCHS))
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize("every", ["0.2s", "70"])
 def test_each_checkpoint_gets_its_snapshot(mpirun, tmp_path, every):
     env = {"TASKGRAPH_CHECKPOINT": "saved", "TASKGRAPH_CHECKPOINT_EVERY": every, "TASKGRAPH_RECORD": "run.json"}

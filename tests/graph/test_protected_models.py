@@ -65,6 +65,7 @@ for faults in ("", "kill rank=1 epoch=4"):
 """
 
 
+@pytest.mark.soak
 def test_a_loader_with_workers_and_an_optimizer_are_restored_without_a_warning(mpirun, tmp_path):
     env = {"TORCHINDUCTOR_CACHE_DIR": str(tmp_path)}
     done = mpirun.run(LEARNER, ranks=2, args=[tmp_path], env=env, timeout_s=240)

@@ -188,6 +188,7 @@ sys.exit(job.start())
 """
 
 
+@pytest.mark.soak
 def test_objects_have_the_same_bits_after_the_loss_of_a_host(mpirun, capsys):
     with pytest.raises(SystemExit, match="0"):
         exec(RING, {"__name__": __name__})

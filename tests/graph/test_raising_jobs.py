@@ -44,6 +44,7 @@ def assert_as_undisturbed(directory, stdout):
     assert log == (directory / "log.csv").read_text()
 
 
+@pytest.mark.soak
 def test_the_manual_leads_from_a_bad_row_to_the_debugger_and_to_the_result(mpirun, tmp_path):
     page = (ROOT / "docs/replay.md").read_text().replace("/home/me", str(tmp_path))
     program = Path(shutil.copy(ROOT / "examples/bad_row.py", tmp_path))
@@ -85,7 +86,7 @@ def test_one_of_the_tasks_that_fail_leaves_a_replay_with_its_error(mpirun, tmp_p
     assert "raised the same error" in replayed and "difference" not in replayed
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("then", "options", "message"),
     [
@@ -105,7 +106,7 @@ def test_recording_changes_neither_the_error_nor_the_checkpoint(mpirun, tmp_path
     assert_as_undisturbed(tmp_path, failed.stdout + re.sub(r"(?m)^(?!called|result).*\n", "", resumed))
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("arguments", "options", "last"),
     [
@@ -131,7 +132,7 @@ def test_what_a_retry_cannot_mend_ends_the_job(mpirun, tmp_path, arguments):
     assert "rank 1, task 3" in failed.stderr and "the work so far is saved" in failed.stderr, failed
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize("every", ["auto", "5"])
 def test_a_death_and_a_stop_are_handled_while_a_retry_waits(tmp_path, every):
     env = {"TASKGRAPH_RETRIES": "1", "TASKGRAPH_CHECKPOINT": "saved", "TASKGRAPH_PROTECT_EVERY": every}
@@ -166,12 +167,14 @@ def test_a_task_of_a_trainer_is_replayed(mpirun, tmp_path):
     assert replayed.returncode == 0 and "the same bits" in replayed.stdout, replayed.stdout
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("sample", sorted(RELEASED.glob("replays/*.replay")), ids=lambda path: path.stem)
 def test_a_replay_of_each_released_format_has_the_same_bits(tmp_path, sample):
     replayed = python(tmp_path, "-m", "taskgraph", "replay", "--trust", sample, RELEASED / "programs/graph_delays.py")
     assert replayed.returncode == 0 and "12 values compared: the same bits" in replayed.stdout, replayed.stdout
 
 
+@pytest.mark.soak_except(0)
 @pytest.mark.torch
 @pytest.mark.parametrize(("optimizer", "values"), [("divided", 52), ("whole", 28)])
 def test_a_replay_of_the_first_graph_of_the_trainer_has_the_same_bits(tmp_path, optimizer, values):

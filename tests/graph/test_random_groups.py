@@ -8,6 +8,7 @@ import pytest
 RANDOM = Path(__file__).parents[1] / "programs" / "random_graph.py"
 
 
+@pytest.mark.soak
 def test_groups_whose_ranks_share_no_channel_compare_their_replicas(mpirun):
     done = mpirun.run(RANDOM, ranks=4, args=["--groups", "--seeds", 0, 1, "--lookaheads", 0, "--epochs", 12])
     assert done.status == 0 and done.stdout.count(" right") == 2, done

@@ -91,7 +91,7 @@ def play(build, replay):
     return "\n".join(player.report())
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @settings(max_examples=30)
 @given(st.integers(0), st.integers(0, TASKS - 1), st.integers(0, EPOCHS - 1), st.integers(1, 3), st.integers(1, 3))
 def test_the_replay_of_any_task_and_epoch_of_a_random_graph_has_the_real_bits(seed, task, first, count, ranks):

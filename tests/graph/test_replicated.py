@@ -191,6 +191,7 @@ def test_each_task_of_the_group_must_ask_for_the_object(ranks):
         results(lambda task: Scripted(idle, None) if task else Scripted(idle), 2, ranks)
 
 
+@pytest.mark.soak
 def test_a_flipped_bit_is_named_and_undone(mpirun):
     done = mpirun.run(PROGRAM, ranks=3, args=["--flip", "once"], ulfm=True)
     assert (done.status, done.stdout) == (0, "right\n"), done
@@ -205,7 +206,7 @@ def test_replicas_that_disagree_again_end_the_job_and_reach_no_checkpoint(mpirun
     assert tg.load_checkpoint(tmp_path).epoch <= 30
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("options", "said"),
     [
@@ -250,7 +251,7 @@ sys.exit(status)
 """
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize("every", ["50", "1"], ids=["back to the start", "back to a snapshot"])
 def test_a_strict_job_replicates_an_object_of_the_driver_and_survives_a_kill(mpirun, every):
     env = {"TASKGRAPH_FAULTS": "kill rank=1 epoch=10", "TASKGRAPH_PROTECT_EVERY": every}

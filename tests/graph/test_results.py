@@ -83,7 +83,7 @@ def right():
     return [{one} for one in x.tolist()]
 
 
-@pytest.mark.soak_except(1, 2)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("fault", "left"),
     [
@@ -100,7 +100,7 @@ def test_each_process_has_large_results_also_a_spare_one(mpirun, fault, left):
     assert sorted(done.stdout.splitlines()) == [f"False {right()}"] * (left - 1) + [f"True {right()}"], done
 
 
-@pytest.mark.soak_except(1)
+@pytest.mark.soak
 @pytest.mark.parametrize("fault", ["", *(f"kill rank={rank} epoch=5 phase=commit.exiting" for rank in (0, 2))])
 def test_only_the_main_process_has_the_results_if_the_job_says_so(mpirun, fault):
     others = "if not job.is_main:\n    try: job.results\n    except tg.UsageError as error: print(error)\n"

@@ -27,7 +27,7 @@ def is_right(done):
     return done.status == 0 and done.stdout.endswith("right\n") and "NOT PROTECTED" not in done.stderr
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(("lazy", "built"), [(0, 3), (1, 0)])
 def test_backups_that_keep_only_snapshots_take_over(data, lazy, built):
     done = run(PROGRAM, cwd=data, faults=f"{ONE_LOSS}; kill-host host=2 epoch=20", lazy_backups=lazy, **ON_HOSTS)
@@ -64,7 +64,7 @@ def test_init_is_retried_after_an_oserror_while_the_generation_lasts():
         build_patiently(0, build, lambda: True)
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("options", "heir"),
     [
@@ -89,6 +89,7 @@ def test_only_the_lists_that_name_files_tell_jobs_apart(data):
     assert DriverVariables(variables, None).lists_of_files().keys() == {"names", "sets['train']"}
 
 
+@pytest.mark.soak
 def test_new_ranks_that_find_another_file_do_not_take_over(data):
     (data / "go-on").touch()
     with start(PROGRAM, cwd=data, faults="kill rank=1 epoch=40", env={"IN_EPOCH_3": "echo 9 > part-9"}) as job:
