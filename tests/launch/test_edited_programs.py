@@ -70,6 +70,7 @@ def wait_for_message(job, text):
     assert text in job.stderr, job.stderr
 
 
+@pytest.mark.soak
 def test_a_dead_rank_is_not_replaced_by_ranks_of_an_edited_script(script):
     with supervised(["waits"], ranks=2, program=script, options=["--oversubscribe"]) as job:
         pid = job.wait_for_line(r"running (\d+) 1", LIMIT_S)[1]
@@ -94,6 +95,7 @@ def test_a_relaunch_lists_the_files_that_have_changed(script):
         assert job.finish(LIMIT_S).status == 0
 
 
+@pytest.mark.soak
 def test_a_resume_lists_the_files_that_have_changed_and_no_others(script):
     def listed(epochs):
         done = alone(script, TASKGRAPH_CHECKPOINT="saved", EPOCHS=epochs)
