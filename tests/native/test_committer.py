@@ -543,6 +543,7 @@ def test_in_a_real_job_the_member_is_asked_for_the_first_epochs_and_the_last(mpi
         assert (copied, stored) == (0, 0)
 
 
+@pytest.mark.soak
 def test_where_copies_go_to_another_host_it_is_asked_now_and_then(mpirun):
     for epochs, copied, stored in asked(mpirun, 600, {"TASKGRAPH_RANKS_PER_HOST": "1"}):
         assert 1 <= epochs < 200
