@@ -60,7 +60,7 @@ def is_named(done, path, why):
     return any(path in line and f"({why})" in line for line in earlier) and path in last and "may differ" in last
 
 
-@pytest.mark.soak_except(0, 1)
+@pytest.mark.soak_except(0)
 @pytest.mark.parametrize(
     ("is_preloaded", "first", "count"),
     [(True, 0, 8), (False, 8, 4), *((first < 600, first, 50) for first in range(100, 700, 50))],
@@ -77,7 +77,7 @@ def test_a_job_among_neighbours_keeps_the_laws(tmp_path, is_preloaded, first, co
 # ---- law 1 ----
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize("stays_open", [True, False])
 def test_a_database_keeps_the_rows_that_another_program_adds_without_making_it_larger(tmp_path, stays_open):
     before = """    import sqlite3, subprocess
@@ -96,6 +96,7 @@ def test_a_database_keeps_the_rows_that_another_program_adds_without_making_it_l
     assert is_named(done, "rows.db", reasons.DISTURBED)
 
 
+@pytest.mark.soak
 def test_the_journal_of_another_job_shows_its_rows_in_a_file_that_is_written_unseen(tmp_path):
     script = failed_in_step_5(tmp_path, PUTS, C_STREAM.replace("MODE", "b'a'"), **PRELOADED)
     with (tmp_path / "other.py").open("w") as other:
@@ -164,6 +165,7 @@ def test_check_leaves_a_table_to_which_another_program_adds_a_row(tmp_path):
 # ---- law 2 ----
 
 
+@pytest.mark.soak
 def test_a_file_from_before_the_job_comes_back_when_a_step_that_has_replaced_it_is_undone(tmp_path):
     (tmp_path / "count").write_text("0")
     body = """
@@ -174,7 +176,7 @@ def test_a_file_from_before_the_job_comes_back_when_a_step_that_has_replaced_it_
     assert "may differ" not in done.stderr
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("kept", "why"), [(lines(4, 5), reasons.SHORTER), (lines("a note", *range(6)), reasons.DISTURBED)]
 )
@@ -211,6 +213,7 @@ LATE_FRAME = """
         step == 7 and say(os.path.exists("frame4"))"""
 
 
+@pytest.mark.soak
 def test_a_complete_file_that_the_steps_do_not_make_again_is_put_back_behind_the_failure(tmp_path):
     done = resumed(failed_in_step_5(tmp_path, LATE_FRAME, ranks=None), ranks=None)
     assert (done.stdout, (tmp_path / "frame4").read_text()) == ("True\n", "4\n")
@@ -347,6 +350,7 @@ def test_a_frame_of_an_earlier_step_that_is_missing_or_shorter_is_named(tmp_path
     assert is_named(done, "frame2", reasons.SHORTER)
 
 
+@pytest.mark.soak
 def test_a_warning_that_goes_to_the_log_of_the_program_does_not_damage_it(tmp_path):
     (tmp_path / "older").write_text("old\n")
     before = "    import logging\n    logging.basicConfig(filename='log', filemode='w', format='%(message)s')"

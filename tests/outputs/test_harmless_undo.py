@@ -73,8 +73,8 @@ def test_markers_parts_and_directories_from_elsewhere_go_back_with_their_steps(t
     assert "may differ" not in done.stderr
 
 
+@pytest.mark.soak
 @needs_library
-@pytest.mark.soak_except(0)
 @pytest.mark.parametrize("how", ["os.remove('request')", "os.replace('request', 'served')"])
 def test_a_new_request_is_not_replaced_by_the_one_that_an_undone_step_has_served(tmp_path, how):
     (tmp_path / "request").write_text("first")
@@ -101,8 +101,8 @@ def with_log_ahead(folder, options):
     return script
 
 
+@pytest.mark.soak
 @needs_library
-@pytest.mark.soak_except(0)
 @IN_BOTH_WAYS
 def test_a_database_goes_back_with_its_write_ahead_log(tmp_path, options):
     done = resumed(with_log_ahead(tmp_path, options), **options)

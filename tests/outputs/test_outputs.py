@@ -60,7 +60,7 @@ def resumed(script, **options):
     return done
 
 
-@pytest.mark.soak_except(0, 1)
+@pytest.mark.soak_except(1)
 @pytest.mark.parametrize(
     ("is_preloaded", "seeds"),
     [(True, (0, 6)), (False, (10, 14)), *((first < 300, (first, first + 50)) for first in range(100, 400, 50))],
@@ -129,7 +129,7 @@ def test_with_outputs_off_nothing_is_recorded_or_undone(tmp_path):
     assert (tmp_path / "made").read_text() == lines(*range(6), *range(5, 8))
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize("ranks", [1, None])
 def test_a_file_that_somebody_else_has_changed_is_left_alone(tmp_path, ranks):
     body = "        append('ours', step), append('edited', step), print(step, file=held, flush=True)"
@@ -152,7 +152,7 @@ def test_a_table_that_this_job_has_begun_keeps_the_rows_of_another_job(tmp_path)
     assert "table (somebody else has changed them)" in done.stderr
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize("ranks", [1, None])
 def test_calls_and_markers_stay_and_what_is_undone_is_kept(tmp_path, ranks):
     body = """
@@ -184,6 +184,7 @@ CLEARS = "    import shutil\n    shutil.rmtree('frames', ignore_errors=True), os
 FRAMES = "        append(f'frames/{step}', step)"
 
 
+@pytest.mark.soak
 def test_a_refused_run_undoes_nothing_and_the_next_one_brings_back_what_it_has_removed(tmp_path):
     before = f"{CLEARS}\n    rate = sys.argv[1:] and 2"
     script = failed_in_step_5(tmp_path, f"{FRAMES}, append('log', step), bool(rate)", before, ranks=None)
@@ -220,6 +221,7 @@ def test_a_program_that_asks_whether_it_resumes_finds_its_files_as_at_the_bounda
     assert (tmp_path / "log").read_text() == lines(*range(8))
 
 
+@pytest.mark.soak
 def test_a_copy_of_a_run_works_on_its_own_files(tmp_path):
     body = """
         append(frame := os.path.abspath(f"frame{step}"), step), append(out / "log", step), print(step, file=held)

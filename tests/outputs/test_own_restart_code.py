@@ -18,6 +18,7 @@ BY_TORCH = """    import torch
     save, load = lambda step: torch.save(step, "own"), lambda: torch.load("own")"""
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("functions", "options"),
     [(BY_C, PRELOADED), pytest.param(BY_TORCH, {"ranks": None}, marks=pytest.mark.soak)],

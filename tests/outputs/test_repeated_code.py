@@ -24,7 +24,7 @@ ALL_FRAMES = {str(step): b"%d\n" % step for step in range(8)}
 BY_CHILD = "        os.system(f'echo {step} > frames/{step}')"
 
 
-@pytest.mark.soak_except(0, 1)
+@pytest.mark.soak_except(1)
 @pytest.mark.parametrize(
     ("is_preloaded", "first", "count"),
     [(True, 0, 6), (False, 6, 4), *((first < 400, first, 50) for first in range(100, 600, 50))],
@@ -37,6 +37,7 @@ def test_random_destructive_code_loses_no_byte(tmp_path, is_preloaded, first, co
     assert "undid the later changes" in done.stderr
 
 
+@pytest.mark.soak
 def test_a_directory_comes_back_with_the_files_of_others_but_an_address_and_a_stop_do_not(tmp_path):
     before = f"""{CLEARS}
     append("frames/address", os.getpid())
@@ -63,7 +64,7 @@ def test_a_file_that_only_that_code_has_written_comes_back_unless_the_script_was
     assert ((tmp_path / "frames/plan").exists(), kept(tmp_path)) == ((False, b"a\n") if is_edited else (True, b""))
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize("given", ["variable", "'saved'", "'SAVED'.lower()"])
 @pytest.mark.parametrize("harm", ["git clean", "renamed"])
 def test_without_its_journal_a_job_still_gets_its_directory_back(tmp_path, given, harm):
@@ -100,7 +101,7 @@ def test_a_relaunch_without_a_state_keeps_the_backup_that_it_removes(tmp_path):
     assert "out.bak/result" in done.stderr
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize("options", [PLAIN, PRELOADED])
 def test_directories_are_made_and_copied_a_second_time(tmp_path, options):
     before = """    import shutil

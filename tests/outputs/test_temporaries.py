@@ -138,12 +138,14 @@ LARGE = """
 """
 
 
+@pytest.mark.soak
 def test_a_job_whose_temporary_files_exceed_a_snapshot_is_not_protected(tmp_path):
     first, second = stopped_and_resumed(write(tmp_path / "job", LARGE.format(where="")), env={"TMPDIR": str(tmp_path)})
     assert "NOT PROTECTED: temporary data is too large" in first.stderr and "dir='.'" in first.stderr, first
     assert second.stderr.endswith("the result may be wrong\n"), second
 
 
+@pytest.mark.soak
 def test_large_temporary_files_in_the_working_directory_outlast_a_stop(tmp_path):
     first, second = stopped_and_resumed(write(tmp_path, LARGE.format(where="dir='.'")))
     assert second.stdout == "6\n" and "NOT PROTECTED" not in first.stderr + second.stderr, second
