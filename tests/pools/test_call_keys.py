@@ -195,7 +195,7 @@ tg.pool(main)
 """
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     "source",
     [

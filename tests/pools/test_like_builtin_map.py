@@ -113,7 +113,7 @@ def reusable(maps, edit):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @settings(max_examples=30, deadline=None)
 @given(st.lists(MAPS, min_size=1, max_size=3), st.data())
 def test_any_calls_give_the_serial_results_across_edits_and_resumes(maps, data):

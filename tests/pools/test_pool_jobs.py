@@ -57,6 +57,7 @@ tg.pool(main, max_tasks_per_child=3)
 """
 
 
+@pytest.mark.soak
 def test_workers_are_renewed_and_a_shutdown_cancels_exactly_the_calls_that_have_not_started(mpirun, tmp_path):
     done = mpirun.run(SHUTS_DOWN, ranks=2, cwd=tmp_path, timeout_s=150)
     assert done.status == 0 and "retrying" not in done.stderr, done
@@ -79,6 +80,7 @@ tg.pool(main)
 """
 
 
+@pytest.mark.soak
 def test_the_end_of_a_with_block_does_not_wait_for_a_call_that_main_has_tried_to_cancel(mpirun):
     done = mpirun.run(ABANDONS, ranks=2, timeout_s=150)
     assert done.status == 0, done
@@ -166,7 +168,7 @@ def test_a_dead_rank_costs_only_its_own_calls(mpirun, tmp_path, victim):
     assert running[pid] in repeated and all(f"began {item} under {pid}" in done.stdout for item in repeated), done
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize("ranks", [None, 1, 3])
 def test_a_stop_does_not_wait_for_calls_and_any_number_of_ranks_resumes(mpirun, tmp_path, ranks):
     (script := tmp_path / "gated.py").write_text(GATED)
@@ -208,7 +210,7 @@ EDITS = {
 }
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize("edit", EDITS)
 @pytest.mark.parametrize("ranks", [None, 2])
 def test_no_result_is_reused_after_an_edit_that_may_change_it(mpirun, tmp_path, edit, ranks):
