@@ -99,7 +99,7 @@ def test_a_rank_that_was_declared_dead_is_told_by_each_survivor_that_it_listens_
             assert gone in to_fence(after, rank, layout_contacts(before, rank))
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @settings(deadline=None, max_examples=25)
 @given(st.integers(2, 16), st.integers(1, 4), st.integers(2, 70), st.integers(0, 1), PLACEMENTS, st.data())
 def test_a_whole_simulated_job_sends_only_to_contacts(hosts, per_host, tasks, backups, placement, data):
