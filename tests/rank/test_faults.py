@@ -205,7 +205,7 @@ def test_a_fault_takes_whom_it_names_and_the_result_is_that_of_a_run_without(
     assert judge(without, proof) == (Comparison.RIGHT, ""), done
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize("dead", [0, 3])
 def test_what_a_task_keeps_of_its_context_works_on_when_tasks_have_moved(mpirun, tmp_path, without, dead):
     proof, done = run(mpirun, tmp_path / "proof", kill_at(dead, 5), program=KEEPING)
@@ -273,6 +273,7 @@ def test_nothing_is_left_where_the_keeper_is_killed_as_the_ranks_leave(mpirun, t
     assert judge(without, proof) == (Comparison.RIGHT, ""), done  # the fixture sees to what is left
 
 
+@pytest.mark.soak
 def test_a_fault_of_a_rank_that_does_not_exist_is_named(mpirun):
     done = mpirun.run(TREE, ranks=2, ulfm=True, env={"TASKGRAPH_FAULTS": "kill rank=2 epoch=5; kill rank=1 epoch=5"})
     assert done.status == 0, done
@@ -281,6 +282,7 @@ def test_a_fault_of_a_rank_that_does_not_exist_is_named(mpirun):
     ), done
 
 
+@pytest.mark.soak
 def test_an_exception_in_the_place_of_user_code_ends_the_job_and_is_named(mpirun, tmp_path):
     proof, done = run(mpirun, tmp_path / "proof", raise_at(2, 3))
     assert "InjectedError: injected at compute.begin in epoch 3" in done.stderr

@@ -64,6 +64,7 @@ def test_a_loop_program_that_has_started_mpi_itself_ends_in_order(mpirun):
     assert (done.status, done.stdout) == (0, "760\n"), done
 
 
+@pytest.mark.soak
 def test_after_a_kill_nobody_waits_for_the_dead_rank(mpirun):
     done = mpirun.run(LOOP, ranks=3, args=["mpi4py"], ulfm=True, env={"TASKGRAPH_FAULTS": "kill rank=1 step=10"})
     assert done.stdout == "760\n" and "fault injected" in done.stderr, done

@@ -28,6 +28,7 @@ def program(afterwards: str, tasks: int = 2) -> str:
     return PROGRAM.format(afterwards=afterwards, tasks=tasks)
 
 
+@pytest.mark.soak
 def test_a_rank_that_is_gone_before_mpi_was_finalized_keeps_no_other_from_ending(mpirun):
     done = mpirun.run(program("os._exit(0)"), ranks=3, ulfm=True)
     said = [line for line in done.stderr.splitlines() if not line.startswith("[warn] Epoll")]  # libevent

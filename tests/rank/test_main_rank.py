@@ -25,7 +25,7 @@ def test_the_rank_of_task_0_is_first_in_line_then_the_watched_ones_then_those_wi
     assert line[:6] == [7, 30, 2, 20, 0, 1] and len(line) == LONGEST_LINE
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @BOTH_COMMANDS
 def test_if_the_rank_of_task_0_dies_as_the_job_ends_another_one_is_the_main_rank(mpirun, ulfm):
     done = mpirun.run(PROGRAM, ranks=3, ulfm=ulfm, env=AT_THE_END)
@@ -59,7 +59,7 @@ def test_under_a_supervisor_the_results_outlive_the_main_rank(tmp_path, options,
     assert done.status == 0 and RESULT in done.stdout and (tmp_path / "died").exists(), done
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @BOTH_COMMANDS
 @pytest.mark.parametrize("then", ["MPI.COMM_WORLD.Barrier()", "job.start()"])
 @pytest.mark.parametrize(("who", "code", "status"), [("main", "1 / 0", 1), ("other", "sys.exit(4)", 4)])

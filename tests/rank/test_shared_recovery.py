@@ -22,7 +22,7 @@ def in_one_process(epochs=EPOCHS):
     return subprocess.run([sys.executable, MODEL, str(epochs)], capture_output=True, text=True, timeout=60).stdout
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("faults", "placement"),
     [
@@ -89,8 +89,8 @@ DDP = """
 """
 
 
+@pytest.mark.soak
 @pytest.mark.torch
-@pytest.mark.soak_except(0)
 @pytest.mark.parametrize(
     ("width", "faults"),
     [(64, "kill-host host=1 step=5+ phase=snapshot.middle"), (2100, "kill-host host=1 step=7+ phase=snapshot.middle")],

@@ -110,6 +110,7 @@ def test_a_bug_in_the_start_is_no_success(mpirun):
     assert "RuntimeError: a bug" in done.stderr
 
 
+@pytest.mark.soak
 def test_a_rank_in_the_start_of_mpi_dies_with_its_launcher_and_the_next_job_removes_what_is_left(mpirun):
     job = mpirun.start(HALF_STARTED, ranks=2)
     job.wait_for_line("held")

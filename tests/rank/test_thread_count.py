@@ -105,8 +105,7 @@ def launch(*words, **variables):
     return done
 
 
-@pytest.mark.slow
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("arguments", "threads"),
     [

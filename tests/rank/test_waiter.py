@@ -59,6 +59,7 @@ def main():
 """
 
 
+@pytest.mark.soak
 def test_tg_run_survives_a_death_wherever_the_project_calls_it(mpirun, tmp_path):
     (tmp_path / "project.py").write_text(LOOP)
     entry_point = f"import sys; sys.path.append({str(tmp_path)!r}); __import__('project').main()"
@@ -150,6 +151,7 @@ def test_a_failure_after_the_job_or_of_the_program_is_that_of_mpirun(mpirun, arg
     assert done.status == status, done
 
 
+@pytest.mark.soak
 def test_the_status_of_a_job_is_held_back_until_the_other_ranks_have_ended(mpirun):
     late = "time.sleep(1.5); print('late', flush=True)"
     done = mpirun.run(
@@ -287,7 +289,7 @@ def test_the_idle_threads_of_libraries_are_no_obstacle(mpirun, library, use):
 NATIVE_THREAD = "import ctypes as c; l = c.CDLL(None); l.pthread_create(c.byref(c.c_ulong()), None, l.pause, None)"
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("code", "reason"),
     [
