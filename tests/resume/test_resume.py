@@ -128,6 +128,7 @@ def test_what_is_gone_is_dropped(run, caplog):
     assert "model.options is dropped" in caplog.text
 
 
+@pytest.mark.soak_except(2)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("edit", "said"),
@@ -213,6 +214,7 @@ UNDER_MPI = """
 """
 
 
+@pytest.mark.soak
 def test_under_mpi_a_finished_loop_goes_on_with_another_deck_and_survives_a_kill(mpirun, tmp_path):
     (tmp_path / "deck.json").write_text('{"nu": 1, "steps": 10}')
     assert mpirun.run(UNDER_MPI, ranks=2, cwd=tmp_path).stdout == "80.0\n"
