@@ -48,7 +48,7 @@ def reductions_on_one_rank() -> str:
     return done.stdout
 
 
-@pytest.mark.soak_except(4)
+@pytest.mark.soak
 @pytest.mark.parametrize(("ranks", "on_each_host"), [(2, None), (3, None), (4, None), (8, None), (4, 2), (8, 3)])
 def test_reductions_have_the_same_bits_on_any_number_of_processes(mpirun, ranks, on_each_host):
     env = {"TASKGRAPH_RANKS_PER_HOST": str(on_each_host)} if on_each_host else {}
@@ -263,6 +263,7 @@ def test_a_derived_datatype_follows_the_order_in_memory():
     assert tg.run(sends_from_fortran_order, progress="off") == expected
 
 
+@pytest.mark.soak
 def test_the_first_request_may_be_made_within_the_call_that_waits_for_it():
     code = """
         import taskgraph as tg
@@ -303,6 +304,7 @@ ALL_METHODS = """
 """
 
 
+@pytest.mark.soak
 def test_every_method_of_mpi4py_is_there_or_named(mpirun):
     assert mpirun.run(ALL_METHODS, ranks=1).stdout == "[]\n"
 

@@ -44,7 +44,7 @@ def two_loops(comm, folder, rate=1.0):
     return x.tobytes()
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_program_that_was_interrupted_goes_on(tmp_path):
     whole = tg.run(two_loops, args=(tmp_path,), tasks=2, progress="off")
     log = (tmp_path / "log1").read_text()
@@ -129,6 +129,7 @@ def with_another_variable(comm, folder, number):
 with_another_variable.__code__ = with_another_variable.__code__.replace(co_qualname="stops_at_10")
 
 
+@pytest.mark.soak_except(0, 2, 3, 4)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "number", "found"),
@@ -245,6 +246,7 @@ def with_shared_settings(comm, folder, n, options):
     return found[:2], len(decay)
 
 
+@pytest.mark.soak_except(4, 7)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "inputs", "factor", "found"),
@@ -362,6 +364,7 @@ SCAN = """
 """
 
 
+@pytest.mark.soak
 def test_jobs_of_a_program_with_the_same_name_resume_from_their_own_checkpoints(tmp_path):
     (tmp_path / "driver.py").write_text(textwrap.dedent(SCAN))
     command = [sys.executable, "driver.py"]

@@ -205,6 +205,7 @@ KILLED = """
 """
 
 
+@pytest.mark.soak
 def test_under_mpi_nothing_is_done_twice_or_left_out_when_processes_die(mpirun, tmp_path):
     done = mpirun.run(KILLED, ranks=3, ulfm=True, cwd=tmp_path)
     assert "2 failures survived" in done.stderr, done
@@ -235,7 +236,7 @@ FROM_FILES = """
 """
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize("does", ["writes", "reads"])
 def test_a_file_that_an_undone_step_has_written_is_not_read(mpirun, tmp_path, does):
     env = {"TASKGRAPH_FAULTS": "kill rank=1 step=150"}
@@ -262,6 +263,7 @@ LOGS = """
 """
 
 
+@pytest.mark.soak
 def test_the_log_of_a_program_has_only_its_own_lines(mpirun):
     done = mpirun.run(LOGS, ranks=2, ulfm=True, env={"TASKGRAPH_FAULTS": "kill rank=1 step=20"})
     assert "1 failure survived" in done.stderr

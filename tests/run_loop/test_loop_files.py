@@ -89,6 +89,7 @@ def chunks_of_a_table(comm, path):
     return total
 
 
+@pytest.mark.soak_except(3, 4, 6, 7, 11)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "program",

@@ -8,6 +8,7 @@ import subprocess
 import sys
 
 import numpy as np
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -87,6 +88,7 @@ print(json.dumps(found))
 """
 
 
+@pytest.mark.soak
 def test_only_a_seed_gives_all_tasks_the_same_random_numbers():
     done = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, text=True, timeout=60, check=True)
     found, seven = json.loads(done.stdout), random.Random(7)

@@ -53,12 +53,14 @@ def folder(tmp_path):
     return tmp_path
 
 
+@pytest.mark.soak
 def test_each_task_has_its_own_comm_there_also_after_a_kill(mpirun, folder):
     done = mpirun.run(MAIN, ranks=3, ulfm=True, cwd=folder, env={"TASKGRAPH_FAULTS": "kill rank=1 step=20"})
     assert done.stdout == EXPECTED, done
     assert "1 failure survived" in done.stderr
 
 
+@pytest.mark.soak
 def test_and_in_a_new_process_that_resumes_from_a_checkpoint(folder, monkeypatch):
     monkeypatch.setenv("TASKGRAPH_CHECKPOINT", str(folder / "kept"))
     (folder / "stop").touch()

@@ -280,6 +280,7 @@ READS = """
 """
 
 
+@pytest.mark.soak_except(1)
 @pytest.mark.parametrize("in_step", ["0", "input()", "next(stdin)"])
 def test_standard_input_is_given_again_before_the_loop_and_refused_within_it(in_step):
     command = [sys.executable, "-c", textwrap.dedent(READS), in_step]

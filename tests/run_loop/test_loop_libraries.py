@@ -66,13 +66,14 @@ def in_one_process(env, *arguments, status=0):
     return done
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize("step", IN_C)
 def test_tasks_that_share_a_process_and_restart_before_each_step_find_what_a_plain_loop_finds(env, step):
     done = in_one_process(env | {"TASKGRAPH_REHEARSE": "1"}, "2", step)
     assert (done.stdout, done.stderr) == (2 * in_one_process(env, "plain", step).stdout, "")
 
 
+@pytest.mark.soak
 def test_a_task_takes_all_of_it_to_another_process(mpirun, env):
     faults = {"TASKGRAPH_FAULTS": "kill rank=1 step=6"}
     done = mpirun.run(PROGRAM, ranks=3, ulfm=True, args=[3, *STEPS], env=env | faults)
@@ -93,6 +94,7 @@ def test_the_variables_and_random_numbers_of_fortran_belong_to_the_task(mpirun, 
     assert done.stdout == 3 * in_one_process(env, "plain", "fortran").stdout, done
 
 
+@pytest.mark.soak_except(0)
 @pytest.mark.parametrize(
     ("step", "warning"),
     [
@@ -106,12 +108,14 @@ def test_what_tasks_have_to_share_is_named_once(env, step, warning):
     assert warning in line
 
 
+@pytest.mark.soak
 def test_memory_that_compiled_code_allocates_for_a_task_is_refused(env):
     done = in_one_process(env | {"TASKGRAPH_REHEARSE": "1"}, "2", "allocated", status=1)
     assert "in COMPILED.so is a static variable with a pointer" in done.stderr
     assert "tg.register_global('COMPILED.so'" in done.stderr
 
 
+@pytest.mark.soak
 def test_such_memory_is_kept_if_the_program_says_how(env):
     done = in_one_process(env | {"TASKGRAPH_REHEARSE": "1", "REGISTERS": "1"}, "2", "allocated")
     assert (done.stdout, done.stderr) == (2 * in_one_process(env, "plain", "allocated").stdout, "")

@@ -91,6 +91,7 @@ def test_a_mistake_is_named_under_mpi(mistake):
         tg.testing.run(in_each_step, args=(mistake,), ranks=2)
 
 
+@pytest.mark.soak
 def test_abort_ends_the_job_with_its_code(mpirun):
     program = """
         import taskgraph as tg

@@ -86,7 +86,7 @@ def fits(comm, rate):
     return w, comm.size
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_test_may_run_a_function_and_kill_a_process():
     found = tg.testing.run(fits, ranks=3, args=(0.3,), faults=tg.testing.kill_at(1, 50))
     assert found == tg.run(fits, args=(0.3,), tasks=3, progress="off")

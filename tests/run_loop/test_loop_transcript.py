@@ -109,7 +109,7 @@ def survive(mpirun, tmp_path, name, step=5):
     return [line for line in done.stderr.splitlines() if WARNING in line]
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("name", "call"),
     [
@@ -131,6 +131,7 @@ def test_so_it_is_before_the_first_boundary(mpirun, tmp_path):
     assert survive(mpirun, tmp_path, "allreduce", step=0)
 
 
+@pytest.mark.soak
 def test_of_tasks_that_send_nothing_the_variable_is_named(mpirun, tmp_path):
     warnings = survive(mpirun, tmp_path, "alone")
     assert warnings and all("has a different value in total in line" in line for line in warnings)

@@ -245,6 +245,7 @@ DATATYPES = """
 """
 
 
+@pytest.mark.soak
 def test_a_buffer_may_come_with_a_datatype_of_mpi4py(mpirun):
     assert mpirun.run(DATATYPES, ranks=1).stdout == "True\n"
 
@@ -332,6 +333,7 @@ def test_a_derived_datatype_selects_what_is_sent_and_received(mpirun):
         assert mpirun.run(DERIVED, ranks=1, args=[rehearse]).stdout == f"{u[0].tolist()}\n"
 
 
+@pytest.mark.soak
 def test_a_reduction_refuses_a_datatype_that_selects(mpirun):
     done = mpirun.run(DERIVED, ranks=1, args=["refused"])
     assert done.status != 0
@@ -531,7 +533,7 @@ def test_the_rank_of_a_process_is_refused_in_a_variable_at_module_level(mpirun, 
     assert "depends on the rank of this process" in done.stderr
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(("program", "found"), [("of_tasks", "10"), ("assigned", "7")])
 def test_what_all_processes_have_in_common_is_no_rank_nor_what_the_task_assigns(mpirun, program, found):
     assert found in mpirun.run(RANKS, ranks=1, args=[program]).stdout
@@ -548,6 +550,7 @@ REFUSED_BY_MPI4PY = """
 """
 
 
+@pytest.mark.soak
 def test_where_mpi4py_refuses_comm_the_error_says_so(mpirun):
     advice = "so no library can use it. To use the communicators of MPI or of a library, write `for step in tg.steps"
     assert advice in mpirun.run(REFUSED_BY_MPI4PY, ranks=1).stderr
@@ -665,6 +668,7 @@ if total is not None:
 """
 
 
+@pytest.mark.soak
 def test_tasks_that_need_each_other_in_each_step_still_reach_boundaries(mpirun):
     """Each task begins a step within microseconds of the others. If one of them stops at once, it is the only one."""
     killed = mpirun.run(IN_STEP, ranks=3, ulfm=True, env={"TASKGRAPH_FAULTS": "kill rank=1 step=60"})
@@ -751,7 +755,7 @@ SEVERAL_LOOPS = """
 """
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize("step", ["step=6 nth=2", "step=16+", "step=7 nth=2"])
 def test_a_failure_may_be_injected_into_a_later_loop_and_the_steps_of_all_loops_are_counted(mpirun, step):
     done = mpirun.run(SEVERAL_LOOPS, ranks=2, ulfm=True, env={"TASKGRAPH_FAULTS": f"kill rank=1 {step}"})
@@ -759,6 +763,7 @@ def test_a_failure_may_be_injected_into_a_later_loop_and_the_steps_of_all_loops_
     assert "taskgraph: 21 steps, 1 failure survived" in done.stderr
 
 
+@pytest.mark.soak
 def test_a_failure_that_was_not_injected_is_named_at_the_end(mpirun):
     done = mpirun.run(SEVERAL_LOOPS, ranks=2, ulfm=True, env={"TASKGRAPH_FAULTS": "kill rank=1 step=9 nth=2"})
     assert (
