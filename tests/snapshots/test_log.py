@@ -212,7 +212,7 @@ def test_lost_rows_are_reported(path, caplog):
     assert "is incomplete for task 0" in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_memory_does_not_grow_with_the_epochs(path, monkeypatch):
     monkeypatch.setattr(log, "RANK_ROWS", 0)
     run(path, 10, tasks=1)

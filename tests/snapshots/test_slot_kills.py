@@ -34,6 +34,7 @@ def run(scenario: str, path: Path, rounds: int, *how: str) -> dict[str, int]:
     return json.loads(done.stdout)
 
 
+@pytest.mark.soak
 @ROUNDS
 @pytest.mark.parametrize("how", [[], ["repeat"]], ids=["written", "repeated"])
 def test_a_writer_killed_anywhere_leaves_only_whole_snapshots_and_its_memory(shared, how, rounds):
@@ -42,6 +43,7 @@ def test_a_writer_killed_anywhere_leaves_only_whole_snapshots_and_its_memory(sha
     assert counts["seen"] > 0
 
 
+@pytest.mark.soak
 @ROUNDS
 @pytest.mark.parametrize("how", [[], ["repeat"]], ids=["written", "repeated"])
 def test_a_writer_stopped_anywhere_changes_nothing_below_the_floor_when_it_goes_on(shared, how, rounds):

@@ -675,7 +675,7 @@ def test_after_a_failure_slots_are_allocated_when_they_are_written_to(host):
     assert host.held() == [(0, boundary, 0) for boundary in range(3)]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_many_tasks_take_few_files_and_mappings_and_little_memory(host):
     def mappings() -> int:
         return sum(str(host.slots.path) in line for line in Path("/proc/self/maps").read_text().splitlines())
