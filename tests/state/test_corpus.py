@@ -130,7 +130,7 @@ def test_a_resumed_run_has_steps_of_both_processes(tmp_path):
         assert resumed_run([server, server], program, tmp_path, 2) == "2"
 
 
-@pytest.mark.soak_except(1)
+@pytest.mark.soak
 @EACH_PROGRAM
 def test_check_raises_no_false_alarm(program, tmp_path):
     errors = NOT_RESUMED | dict.fromkeys(NOT_STOPPED, "it ends before its first snapshot")

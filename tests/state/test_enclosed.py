@@ -70,6 +70,7 @@ def test_the_closure_of_a_library_is_state_and_its_handles_stay(tmp_path):
     assert second.stdout == f"[{-(1 + 2.5 + 4.25 + 6.125)}]\n", second
 
 
+@pytest.mark.soak
 def test_what_a_program_adds_to_a_registered_object_is_state_and_what_its_library_has_is_not(tmp_path):
     source = """
         import learn
@@ -137,6 +138,7 @@ def test_data_that_an_adapter_leaves_out_is_named_before_any_failure_if_steps_ch
     assert {line.split()[3] for line in said.splitlines()} == {"Data.rows"}, said
 
 
+@pytest.mark.soak
 def test_a_module_with_a_pickle_of_its_own_is_imported_and_not_copied(tmp_path):
     source = """
         import learn
@@ -176,6 +178,7 @@ OPENED_BY_A_STEP = """
 """
 
 
+@pytest.mark.soak
 def test_files_that_the_first_step_opens_go_on_after_kills_in_this_loop_and_the_next(tmp_path):
     done = survives(tmp_path, OPENED_BY_A_STEP, "step 3", "step 2", strict=1)
     assert not re.search(r"\bopen\b|Traceback", done.stderr), done

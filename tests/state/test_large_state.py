@@ -26,6 +26,7 @@ STATE = "u, v = np.arange(1.5e6) + comm.rank, np.ones((1000, 1500), order='F')\n
 STEP = "u = u * 0.5 + comm.allreduce(u[step]); v += u[1]"
 
 
+@pytest.mark.soak
 def test_tg_steps_survives_in_its_first_step_in_a_later_one_and_behind_its_loop(tmp_path):
     source = f"""{AT_ONCE}{STATE}
 for step in tg.steps(5):
@@ -75,6 +76,7 @@ say(first() is None, round(sum(512 * os.stat(path).st_blocks for path in own) / 
     assert len(re.findall(r"max_lost_s.*a snapshot takes .* % of the time", done.stderr)) == 1, done
 
 
+@pytest.mark.soak
 def test_a_state_that_does_not_fit_is_refused_before_the_first_step(tmp_path):
     pieces = shutil.disk_usage("/dev/shm").total // 2**29 + 1
     source = f"""
@@ -89,6 +91,7 @@ def test_a_state_that_does_not_fit_is_refused_before_the_first_step(tmp_path):
     )
 
 
+@pytest.mark.soak
 def test_tg_run_refuses_arrays_that_each_step_writes_to_before_the_first_step(tmp_path):
     pieces = shutil.disk_usage("/dev/shm").total // 2**29 + 1
     source = f"""
@@ -130,6 +133,7 @@ def test_the_moments_of_a_torch_optimizer_are_known_before_its_first_step(name, 
     assert (size(), growth(optimizer)) == (expected, 0)
 
 
+@pytest.mark.soak
 def test_a_torch_model_is_refused_before_the_first_step_for_the_moments_that_adamw_would_make(tmp_path):
     pieces = shutil.disk_usage("/dev/shm").total // (5 * 2**28) + 1  # two snapshots of the weights alone would fit
     source = f"""
@@ -178,6 +182,7 @@ def loop(tmp_path):
     return tmp_path / "loop.py"
 
 
+@pytest.mark.soak
 def test_tg_run_survives_a_kill(loop):
     done = run(loop, ranks=3, flags=["--no-replace"], faults="kill rank=1 step=30")
     assert (done.status, done.stdout) == (0, run(loop, ranks=None).stdout), done
@@ -205,6 +210,7 @@ def test_boundaries_are_still_announced_a_step_ahead_when_a_task_has_waited_for_
     assert (done.status, done.stdout) == (0, "True\n"), done
 
 
+@pytest.mark.soak
 def test_a_task_that_waits_in_recv_gets_a_long_array_without_a_copy(tmp_path):
     source = """
         import tracemalloc

@@ -38,6 +38,7 @@ def test_the_page_has_each_row_of_the_table_and_no_other():
         assert sorted(re.findall(r"`([\w.]+)`", " ".join(cells))) == sorted(rows), when
 
 
+@pytest.mark.soak
 def test_after_a_job_the_interpreter_is_as_it_was(tmp_path):
     code = """
         import atexit, fcntl, functools, json, logging, signal, sys, types
@@ -97,6 +98,7 @@ def test_after_a_job_the_interpreter_is_as_it_was(tmp_path):
     }  # fmt: skip
 
 
+@pytest.mark.soak
 def test_the_files_that_the_program_reads_and_overwrites_are_known(tmp_path):
     for name in ("deck.toml", "table.txt", "in_function", "emptied", "appended", "removed", "replaced", "unused"):
         (tmp_path / name).write_text("" if "toml" in name else "1")
