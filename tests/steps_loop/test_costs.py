@@ -29,6 +29,7 @@ def test_they_are_saved_at_any_cost_where_a_stop_or_the_limit_of_lost_work_canno
     assert after(9, 9, 9).pays_for_inner(1.0, period_s=4.0)
 
 
+@pytest.mark.soak
 def test_short_epochs_with_a_costly_state_are_not_searched_each_time_and_survive_a_kill(tmp_path):
     source = """
         pacing.WORK_PER_COST = 100
@@ -62,6 +63,7 @@ def test_a_dictionary_of_a_library_with_plain_data_counts_although_only_a_text_n
     assert not _may_be_read(Sorted())
 
 
+@pytest.mark.soak
 def test_the_registry_of_a_library_is_not_read_because_an_import_names_it(tmp_path):
     (packages := tmp_path / "site-packages").mkdir()
     (packages / "models.py").write_text(
@@ -79,6 +81,7 @@ def test_the_registry_of_a_library_is_not_read_because_an_import_names_it(tmp_pa
     assert done.status == 0 and "step 1" in done.stdout, done
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("epochs", "runs", "mebibytes", "is_told"),
     [("range", 11, 0, True), ("range", 3, 130, True), ("range", 3, 1, False), ("tg.steps", 11, 0, False)],

@@ -31,6 +31,7 @@ def logs_in(folder):
     return {str(path.parent.relative_to(folder)): path.read_text().split() for path in folder.rglob("log.txt")}
 
 
+@pytest.mark.soak
 def test_a_program_that_enters_a_new_directory_at_each_start_goes_on_in_the_first(tmp_path):
     _, second = stopped_and_resumed(write(tmp_path, entering("f'trial-{os.getpid()}'")))
     assert "goes on at step 6" in second.stderr
@@ -38,6 +39,7 @@ def test_a_program_that_enters_a_new_directory_at_each_start_goes_on_in_the_firs
     assert list(tmp_path.rglob("saved")) == [tmp_path / "saved"]
 
 
+@pytest.mark.soak
 def test_the_directory_of_the_command_counts_also_if_the_program_leaves_it_before_it_imports_taskgraph(tmp_path):
     (tmp_path / "script.py").write_text(
         "import os\nos.chdir('case')\nimport taskgraph as tg\nfor _ in tg.steps(2): pass"
@@ -47,11 +49,13 @@ def test_the_directory_of_the_command_counts_also_if_the_program_leaves_it_befor
     assert list(tmp_path.rglob("saved")) == [tmp_path / "saved"]
 
 
+@pytest.mark.soak
 def test_a_change_of_directory_within_a_step_is_restored(tmp_path):
     stopped_and_resumed(write(tmp_path, LOOP), env={"STAGES": "2"})
     assert logs_in(tmp_path) == {".": list("012"), "later": list("3456789")}
 
 
+@pytest.mark.soak
 def test_checkpoints_in_the_directory_that_the_program_has_entered_are_found(tmp_path):
     script = write(tmp_path, entering("'case'"))
     assert run(script, ranks=None, checkpoint=tmp_path / "case" / "saved", env=STOPS).status == 75
@@ -83,6 +87,7 @@ STAGED = """
 """
 
 
+@pytest.mark.soak_except(1)
 @pytest.mark.parametrize("items", ["files", "enumerate(files)"])
 def test_paths_below_the_temporary_directory_of_a_batch_job_move_to_that_of_the_next(tmp_path, items):
     script = write(tmp_path / "work", STAGED.format(items=items))
@@ -106,6 +111,7 @@ def test_paths_below_the_temporary_directory_of_a_batch_job_move_to_that_of_the_
     assert third.status == 0 and "has finished" in third.stderr, third
 
 
+@pytest.mark.soak
 def test_a_small_open_file_goes_on_in_the_temporary_directory_of_the_next_batch_job(tmp_path):
     source = """
     log = open(os.path.join(os.environ["SLURM_TMPDIR"], "log.txt"), "w")

@@ -130,6 +130,7 @@ def gaps_in(done):
     return dict(re.findall(r"NOT PROTECTED: (\S+) is (.*)", done.stderr))
 
 
+@pytest.mark.soak
 def test_what_a_resume_would_refuse_is_named_once_steps_have_made_or_changed_it(tmp_path):
     source = """
         import lib
@@ -150,6 +151,7 @@ def test_what_a_resume_would_refuse_is_named_once_steps_have_made_or_changed_it(
     assert "AttributeError" in second.stderr
 
 
+@pytest.mark.soak
 def test_objects_that_a_resume_accepts_are_not_named(tmp_path):
     source = """
         import lib
@@ -312,6 +314,7 @@ def test_a_bare_pointer_is_excused_by_itself_and_not_by_its_class():
     assert "c_void_p" not in remedy
 
 
+@pytest.mark.soak
 def test_a_later_loop_resumes_although_an_earlier_one_has_left_variables_behind(tmp_path):
     source = """
         class Model:

@@ -9,7 +9,7 @@ import pytest
 from tests.scripts import run, stopped_and_resumed, write
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(("examples", "options"), [(40, {}), (150, {"checkpoint": "saved"})])
 def test_odd_iterables_get_the_same_calls_and_give_the_same_items(tmp_path, examples, options):
     done = run(Path(__file__).parents[1] / "programs/odd_iterables.py", examples, ranks=None, cwd=tmp_path, **options)

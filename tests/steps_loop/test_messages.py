@@ -14,6 +14,7 @@ from tests.scripts import LIMIT_S, run, start, write
 WARNS = "import logging, taskgraph as tg; tg.Job('a', 1); {}; logging.getLogger('taskgraph.loop').warning('a text')"
 
 
+@pytest.mark.soak_except(1)
 @pytest.mark.parametrize(
     ("setup", "said"), [("pass", "taskgraph: a text\n"), ("logging.basicConfig()", "WARNING:taskgraph.loop:a text\n")]
 )
@@ -22,6 +23,7 @@ def test_a_warning_has_our_name_or_the_format_of_the_program(setup, said):
     assert subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stderr == said
 
 
+@pytest.mark.soak
 def test_a_refusal_of_all_ranks_is_printed_once(tmp_path):
     done = run(write(tmp_path, "for step in tg.steps(3, scratch=['nothing']): pass"), ranks=3)
     assert done.status == 1 and done.stderr.count("the program has no variable of this name") == 1, done
@@ -40,6 +42,7 @@ WITH_BARS = """
 IN_FILE = ["sh", "-c", 'exec "$@" 2>../log', "sh"]
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("within", [[], pytest.param(IN_FILE, marks=pytest.mark.soak)], ids=["pipe", "file"])
 def test_messages_name_nested_loops_and_stay_out_of_a_progress_bar(tmp_path, within):
     pytest.importorskip("tqdm")
@@ -57,6 +60,7 @@ def ask(*words):
     return subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S, check=True).stdout
 
 
+@pytest.mark.soak
 def test_a_job_is_seen_in_both_its_loops_and_during_its_relaunch_and_is_saved_and_stopped(tmp_path):
     source = """
         while os.path.exists("once.") and not os.path.exists("go"):
@@ -88,6 +92,7 @@ def test_a_job_is_seen_in_both_its_loops_and_during_its_relaunch_and_is_saved_an
     assert all(line.startswith("taskgraph: ") for line in after_relaunch.splitlines()), done
 
 
+@pytest.mark.soak
 def test_a_warning_of_the_first_run_in_a_process_has_our_name():
     command = [sys.executable, "-c", "import taskgraph as tg; tg.run(lambda comm: comm.allreduce(1), tasks=2)"]
     said = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stderr
@@ -107,6 +112,7 @@ WITH_A_LOG = """
 """
 
 
+@pytest.mark.soak
 def test_unprotected_state_is_logged_and_the_log_is_still_rolled_back(tmp_path):
     script, log = write(tmp_path, WITH_A_LOG), tmp_path / "job.log"
     failed = run(script, ranks=None, checkpoint="saved")

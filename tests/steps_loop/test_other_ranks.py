@@ -70,7 +70,7 @@ def heat(tmp_path_factory):
     return run(script, ranks=None, env={"PLAIN": ""}).stdout
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(("old", "new"), CHANGES)
 def test_slabs_with_ghost_cells_need_the_line_of_the_refusal_and_end_with_the_same_bits(tmp_path, heat, old, new):
     stopped(write(tmp_path, HEAT.replace("RULES", "None")), old)
@@ -99,6 +99,7 @@ BLOCKS = """
 """
 
 
+@pytest.mark.soak
 def test_only_the_initial_values_prove_a_split_and_a_rule_of_the_user_is_accepted_without(tmp_path):
     stopped(write(tmp_path, BLOCKS.replace("RULES", "True")), 4)
     refused = resumed(tmp_path / "script.py", 2, 1)
@@ -198,6 +199,7 @@ def test_an_added_rank_reads_no_array_that_others_send_it(tmp_path):
     assert int(nbytes) < 16_000_000  # half of u, with the modules that taskgraph imports
 
 
+@pytest.mark.soak
 def test_a_generator_with_a_large_state_goes_on(tmp_path):
     source = """
         from taskgraph import adapters
@@ -335,7 +337,7 @@ WRITES_FIRST = """
 """
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(("old", "new", "words"), [(2, 3, []), (2, 1, []), (2, 3, ["another case"])])
 def test_a_refusal_leaves_the_files_as_it_has_found_them(tmp_path, old, new, words):
     script = write(tmp_path, WRITES_FIRST.replace("RULES", "True"))
@@ -427,6 +429,7 @@ def test_a_refusal_beside_a_mapped_file_says_that_the_next_resume_puts_the_files
     assert (tmp_path / "mapped.0").read_bytes() == bytes(range(1, 9))
 
 
+@pytest.mark.soak
 def test_without_the_option_the_command_refuses_before_the_program_runs(tmp_path):
     script = write(tmp_path, '\n    say("imports")\n    for step in tg.steps(9):\n        stop_at(2, step)')
     stopped(script, None)

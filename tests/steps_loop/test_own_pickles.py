@@ -109,6 +109,7 @@ def test_the_arrays_of_a_library_are_named_by_the_first_snapshot_and_its_tables_
     assert gaps_in(done).keys() == {"lib._weights", "lib._sum"}, done
 
 
+@pytest.mark.soak
 def test_a_pickle_that_draws_from_a_counter_skips_no_number(tmp_path):
     source = """
         import lib
@@ -151,7 +152,7 @@ VERDICTS = pytest.mark.parametrize(
 )
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @VERDICTS
 def test_a_repeated_step_verifies_only_what_it_has_seen(tmp_path, source, said):
     done = run(script_in(tmp_path, SELDOM + source), ranks=1, env=ENV | {"KILL": ""})

@@ -94,6 +94,7 @@ def test_all_ranks_write_one_file_together_and_each_reads_it(tmp_path, options):
     assert "goes on at step 2" in done.stderr
 
 
+@pytest.mark.soak
 def test_keep_takes_the_view_that_a_property_returns(tmp_path):
     source = """
         import select
@@ -110,6 +111,7 @@ def test_keep_takes_the_view_that_a_property_returns(tmp_path):
     assert stopped_and_resumed(write(tmp_path, source))[1].stdout == "[10. 10. 10. 10.]\n"
 
 
+@pytest.mark.soak
 def test_a_checkpoint_from_before_an_adapter_resumes_without_what_is_scratch_now(tmp_path):
     source = """
         class Topology:

@@ -67,7 +67,7 @@ def script_in(folder, before, step, lines=()):
     return write(folder, "\n".join(["import select, zlib, solvers", *lines, before, loop]))
 
 
-@pytest.mark.soak_except(0, 2)
+@pytest.mark.soak_except(2)
 @pytest.mark.parametrize(("before", "step", "parts"), PROGRAMS.values(), ids=PROGRAMS)
 def test_one_launch_names_all_parts_and_each_of_its_lines_mends_the_program(tmp_path, before, step, parts):
     said = run(script_in(tmp_path / "refused", before, step), ranks=None, env=ENV).stderr
@@ -85,12 +85,14 @@ def test_one_launch_names_all_parts_and_each_of_its_lines_mends_the_program(tmp_
         assert "goes on at step 5" in second.stderr
 
 
+@pytest.mark.soak
 def test_the_timers_of_a_library_are_not_warned_of_and_a_value_of_the_program_is(tmp_path):
     script = script_in(tmp_path, "solver, pid = solvers.Solver(), os.getpid()", "solver.total += bool(pid)")
     _, second = stopped_and_resumed(script, env=ENV)
     assert re.search(r"the saved values take precedence: pid is \d+, not \d+\. To use", second.stderr), second
 
 
+@pytest.mark.soak
 def test_a_job_that_has_saved_no_step_speaks_of_no_survived_failure_and_no_complete_checkpoint(tmp_path):
     source = """
         for step in tg.steps(3):

@@ -68,7 +68,7 @@ def test_an_idempotent_command_starts_resumes_and_then_leaves_its_files_alone(tm
     assert times() == before
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(("ranks", "asks"), [(None, False), (None, True), (2, False)])
 def test_a_program_that_computes_its_options_ends_at_its_loop_and_gets_its_files_back(tmp_path, ranks, asks):
     options = "checkpoint=sys.argv[1], resume='idempotent'"
@@ -152,6 +152,7 @@ def test_a_task_of_an_array_says_how_to_continue_its_unfinished_sibling_and_a_ch
     assert chained.stdout == "total 10\n" and "goes on at step 6" in chained.stderr, chained
 
 
+@pytest.mark.soak
 def test_a_program_that_starts_afresh_after_a_finished_run_is_not_told_that_it_resumes(tmp_path):
     script = write(tmp_path, "say(tg.resuming())\nfor step in tg.steps(3): pass")
     assert [run(script, ranks=None, checkpoint="saved").stdout for _ in range(2)] == ["False\n", "False\n"]

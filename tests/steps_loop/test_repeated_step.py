@@ -39,6 +39,7 @@ def verdicts(done):
     return re.findall(r"taskgraph: (.*(?:was repeated|be compared|may be wrong|verified).*)", done.stderr)
 
 
+@pytest.mark.soak
 def test_a_step_with_all_its_state_gives_the_same_values(tmp_path):
     readable = MOMENTUM.replace("learn.Momentum())", "momentum := learn.Momentum()); del momentum.lock")
     done = run(with_library(tmp_path, SELDOM + readable), env=ENV)
@@ -46,6 +47,7 @@ def test_a_step_with_all_its_state_gives_the_same_values(tmp_path):
     assert done.stderr.splitlines()[-1].startswith("taskgraph: verified")
 
 
+@pytest.mark.soak
 def test_the_comparison_alone_names_lost_momentum_at_once_and_in_the_last_line(tmp_path):
     done = run(with_library(tmp_path, SELDOM + WITHOUT_CLOSURES + MOMENTUM), env=ENV, strict=1)
     at_once, summary, last = verdicts(done)
@@ -54,7 +56,7 @@ def test_the_comparison_alone_names_lost_momentum_at_once_and_in_the_last_line(t
     assert last.endswith("without the state of whatever has changed weights: the result may be wrong")
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("step", "said"),
     [

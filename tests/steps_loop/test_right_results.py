@@ -35,7 +35,7 @@ def adaptive(folder, items, before="pass"):
     return write(folder, ADAPTIVE.replace("ITEMS", items).replace("OPEN", before))
 
 
-@pytest.mark.soak_except(0, 1)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("items", "last"), [("solver.times(40)", "30.0"), ("enumerate(solver.times(40))", "(4, 30.0)"), ("solver", "30.0")]
 )
@@ -98,6 +98,7 @@ SWEEP = """
 """
 
 
+@pytest.mark.soak
 def test_another_case_of_a_sweep_is_refused_and_more_steps_are_not(tmp_path):
     script = write(tmp_path, SWEEP)
     _, other = stopped_and_resumed(script, env={"RATE": "1.00000"}, then={"RATE": "2"}, status=1)
@@ -168,7 +169,7 @@ def command(folder, *words):
     return subprocess.run(line, cwd=folder, capture_output=True, text=True, timeout=140)
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize("ranks", [None, 2])
 def test_checkpoints_of_every_so_many_steps_outlast_errors_and_one_can_go_back_to_any(tmp_path, ranks):
     source = """
@@ -204,7 +205,7 @@ HIDDEN = """
 """
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("flags", "use", "found"),
     [

@@ -64,7 +64,7 @@ INBOX = """
 ALL = f"{list(range(8))}\n"
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("items", "path"),
     [("files", "item"), ("tuple(files)", "item"), ("enumerate(files)", "item[1]"), ("len(files)", "files[item]")],

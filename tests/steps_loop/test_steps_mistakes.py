@@ -82,8 +82,8 @@ OF_PROGRAM = {
 }
 
 
+@pytest.mark.soak_except(0)
 @pytest.mark.essential(0)
-@pytest.mark.soak_except(0, 1, 5, 6)
 @pytest.mark.parametrize(("source", "text"), OF_RANKS.values(), ids=OF_RANKS)
 def test_ranks_that_disagree_end_the_job(tmp_path, source, text):
     done = run(write(tmp_path, source))
@@ -116,6 +116,7 @@ def test_a_rank_may_take_long_before_the_same_break(tmp_path):
     assert (done.status, done.stdout) == (0, "6\n"), done
 
 
+@pytest.mark.soak_except(1, 2, 3, 4, 5, 6)
 @pytest.mark.parametrize(("source", "texts"), OF_PROGRAM.values(), ids=OF_PROGRAM)
 def test_a_program_is_refused_before_its_first_step(tmp_path, source, texts):
     done = run(write(tmp_path, source), ranks=None)

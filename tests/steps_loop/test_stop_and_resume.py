@@ -51,6 +51,7 @@ def test_a_stopped_job_goes_on_with_as_many_ranks(tmp_path):
     assert done.stderr.count("the saved values take precedence: began is") == 1
 
 
+@pytest.mark.soak
 def test_an_edit_applies_and_a_finished_loop_gets_more_steps(tmp_path):
     stopped(write(tmp_path, STOPPABLE), ranks=None)
     edited = STOPPABLE.replace("rate, u = 1.0", "rate, u = 2.0")
@@ -74,6 +75,7 @@ def test_a_single_process_gives_up_a_step_that_outlasts_the_timeout(tmp_path):
     assert run(script, ranks=None, checkpoint="saved").stdout == "[10. 10. 10.]\n"
 
 
+@pytest.mark.soak
 def test_ranks_that_their_keeper_ends_at_a_stop_draw_no_complaint_of_the_launcher(tmp_path):
     with start(write(tmp_path, STOPPABLE), checkpoint="saved", stop_timeout_s=1, abort_grace_s=0.2) as job:
         job.wait_for_line("^waits", LIMIT_S)
@@ -94,6 +96,7 @@ def test_another_input_deck_is_refused(tmp_path):
     assert "deck has changed, and so rate begins as 5.0, not 1.0" in done.stderr
 
 
+@pytest.mark.soak
 def test_an_error_is_not_launched_again_and_leaves_a_checkpoint(tmp_path):
     source = """
         total = 0

@@ -17,6 +17,7 @@ SUMS = """
 """
 
 
+@pytest.mark.soak
 def test_a_script_without_functions_keeps_its_variables_files_and_calls(tmp_path):
     (tmp_path / "plain").mkdir(), (tmp_path / "protected").mkdir()
     for name in ("plain", "protected"):
@@ -69,6 +70,7 @@ def test_a_script_without_functions_keeps_its_variables_files_and_calls(tmp_path
     survives(tmp_path, source, "step 3", "step 7")
 
 
+@pytest.mark.soak
 def test_loops_follow_each_other_and_lie_within_each_other(tmp_path):
     source = """
         class Solver:
@@ -142,6 +144,7 @@ def test_it_survives_without_ulfm(tmp_path):
     survives(tmp_path, SUMS, "step 7", flags=["--no-ulfm"], faults="kill rank=0 step=7")
 
 
+@pytest.mark.soak
 def test_with_keep_only_these_objects_and_the_numbers_are_saved(tmp_path):
     source = """
         import socket
@@ -164,6 +167,7 @@ def test_with_keep_only_these_objects_and_the_numbers_are_saved(tmp_path):
     survives(tmp_path, source, "step 5")
 
 
+@pytest.mark.soak
 def test_the_saved_values_count_unless_they_are_scratch(tmp_path):
     source = """
         weights, pid, own = np.random.random(1 << 18), os.getpid(), os.getpid()

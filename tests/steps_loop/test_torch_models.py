@@ -21,6 +21,7 @@ SOURCE = """
 """
 
 
+@pytest.mark.soak
 @pytest.mark.torch
 def test_a_traced_module_and_parameters_in_another_order(tmp_path):
     pytest.importorskip("torch")
@@ -30,6 +31,7 @@ def test_a_traced_module_and_parameters_in_another_order(tmp_path):
     assert resumed.stdout == plain.stdout != ""
 
 
+@pytest.mark.soak
 @pytest.mark.torch
 def test_an_edit_of_a_traced_graph_is_refused(tmp_path):
     pytest.importorskip("torch")

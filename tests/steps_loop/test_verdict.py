@@ -48,6 +48,7 @@ PLANS = """
 """
 
 
+@pytest.mark.soak
 def test_an_opaque_object_is_named_at_once_at_the_stop_and_in_the_last_line_of_the_resume(tmp_path):
     first, second = stopped_and_resumed(write(tmp_path, OPAQUE.replace("BEFORE", "")))
     named = "taskgraph: NOT PROTECTED: solver is an object of class __main__.Solver with memory in compiled code"
@@ -56,6 +57,7 @@ def test_an_opaque_object_is_named_at_once_at_the_stop_and_in_the_last_line_of_t
     assert second.stderr.splitlines()[-1].endswith("resumed without the state of solver: the result may be wrong")
 
 
+@pytest.mark.soak
 def test_the_line_to_paste_mends_it(tmp_path):
     said = run(write(tmp_path, OPAQUE.replace("BEFORE", "")), ranks=None).stderr
     (line,) = re.findall(r"^ +(tg.register.*scratch=True\))$", said, re.MULTILINE)
@@ -198,6 +200,7 @@ def test_a_pickle_does_not_vouch_for_a_handle_or_for_a_view_into_its_object(tmp_
     assert "other is" not in done.stderr
 
 
+@pytest.mark.soak
 def test_a_plain_loop_around_the_loop_gets_one_warning(tmp_path):
     source = "for epoch in range(15):\n    for batch in tg.steps(1):\n        pass"
     assert run(write(tmp_path, source), ranks=None).stderr.count("use tg.steps for that one too") == 1
