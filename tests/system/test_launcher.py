@@ -159,6 +159,7 @@ def test_what_open_mpi_leaves_of_processes_without_a_launcher_is_removed_once_em
     assert {path.name for path in jobs.iterdir()} == {"77", "thesis"}
 
 
+@pytest.mark.soak
 def test_the_memory_of_a_process_without_launcher_is_removed_once_nothing_uses_it() -> None:
     code = "from mpi4py import MPI; from taskgraph.system.mpi_files import own_segments as o; print(*o({})); input()"
     with subprocess.Popen(

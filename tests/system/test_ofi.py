@@ -55,6 +55,7 @@ def test_an_mpi_whose_files_are_not_known_is_left_alone(tmp_path):
     assert variables == {}
 
 
+@pytest.mark.soak
 def test_a_rank_starts_without_it(mpirun):
     program = """
         import os

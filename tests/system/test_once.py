@@ -3,6 +3,8 @@
 import re
 from unittest.mock import Mock
 
+import pytest
+
 from taskgraph.errors import CoordinatorError
 from taskgraph.rank.warning_claims import WarningClaims
 
@@ -51,6 +53,7 @@ def tasks_named(text):
     return sorted(map(int, re.findall(r"NOT PROTECTED: self.steps of task (\d)", text)))
 
 
+@pytest.mark.soak
 def test_each_job_sends_a_warning_once_to_each_place(mpirun, tmp_path):
     done = mpirun.run(JOBS, ranks=3, cwd=tmp_path)
     assert done.status == 0, done
@@ -83,6 +86,7 @@ for step in tg.steps(4):
 """
 
 
+@pytest.mark.soak
 def test_hosts_agree_on_who_logs_a_warning(mpirun, tmp_path):
     env = {"TASKGRAPH_RANKS_PER_HOST": "1"}
     done = mpirun.run(ON_SEPARATE_HOSTS, ranks=3, cwd=tmp_path, env=env)
@@ -114,6 +118,7 @@ for step in tg.steps(2):
 """
 
 
+@pytest.mark.soak
 def test_a_rank_whose_standard_error_is_discarded_does_not_speak_for_the_others(mpirun, tmp_path):
     done = mpirun.run(SILENCED, ranks=2, cwd=tmp_path)
     assert (done.status, done.stderr.count("of both ranks")) == (0, 1), done
