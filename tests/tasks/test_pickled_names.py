@@ -31,6 +31,7 @@ def test_each_name_stands_for_one_object_that_has_no_other():
     assert reduce_ours(find("Comm").bcast) == (find, ("Comm.bcast",))
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("name", sorted({"tensor", "device", "bare table", "expression", "geometry"} & set(NAMES)))
 def test_what_an_adapter_saved_is_found_before_the_program_imports_its_library(name):
     code = f"from taskgraph.tasks.pickled_names import find; print(find({name!r}).__module__)"
@@ -63,6 +64,7 @@ def test_a_name_of_a_later_version_is_refused():
         find("teleporter")
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("program", ["variables", "messages"])
 def test_no_checkpoint_names_a_module_of_ours(tmp_path, program):
     assert samples.run(tmp_path, program, STOP_AT="5").result is None

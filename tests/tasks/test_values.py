@@ -125,6 +125,7 @@ def test_sizes_around_the_limit_of_an_eager_message_make_no_difference(ranks):
         assert_arrived(got, array)
 
 
+@pytest.mark.soak
 def test_sizes_around_the_limit_of_an_eager_message_make_no_difference_over_mpi(mpirun, tmp_path):
     many = around_the_eager_limit()
     (tmp_path / "recipes").write_bytes(pickle.dumps(many))
@@ -163,6 +164,7 @@ def test_every_other_object_keeps_its_type(ranks):
         assert objects.own(got)
 
 
+@pytest.mark.soak
 def test_every_other_object_keeps_its_type_over_mpi(mpirun):
     done = mpirun.run(PROGRAMS / "objects.py", ranks=2, env=MPI_ENV)
     assert done.stdout.splitlines() == [f"{len(objects.values())} objects carried, status 0"] * 2, done
@@ -262,6 +264,7 @@ def test_what_a_value_refers_to_is_let_go_when_its_processor_has_computed(ranks)
     assert not still_there
 
 
+@pytest.mark.soak
 def test_the_memory_of_a_small_value_takes_the_next_one_only_where_nobody_can_notice(mpirun):
     done = mpirun.run(PROGRAMS / "kept_values.py", ranks=2)
     assert done.stdout.splitlines() == ["all as they were put"]
