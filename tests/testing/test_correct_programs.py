@@ -40,6 +40,7 @@ def test_a_table_keyed_by_id_may_compute_its_values_again_but_not_count_again():
     assert compared({8: 5}) != compared({16: 5})
 
 
+@pytest.mark.soak
 def test_a_short_program_with_its_own_snapshot_file_and_a_cache_by_id_passes(tmp_path):
     source = """
     first, x = np.load("snapshot.npy") if os.path.exists("snapshot.npy") else (0, 1.0)

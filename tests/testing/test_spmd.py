@@ -81,6 +81,7 @@ def test_run_ends_the_job_at_its_timeout():
         spmd.run(HANG, ranks=2, timeout_s=1)
 
 
+@pytest.mark.soak
 def test_a_job_with_a_stopped_launcher_and_a_stopped_rank_is_ended():
     with spmd.start(HANG, ranks=2) as job:
         job.wait_for_line("rank 0 is there")
