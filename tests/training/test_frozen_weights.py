@@ -14,7 +14,7 @@ from tests.recipe_checks import files_of_torch
 PROGRAM = Path(__file__).parents[1] / "programs" / "frozen_trainer.py"
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak
 @pytest.mark.parametrize("epoch", [16, 1])
 def test_an_edit_through_data_survives_a_kill_and_a_small_checkpoint_exports_the_whole_model(mpirun, tmp_path, epoch):
     env = {**files_of_torch(tmp_path), "TASKGRAPH_FAULTS": f"kill rank=1 epoch={epoch}"}

@@ -44,6 +44,7 @@ print(kept, is_kept())
 """
 
 
+@pytest.mark.soak
 @pytest.mark.torch
 @pytest.mark.parametrize(
     ("arguments", "environ", "kept_in_steps"),

@@ -16,6 +16,7 @@ def test_the_weights_are_those_of_the_plain_loop(name, caplog):
     assert "taskgraph" not in caplog.text
 
 
+@pytest.mark.soak_except(7, 11, 12)
 @pytest.mark.parametrize("name", RECIPES)
 def test_a_stop_and_a_resume_change_no_bit(name, tmp_path, caplog):
     check_resume(RECIPES[name], tmp_path)
@@ -29,5 +30,6 @@ def test_a_kill_on_three_ranks_changes_no_bit(name, mpirun, tmp_path):
     check_kill(mpirun, recipes.__file__, RECIPES[name], tmp_path)
 
 
+@pytest.mark.soak
 def test_a_kill_before_the_first_snapshot_undoes_all_steps(mpirun, tmp_path):
     check_kill(mpirun, recipes.__file__, recipes.unfreezing_and_a_rate_by_hand, tmp_path, every=100)

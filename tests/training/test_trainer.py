@@ -131,6 +131,7 @@ def test_the_log_has_the_losses_by_samples_and_the_evaluations(tmp_path):
     assert evaluations["4"] == pytest.approx(loss_of(right.eval(), held).item())
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("shards", [True, False])
 def test_a_checkpoint_has_the_model_and_continues_to_the_same_bits(tmp_path, shards, caplog):
     right = trained(*prepared(torch.optim.AdamW), shard_optimizer=shards)[0].state_dict()
@@ -218,6 +219,7 @@ def test_a_wrong_argument_is_named(wrong, message):
         tg.Trainer(model, optimizer, **arguments).start()
 
 
+@pytest.mark.soak
 def test_the_example_has_the_same_bits_on_other_ranks_and_after_the_loss_of_a_host(mpirun, tmp_path):
     lost = {"TASKGRAPH_RANKS_PER_HOST": "1", "TASKGRAPH_FAULTS": "kill-host host=0 epoch=30"}
     weights = []
@@ -244,6 +246,7 @@ def test_trainers_in_a_row_leave_the_same_state_on_every_rank_also_after_a_kill(
     assert sorted(done.stdout.splitlines()) == ["diverged 1"] * 3 + [result] * 2 + ["step 10", "step 20"], done
 
 
+@pytest.mark.soak
 def test_ranks_with_different_data_or_another_loss_are_told(mpirun, tmp_path):
     env = files_of_torch(tmp_path)
     done = mpirun.run(IN_A_ROW, ranks=2, args=["unequal"], env=env, cwd=tmp_path, ulfm=True, timeout_s=240)

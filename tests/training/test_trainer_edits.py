@@ -227,6 +227,7 @@ def trial(folder, criterion, activation, steps):
     return model[0].weight.tolist()
 
 
+@pytest.mark.soak_except(2)
 @pytest.mark.parametrize("skips_finished", [False, True])
 @pytest.mark.parametrize("second", [(nn.L1Loss(), nn.Tanh), (nn.MSELoss(), nn.Sigmoid)])
 def test_a_longer_trial_with_another_loss_or_activation_starts_afresh(tmp_path, second, skips_finished):
@@ -318,6 +319,7 @@ def test_a_longer_trial_does_not_continue_a_skipped_one_and_says_what_differs(tm
     assert f"differs in its {part}." in caplog.text
 
 
+@pytest.mark.soak_except(3, 4, 5)
 @pytest.mark.parametrize(
     "schedule",
     [
