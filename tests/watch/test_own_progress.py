@@ -28,7 +28,7 @@ def test_the_line_has_the_count_and_the_speed_in_its_units(own, line):
     assert f"{own.unit}s/s" in stream.getvalue()
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_job_whose_count_stands_still_has_hung_although_its_epochs_go_on(tmp_path):
     with supervised([tmp_path / "launched"], ranks=2, program=PROGRAM, options=["--hang-timeout", "3s"]) as job:
         done = job.finish(LIMIT_S)
