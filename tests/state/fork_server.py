@@ -199,6 +199,7 @@ def run_script(
 def serve(libraries: Sequence[str]) -> None:
     for name in [*libraries, "numpy.random", "fsspec.implementations.local", "taskgraph.run_loop.api"]:
         importlib.import_module(name)
+    importlib.import_module("taskgraph.rank.alone")
     gc.freeze()  # or the first collection in each fork would copy most of its memory
     for line in sys.stdin:
         if pid := os.fork():

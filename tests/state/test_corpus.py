@@ -83,6 +83,7 @@ def resumed_run(servers, program, folder, boundaries, **options):
     return resumed.result
 
 
+@pytest.mark.soak_except(*range(0, len(PROGRAMS), 8))
 @EACH_PROGRAM
 def test_it_is_kept(servers, program, tmp_path):
     plain = whole_run(servers[0], program, tmp_path)

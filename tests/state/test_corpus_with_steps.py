@@ -27,6 +27,7 @@ ALONE = [path for path in PROGRAMS if not _PEERS.search(path.read_text(encoding=
 ALONE = [path for path in ALONE if path.stem not in _FOR_TASKS]
 
 
+@pytest.mark.soak_except(*range(4, len(ALONE), 12))
 @pytest.mark.parametrize("program", ALONE, ids=lambda path: f"{path.parent.name}/{path.stem}")
 def test_it_is_kept(servers, program, tmp_path):  # noqa: F811
     plain = servers[0].run(program, tmp_path, as_rank=0)
