@@ -31,7 +31,8 @@ class _DeferredMethod:
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         cls, name = self._cls, self._name
         subclass = type(cls.__name__, (cls,), {"__doc__": cls.__doc__})
-        method = vars(dataclass(**_NO_METHODS | {_OPTIONS[name]: True})(subclass))[name]
+        subclass = dataclass(**_NO_METHODS | {_OPTIONS[name]: True})(subclass)
+        method = vars(subclass)[name]  # without a reference to the class, a collection could empty its namespace
         setattr(cls, name, method)
         return method.__get__(instance, owner)
 

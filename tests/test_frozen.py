@@ -1,6 +1,7 @@
 """A class with `frozen` behaves like the data class that it stands for."""
 
 import dataclasses
+import gc
 import pickle
 from dataclasses import field
 
@@ -45,6 +46,20 @@ class Named:
 def test_the_first_and_the_second_use_give_what_a_data_class_gives(use):
     ours, standard = define(frozen), define(dataclasses.dataclass(frozen=True, slots=True))
     assert use(ours(1)) == use(ours(1)) == use(standard(1))
+
+
+def test_a_collection_in_another_thread_does_not_take_the_new_method_away(monkeypatch):
+    class Collecting:
+        def __init__(self, cls):
+            self.namespace = vars(cls)
+
+        def __getitem__(self, name):
+            gc.collect()
+            return self.namespace[name]
+
+    span = define(frozen)
+    monkeypatch.setattr("taskgraph.frozen.vars", Collecting, raising=False)
+    assert span(1).stop == 9
 
 
 def test_keywords_own_methods_and_pickles_work():
