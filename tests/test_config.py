@@ -136,6 +136,7 @@ def test_variables_of_others_are_left_alone():
     assert Config.from_env({"TASKGRAPHER": "1", "PATH": "/bin", "taskgraph_backups": "1"}, **NEEDED).backups == 0
 
 
+@pytest.mark.slow
 @given(st.from_regex(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}", fullmatch=True))
 def test_a_plain_name_is_taken(name):
     assert config(name=name).name == name

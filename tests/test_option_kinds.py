@@ -55,6 +55,7 @@ def companions(option):
     return {"etcd": "localhost:2", "etcd_user": "me", password: tg.__file__, **TLS} if "etcd_" in option else {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ProgramKind)
 @pytest.mark.parametrize("option", KEYWORDS)
 def test_a_keyword_changes_the_job_or_is_named(option, kind, caplog):
@@ -78,6 +79,7 @@ def test_code_that_a_kind_runs_reads_each_of_its_options(kind):
     assert {option for option in VALUES if kind in KINDS[option]} - read - read_by_config == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("option", "kind"), [case for case in LACKING if case[0] in VALUES])
 def test_a_variable_for_another_kind_is_ignored_in_silence(option, kind, caplog, monkeypatch):
     without = configured(kind)

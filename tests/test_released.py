@@ -14,7 +14,7 @@ from tests.released import samples
 from tests.released.interface import interface
 
 SAMPLES = sorted((path.parent.name, path.stem) for path in samples.HERE.glob("*/*.json") if path.stem != "sharded")
-ESSENTIAL = [("fa7803d", "graph"), ("fa7803d", "outputs"), ("fa7803d", "variables")]
+ESSENTIAL = [("fa7803d", "graph"), ("fa7803d", "variables")]
 OTHER_DEFAULTS = {"option protect_every = 1": "option protect_every = None"}
 """Defaults that have changed without changing the result of any program."""
 GRAPHS = [release for release, program in SAMPLES if program == "graph"]
@@ -68,6 +68,7 @@ def test_checkpoints_of_this_version_follow_those_of_format_1_and_replace_them(t
     assert not old & set(tmp_path.glob("checkpoints/graph/*"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", GRAPHS)
 def test_other_programs_and_the_commands_read_it(tmp_path, release):
     samples.unpack(release, "graph", tmp_path)
@@ -86,6 +87,7 @@ def test_other_programs_and_the_commands_read_it(tmp_path, release):
         assert (done.exit_code, said in done.output) == (0, True), done.output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", sorted(samples.HERE.glob("*/interface.txt")), ids=lambda path: path.parent.name)
 def test_every_name_argument_option_and_flag_of_a_release_is_there(path):
     assert not {OTHER_DEFAULTS.get(line, line) for line in path.read_text().splitlines()} - set(interface())

@@ -83,6 +83,7 @@ def test_no_bytes_that_begin_like_a_file_do_anything_but_be_refused(data):
             read(start + data)
 
 
+@pytest.mark.slow
 @given(
     st.recursive(
         st.none() | st.integers() | st.text(max_size=5),

@@ -61,6 +61,7 @@ def of_format_99(file: Path) -> None:
     file.write_bytes(body + b"\n" + hashlib.blake2b(body, digest_size=16).hexdigest().encode() + b"\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "attempts"), [("manifest", [0, 1]), ("task-1", [0, 1]), ("task-1", [1]), ("live.", [0])], ids=str
 )
@@ -94,6 +95,7 @@ def test_nobody_waits_for_a_permission(tmp_path, break_reads, caplog):
     assert "trying again" not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "harm", "error"),
     [
@@ -160,6 +162,7 @@ def size(comm):
     return comm.size
 
 
+@pytest.mark.slow
 def test_a_loop_program_takes_its_number_of_tasks_from_a_store_that_fails_at_first(tmp_path, break_reads):
     options = {"name": "size", "checkpoint": tmp_path, "progress": "off"}
     assert tg.run(size, tasks=3, **options) == 3

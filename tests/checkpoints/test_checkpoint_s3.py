@@ -69,6 +69,7 @@ def test_a_job_outlasts_a_slow_and_busy_store_and_goes_on_from_its_newest_checkp
     assert right == RESULTS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", ["task-1", "manifest"])
 def test_a_store_that_stays_busy_ends_the_job_and_keeps_its_checkpoints(s3, url, file):
     fail_in(url, 14)

@@ -95,6 +95,7 @@ def test_each_task_writes_a_share_of_the_same_model(store, tmp_path):
     assert not list(tmp_path.glob("job/*/digests-*"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "hosts",
     [
@@ -131,6 +132,7 @@ def test_files_that_are_written_once_more_are_the_same(store, tmp_path):
     assert first.sizes == again.sizes
 
 
+@pytest.mark.slow
 def test_a_later_checkpoint_finds_shares_through_its_base(store):
     write(store, states())
     later = states()

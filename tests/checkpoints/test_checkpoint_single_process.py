@@ -216,6 +216,7 @@ def test_a_job_that_is_to_end_before_the_checkpoint_is_refused(tmp_path):
 # ---- the end ----
 
 
+@pytest.mark.slow
 def test_a_job_that_has_finished_goes_on_where_it_is_to_have_more_epochs(url, right, capfd):
     assert job(url, epochs=10).start() == 0
     assert job(url).start() == 0

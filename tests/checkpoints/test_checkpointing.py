@@ -89,7 +89,6 @@ def killed_in(job: Job, epoch: int, **options) -> None:
     running.finish(LIMIT_S)
 
 
-@pytest.mark.essential
 def test_a_job_that_was_killed_goes_on_from_the_newest_complete_checkpoint_on_any_number_of_ranks(job):
     killed_in(job, 17)
     newest = max(job.complete())

@@ -164,7 +164,7 @@ def finish(forked, script, directory, gain, interruptions=(), edited_after=None)
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.soak_except(0)
-@pytest.mark.parametrize("examples", [20, 300])
+@pytest.mark.parametrize("examples", [10, 300])
 def test_the_same_command_again_finishes_the_whole_script(forked, examples):
     @settings(max_examples=examples)
     @given(SCRIPTS, INTERRUPTIONS, st.sampled_from([None, None, 0, 1]))

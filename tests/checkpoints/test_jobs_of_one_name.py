@@ -61,6 +61,7 @@ def test_a_sweep_that_skips_its_finished_trials_gives_each_its_own_state(program
     assert sorted(path.name for path in tmp_path.iterdir() if path.name[0] != ".") == ["fit", "fit.job2", "fit.job3"]
 
 
+@pytest.mark.slow
 def test_a_trial_that_has_finished_does_not_take_the_unfinished_checkpoint_at_its_position(program):
     program(1, 2, stop=2)
     assert program(3, 2) == [(0, 30), (5, 20)]
@@ -80,6 +81,7 @@ def test_after_an_edit_the_job_takes_the_checkpoint_at_its_position_and_names_wh
     assert caplog.text.count(f"task 1 {DIFFERS}: self.rate. ") == 1
 
 
+@pytest.mark.slow
 def test_a_longer_job_goes_on_from_the_one_that_began_alike_and_from_no_other(program, caplog):
     assert program(1, 2, 2, 3, epochs=(10, 10, 20, 30)) == [(0, 10), (0, 20), (10, 40), (0, 90)]
     assert caplog.text.count("job 'fit.job3' starts from the beginning") == 1
@@ -150,6 +152,7 @@ def folds(tmp_path):
     return run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "difference",
     [{"data": lambda fold: [0] * 20_000 + [fold]}, {"data": lambda fold: np.eye(1, 3 << 20, fold)}, {"neighbor": int}],
@@ -169,6 +172,7 @@ def test_a_strict_job_resumes_from_its_only_checkpoint_and_names_a_changed_file(
     assert all(name in caplog.text for name in (DIFFERS, "self.data", "its linkages", f"the file {rows}"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [0, 1])
 def test_checkpoints_with_older_digests_are_still_told_apart(program, monkeypatch, caplog, version):
     with monkeypatch.context() as patch:

@@ -59,7 +59,6 @@ LOST = {
 }
 
 
-@pytest.mark.essential
 @pytest.mark.soak_except(0)
 @pytest.mark.parametrize("library", LOST)
 def test_state_that_hides_in_a_library_is_named(tmp_path, library):

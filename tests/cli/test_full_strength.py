@@ -56,7 +56,6 @@ def end_after_relaunch(job, tmp_path):
     (tmp_path / "enough").touch()
 
 
-@pytest.mark.essential
 def test_a_lost_rank_is_replaced_while_the_job_computes_and_no_step_is_lost_by_that(tmp_path):
     with supervised([], ranks=2, program=driver(tmp_path)) as job:
         kill_and_wait(job, REPLACES)

@@ -36,6 +36,7 @@ def stored(directory, record=None, **changes):
     return directory
 
 
+@pytest.mark.slow
 def test_4096_ranks_fit_on_a_screen_with_the_slow_host_and_rank_first(tmp_path):
     record = simulated_record(4096, slow=[7, *range(128, 192)], failures=2)
     lines = command("top", stored(tmp_path, record)).stdout.splitlines()

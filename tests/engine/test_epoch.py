@@ -125,6 +125,7 @@ def tree_of_sums(ranks: int, num_tasks: int = 15, epochs: int = 11) -> list[int]
     return seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ranks", [1, 2, 3, 8, 15, 20])
 def test_fewer_as_many_and_more_ranks_than_tasks_give_the_same(ranks):
     assert tree_of_sums(ranks) == [105 * epoch for epoch in range(11)]

@@ -48,7 +48,6 @@ def test_a_job_runs_through_an_outage_of_the_users_etcd_and_ends_well_in_it(mpir
     assert_right(done, 30)
 
 
-@pytest.mark.essential
 def test_a_failure_in_an_outage_is_handled_when_etcd_is_back(mpirun, users):
     job = start(mpirun, users, 30, 0.05, "1:10:signal=9")
     job.wait_for_line("epoch 5$", LIMIT_S)

@@ -175,6 +175,7 @@ def hide_scripts(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(directory), *sys.path]))
 
 
+@pytest.mark.slow
 def test_keepers_that_end_at_the_same_time_remove_the_data_together(tmp_path: Path) -> None:
     data = tmp_path / "job-01234567-etcd"
     with ThreadPoolExecutor(4) as pool:

@@ -155,7 +155,6 @@ sys.exit(status)
 """
 
 
-@pytest.mark.essential
 def test_a_task_that_always_crashes_in_an_epoch_ends_the_job_with_its_name(mpirun):
     done = mpirun.run(SEGFAULTS, ranks=6, ulfm=True, timeout_s=90)
     lines = [line for line in done.stderr.splitlines() if "in a row" in line]

@@ -171,6 +171,7 @@ class TestLostAnswers:
         assert outcome == [False]
         assert direct.read() == {"run": b"run", "status": b"theirs"}
 
+    @pytest.mark.slow
     def test_a_silent_connection_is_left_for_another_endpoint(self, proxy: Proxy, etcd, direct, connect_to_etcd):
         both = EtcdAccess(endpoints=(proxy.endpoint, etcd.endpoint), timeout_s=LIMIT_S)
         coordinator = connect_to_etcd("run", both)

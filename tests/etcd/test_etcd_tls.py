@@ -74,6 +74,7 @@ def test_a_client_without_a_certificate_is_refused(server: EtcdServer, missing: 
             coordinator.claim("run")
 
 
+@pytest.mark.slow
 def test_a_client_takes_no_other_for_the_runs_own(server: EtcdServer, tmp_path: Path):
     foreign = Authority(tmp_path, "foreign")
     access = replace(server.access(), ca=foreign.cert.read_text(), timeout_s=2.0)

@@ -149,6 +149,7 @@ CARRIED = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("first", "step"), CARRIED)
 def test_a_carried_value_of_any_type_is_named_once(findings, first, step):
     assert findings(first, step) == ["self.x of task 0"]

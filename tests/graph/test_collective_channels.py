@@ -49,6 +49,7 @@ def noise(task, size=5000):
     return np.random.default_rng(task).normal(size=size) * 10.0**task
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ranks", [1, 2, 3, 7, 9])
 @pytest.mark.parametrize("copy", [True, False])
 def test_a_sum_has_the_bits_of_one_tree_on_any_number_of_ranks(ranks, copy):
@@ -60,6 +61,7 @@ def test_a_sum_has_the_bits_of_one_tree_on_any_number_of_ranks(ranks, copy):
     assert all(value.tobytes() == noise(task).tobytes() and value.flags.writeable for task, value in enumerate(values))
 
 
+@pytest.mark.slow
 @on_any_ranks
 @pytest.mark.parametrize("root", [0, 3, 6])
 @pytest.mark.parametrize("among", [None, [5, 1, 3, 4]])
@@ -75,6 +77,7 @@ def test_those_with_a_root_reach_their_receivers_and_no_others(ranks, root, amon
     assert spread == {task: {root} for task in group}
 
 
+@pytest.mark.slow
 @on_any_ranks
 def test_groups_may_share_a_tag_and_tags_may_change(ranks):
     got = {}
@@ -91,6 +94,7 @@ def test_groups_may_share_a_tag_and_tags_may_change(ranks):
     assert got == {own: [299 + other for other in range(own % 2, 6, 2)] for own in range(6)}
 
 
+@pytest.mark.slow
 @on_any_ranks
 @pytest.mark.parametrize(
     ("op", "ufunc"), [("sum", np.add), ("MAX", np.maximum), (min, np.minimum), (np.maximum, np.maximum)]
@@ -132,6 +136,7 @@ def test_a_function_of_the_user_gets_values_in_order_and_may_change_them(ranks):
     assert values == [[task] for task in range(TASKS)]
 
 
+@pytest.mark.slow
 @on_any_ranks
 @pytest.mark.parametrize("kind", ["broadcast", "allreduce"])
 def test_each_task_owns_its_result_unless_it_asks_for_the_shared_one(ranks, kind):
@@ -196,6 +201,7 @@ def waits_first(ctx, epoch):
     ctx.compose(put(1), outs=ctx.allreduce("x"))
 
 
+@pytest.mark.slow
 @on_any_ranks
 @pytest.mark.parametrize(
     ("third", "message"),

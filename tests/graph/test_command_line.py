@@ -33,6 +33,7 @@ def test_another_command_line_is_warned_of(start, caplog):
     assert "the command line is '--rate 1' and was '--rate 100'" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "now", "is_warned_of"),
     [

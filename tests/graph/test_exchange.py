@@ -18,6 +18,7 @@ items = st.sampled_from([None, 1.5, "text", [1, [2]], np.arange(3), np.arange(50
 letters = st.lists(st.dictionaries(st.integers(0, TASKS - 1), items, max_size=4), min_size=TASKS, max_size=TASKS)
 
 
+@pytest.mark.slow
 @settings(max_examples=10)
 @given(places, st.lists(letters, min_size=2, max_size=2), st.booleans())
 def test_each_task_gets_the_values_for_it_sorted_by_sender(place, epochs, copy):

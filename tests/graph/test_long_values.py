@@ -76,6 +76,7 @@ places = st.lists(st.integers(0, 4), min_size=7, max_size=7).filter(lambda ranks
 epochs = st.lists(st.sampled_from(list(VALUES)), min_size=3, max_size=3)
 
 
+@pytest.mark.slow
 @settings(max_examples=20)
 @given(places, epochs, st.sampled_from(["sum", "max", min]), st.none() | st.integers(0, 6), st.booleans())
 def test_a_reduction_has_the_bits_of_one_process_whatever_the_tasks_put(place, names, op, root, copy):
@@ -91,6 +92,7 @@ def test_a_reduction_has_the_bits_of_one_process_whatever_the_tasks_put(place, n
 ITEMS = [noise, model, str, lambda task: noise(task, 9000 * task)[::2], lambda task: bytes(100_001 * task), float]
 
 
+@pytest.mark.slow
 @settings(max_examples=8)
 @given(places, st.lists(st.sampled_from(ITEMS), min_size=7, max_size=7), st.integers(0, 6), st.booleans())
 def test_values_of_any_kind_and_length_are_gathered_and_broadcast(place, makers, root, copy):
@@ -101,6 +103,7 @@ def test_values_of_any_kind_and_length_are_gathered_and_broadcast(place, makers,
         assert [exactly(got[task]) for task in range(1, 7)] == [exactly(values[root])] * 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", [None, [0, 1, 0, 1, 0], [0, 1, 2, 3, 1]])
 @pytest.mark.parametrize("op", ["sum", lambda left, right: left + right])
 def test_a_reduce_scatter_gives_each_task_its_item_of_the_allreduce(place, op):
@@ -118,6 +121,7 @@ def test_a_reduce_scatter_gives_each_task_its_item_of_the_allreduce(place, op):
         assert [exactly(got[task]) for task in range(5)] == [exactly(item) for item in right[0]]
 
 
+@pytest.mark.slow
 def test_lists_of_tensors_are_summed_in_pieces_with_the_bits_of_pytorch(sent):
     torch = pytest.importorskip("torch")
 

@@ -67,6 +67,7 @@ def test_a_cycle_ends_the_job_and_is_named(ranks, tasks):
         run(*tasks, ranks=ranks)
 
 
+@pytest.mark.slow
 @on_any_ranks
 def test_a_large_graph_that_does_not_match_is_named_too(ranks):
     """What is declared is longer than any message that travels in one piece."""
@@ -129,6 +130,7 @@ def test_the_builder_has_to_return_tasks(ranks):
         tg.testing.run(job, ranks=ranks)
 
 
+@pytest.mark.slow
 @on_any_ranks
 @pytest.mark.parametrize("epoch", [0, 3])
 def test_a_wrong_graph_of_many_tasks_is_named_and_not_committed_though_some_of_them_have_run(ranks, epoch):

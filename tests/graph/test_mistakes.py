@@ -49,6 +49,7 @@ def lines_of_ours(stderr: str) -> list[str]:
     return [line for line in stderr.splitlines() if line.startswith("taskgraph: ") and not line.startswith(warnings)]
 
 
+@pytest.mark.slow
 @pytest.mark.soak_except(0)
 @pytest.mark.parametrize("mistake", NAMED)
 def test_a_mistake_is_named_once_and_ends_the_job(mistake):
@@ -58,6 +59,7 @@ def test_a_mistake_is_named_once_and_ends_the_job(mistake):
     assert re.fullmatch(f"taskgraph: {NAMED[mistake]}.*", line), line
 
 
+@pytest.mark.slow
 def test_the_traceback_of_user_code_is_shown_once_and_without_frames_of_the_framework():
     done = ended("all raise")
     assert done.stderr.count("Traceback (most recent call last)") == 1
@@ -210,7 +212,6 @@ def test_an_interrupt_from_the_terminal_ends_a_job_without_many_words(mpirun):
     assert len(lines_of_ours(done.stderr)) <= 1
 
 
-@pytest.mark.essential
 def test_a_killed_mpirun_leaves_no_rank_no_etcd_and_no_file(mpirun):
     job = mpirun.start(PROGRAM, ranks=3, args=["stays in C code"])
     job.wait_for_line("in C")

@@ -30,6 +30,7 @@ def test_a_pipeline_fills_at_once_and_each_task_keeps_its_order():
     assert all([k for task, k in ran if task == own] == list(range(16)) for own in range(8))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("changes_at", "transfers"), [((), 2), ((400,), 2), (range(300, 600), 300)])
 def test_an_array_for_many_tasks_of_a_rank_crosses_once_unless_it_changes(monkeypatch, changes_at, transfers):
     readers, arrays, got, send = range(300, 600), [], tg.scratch({}), LoopbackPort.send

@@ -29,6 +29,7 @@ def reduced(values, op="sum", ranks=1):
     return got[-1]
 
 
+@pytest.mark.slow
 @on_any_ranks
 @pytest.mark.parametrize("length", [3, 200_000])
 @pytest.mark.parametrize("present", [(0, 2, 4), (1,), (3, 4), ()])
@@ -112,6 +113,7 @@ def test_arrays_of_jax_are_combined_and_a_number_stands_in():
     arrays_are_combined(pytest.importorskip("jax.numpy").array)
 
 
+@pytest.mark.slow
 def test_tensors_are_combined_and_a_number_stands_in():
     arrays_are_combined(pytest.importorskip("torch").tensor)
 

@@ -77,6 +77,7 @@ def test_the_result_is_that_of_own_copies_on_any_placement(tasks, delay, descend
     assert found == learned(colors, delay, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("descend", [in_place, replacing])
 def test_it_survives_a_restore_and_a_resume(descend, tmp_path, caplog):
     right = learned([0, 1, 0], 1, None)
@@ -162,6 +163,7 @@ def cycle_without_inputs(task, ctx):
         ctx.compose(put(1), outs=ctx.outbound(1, "late"))
 
 
+@pytest.mark.slow
 @on_any_ranks
 @pytest.mark.parametrize(
     ("compose", "message"),

@@ -195,6 +195,7 @@ class Story:
 sizes = st.tuples(st.integers(1, 9), st.integers(1, 12))
 
 
+@pytest.mark.slow
 @given(
     st.integers(0, 2**32),
     sizes,
@@ -221,6 +222,7 @@ def test_the_orders_are_those_of_a_member_that_is_asked_for_every_one(seed, size
         assert story.run(ends_at=epochs - 1 if by_request else -1, odd=odd) == epochs
 
 
+@pytest.mark.slow
 @given(
     st.integers(0, 2**32),
     sizes,
@@ -271,6 +273,7 @@ def test_the_fast_path_is_used_most_of_the_time_where_copies_go_to_other_hosts(e
     assert story.on_fast_path > 60
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("every", [1, 3, None])
 def test_it_names_the_base_that_backups_have_whoever_has_copied_that(every):
     for seed in range(10):

@@ -44,11 +44,13 @@ def received(count: int, size: int) -> list[np.ndarray]:
     return got
 
 
+@pytest.mark.slow
 def test_more_arrays_may_be_kept_than_the_pool_has_room_for():
     kept = received(1100, 65_536)
     assert all((array == n % 256).all() for n, array in enumerate(kept))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [65_536, 100_000, 3_000_000])
 @pytest.mark.parametrize("factor", [0.5, 3])
 def test_a_received_array_may_be_resized(size, factor):

@@ -111,6 +111,7 @@ class Story:
         return self.context.compose(processor, ins, outs)
 
 
+@pytest.mark.slow
 @settings(max_examples=400)
 @given(st.tuples(CALLS, CALLS, CALLS), st.lists(st.integers(0, 2), min_size=1, max_size=8), st.booleans())
 def test_it_answers_as_the_one_in_python(graphs, epochs, varies):

@@ -81,7 +81,6 @@ def test_a_file_that_has_come_and_gone_within_a_step_is_not_named(tmp_path):
     assert re.search(r"undid the later changes to log\b", resumed(failed_in_step_5(tmp_path, body)).stderr)
 
 
-@pytest.mark.essential
 def test_only_files_go_back_that_the_job_has_made_and_its_loops_have_changed(tmp_path):
     (work := tmp_path / "work").mkdir(), (tmp_path / "elsewhere").mkdir(), (work / "inbox").mkdir()
     for name in ("sweep.csv", "held.csv", "named.csv", "emptied.csv", *(f"inbox/{step}" for step in range(8))):

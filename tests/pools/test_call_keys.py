@@ -103,6 +103,7 @@ def test_so_does_an_environment_variable_that_a_global_names(key_of, monkeypatch
     assert key_of(script) != before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["sys.argv[1:]", "os.environ['POOL_CASE']"])
 def test_a_module_counts_as_edited_if_it_would_read_another_value(monkeypatch, tmp_path, source):
     (path := tmp_path / "pool_options.py").write_text(f"import os, sys\nCASE = {source}\n")

@@ -85,6 +85,7 @@ def test_a_map_with_a_buffer_reads_only_so_far_ahead():
         tg.pool(lambda pool: pool.map(abs, [], buffersize=0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 10_000])
 def test_a_generator_for_joblib_may_refill_one_array(size):
     def calls(array):

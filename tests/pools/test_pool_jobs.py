@@ -300,12 +300,14 @@ def test_a_wrong_argument_is_named(option):
         tg.pool(print, **{option: -1})
 
 
+@pytest.mark.slow
 def test_a_call_can_hold_the_pool_but_not_use_it():
     assert tg.pool(lambda pool: pool.submit(callable, pool.map).result())
     with pytest.raises(tg.UsageError, match="only main can use the pool"):
         tg.pool(lambda pool: pool.submit(pool.map, abs, [1]).result())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [4, 10_000])
 def test_a_write_to_a_mapped_file_of_another_host_fails_instead_of_getting_lost(tmp_path, monkeypatch, size):
     monkeypatch.setattr("taskgraph.pools.memmaps._this_host", object)

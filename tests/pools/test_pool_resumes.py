@@ -158,6 +158,7 @@ def main(pool):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new", "words"),
     [
@@ -192,6 +193,7 @@ def test_two_versions_of_a_module_are_noticed_and_never_match_again():
     assert known == {"physics": sources.UNKNOWN}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("head", ["import physics\n", ""])
 def test_an_upgraded_package_invalidates_the_records(run, tmp_path, monkeypatch, head):
     write_module("site-packages/physics/__init__.py", "")
@@ -204,6 +206,7 @@ def test_an_upgraded_package_invalidates_the_records(run, tmp_path, monkeypatch,
     assert again.computed == "a" and "physics has version 1.1 and had 1.0" in again.said
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("use", "computed"), [("exists", ""), ("touch", "a"), ("as_posix", "a")])
 def test_another_scratch_directory_matters_only_if_results_were_left_in_it(run, tmp_path, monkeypatch, use, computed):
     for job in "first", "second":

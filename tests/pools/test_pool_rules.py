@@ -55,6 +55,7 @@ def test_both_ends_of_a_connection_evict_the_same_blobs(calls):
         assert receiver.fill(sender.strip(call)) == call
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("large", [np.ones(50_000), {"x": np.ones(50_000)}, list(map(str, range(20_000)))], ids=type)
 def test_a_large_argument_travels_once_even_for_several_maps(large):
     sender, receiver = BlobCache(), BlobCache()

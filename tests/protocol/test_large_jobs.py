@@ -68,6 +68,7 @@ def test_sidecars_far_back_in_line_do_not_report_a_host_before_the_first_report_
     assert action.delay_s >= crowds.spread_s(ranks)
 
 
+@pytest.mark.slow
 def test_the_decision_and_the_tombstone_of_a_large_job_are_small():
     decision = first(16_000, 128)
     assert len(decision.encode()) < 2000

@@ -207,6 +207,7 @@ def play(scenario):
         tally = StepsVote.from_numbers([float(max(numbers)) for numbers in zip(*votes, strict=True)])
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(scenarios)
 def test_all_ranks_meet_at_the_same_steps_and_commit_only_what_may_be_restored(scenario):
@@ -239,6 +240,7 @@ def test_short_steps_meet_rarely():
     assert len(rank.meetings) < 30
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mutation", "symptom"),
     [

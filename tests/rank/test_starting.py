@@ -124,7 +124,6 @@ def test_a_rank_in_the_start_of_mpi_dies_with_its_launcher_and_the_next_job_remo
     assert job.finish().status == -signal.SIGKILL  # fails where anything is left
 
 
-@pytest.mark.essential
 @pytest.mark.soak_except(0)
 @pytest.mark.parametrize("step", ["run_rank", "prepare_host", "find_etcd", "find_resume_point", "begin"])
 def test_a_rank_that_is_lost_while_the_job_starts_is_named_once_and_the_others_end(mpirun, step):

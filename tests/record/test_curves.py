@@ -43,6 +43,7 @@ def test_the_value_of_the_furthest_rank_is_shown():
     assert newest_as_text([curve([7], 0.5), curve([6], 0)]) == "loss 7.5"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", ["nan", "-inf", "1e+308", "1e-300"])
 def test_a_run_that_diverges_has_a_record_and_a_report(value):
     record = replace(simulated_record(1), curves=(curve([0], float(value)),))

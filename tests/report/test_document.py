@@ -44,6 +44,7 @@ def page():
     return Page(simulated_record(4, slow=[2], **options))
 
 
+@pytest.mark.slow
 def test_the_page_names_a_rank_that_is_30_percent_slower(page):
     assert re.search(
         r"Rank 2 on host node001 keeps the others waiting: it computes (29|30|31) % longer", page["header"]
@@ -73,6 +74,7 @@ def test_the_page_refers_to_nothing_outside_of_it(page):
     assert "script" not in page.tags
 
 
+@pytest.mark.slow
 def test_names_stay_text():
     page = Page(record_with_names())
     assert not page.tags & {"b", "img", "script"}

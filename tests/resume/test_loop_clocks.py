@@ -41,6 +41,7 @@ def adds_up_its_steps(comm, folder):
     return spent, fixed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "names"),
     [

@@ -83,6 +83,7 @@ def assert_went_on(found, steps=6):
     assert (found["total"], list(found["w"])) == (steps * (steps - 1), [steps] * 3)
 
 
+@pytest.mark.slow
 def test_a_comment_changes_nothing_and_not_the_numbers_drawn_without_a_seed(run, tmp_path, caplog):
     found = run(("def work", "# a note\n\ndef work"))
     assert_went_on(found)
@@ -90,6 +91,7 @@ def test_a_comment_changes_nothing_and_not_the_numbers_drawn_without_a_seed(run,
     assert "has changed" not in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("edit", "name", "value", "said"),
     [
@@ -111,6 +113,7 @@ def test_an_edit_applies_unless_the_loop_has_changed_the_value_and_is_listed_onc
     assert caplog.text.count(said) == 1
 
 
+@pytest.mark.slow
 def test_a_new_counter_a_new_name_of_an_object_and_a_renamed_class_go_on(run):
     found = run(
         ("    rate = 1\n", "    rate, count, options = 1, 0, model.options\n"),
@@ -121,6 +124,7 @@ def test_a_new_counter_a_new_name_of_an_object_and_a_renamed_class_go_on(run):
     assert found["options"] == {"lr": 0.5, "count": 3}
 
 
+@pytest.mark.slow
 def test_what_is_gone_is_dropped(run, caplog):
     found = run(('        self.options = {"lr": 0.5}\n', ""), ('model.options["lr"]', "None"))
     assert_went_on(found)
@@ -153,6 +157,7 @@ def test_an_edit_that_would_lose_the_work_is_refused_and_the_checkpoint_stays(ru
     assert_went_on(run())
 
 
+@pytest.mark.slow
 def test_another_input_deck_is_refused_by_name_unless_the_user_means_it(run):
     other = DECK.replace("0.1", "0.2")
     said = r"deck.json has changed, and so deck\['nu'\] begins as 0.2, not 0.1. Give .* name=, .* resume='changed'"
@@ -163,10 +168,12 @@ def test_another_input_deck_is_refused_by_name_unless_the_user_means_it(run):
     assert found["nu"] == [0.2, 0.2]
 
 
+@pytest.mark.slow
 def test_a_deck_may_ask_for_more_steps(run):
     assert_went_on(run(deck=DECK.replace("6", "9")), 9)
 
 
+@pytest.mark.slow
 def test_a_finished_loop_goes_on_with_more_steps_only_if_that_is_required(run, capfd):
     assert_went_on(run())
     capfd.readouterr()

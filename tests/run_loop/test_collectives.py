@@ -151,6 +151,7 @@ def broadcast(member, root):
     return memory.min(), memory.max()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [3, 4, 8, 13])
 def test_pieces_reach_their_places_and_are_combined_in_the_order_of_the_tree_wherever_the_tasks_run(size):
     draw = random.Random(size)

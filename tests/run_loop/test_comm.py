@@ -130,6 +130,7 @@ def halos(comm):
     return comm.allreduce(int((mine == padded[top : top + rows + 2, left : left + columns + 2]).all()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tasks", [2, 4, 8])
 def test_halo_fills_the_border_with_corners(tasks):
     assert tg.run(halos, tasks=tasks, progress="off", rehearse=1) == tasks
@@ -238,6 +239,7 @@ def edges(comm):
     return MPI.Request.Waitall([MPI.REQUEST_NULL]), comm.gather(u.tolist())
 
 
+@pytest.mark.slow
 def test_persistent_requests_and_the_functions_of_mpi4py_that_wait():
     expected = np.arange(4.0) + 10 * np.arange(3)[:, None]
     for step in range(5):
@@ -274,6 +276,7 @@ def test_the_first_request_may_be_made_within_the_call_that_waits_for_it():
     assert subprocess.run(command, capture_output=True, text=True, timeout=60).stdout == "True\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "instead"),
     [("Ibcast", "use Bcast, which blocks"), ("Bcast_init", "call Bcast in each step"), ("Get_group", "use Split")],
@@ -363,6 +366,7 @@ def wrong_arguments(comm, call):
     call(comm)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("call", "message"),
     [
@@ -389,6 +393,7 @@ def splits_in_each_step(comm):
     return total
 
 
+@pytest.mark.slow
 def test_a_program_may_make_any_number_of_communicators_if_it_frees_them():
     assert tg.run(splits_in_each_step, progress="off") == 18_000
 

@@ -62,6 +62,7 @@ def indexes(comm, folder):
     return places
 
 
+@pytest.mark.slow
 def test_a_program_can_index_the_records_of_its_file(tmp_path):
     for rehearse in (0, 1):
         (tmp_path / "records").write_bytes(b"old")
@@ -77,6 +78,7 @@ def files(folder):
     return {path.name: path.read_bytes() for path in folder.iterdir()}
 
 
+@pytest.mark.slow
 def test_each_line_is_in_its_file_once_and_in_order(tmp_path):
     found = []
     for rehearse in (0, 1):
@@ -421,6 +423,7 @@ def test_only_temporary_directories_are_removed_after_the_job(tmp_path, monkeypa
     assert builtins.open is patched, "a function that the program has replaced stays"
 
 
+@pytest.mark.slow
 def test_the_code_before_the_loop_does_not_write_again_what_it_has_written(tmp_path):
     found = []
     for rehearse in (0, 1):
@@ -478,6 +481,7 @@ class Scratch:
         return before
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Implicitly cleaning up")
 def test_a_temporary_directory_of_an_object_stays_while_the_restarted_function_uses_it(tmp_path, monkeypatch):
     def program(comm):

@@ -20,6 +20,7 @@ def draws_in_two_loops(comm):
 
 
 # When a curve of a task ends while another task runs, matplotlib misses it among the parents of a transform.
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Exception ignored.*TransformNode:pytest.PytestUnraisableExceptionWarning")
 def test_a_figure_of_the_script_keeps_its_window_and_can_be_closed_after_restarts():
     figure, _ = plt.subplots()

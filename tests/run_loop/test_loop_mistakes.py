@@ -77,6 +77,7 @@ def in_each_step(comm, mistake):
         mistake(comm)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_a_mistake_is_named_in_one_process(mistake):
     with pytest.raises(tg.TaskgraphError, match=MISTAKES[mistake]):

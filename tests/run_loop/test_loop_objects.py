@@ -65,6 +65,7 @@ def reads_constants(comm):
     return total
 
 
+@pytest.mark.slow
 def test_what_a_library_computes_once_is_no_change(queues):
     UNITS[:] = [queues.Units()]
     once = tg.run(reads_constants, tasks=1, progress="off")
@@ -87,6 +88,7 @@ def test_a_cached_object_that_the_loop_changes_is_refused(monkeypatch):
         tg.run(a_generator_in_a_cache, tasks=2, progress="off")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rehearse", [0, 1])
 def test_the_state_of_a_module_that_a_step_imports_is_kept_too(tmp_path, monkeypatch, rehearse):
     def program(comm):
@@ -115,6 +117,7 @@ def test_the_address_of_an_array_is_refused():
         tg.run(program, tasks=1, progress="off")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rehearse", [0, 1])
 def test_each_task_has_its_own_working_directory(tmp_path, monkeypatch, rehearse):
     def program(comm):

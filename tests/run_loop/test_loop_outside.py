@@ -150,6 +150,7 @@ def kicks(tmp_path, monkeypatch):
     del sys.modules["kicks"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", [held_by_an_object, held_in_a_table, held_by_a_class, found_by_its_name, assigned])
 def test_a_program_may_hold_a_module_as_a_value(kicks, program):
     assert tg.run(lambda comm: comm.gather(program(comm)), tasks=3, progress="off", rehearse=1) == [5] * 3

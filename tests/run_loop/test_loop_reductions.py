@@ -12,6 +12,7 @@ import taskgraph as tg
 from taskgraph.run_loop.comm import pieces
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["Allreduce", "Reduce", "Scan", "Exscan", "Reduce_scatter_block"])
 @pytest.mark.parametrize(("dtype", "size"), [(int, 3), ("f4", 3), (float, 2), (float, 5)])
 def test_a_reduction_into_a_buffer_of_another_type_or_size_is_refused(method, dtype, size):
@@ -22,6 +23,7 @@ def test_a_reduction_into_a_buffer_of_another_type_or_size_is_refused(method, dt
         tg.run(reduces, tasks=1, progress="off")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["reduce", "scan", "exscan", "Reduce", "Scan", "Exscan"])
 @pytest.mark.parametrize("op", [None, np.maximum])
 def test_long_arrays_are_combined_in_pieces(method, op):
@@ -50,6 +52,7 @@ def update(a, b):
     return a
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["reduce", "allreduce", "scan", "exscan"])
 @pytest.mark.parametrize("op", [update, lambda a, b: update(b, a)])
 def test_an_operation_may_change_its_arguments_and_the_objects_of_the_program_stay_as_they_are(method, op):

@@ -29,6 +29,7 @@ def two_loops(comm):
             break
 
 
+@pytest.mark.slow
 def test_the_bar_shows_the_loop_and_its_steps(monkeypatch):
     terminal = io.StringIO()
     monkeypatch.setattr(sys, "stderr", terminal)
@@ -132,6 +133,7 @@ def behind_a_bar_with_a_long_body():
     return names["program"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "program", [behind_a_bar, behind_a_bar_in_a_variable, behind_two_bars, behind_a_bar_with_a_long_body()]
 )

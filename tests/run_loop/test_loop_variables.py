@@ -89,6 +89,7 @@ def test_the_paths_in_a_long_linked_list_stay_short():
     assert max(map(len, paths)) < 2 * LONGEST_PATH
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rehearse", [0, 1])
 def test_each_task_has_its_own_copy_of_the_object_whose_method_has_the_loop(rehearse):
     average = Average(2)
@@ -207,6 +208,7 @@ def shared_memory_of_processes(comm):
         memory.unlink()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "message"),
     [
@@ -250,6 +252,7 @@ def holds(comm, what, teach):
     return total, holder.kept is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", ["id", "row", "closure", "weak"])
 def test_a_refusal_names_scratch_and_register_and_both_help(what, caplog, monkeypatch):
     def outcome(teach):
@@ -289,6 +292,7 @@ def factorizes_again(comm):
     return x
 
 
+@pytest.mark.slow
 def test_an_object_that_cannot_be_kept_later_on_only_delays_the_next_boundary(caplog, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(scheduler, "SHORTEST_S", 60.0)  # its first boundary might come when the object is there

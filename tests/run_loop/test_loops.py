@@ -72,6 +72,7 @@ def no_number(comm):
         pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "message"),
     [
@@ -592,7 +593,6 @@ KILLED = """
 """
 
 
-@pytest.mark.essential
 def test_under_mpi_processes_die_and_the_result_has_the_same_bits(mpirun, tmp_path):
     whole = mpirun.run(KILLED, ranks=1, cwd=tmp_path)
     killed = mpirun.run(KILLED, ranks=3, args=["killed"], ulfm=True, cwd=tmp_path)

@@ -145,6 +145,7 @@ def looks_between_its_loops(comm):
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "program",
     [

@@ -91,6 +91,7 @@ def another_name(comm, args):
 TABLE = {"steps": 3, "rate": 0.1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("function", "args", "expected"),
     [

@@ -38,6 +38,7 @@ def catches_the_error(comm):
         keeps_a_socket(comm)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "reason"),
     [

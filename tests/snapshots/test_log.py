@@ -64,6 +64,7 @@ def writes(request, monkeypatch):
         monkeypatch.setattr(log, "TASK_ROWS", 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"ranks": 2}, {"rehearse": True}])
 def test_the_file_has_all_values_by_epoch_and_task_and_replaces_an_older_log(path, writes, options):
     run(path, 9, tasks=3)
@@ -72,6 +73,7 @@ def test_the_file_has_all_values_by_epoch_and_task_and_replaces_an_older_log(pat
     assert list(path.parent.iterdir()) == [path]
 
 
+@pytest.mark.slow
 def test_a_finished_job_that_gets_more_epochs_continues_its_file(path, writes, caplog):
     for epochs in (5, 8, 11):
         run(path, epochs, checkpoint=path.parent / "saved")
@@ -86,6 +88,7 @@ def test_a_job_that_resumes_after_an_error_has_each_value_once(path, writes):
     assert rows(path) == losses(9)
 
 
+@pytest.mark.slow
 def test_a_loop_logs_by_its_steps(path, writes):
     def fit(comm):
         comm.log(loss=0.0)

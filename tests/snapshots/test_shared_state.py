@@ -145,6 +145,7 @@ class Functions(Arrays):
         self.model[:] = np.frombuffer(data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", [Arrays, Differing, Objects, SomeObjects, Functions])
 def test_a_model_is_stored_once_on_each_host_and_only_what_differs_is_sent(tmp_path, task):
     outcome = run(tmp_path, task)
@@ -159,6 +160,7 @@ def test_a_host_without_tasks_gets_the_model_and_stores_it_once(tmp_path):
     assert_each_host_has_each_task(outcome, model, buffer)
 
 
+@pytest.mark.slow
 def test_a_model_that_is_not_the_same_in_any_two_tasks_is_no_error(tmp_path):
     class Diverging(Arrays):
         def init(self, framework):

@@ -83,6 +83,7 @@ def run(function, **options):
     return tg.run(function, tasks=2, progress="off", **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cls", [Vector, f"{__name__}.Vector"], ids=["class", "name"])
 @pytest.mark.parametrize("rehearse", [False, True])
 @pytest.mark.parametrize(
@@ -112,6 +113,7 @@ def test_an_error_of_an_adapter_is_named(keyword):
         run(in_the_function, rehearse=True)
 
 
+@pytest.mark.slow
 def test_a_checkpoint_shows_and_resumes_what_save_returns(tmp_path):
     def program(comm):
         vector = Vector(np.zeros(1000))

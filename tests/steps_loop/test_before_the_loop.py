@@ -12,7 +12,6 @@ from taskgraph.system.driver_source import shows_steps
 from tests.scripts import LIMIT_S, WITHOUT_SEGMENTS, run, start, write
 
 
-@pytest.mark.essential
 @pytest.mark.soak_except(0)
 @pytest.mark.parametrize("flags", [(), ("--ulfm",)])
 def test_an_exception_of_one_rank_ends_the_job(tmp_path, flags):

@@ -79,7 +79,6 @@ def script_in(folder, *, collective):
     return write(folder, PROGRAM.replace("COLLECTIVE", str(collective)))
 
 
-@pytest.mark.essential
 def test_a_stopped_call_of_a_library_makes_only_the_steps_that_remain(tmp_path):
     _, second = stopped_and_resumed(script_in(tmp_path, collective=False), env={"PYTHONPATH": "site-packages"})
     assert second.stdout == "[28] [1, 2, 3, 4, 5, 6, 7, 8]\n", second

@@ -103,6 +103,7 @@ FIELDS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", [blocks, cyclic, block_cyclic, backwards])
 @pytest.mark.parametrize("field", FIELDS)
 def test_no_split_is_proven_that_would_scramble_another_layout(layout, field):

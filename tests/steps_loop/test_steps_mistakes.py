@@ -83,7 +83,6 @@ OF_PROGRAM = {
 
 
 @pytest.mark.soak_except(0)
-@pytest.mark.essential(0)
 @pytest.mark.parametrize(("source", "text"), OF_RANKS.values(), ids=OF_RANKS)
 def test_ranks_that_disagree_end_the_job(tmp_path, source, text):
     done = run(write(tmp_path, source))

@@ -133,7 +133,6 @@ def test_a_loop_that_was_left_by_return_runs_again_and_a_length_is_only_a_hint(t
     survives(tmp_path, source, "step 1")
 
 
-@pytest.mark.essential
 def test_the_snapshots_of_a_lost_host_come_from_its_backup(tmp_path):
     options = {"ranks": 4, "ranks_per_host": 2, "backups": 1, "lease_s": 2, "faults": "kill-host rank=2 step=7"}
     survives(tmp_path, SUMS, "step 7", **options)

@@ -65,7 +65,6 @@ def test_the_line_to_paste_mends_it(tmp_path):
     assert (second.stdout, "NOT PROTECTED" in second.stderr) == ("6\n", False), second
 
 
-@pytest.mark.essential
 def test_the_gap_of_one_rank_ends_a_strict_job_before_its_first_step(tmp_path):
     source = OPAQUE.replace("BEFORE", "solver = solver if comm.rank else 1").replace("stop_at(3, step)", "say(step)")
     done = run(write(tmp_path, source), strict="yes")

@@ -65,6 +65,7 @@ def ends(process):
         watch.close()
 
 
+@pytest.mark.slow
 def test_a_child_survives_stop_signals_from_its_start(spawn):
     code = "from taskgraph.system.child_process import has_received_sigterm; say(has_received_sigterm())"
     _, process, said = spawn(code, STOP_SIGNALS)
@@ -72,6 +73,7 @@ def test_a_child_survives_stop_signals_from_its_start(spawn):
     assert is_unharmed_by(process, signal.SIGTERM)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start", ["(solver := subprocess.Popen(['sleep', '30'])).pid", "os.fork() or time.sleep(30)"])
 def test_its_subprocesses_survive_a_warning_but_can_be_terminated(spawn, start):
     code = f"pid = {start}\nos.kill(pid, signal.SIGUSR1)\nos.kill(pid, signal.SIGTERM)\nsay(os.waitpid(pid, 0)[1])"
@@ -88,6 +90,7 @@ def test_a_subprocess_dies_with_the_child(spawn):
     assert ends(solver)
 
 
+@pytest.mark.slow
 def test_an_orphan_that_has_left_the_group_is_found(spawn):
     child, process, pid = spawn("solver = subprocess.Popen(['sleep', '30'], start_new_session=True); say(solver.pid)")
     solver, sibling = Process.of(int(pid)), spawn("say(1)")[1]

@@ -23,6 +23,7 @@ def arrived(frames: list) -> list[np.ndarray]:
     return [np.frombuffer(bytearray(frame), np.uint8) for frame in frames]
 
 
+@pytest.mark.slow
 @given(trees)
 def test_objects_come_back_equal(value):
     codec = Codec()

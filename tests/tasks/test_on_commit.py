@@ -238,7 +238,6 @@ sys.exit(job.start())
 """
 
 
-@pytest.mark.essential
 @pytest.mark.soak_except(1)
 @pytest.mark.parametrize("every", [1, 4])
 def test_the_death_of_a_rank_repeats_only_the_call_that_it_interrupted(mpirun, tmp_path, every):

@@ -75,6 +75,7 @@ def carried(values: Sequence[object], ranks: int) -> list[object]:
     return got
 
 
+@pytest.mark.slow
 @by_both_ways
 @settings(max_examples=300)
 @given(recipe=recipes)
@@ -118,6 +119,7 @@ def around_the_eager_limit() -> list[Recipe]:
     ]
 
 
+@pytest.mark.slow
 @by_both_ways
 def test_sizes_around_the_limit_of_an_eager_message_make_no_difference(ranks):
     arrays = [build(recipe) for recipe in around_the_eager_limit()]
@@ -156,6 +158,7 @@ def test_a_dtype_whose_fields_were_renamed_in_place_arrives_with_the_new_names(r
     assert got == [("a", "b"), ("x", "b")]
 
 
+@pytest.mark.slow
 @by_both_ways
 def test_every_other_object_keeps_its_type(ranks):
     known = objects.values()

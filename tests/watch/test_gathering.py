@@ -19,6 +19,7 @@ from tests.records import simulated_record
 pytest_plugins = ["etcd_fixtures"]
 
 
+@pytest.mark.slow
 @pytest.mark.soak_except(0)
 @pytest.mark.parametrize("ranks", [256, 4096])
 def test_a_round_takes_one_write_for_each_host(ranks, connect_to_etcd, tmp_path):
