@@ -380,6 +380,7 @@ def test_each_message_on_the_page_is_in_the_source():
     docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
     source = "\n".join(str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings)
     source += "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("taskgraph/_native/journal/*.c"))
+    source += (ROOT / "taskgraph/cli/taskgraph-prterun").read_text(encoding="utf-8")
     quoted = re.findall(r"`(.+?)`", " ".join(re.findall(r"^\| (.*?) \|", text_of("docs/messages.md"), re.MULTILINE)))
     assert len(quoted) > 30
     assert not [part for part in quoted if part not in source]

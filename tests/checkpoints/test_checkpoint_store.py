@@ -273,3 +273,16 @@ def test_the_command_names_what_it_did_not_find(tmp_path, words, said):
     assert status == 1
     (line,) = output.splitlines()
     assert said in line
+
+
+def test_a_listing_survives_a_stale_handle_and_a_file_that_another_host_has_just_removed(tmp_path, monkeypatch):
+    store, stale = CheckpointStore(str(tmp_path), "job"), [OSError(errno.ESTALE, "Stale file handle")]
+    store.finish(RUN)
+
+    def listdir(path, real=os.listdir):
+        if stale:
+            raise stale.pop()
+        return [*real(path), "finished.ffffffffffffffff"]
+
+    monkeypatch.setattr(os, "listdir", listdir)
+    assert store.finished() == {RUN} and not stale

@@ -72,7 +72,7 @@ class Batch:
         variables = {"PYTHONPATH": str(ROOT), "TASKGRAPH_BACKUPS": "1", **(env or {})}
         settings = "".join(f"export {name}={shlex.quote(value)}\n" for name, value in variables.items())
         script.write_text(f"#!/bin/bash\n{settings}exec {shlex.join(command)}\n", encoding="utf-8")
-        self.stood_still_s = 0.0
+        self.stood_still_s = self._active_until = 0.0
         self._observer = threading.Thread(target=self._observe, daemon=True)
         self._gone = threading.Event()
         self.number = lab.submit(script, *sbatch, "--open-mode=append", "-o", self._out)
@@ -93,8 +93,10 @@ class Batch:
             self._observer.start()
 
     def active(self) -> bool:
-        """Whether Slurm still has to do with it."""
-        return self._lab.state(self.number) in _ACTIVE
+        """Whether Slurm still has to do with it. Asking starts several processes, so a yes counts for a while."""
+        if time.monotonic() >= self._active_until and self._lab.state(self.number) in _ACTIVE:
+            self._active_until = time.monotonic() + 0.5
+        return time.monotonic() < self._active_until
 
     def finish(self, limit_s: float = LIMIT_S) -> str:
         """Wait for its end, and return its last state."""

@@ -176,6 +176,11 @@ class Lab:
         children = Path(f"/proc/{outer}/task/{outer}/children").read_text(encoding="ascii").split()
         self._inits[name] = int(children[0])
 
+    def reboot(self, name: str) -> None:
+        """Start a lost host again, once Slurm has stopped sending it orders. One of them would kill a requeued job."""
+        self.wait_for(lambda: re.search(r"Agent count: +0", self.admin(HEAD, "sdiag")), "Slurm has given up", 120)
+        self.boot(name)
+
     def _in_own_cgroup(self, name: str) -> list[str]:
         """Return what starts a host in a cgroup of its own, below which its Slurm tracks the processes of jobs."""
         if self._cgroup is None:

@@ -148,7 +148,7 @@ def test_a_job_that_loses_a_host_comes_back_before_the_jobs_that_depend_on_it(la
     lab.wait_for(lambda: lab.state(job.number) not in ("RUNNING", "COMPLETING"), "the job has left its hosts", 120)
     assert (restarts(lab, job), lab.state(dependent.number)) == (1, "PENDING"), job.text()
     assert_nothing_left(lab, [name for name in lab.names if name != host])
-    lab.boot(host)
+    lab.reboot(host)
     assert job.finish() == "COMPLETED", job.text()
     assert dependent.finish() == "COMPLETED"
     assert "this is restart 1 of Slurm job" in job.text()
@@ -364,6 +364,6 @@ def test_two_runs_with_one_name_are_right_after_a_lost_host_in_either_or_in_the_
     lab.power_off("n2", silently=False)
     lab.wait_for(lambda: lab.state(job.number) not in ("RUNNING", "COMPLETING"), "the job has left its hosts", 120)
     (script.directory / "slow.100").unlink()
-    lab.boot("n2")
+    lab.reboot("n2")
     assert (job.finish(), restarts(lab, job)) == ("COMPLETED", 1), job.text()
     assert_swept(script, [1, 100], 20, job)
