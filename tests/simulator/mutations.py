@@ -106,7 +106,7 @@ MUTATIONS = {
         "a new backup receives all snapshots from the safe boundary on", {replication.to_refill: _newest_only}, 414199
     ),
     "ends_job": Mutation(
-        "a rescue never writes the boundary at which a loop ends", {rescue.ends_job: lambda decision: False}, 0
+        "a rescue never writes the boundary at which a loop ends", {rescue.ends_job: lambda decision: False}, 3
     ),
     "is_duplicate": Mutation(
         "a complete snapshot is not written again", {replication.is_duplicate: lambda whole: False}, 40
