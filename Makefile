@@ -38,7 +38,7 @@
 #
 # JOBS is the number of files of tests that run at a time; with JOBS=0 they run in the process of pytest.
 # Tests use fixed seeds and pinned packages. SEEDS=random draws new seeds; an empty PINS= takes the newest packages.
-# EXAMPLES is how many examples Hypothesis draws for a test that does not say: 30, and 100 in the soak tests.
+# EXAMPLES is the percentage of their examples that property tests draw: 30, and 100 in the soak tests.
 # PYTHONS="3.12 3.14" chooses the versions for pythons-test, wheels and wheel-test.
 # PYTHON names the Python to use, MPICC the MPI to compile against. Where no MPI is installed, .venv gets PyPI's Open MPI,
 # and where no etcd is, the one of the system's packages or of conda-forge.

@@ -27,7 +27,7 @@ HAS_FIXED_SEEDS = os.environ.get("SEEDS") != "random"
 settings.register_profile(
     "taskgraph",
     derandomize=HAS_FIXED_SEEDS,
-    max_examples=int(os.environ.get("EXAMPLES", "30")),
+    max_examples=selection.scaled(100),
     database=None,
     print_blob=True,
     deadline=None,  # a busy machine is no failure

@@ -1,4 +1,4 @@
-"""Run scripts in forks of a Python that has imported taskgraph. A fork takes milliseconds, and a new Python a second.
+"""Run scripts in forks of a Python that has made their imports. A fork takes milliseconds, a new Python seconds.
 
 Each script is still a process of its own, with real signals and exit handlers.
 """
@@ -11,12 +11,14 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import traceback
 import types
 from pathlib import Path
 from typing import NamedTuple
 
 LIMIT_S = 60
+OURS = tuple(f"taskgraph.{name}" for name in ("rank.alone", "rank.stored_run", "run_loop.api", "pools.api"))
 
 
 class Ended(NamedTuple):
@@ -26,14 +28,18 @@ class Ended(NamedTuple):
 
 
 class ForkServer:
-    def __init__(self):
-        pipe = subprocess.PIPE
-        self._server = subprocess.Popen([sys.executable, "-P", __file__], stdin=pipe, stdout=pipe, text=True)
+    def __init__(self, modules=OURS, **environ):
+        command, pipe = [sys.executable, "-P", __file__, "fsspec.implementations.local", *modules], subprocess.PIPE
+        self._server = subprocess.Popen(command, env=os.environ | environ, stdin=pipe, stdout=pipe, text=True)
 
-    def run(self, script, *args, **environ):
-        """Run a script in its directory."""
+    def run(self, script, *args, alias=None, **environ):
+        """Run a script in its directory. `alias` is another path to it, which the script gets to see."""
         environ = {name: str(value) for name, value in environ.items()}
-        print(json.dumps([list(map(str, (script, *args))), environ]), file=self._server.stdin, flush=True)
+        print(
+            json.dumps([os.path.dirname(script), list(map(str, (alias or script, *args))), environ]),
+            file=self._server.stdin,
+            flush=True,
+        )
         status = int(self._server.stdout.readline())
         return Ended(status, *(Path(f"{script}.{stream}").read_text() for stream in (1, 2)))
 
@@ -41,9 +47,10 @@ class ForkServer:
         self._server.communicate(timeout=LIMIT_S)
 
 
-def _run_script(argv, environ):
+def _run_script(directory, argv, environ):
     signal.alarm(LIMIT_S)
-    os.chdir(os.path.dirname(argv[0]))
+    os.chdir(directory)
+    sys.path.insert(0, directory)
     os.environ.update(environ)
     for stream in (1, 2):
         os.dup2(os.open(f"{argv[0]}.{stream}", os.O_WRONLY | os.O_CREAT | os.O_TRUNC), stream)
@@ -57,16 +64,17 @@ def _run_script(argv, environ):
     except BaseException as error:
         sys.last_value, status = error, 1
         traceback.print_exc()
+    threading._shutdown()  # `taskgraph.steps` ends its job there
     atexit._run_exitfuncs()
     sys.stdout.flush()
     os._exit(status)
 
 
 if __name__ == "__main__":
-    for name in ("rank.alone", "rank.stored_run", "run_loop.api", "pools.api"):
-        importlib.import_module(f"taskgraph.{name}")
-    importlib.import_module("fsspec.implementations.local")
-    importlib.import_module("taskgraph.state.adapter").load_adapters()
+    for name in sys.argv[1:]:
+        importlib.import_module(name)
+    if "taskgraph" in sys.modules:
+        importlib.import_module("taskgraph.state.adapter").load_adapters()
     gc.freeze()
     for request in sys.stdin:
         if not (pid := os.fork()):

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import functools
 import inspect
+import math
+import os
 import re
 import subprocess
 from collections import Counter
@@ -22,6 +24,11 @@ from taskgraph.testing import spmd
 TESTS = str(Path(__file__).resolve().parent)
 LAUNCHERS = (subprocess.run, subprocess.Popen, subprocess.check_output, spmd.run, spmd.start, spmd.RunningJob)
 _IMPORT_OF_TORCH = re.compile(r"^(import|from) torch\b", re.MULTILINE)
+
+
+def scaled(examples: int) -> int:
+    """Return how many examples a property test draws, given their number in the soak tests."""
+    return math.ceil(examples * int(os.environ.get("EXAMPLES", "30")) / 100)
 
 
 def imports_torch(path: Path) -> bool:

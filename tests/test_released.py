@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import json
 import sys
+from contextlib import closing
 
 import pytest
 from click.testing import CliRunner
 
 import taskgraph as tg
 from taskgraph.cli.main import main
+from tests.forked import ForkServer
 from tests.released import samples
 from tests.released.interface import interface
+from tests.selection import imports_torch
 
 SAMPLES = sorted((path.parent.name, path.stem) for path in samples.HERE.glob("*/*.json") if path.stem != "sharded")
 ESSENTIAL = [("fa7803d", "graph"), ("fa7803d", "variables")]
+WITH_TORCH = [sample for sample in SAMPLES if imports_torch(samples.HERE / "programs" / f"{sample[1]}.py")]
 OTHER_DEFAULTS = {"option protect_every = 1": "option protect_every = None"}
 """Defaults that have changed without changing the result of any program."""
 GRAPHS = [release for release, program in SAMPLES if program == "graph"]
@@ -29,12 +33,33 @@ def expected(release: str, program: str) -> samples.Outcome:
 
 @pytest.mark.parametrize(
     ("release", "program"),
-    [pytest.param(*sample, marks=pytest.mark.essential if sample in ESSENTIAL else ()) for sample in SAMPLES],
+    [
+        pytest.param(*sample, marks=pytest.mark.essential if sample in ESSENTIAL else ())
+        for sample in SAMPLES
+        if sample not in WITH_TORCH
+    ],
 )
 def test_a_checkpoint_of_a_release_is_resumed_to_the_same_bits(tmp_path, release, program):
     right = expected(release, program)
     samples.unpack(release, program, tmp_path)
     assert samples.run(tmp_path, program) == right
+
+
+@pytest.fixture(scope="module")
+def forked_with_torch(tmp_path_factory):
+    """Importing PyTorch takes ten times as long as resuming a sample."""
+    environ = samples.ENVIRON | {"TORCHINDUCTOR_CACHE_DIR": str(tmp_path_factory.mktemp("cache"))}
+    with closing(ForkServer(["torch", "torch._dynamo"], **environ)) as server:
+        yield server
+
+
+@pytest.mark.torch
+@pytest.mark.parametrize(("release", "program"), WITH_TORCH)
+def test_so_is_a_checkpoint_with_pytorch(forked_with_torch, tmp_path, release, program):
+    right = expected(release, program)
+    samples.unpack(release, program, tmp_path)
+    done = forked_with_torch.run(tmp_path / f"{program}.py", alias=samples.prepare(tmp_path, program))
+    assert (done.status, samples.Outcome.of(done.stdout)) == (0, right), done.stderr
 
 
 @pytest.mark.soak_except(1)
@@ -87,7 +112,12 @@ def test_other_programs_and_the_commands_read_it(tmp_path, release):
         assert (done.exit_code, said in done.output) == (0, True), done.output
 
 
+@pytest.fixture(scope="module")
+def current():
+    return set(interface())
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("path", sorted(samples.HERE.glob("*/interface.txt")), ids=lambda path: path.parent.name)
-def test_every_name_argument_option_and_flag_of_a_release_is_there(path):
-    assert not {OTHER_DEFAULTS.get(line, line) for line in path.read_text().splitlines()} - set(interface())
+def test_every_name_argument_option_and_flag_of_a_release_is_there(current, path):
+    assert not {OTHER_DEFAULTS.get(line, line) for line in path.read_text().splitlines()} - current

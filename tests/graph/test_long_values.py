@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 import taskgraph as tg
 from taskgraph.testing.loopback import LoopbackPort
 from tests.jobs import job_of, put
+from tests.selection import scaled
 
 LONG = 40_000
 """So many doubles are a long value."""
@@ -77,7 +78,7 @@ epochs = st.lists(st.sampled_from(list(VALUES)), min_size=3, max_size=3)
 
 
 @pytest.mark.slow
-@settings(max_examples=20)
+@settings(max_examples=scaled(20))
 @given(places, epochs, st.sampled_from(["sum", "max", min]), st.none() | st.integers(0, 6), st.booleans())
 def test_a_reduction_has_the_bits_of_one_process_whatever_the_tasks_put(place, names, op, root, copy):
     values = [[VALUES[name](task) for task in range(7)] for name in names]
@@ -93,7 +94,7 @@ ITEMS = [noise, model, str, lambda task: noise(task, 9000 * task)[::2], lambda t
 
 
 @pytest.mark.slow
-@settings(max_examples=8)
+@settings(max_examples=scaled(8))
 @given(places, st.lists(st.sampled_from(ITEMS), min_size=7, max_size=7), st.integers(0, 6), st.booleans())
 def test_values_of_any_kind_and_length_are_gathered_and_broadcast(place, makers, root, copy):
     values = [make(task) for task, make in enumerate(makers)]

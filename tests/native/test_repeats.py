@@ -17,6 +17,7 @@ from taskgraph.engine.worker.composing import ChannelEnds
 from taskgraph.graph.topology import Static
 from taskgraph.tasks.codec import Codec
 from taskgraph.tasks.context import Context
+from tests.selection import scaled
 
 TASKS, ME = 4, 1
 
@@ -112,7 +113,7 @@ class Story:
 
 
 @pytest.mark.slow
-@settings(max_examples=400)
+@settings(max_examples=scaled(400))
 @given(st.tuples(CALLS, CALLS, CALLS), st.lists(st.integers(0, 2), min_size=1, max_size=8), st.booleans())
 def test_it_answers_as_the_one_in_python(graphs, epochs, varies):
     quick, plain = Story(QuickContext, varies=varies), Story(Context, varies=varies)

@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from taskgraph._native.blocks import Blocks
+from tests.selection import scaled
 
 BLOCK = 1024
 ROOMS = (3000, 0, 5000)
@@ -110,7 +111,7 @@ def test_a_string_of_another_length_is_changed_from_its_last_block_on(grown):
         st.tuples(st.integers(0, 2), st.lists(st.integers(0, 7999), max_size=6), st.integers(0, 5000)), max_size=12
     )
 )
-@settings(max_examples=150)
+@settings(max_examples=scaled(150))
 def test_three_slots_in_turn_always_hold_what_was_written(steps):
     """Also where a slot holds a snapshot of long ago, of which only some blocks are taken in anew."""
     slots, backup = [blocks() for _ in range(3)], [blocks() for _ in range(3)]

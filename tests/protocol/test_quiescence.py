@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from taskgraph.protocol.quiescence import Probe, ProbeReply, Quiescence, QuiescenceDetector, StepLimits, Verdict
 from taskgraph.protocol.tree import children, parent
+from tests.selection import scaled
 
 
 class Rank:
@@ -87,7 +88,7 @@ class Network:
         return values or any(rank.work for rank in self.ranks)
 
 
-@settings(max_examples=300)
+@settings(max_examples=scaled(300))
 @given(st.integers(1, 30), st.integers(0, 2**32))
 def test_a_boundary_is_found_and_only_when_nothing_moves(ranks: int, seed: int) -> None:
     network = Network(ranks, seed)
@@ -187,7 +188,7 @@ class Loop(Network):
 
 
 @pytest.mark.soak
-@settings(max_examples=300)
+@settings(max_examples=scaled(300))
 @given(st.integers(2, 9), st.integers(1, 30), st.integers(0, 2000), st.integers(0, 2**32))
 def test_tasks_that_do_the_same_steps_always_find_a_boundary(ranks: int, every: int, before: int, seed: int) -> None:
     """Although they may be far apart, and some wait for others that have stopped."""

@@ -16,6 +16,7 @@ from taskgraph.protocol.ending import Ending
 from taskgraph.protocol.loop_stride import Stride
 from taskgraph.protocol.steps_actions import Heard, LocalView, NextStep, StepsVote
 from taskgraph.protocol.steps_member import MOST_FAILURES, StepsMember, StepsOptions, StepsPhase
+from tests.selection import scaled
 
 PAUSE_S = 30.0
 
@@ -208,7 +209,7 @@ def play(scenario):
 
 
 @pytest.mark.slow
-@settings(max_examples=200)
+@settings(max_examples=scaled(200))
 @given(scenarios)
 def test_all_ranks_meet_at_the_same_steps_and_commit_only_what_may_be_restored(scenario):
     ranks = play(scenario)

@@ -13,6 +13,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from taskgraph.state import random_state
+from tests.selection import scaled
 
 DRAWS = {
     "random": random.random,
@@ -30,7 +31,7 @@ def draw(names):
     return [DRAWS[name]() for name in names]
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=scaled(300), deadline=None)
 @given(TURNS)
 @example([(0, ["seed", "rand", "rand"]), (0, ["seed", "randn"]), (1, ["randn"])])
 @example([(0, ["reseed", "random", "random"]), (0, ["reseed", "gauss"]), (1, ["gauss"])])

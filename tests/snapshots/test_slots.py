@@ -29,6 +29,7 @@ from taskgraph.snapshots.slots import Refusal, SlotDir, owner_word
 from taskgraph.snapshots.snapshot_writer import SnapshotWriter
 from taskgraph.spelling import size
 from taskgraph.system.processes import Process
+from tests.selection import scaled
 
 BLOCK = 1024
 
@@ -536,7 +537,7 @@ def test_a_new_backup_is_refilled_with_snapshots_of_older_generations_by_any_ran
 
 
 @given(st.binary(max_size=300))
-@settings(max_examples=200)
+@settings(max_examples=scaled(200))
 def test_bytes_that_are_no_header_are_refused(data):
     with pytest.raises(ValueError, match="not a valid snapshot header"):
         DeltaHead.decode(data)
@@ -900,7 +901,7 @@ def test_no_wrong_bit_makes_a_snapshot_of_what_is_none(small):
 
 
 @given(data=st.data())
-@settings(max_examples=300, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=scaled(300), suppress_health_check=[HealthCheck.function_scoped_fixture])
 def test_garbage_in_a_slot_is_no_snapshot(small, data):
     slots, held, state = small
     path = file_of(slots, held)
@@ -928,7 +929,7 @@ def test_garbage_in_a_slot_is_no_snapshot(small, data):
 
 
 @given(data=st.data())
-@settings(max_examples=300, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=scaled(300), suppress_health_check=[HealthCheck.function_scoped_fixture])
 def test_garbage_in_the_table_crashes_nobody(small, data):
     slots, held, state = small
     path = slots.path / "table"

@@ -16,8 +16,9 @@ from taskgraph.state.layouts import Split
 from taskgraph.steps_loop.other_ranks import slabs
 from taskgraph.steps_loop.other_ranks.differences import InitialDifference, describe
 from taskgraph.steps_loop.other_ranks.table import Claim, Digests, Sort, ValueEvidence, ValueFate, decide
+from tests.selection import scaled
 
-thoroughly = settings(max_examples=400)
+thoroughly = settings(max_examples=scaled(400))
 digests = st.sampled_from([None, 1, 1, 1, 2, 3])
 ranks = st.integers(1, 5)
 

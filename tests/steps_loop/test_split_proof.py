@@ -15,8 +15,9 @@ from taskgraph.state.entries import Slot, entries_of
 from taskgraph.state.layouts import Split
 from taskgraph.steps_loop.other_ranks.old_state import Signature
 from taskgraph.steps_loop.other_ranks.proof import InitialArray, SplitFinding, finding_for
+from tests.selection import scaled
 
-thoroughly = settings(max_examples=150, deadline=None)
+thoroughly = settings(max_examples=scaled(150), deadline=None)
 two_counts = st.lists(st.integers(1, 6), min_size=2, max_size=2, unique=True)
 
 

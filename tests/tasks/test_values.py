@@ -20,6 +20,7 @@ from programs.carry import carrying
 
 import taskgraph as tg
 from taskgraph._native.message import eager_bytes
+from tests.selection import scaled
 
 PROGRAMS = Path(__file__).parents[1] / "programs"
 MPI_ENV = {"PYTHONPATH": os.pathsep.join(filter(None, [str(PROGRAMS.parent), os.environ.get("PYTHONPATH")]))}
@@ -77,7 +78,7 @@ def carried(values: Sequence[object], ranks: int) -> list[object]:
 
 @pytest.mark.slow
 @by_both_ways
-@settings(max_examples=300)
+@settings(max_examples=scaled(300))
 @given(recipe=recipes)
 def test_every_array_arrives_as_it_is(ranks, recipe):
     array = build(recipe)

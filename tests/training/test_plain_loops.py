@@ -17,6 +17,7 @@ from taskgraph.protocol.reduction_tree import middle_of
 from taskgraph.training import gradients
 from taskgraph.training.parameters import ELEMENTWISE
 from tests.pages import ROOT, blocks
+from tests.selection import scaled
 
 LAYERS = {
     "linear": lambda width: nn.Linear(width, width),
@@ -66,7 +67,7 @@ def build(choices):
     return model, optimizers, schedules, torch.randn(choices["samples"], width).double()
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=scaled(60), deadline=None)
 @given(CHOICES, OPTIONS)
 def test_one_or_two_trainers_leave_the_weights_and_the_optimizers_of_a_plain_loop(choices, options):
     def loss(model, x):
@@ -95,7 +96,7 @@ def test_one_or_two_trainers_leave_the_weights_and_the_optimizers_of_a_plain_loo
         torch.testing.assert_close(optimizer.state_dict()["state"], right_optimizer.state_dict()["state"])
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=scaled(40), deadline=None)
 @given(st.integers(1, 9).flatmap(lambda tasks: st.permutations(range(tasks))), st.booleans(), st.booleans())
 def test_a_process_adds_gradients_along_the_tree_of_a_collective_in_any_order(order, are_large, is_reentrant):
     torch.manual_seed(0)
