@@ -72,8 +72,9 @@ class IdempotentCommand:
             if self._has_local_store():
                 raise
             return None  # the program may bring the credentials or the variables that the store needs
-        # A job with `taskgraph.steps` ends with its program. After any other, the script may have had more to do.
-        if run is None or (run.of_command is None and not shows_steps(self.program)):
+        # A job with `taskgraph.steps` ends with its program. After any other, the script may have had more to do,
+        # or this may be the next command of a shell loop. The job then decides, as under every launcher.
+        if run is None or not (shows_steps(self.program) or run.has_succeeded(self.program, self.environ)):
             return None
         driver = self.origin["source"]["__main__"][0]
         if changes := run.changes(range(run.manifest.num_tasks), self.program, driver, self.environ):

@@ -72,6 +72,12 @@ class FinishedRun:
         note = json.dumps({**origin, "ended": time.time()}).encode()
         ask(self.store, lambda: self.store.finish(self.manifest.origin, note))
 
+    def has_succeeded(self, program: Sequence[str], environ: Mapping[str, str]) -> bool:
+        """Return whether this command is the last one of the job's name that has run to its end."""
+        origin = self.of_command or {}
+        moves = moves_since(origin.get("temporary", {}), environ)
+        return bool(origin) and not any(_changes_of_command(origin, program, environ, moves))
+
     def changes(
         self, tasks: Iterable[TaskId], program: Sequence[str], driver: str | None, environ: Mapping[str, str]
     ) -> list[str]:

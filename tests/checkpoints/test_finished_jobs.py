@@ -6,6 +6,7 @@ import pytest
 
 import taskgraph as tg
 from taskgraph.checkpoints.series import note_requeue
+from tests import scripts
 
 PRELUDE = """
 import os, signal, sys, time
@@ -254,3 +255,9 @@ def test_results_that_nobody_reads_after_the_death_of_rank_0_are_pointed_out(dri
     driver.write(graph(options="backups=1").replace("job.is_main", "os.environ['OMPI_COMM_WORLD_RANK'] == '0'"))
     done = mpirun.run(driver.path, ranks=2, cwd=tmp_path, env={"TASKGRAPH_FAULTS": "kill rank=0 epoch=2"})
     assert "were never read" in done.stderr and "job.is_main" in done.stderr, done
+
+
+def test_an_idempotent_shell_loop_with_one_name_also_works_under_the_supervisor(driver):
+    driver.write(graph(before="RATE = float(sys.argv[1])"))
+    runs = [driver.outcome(scripts.run(driver.path, rate, ranks=1, resume="idempotent")) for rate in "121"]
+    assert runs == [(4, "4.0"), (4, "8.0"), (0, "4.0")]
