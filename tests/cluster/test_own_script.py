@@ -349,7 +349,8 @@ def assert_swept(script, rates, epochs, *jobs):
 @pytest.mark.timeout(900)
 def test_a_shell_loop_of_nine_runs_finishes_across_time_limits(script):
     rates, jobs = range(1, 10), []
-    while not jobs or jobs[-1].finish() == "TIMEOUT":
+    # Slurm refuses new steps at the limit, up to 30 s before it ends the job. The script may therefore fail by itself.
+    while not jobs or jobs[-1].finish() in ("TIMEOUT", "FAILED"):
         assert len(jobs) < 8, jobs[-1].text()
         jobs.append(sweep(script, rates, 35, "--time=1"))
     assert len(jobs) > 1 and jobs[-1].finish() == "COMPLETED", jobs[-1].text()

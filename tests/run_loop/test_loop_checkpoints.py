@@ -262,7 +262,7 @@ def with_shared_settings(comm, folder, n, options):
             counts,
             None,
             3,
-            r"options'\].factor is 3 and was 2. .* set inputs= to only the arguments that must",
+            r"options'\].factor is 3 and was 2. .* set inputs= to only what must",
         ),
         (with_schedule, None, 2, r"inputs\['n'\] is 30 and was 20. .* set inputs="),
     ],
