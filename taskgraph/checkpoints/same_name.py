@@ -26,6 +26,7 @@ from taskgraph.errors import CheckpointUnavailable, TaskgraphError
 from taskgraph.ids import TaskId
 from taskgraph.protocol.checkpoints import Manifest, Name, Survey, in_order, inputs_of
 from taskgraph.protocol.job_facts import JobFacts, JobNote
+from taskgraph.protocol.paths import differing
 from taskgraph.protocol.stored_jobs import StoredJob, choose_number, resembles_another
 from taskgraph.snapshots.definition import Conclude
 from taskgraph.system import invocation
@@ -188,7 +189,7 @@ class JobNumber:
 
     def compare(self, job: StoredJob) -> StoredJob:
         """Complete the comparison with the stored job that has this number. For the root."""
-        store, then = self._store(self._number), job.manifest.facts
+        store, then, needs = self._store(self._number), job.manifest.facts, self._given.needs
         if self.facts is None or self._evidence is None:
             return job
         job = replace(self._with_facts(self._number, job), tasks=self._other_tasks.get(job.manifest.name, ()))
@@ -198,6 +199,9 @@ class JobNumber:
             job = self._evidence.check_results(job, ask(store, partial(store.notes, job.manifest.origin)))
             if job.manifest.name not in self._other_tasks:  # another run has written it since `choose`
                 job = replace(job, changes=(*job.changes, "its tasks were not compared"))
+        elif then and not (needs.saves_process or needs.returns_from_exit or declares_inputs(self._given.inputs)):
+            changed = differing(then.files, self.facts.files, only_common=True)  # other kinds compare them on restoring
+            job = replace(job, files=tuple(f"{path} had other contents" for path in changed))
         return job
 
     # ---- the root's part of the choice ----

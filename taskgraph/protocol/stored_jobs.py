@@ -53,7 +53,7 @@ class StoredJob:
     can_reopen
         Whether the program can run from its final state without computing beyond its end.
     files, changes
-        Of a finished job: the input files that have changed, and all else that may make its results stale.
+        The input files that have changed, and all else that may make the results of a finished job stale.
     effects
         What its epochs have changed in the driver. A resume does not repeat that.
     status
@@ -208,10 +208,8 @@ def decide(job: StoredJob, config: Config) -> StartVerdict:
 
 def _go_on(job: StoredJob, config: Config, action: StartAction, why: str) -> StartVerdict:
     """Take the state of a stored job, and name the differences that may or may not be edits."""
-    doubts = (
-        *filter(None, [job.command_line]),
-        *(() if config.needs.saves_process else job.values),
-    )  # a loop lists edits
+    edits = () if config.needs.saves_process else job.values  # a loop lists them by itself
+    doubts = *filter(None, [job.command_line]), *edits, *(() if job.is_finished else job.files)
     if not doubts or job.is_relaunched or config.resume == "changed":
         return StartVerdict(action, why)
     message = (
@@ -266,12 +264,11 @@ def _return_or_repeat(job: StoredJob, config: Config) -> StartVerdict:
     if config.needs.calls_engine or not (job.is_interrupted or is_idempotent):
         way = "To keep finished runs, pass resume='idempotent'"
         way = "To continue that run, pass resume='require'" if config.needs.saves_process else way
-        return StartVerdict(StartAction.AFRESH, f"its last run has finished. {way}")
+        other = ", and had another command" if job.has_other_command and not config.needs.calls_engine else ""
+        return StartVerdict(StartAction.AFRESH, f"its last run has finished{other}. {way}")
 
     if changes := job.differences or job.files + job.changes:
-        way = (
-            "To get its results all the same, pass resume='require'. With inputs=, time stamps and job ids do not count"
-        )
+        way = "To get its results all the same, pass resume='require'"
         return StartVerdict(StartAction.AFRESH, f"its finished run may be out of date: {_listed(changes)}. {way}")
     if not job.can_reopen:
         return StartVerdict(

@@ -46,10 +46,13 @@ class StoredRun:
             with suppress(TaskgraphError):
                 if ask(store, mark.read) != facts.series:
                     ask(store, partial(mark.write, facts.series))
-        if is_root and facts.batch_job and verdict.action is StartAction.RESUME and mark is not None:
+        if is_root and verdict.action is StartAction.RESUME and mark is not None:
+            put_note = partial(store.put_note, resume_point.origin)
             with suppress(TaskgraphError):
-                note = JobNote(resumed_by=(facts.batch_job, facts.restarts))
-                ask(store, partial(store.put_note, resume_point.origin, "resumed", note))
+                if facts.batch_job:
+                    ask(store, partial(put_note, "resumed", JobNote(resumed_by=(facts.batch_job, facts.restarts))))
+                if verdict.warning:  # its results may mix two jobs, so they must not come back without that warning
+                    ask(store, partial(put_note, "edited", JobNote(incomparable=("its work before an edit",))))
 
         if is_root and verdict.warning:
             log.warning("%s", verdict.warning)

@@ -261,3 +261,19 @@ def test_an_idempotent_shell_loop_with_one_name_also_works_under_the_supervisor(
     driver.write(graph(before="RATE = float(sys.argv[1])"))
     runs = [driver.outcome(scripts.run(driver.path, rate, ranks=1, resume="idempotent")) for rate in "121"]
     assert runs == [(4, "4.0"), (4, "8.0"), (0, "4.0")]
+
+
+def test_a_result_that_may_mix_two_jobs_is_not_returned(driver):
+    driver.write(graph(options="resume='idempotent'"), "stop1")
+    driver()
+    assert driver(RATE=2) == (2, "6.0") and "resumes, although" in driver.said
+    assert driver(RATE=2) == (4, "8.0")
+
+
+def test_an_unfinished_pool_names_a_file_of_the_driver_that_has_changed(driver):
+    failing = POOL.replace("range(EPOCHS)))", "range(EPOCHS))) / 0")
+    driver.write(f"Path('forcing').read_text()\n{failing}", "forcing")
+    driver()
+    (driver.directory / "forcing").write_text("stronger")
+    driver()
+    assert "forcing had other contents" in driver.said
