@@ -25,7 +25,7 @@ def undisturbed(tmp_path_factory):
     return of
 
 
-@pytest.mark.soak_except(5)
+@pytest.mark.soak
 @pytest.mark.parametrize(("old", "new"), CHANGES)
 @pytest.mark.parametrize("way", ["ddp", "fsdp"])
 def test_training_ends_within_rounding_and_has_each_sample_once(tmp_path, undisturbed, way, old, new):

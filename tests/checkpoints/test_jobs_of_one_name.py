@@ -120,6 +120,7 @@ for rate in map(int, sys.argv[2:]):
 """
 
 
+@pytest.mark.soak
 def test_the_ranks_of_a_job_agree_on_its_checkpoints(mpirun, tmp_path):
     assert mpirun.run(SWEEP, ranks=2, args=[tmp_path, 1, 2]).status == 75
     done = mpirun.run(SWEEP, ranks=2, args=[tmp_path, 2, 3])

@@ -132,6 +132,7 @@ def test_a_device_is_asked_for_by_its_library():
         tg.device("cuda")
 
 
+@pytest.mark.soak
 @pytest.mark.torch
 def test_the_tasks_of_a_broken_device_go_on_with_the_same_bits_on_another(env, expected):
     done = run(PROGRAM, ranks=3, flags=IN_PLACE, env=env | {"BREAKS": "1 in 5"}, backups=1, ranks_per_host=1)

@@ -72,6 +72,7 @@ ALL_KINDS = """
 """
 
 
+@pytest.mark.soak
 def test_temporary_files_and_directories_have_each_row_once_after_kills(tmp_path):
     done = survives(tmp_path, ALL_KINDS, "step 3", "step 6")
     assert "may differ" not in done.stderr and "NOT PROTECTED" not in done.stderr, done

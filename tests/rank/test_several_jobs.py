@@ -18,7 +18,7 @@ def results(stdout: str) -> list[str]:
     return re.findall(r"result (\w+ \d+)", stdout)
 
 
-@pytest.mark.soak_except(1)
+@pytest.mark.soak
 @pytest.mark.parametrize("fault", ["", "kill rank=1 epoch=12"])
 def test_jobs_that_follow_each_other_run_on_the_ranks_that_are_left(mpirun, fault):
     done = mpirun.run(PROGRAM, ranks=4, ulfm=True, args=[0, ""], env={"TASKGRAPH_FAULTS": fault} if fault else {})

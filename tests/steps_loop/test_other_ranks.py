@@ -178,6 +178,7 @@ def test_a_large_slab_that_the_loop_has_not_reached_yet_stays_as_it_is_made(tmp_
     assert resumed(tmp_path / "script.py", 3).stdout == expected != ""
 
 
+@pytest.mark.soak
 def test_an_added_rank_reads_no_array_that_others_send_it(tmp_path):
     source = """
         def read_so_far():
