@@ -45,7 +45,7 @@ def lab():
 def mounted(lab, request):
     version, export = request.param
     for host in lab.names:
-        lab.admin(host, "mount", "-t", "nfs", "-o", f"vers={version}", export, "/srv")
+        lab.admin(host, "mount", "-t", "nfs", "-o", f"vers={version},nolock", export, "/srv")
 
 
 @pytest.fixture

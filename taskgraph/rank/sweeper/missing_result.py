@@ -133,9 +133,8 @@ class MissingResult:
         time.sleep(max(ended_at + _NOTICE_S - time.monotonic(), 0.0))
         loss, number = self._lost_hosts(), slurm.job_id(self._environ)
         try:
-            state = slurm.requeue_state(
-                self._environ, max(ended_at + 0.9 * self._spec.kill_wait_s - time.monotonic(), 1)
-            )
+            left_s = ended_at + 0.5 * self._spec.kill_wait_s - time.monotonic()  # Slurm may drain a slow node
+            state = slurm.requeue_state(self._environ, max(left_s, 3))
             was_cut_off = self._was_cut_off(state.error_file)
             loss = loss or ("" if was_cut_off or state.is_queued else self._lost_daemon())  # SIGTERM kills daemons too
             sequel = self._requeue(loss, state, was_cut_off, rescue)

@@ -231,7 +231,7 @@ class Sweeper:
         may_be_deserted = self._missing.has_lost_first_host or self._launcher is None
         ask_at, ask_until = 0.0, time.monotonic() + _HOLD_S * may_be_deserted
         while not self._batch_job_ends():
-            if self._may_be_ending() and time.monotonic() > self._signalled_at + 0.7 * self._spec.kill_wait_s:
+            if self._may_be_ending() and time.monotonic() > self._signalled_at + 0.4 * self._spec.kill_wait_s:
                 break  # Slurm does not answer, but the result is missing in any case
             if job is not None and any(_repeats(job, spec) for _, spec in _all_directories()):
                 return  # the script runs the job again, and that launch has its own sweepers
