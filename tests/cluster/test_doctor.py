@@ -52,6 +52,7 @@ def test_what_is_wrong_with_some_hosts_is_named(lab, submit):
     ):
         job = submit([*limited, *DOCTOR, "--json", "--ulfm", "--checkpoint", "/tmp/for-doctor"], *THREE)
         assert job.finish() == "FAILED", job.text()
+    lab.admin("n1", "rm", "-rf", "/tmp/for-doctor")
     found = problems(job.text())
     for said in [
         "network warning: messages are sent over TCP, although Omni-Path (hfi1_0) is available",

@@ -334,7 +334,8 @@ SWEEP = PROGRAMS / "one_of_a_sweep.py"
 
 
 def sweep(script, rates, epochs, *sbatch):
-    loop = f"for rate in {' '.join(map(str, rates))}; do {script.line(program=SWEEP, arguments=[epochs])} $rate; done"
+    line = script.line("mpirun --bind-to none --map-by node -n 3", SWEEP, [epochs])
+    loop = f"for rate in {' '.join(map(str, rates))}; do {line} $rate; done"
     text = f'[ -z "$SLURM_RESTART_COUNT" ] || srun true\n{loop}'
     return script.submit(text, *sbatch, env={"TASKGRAPH_RESUME": "idempotent"})
 
@@ -350,11 +351,11 @@ def assert_swept(script, rates, epochs, *jobs):
 def test_a_shell_loop_of_nine_runs_finishes_across_time_limits(script):
     rates, jobs = range(1, 10), []
     # Slurm refuses new steps at the limit, up to 30 s before it ends the job. The script may therefore fail by itself.
-    while not jobs or jobs[-1].finish() in ("TIMEOUT", "FAILED"):
+    while not jobs or jobs[-1].finish(300) in ("TIMEOUT", "FAILED"):
         assert len(jobs) < 8, jobs[-1].text()
-        jobs.append(sweep(script, rates, 35, "--time=1"))
+        jobs.append(sweep(script, rates, 70, "--time=2"))
     assert len(jobs) > 1 and jobs[-1].finish() == "COMPLETED", jobs[-1].text()
-    assert_swept(script, rates, 35, *jobs)
+    assert_swept(script, rates, 70, *jobs)
 
 
 @pytest.mark.parametrize("moment", ["^epoch 10$", "^writing 1$(?s:.*)^epoch 10$", "^writing 100$"])

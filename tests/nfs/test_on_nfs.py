@@ -90,7 +90,7 @@ def epochs_in(text):
 
 def test_the_first_run_of_a_loop_has_checkpoints_although_its_hosts_have_seen_the_directory_absent(lab, place):
     text = NfsJob(lab, place, "n1,n2", "as_steps.py", 6, 500, every=2).wait()
-    assert set(re.findall("result.*", text)) == plain.results(6, count=2) and "NO CHECKPOINT" not in text, text
+    assert set(re.findall(r"result \d.*", text)) == plain.results(6, count=2) and "NO CHECKPOINT" not in text, text
     assert len(list(place.glob("saved/*/*/manifest"))) >= 2, text
 
 
@@ -102,4 +102,4 @@ def test_a_second_run_is_refused_and_a_cancelled_one_is_rescued_and_resumed_on_o
     last = epochs_in(first.wait())[-1]
     text = NfsJob(lab, place, "n2,n3", "as_graph.py", last + 5, 0).wait()
     assert epochs_in(text)[0] >= last - 1, first.wait() + text
-    assert set(re.findall("result.*", text)) == plain.results(last + 5), text
+    assert set(re.findall(r"result \d.*", text)) == plain.results(last + 5), text
