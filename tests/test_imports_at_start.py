@@ -38,6 +38,10 @@ def test_a_keeper_does_not_import_numpy(tmp_path):
     assert not modules & {"numpy", "http.client"}
 
 
+def test_a_graph_without_checkpoints_does_not_import_fsspec():
+    assert "fsspec" not in imported_by("-c", "import taskgraph as tg; tg.Job('small', 1)")
+
+
 def test_a_waiter_imports_little_more_than_ctypes():
     program = (
         "import sys, types; package = sys.modules['taskgraph'] = types.ModuleType('taskgraph');"

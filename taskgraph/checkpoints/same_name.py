@@ -322,11 +322,11 @@ class JobNumber:
                 raise
 
     def _numbers(self) -> list[int]:
+        pattern, names = re.compile(re.escape(self._given.name[:_LONGEST]) + r"\.job([1-9][0-9]*)"), []
         with self._reading():
             store = self._store(1)
-            pattern = re.compile(re.escape(self._given.name[:_LONGEST]) + r"\.job([1-9][0-9]*)")
-            return sorted({1, *(int(one[1]) for one in map(pattern.fullmatch, ask(store, store.other_jobs)) if one)})
-        return []
+            names = ask(store, store.other_jobs)
+        return sorted({1, *(int(one[1]) for one in map(pattern.fullmatch, names) if one)})
 
     def _survey(self, number: int) -> Survey | None:
         if (survey := self._jobs.surveys.get(number)) is None:
@@ -341,9 +341,10 @@ class JobNumber:
         return survey
 
     def _history(self) -> list[Mapping[str, int]]:
+        found = []
         with self._reading():
-            return [one for store in map(self._store, self._numbers()) for one in ask(store, store.history)]
-        return []
+            found += [one for store in map(self._store, self._numbers()) for one in ask(store, store.history)]
+        return found
 
     def beginning(self, number: int, manifest: Manifest, task: TaskId) -> Mapping[str, int]:
         """Return how a task of a stored job began. Empty: that is not known."""

@@ -9,8 +9,6 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import IO
 
-import fsspec
-
 from taskgraph.checkpoints.place import without_login
 from taskgraph.checkpoints.store import user_name
 from taskgraph.errors import UsageError
@@ -109,6 +107,8 @@ class TaskReplay:
         UsageError
             The file is missing, damaged or too new, or it belongs to another user and `trusting` is False.
         """
+        import fsspec  # every graph loads this module, but few read a replay
+
         is_local, shown = "://" not in (path := path.removeprefix("file://")), without_login(path)
         try:
             with open(os.path.expanduser(path), "rb") if is_local else fsspec.open(path, "rb") as stream:

@@ -139,9 +139,7 @@ class MissingResult:
             loss = loss or ("" if was_cut_off or state.is_queued else self._lost_daemon())  # SIGTERM kills daemons too
             sequel = self._requeue(loss, state, was_cut_off, rescue)
         except TaskgraphError as error:
-            sequel = (
-                f"taskgraph has not requeued Slurm job {number}: {error}. If Slurm does not either, submit it again"
-            )
+            sequel = f"taskgraph has not requeued job {number}: {error}. If Slurm does not either, submit it again"
         what, cause = "the program" if name is None else f"job {name!r}", f", because {loss}" if loss else ""
         message = f"THE RESULT IS MISSING: {what} did not finish{cause}{saved}. {sequel}"
         any(output.append(message) for output in self._outputs)
