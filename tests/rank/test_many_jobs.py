@@ -15,7 +15,8 @@ SLACK = {"MiB": 48, "descriptors": 1, "mappings": 1, "threads": 1}
     ("kind", "jobs"), [("graph", 7), ("graph", 100), ("run", 100), ("pool", 100), ("trainer", 100)]
 )
 def test_finished_and_failed_jobs_give_back_what_they_took(mpirun, tmp_path, kind, jobs):
-    done = mpirun.run(PROGRAM, ranks=2, args=[kind, jobs, "fail"], cwd=tmp_path, timeout_s=800)
+    env = {"TORCHINDUCTOR_CACHE_DIR": str(tmp_path)}
+    done = mpirun.run(PROGRAM, ranks=2, args=[kind, jobs, "fail"], env=env, cwd=tmp_path, timeout_s=800)
     ranks = [list(map(json.loads, path.read_text().splitlines())) for path in tmp_path.glob("held.*")]
     assert list(map(len, ranks)) == [jobs, jobs], done
     for held in ranks:
