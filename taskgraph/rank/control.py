@@ -60,7 +60,7 @@ class RankControl(Control):
         self._observer = observer
         self._admission = admission
         self._triage = triage
-        self._end = end
+        self.end_requests = end
         self._on_resumed = on_resumed
         self._interrupted_at: JobPosition | None = None
         self.discards_epoch = False
@@ -83,14 +83,14 @@ class RankControl(Control):
         while True:
             decided = self._background.listener.ending_or_decision(after, 0.0 if serve() else SERVE_EVERY_S)
             if isinstance(decided, Ending):
-                raise self._end.ended(decided)
+                raise self.end_requests.ended(decided)
             if decided is not None:
                 return decided
 
     def restoring(self, decision: Decision) -> None:
         """Record that this rank begins to build the tasks that it takes over."""
         if decision.recording is None:  # a death or another move may have come before this rank's request
-            self._end.cancel_deadline()
+            self.end_requests.cancel_deadline()
         elif decision.layout.primary(decision.recording.task) == self._rank:
             self._limit(decision.recording)
         self._background.restoring(decision)
@@ -132,12 +132,12 @@ class RankControl(Control):
                 self._limit(recording)
             case End(ending, saves):
                 saved = self._background.save_before_error(ending, generation) if saves else ""
-                self._end.fail(ending.with_note(saved), generation)
+                self.end_requests.fail(ending.with_note(saved), generation)
 
     def _limit(self, recording: ReplayRun) -> None:
         timeout_s = self._config.replay_timeout_s
         late = first_error(recording, f"the replay was not finished within replay_timeout_s={timeout_s:g}")
-        self._end.set_deadline(timeout_s, late)
+        self.end_requests.set_deadline(timeout_s, late)
 
     def discard_epoch(self) -> None:
         """Keep the current epoch from being committed. Called in a signal handler."""
@@ -149,7 +149,7 @@ class RankControl(Control):
 
     def conclude(self, generation: Generation, status: int) -> None:
         """Write the status of a finished job."""
-        self._end.conclude(generation, status)
+        self.end_requests.conclude(generation, status)
 
     @property
     def _epochs(self) -> Epoch:

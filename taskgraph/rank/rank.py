@@ -521,6 +521,7 @@ def _work(worker: Worker, control: RankControl, background: BackgroundThreads, d
             ending = Ending(status=worker.run())
     except JobEnded as ended:
         ending = ended.ending
+    control.end_requests.cancel_deadline()  # its timer would keep the job's state alive for minutes
 
     has_one_result = not needs.gathers_results and not needs.calls_engine and not ending.status
     if has_one_result and background.has_died(background.decision.layout.primary(0)):
