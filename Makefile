@@ -71,6 +71,8 @@ COMPILE_PACKAGES := python -m compileall -qq -j 0 -x '/tests?/' $(VENV)/lib || t
 
 JOBS := 2
 PYTEST := python -m pytest -W error -n $(JOBS) --dist loadfile
+# Each process builds a cluster of its own, in which the tests mostly wait.
+LAB_TESTS := python -m pytest -W error -n $(JOBS)
 
 .PHONY: build demo test test-rest test-all lint types tests soak-test torch-test libraries-test gpu-test cluster-test scale-test \
     slurm-test nfs-test open-mpi-6-test mpich-cluster-test kubernetes-test pythons-test etcd-test wheels wheel-test browser-test docs pictures constraints clean
@@ -183,12 +185,13 @@ gpu-test: build $(VENV)/.torch
 	DEVICE=cuda python -m pytest -W error -m '' -rs tests/devices
 
 cluster-test: build $(VENV)/.torch
-	python -m pytest -W error tests/cluster tests/checkpoints/test_checkpoint_file.py
+	python tests/cluster/lab.py prepare
+	$(LAB_TESTS) tests/cluster tests/checkpoints/test_checkpoint_file.py
 	python -m pytest -W error -m useradd
 
 # Debian unstable builds Slurm without PMIx, so srun is tested with trixie's. MPI_Init fails there in PMIx's gds/shmem2.
 WITH_SLURM = python buildsystem/with_packages.py build/slurm-$(1) $(1) slurmctld slurmd slurm-client munge libpmix-dev --
-BATCH_TESTS := python -m pytest -W error tests/cluster/test_own_script.py tests/cluster/test_site.py
+BATCH_TESTS := $(LAB_TESTS) tests/cluster/test_own_script.py tests/cluster/test_site.py
 
 slurm-test: build $(VENV)/.torch
 	python tests/cluster/lab.py prepare

@@ -3,12 +3,13 @@
 import re
 import subprocess
 import sys
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from batch import kill, pids
+from batch import kill, pids, ranks
 from lab import HEAD, USER, slurm_version
-from test_own_script import EPOCHS, GRAPH, LAUNCHERS, MISSING, Script, assert_no_work_lost, restarts, resume
+from test_own_script import EPOCHS, GRAPH, LAUNCHERS, MISSING, MS, Script, assert_no_work_lost, restarts, resume
 
 import taskgraph as tg
 from tests.programs.batch import plain
@@ -46,18 +47,46 @@ def test_only_the_first_two_hosts_ask_slurm_when_it_ends_the_job(lab, script):
     assert tg.load_checkpoint(script.place).epoch >= 19, job.text()
 
 
+@contextmanager
+def requests_of_100_hosts(lab, job):
+    """Use up the user's rate limit. The controller needs more than a minute to answer them all."""
+    ask = f"for host in $(seq 100); do scontrol show job {job.number} & done; sleep 200"
+    command = lab.command(HEAD, ["timeout", "200", "sh", "-c", ask])
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL):
+        try:
+            yield
+        finally:
+            lab.run(HEAD, "kill", *pids(lab, HEAD, "^timeout 200"))  # it passes the signal on to its process group
+
+
+EVENTS = {
+    "scancel": lambda lab, job: lab.admin(HEAD, "scancel", job.number),
+    "time limit": lambda lab, job: None,
+    "requeue": lambda lab, job: lab.admin(HEAD, "scontrol", "requeuehold", job.number),
+    "dead process": lambda lab, job: kill(lab, "n2", (pids(lab, "n2", r"^\S*prted") or ranks(lab, "n2", GRAPH))[0]),
+    "crashed host": lambda lab, job: lab.power_off("n2", silently=False),
+    "silent host": lambda lab, job: lab.power_off("n2", silently=True),
+    "first host": lambda lab, job: lab.power_off("n1", silently=True),
+}
+
+
 @pytest.mark.parametrize("launcher", LAUNCHERS)
-def test_the_rescue_does_not_wait_for_a_controller_that_100_other_hosts_are_asking(lab, script, launcher):
+@pytest.mark.parametrize("event", EVENTS)
+def test_no_work_is_lost_while_100_other_hosts_are_asking_the_controller(lab, script, launcher, event):
     if slurm_version() < (23, 2):
         pytest.skip("this Slurm has no rate limit: see 'make slurm-test'")
-    job = script.submit(script.line(launcher))
-    job.wait_for_line("^epoch 10$")
-    ask = f"for host in $(seq 100); do timeout 40 scontrol show job {job.number} & done; wait"
-    with subprocess.Popen(lab.command(HEAD, ["sh", "-c", ask]), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL):
-        job.wait_for_line("^epoch 20$")
-        lab.admin(HEAD, "scancel", job.number)
-        assert job.finish() == "CANCELLED"
-    resume(lab, script, job, script.line(launcher))
+    epochs, (minutes, crowded_from) = 600, (1, 150) if event == "time limit" else (10, 10)
+    job = script.submit(script.line(launcher, arguments=(epochs, MS)), f"--time={minutes}")
+    job.wait_for_line(f"^epoch {crowded_from}$")
+    with requests_of_100_hosts(lab, job):
+        job.wait_for_line(f"^epoch {crowded_from + 10}$")
+        EVENTS[event](lab, job)
+        lab.wait_for(lambda: lab.state(job.number) not in ("RUNNING", "COMPLETING"), "the job has left its hosts", 180)
+    job.cancel()
+    lab.restore()
+    second = script.submit(script.line(launcher, arguments=(epochs, 0)))
+    assert second.finish() == "COMPLETED", second.text()
+    assert_no_work_lost(job, second, expected=plain.results(epochs))
 
 
 @pytest.mark.parametrize("launcher", ["mpirun", "taskgraph run"])
