@@ -30,9 +30,9 @@ from taskgraph.state.for_adapters import (
 )
 from taskgraph.state.kind import Checked, Kind, Parts, Reduced
 from taskgraph.state.layouts import Adjustment, RankChange, declare_layout
-from taskgraph.state.origin import imported, is_of_program, own_work
 from taskgraph.state.pickling import CannotCopy
 from taskgraph.state.whole import reduce_by_attributes
+from taskgraph.system.origin import imported, is_of_program, own_work
 
 __all__ = [
     "Adjustment",

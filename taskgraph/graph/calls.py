@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from types import CodeType, FrameType, FunctionType, MethodType
 
 from taskgraph.state.cpython.attribute_use import AttributeUse, uses_of_parameter
-from taskgraph.state.origin import is_of_program
+from taskgraph.system.origin import is_of_program
 
 DEPTH = 3
 """How many calls within each other are followed."""

@@ -19,7 +19,7 @@ from taskgraph.state.entries import is_ours
 from taskgraph.state.gaps import Gap
 from taskgraph.state.kind import Kind, Parts
 from taskgraph.state.kinds import kind_of
-from taskgraph.state.origin import is_of_library, is_of_program
+from taskgraph.system.origin import is_of_library, is_of_program
 
 _MAX_OBJECTS, _MAX_ITEMS = 5000, 100
 """The search for objects ends after this many, the nearest first, and takes this many from one container."""

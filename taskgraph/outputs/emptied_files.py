@@ -23,8 +23,8 @@ from taskgraph.errors import UsageError
 from taskgraph.outputs.outlook import may_continue_graph
 from taskgraph.state.adapter import is_for_steps
 from taskgraph.state.audit import MOST_FILES
-from taskgraph.state.origin import frame_of_program, own_work
 from taskgraph.system.mpi_finalize import is_job_running
+from taskgraph.system.origin import frame_of_program, own_work
 from taskgraph.tasks.on_commit import CommitCalls
 
 MOST_KEPT = 256 << 20

@@ -36,11 +36,11 @@ from taskgraph.outputs.way_back import UndoOutcome
 from taskgraph.outputs.written_files import Contents
 from taskgraph.resume.edits import Start
 from taskgraph.state.gaps import Gap, note_gap
-from taskgraph.state.origin import own_work
 from taskgraph.state.snapshot import LoopState
 from taskgraph.system.child_usage import CHILD_USAGE
 from taskgraph.system.invocation import with_moves
 from taskgraph.system.once import shared_logger
+from taskgraph.system.origin import own_work
 from taskgraph.system.supervised import SupervisedAttempt
 
 Meet = Callable[[str, int], int]

@@ -18,8 +18,8 @@ from pathlib import Path
 from taskgraph.checkpoints.same_name import numbered
 from taskgraph.config import from_environment
 from taskgraph.errors import TaskgraphError
-from taskgraph.state.origin import is_of_program, own_work
 from taskgraph.system.driver_source import shown_config, shows_steps
+from taskgraph.system.origin import is_of_program, own_work
 from taskgraph.system.supervised import SupervisedAttempt
 
 _USES_STEPS = re.compile(r"\b(tg|taskgraph)\.(steps|protect)\b|from taskgraph import .*\b(steps|protect)\b")

@@ -12,7 +12,7 @@ from collections.abc import Callable, Container
 from typing import Any
 
 from taskgraph.state import patches
-from taskgraph.state.origin import is_of_program
+from taskgraph.system.origin import is_of_program
 
 _FINDS_ITS_WORK = re.compile(r"already exist|File exists|exists\W*$|not empty|overwrit", re.IGNORECASE)
 _FORBIDS = re.compile(r"assert not .*\b(exists|isdir|isfile|is_dir|is_file|listdir)\(")

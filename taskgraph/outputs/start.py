@@ -23,8 +23,8 @@ from taskgraph.outputs.records import START, is_within
 from taskgraph.outputs.scope import scope
 from taskgraph.outputs.temporaries import Temporaries
 from taskgraph.outputs.written_files import WrittenFiles
-from taskgraph.state.origin import own_work
 from taskgraph.system.mpi_finalize import is_job_running
+from taskgraph.system.origin import own_work
 
 
 class ProgramStart:

@@ -26,7 +26,7 @@ from taskgraph.outputs.records import is_within
 from taskgraph.outputs.written_files import MOST_BYTES
 from taskgraph.protocol.paths import listed
 from taskgraph.state.gaps import Gap, note_gap
-from taskgraph.state.origin import frame_of_program
+from taskgraph.system.origin import frame_of_program
 
 _MOST_LINKS = 100
 

@@ -21,8 +21,8 @@ from taskgraph.outputs import reasons
 from taskgraph.outputs.locks import opened
 from taskgraph.outputs.stash import Stash
 from taskgraph.state.adapter import instances_of, mark_as_scratch
-from taskgraph.state.origin import frame_of_program, own_work
 from taskgraph.system.once import shared_logger
+from taskgraph.system.origin import frame_of_program, own_work
 
 MOST_BYTES = 16 << 20
 """Of a larger file only the size is saved."""

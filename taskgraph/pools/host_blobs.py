@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any
 
 from taskgraph.pools.messages import PackedCall
-from taskgraph.state.origin import own_work
 from taskgraph.system.memory_file import memory_file
+from taskgraph.system.origin import own_work
 
 SHARED_BYTES = 4 << 20
 """A blob of this size becomes a file."""

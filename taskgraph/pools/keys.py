@@ -32,8 +32,8 @@ from taskgraph.pools.generators import codes_within, seeded_by
 from taskgraph.pools.pickling import SCALARS, global_generator, is_importable, is_large_array, order_of
 from taskgraph.pools.traits import trait
 from taskgraph.state.cpython.names import globals_assigned, globals_read, modules_imported, read_by_module
-from taskgraph.state.origin import is_of_program
 from taskgraph.system.invocation import without_scratch
+from taskgraph.system.origin import is_of_program
 
 _INCIDENTAL = frozenset({"__dict__", "__weakref__", "_abc_impl", "__slotnames__", "__firstlineno__"})
 """Attributes that Python adds to a class for its own use."""

@@ -29,15 +29,15 @@ from taskgraph.protocol.paths import differing
 from taskgraph.protocol.stored_jobs import StoredJob
 from taskgraph.resume.program_files import program_files
 from taskgraph.resume.read_values import ValueReader
-from taskgraph.resume.surroundings import environment_of, versions
 from taskgraph.snapshots.definition import UserCode
 from taskgraph.snapshots.replica import Replica
 from taskgraph.state import audit, random_state
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.attributes import dict_of
-from taskgraph.state.origin import is_of_program
 from taskgraph.system import invocation, slurm
 from taskgraph.system.file_digests import digests_of_files, has_digest, shown
+from taskgraph.system.origin import is_of_program
+from taskgraph.system.surroundings import environment_of, versions
 
 log = logging.getLogger(__name__)
 

@@ -12,9 +12,9 @@ from collections.abc import Iterable, Mapping, Sequence
 import xxhash
 
 from taskgraph.protocol.verdict import Facts
-from taskgraph.resume.surroundings import environment_of
 from taskgraph.system.driver_source import arguments_of
 from taskgraph.system.invocation import command_directory, temporary_directories, with_moves
+from taskgraph.system.surroundings import environment_of
 
 _RANKS = "the number of ranks"
 

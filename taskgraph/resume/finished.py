@@ -22,10 +22,10 @@ from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 from taskgraph.protocol.checkpoints import Manifest, in_order
 from taskgraph.protocol.paths import differing, listed
-from taskgraph.resume.surroundings import environment_of
 from taskgraph.system.driver_source import arguments_of
 from taskgraph.system.file_digests import digest_of_file, is_same_content
 from taskgraph.system.invocation import command_directory, moves_since, with_moves
+from taskgraph.system.surroundings import environment_of
 
 Origin = Mapping[str, Any]
 

@@ -13,8 +13,8 @@ from taskgraph.checkpoints.beginning import FILE
 from taskgraph.notices import say
 from taskgraph.protocol.paths import listed
 from taskgraph.state.audit import files_overwritten, files_read
-from taskgraph.state.origin import is_of_program, own_work
 from taskgraph.system.file_digests import MOST_HASHED, digest_of_file, shown
+from taskgraph.system.origin import is_of_program, own_work
 
 _MOST_BYTES = 4 * MOST_HASHED
 """Input files beyond this many bytes are left out. A driver may open many large files, and read little of each."""

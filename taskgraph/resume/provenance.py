@@ -21,11 +21,9 @@ from taskgraph.ids import TaskId
 from taskgraph.protocol.paths import differing
 from taskgraph.protocol.summary import Summary
 from taskgraph.resume.program_files import list_changes, source_files
-from taskgraph.resume.surroundings import environment_of, upgrades, versions
 from taskgraph.snapshots.definition import Conclude
 from taskgraph.state.audit import files_overwritten, files_read
 from taskgraph.state.cpython.flow import digest_of_code
-from taskgraph.state.origin import own_work
 from taskgraph.system.driver_source import arguments_of
 from taskgraph.system.file_digests import digest_of_file, is_same_content
 from taskgraph.system.invocation import (
@@ -35,7 +33,9 @@ from taskgraph.system.invocation import (
     temporary_directories,
     with_moves,
 )
+from taskgraph.system.origin import own_work
 from taskgraph.system.supervised import SupervisedAttempt
+from taskgraph.system.surroundings import environment_of, upgrades, versions
 
 MOST_FILES = 1000
 """Only so many input files are compared."""

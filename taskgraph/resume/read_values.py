@@ -26,9 +26,9 @@ from taskgraph.state.digest import checksum
 from taskgraph.state.entries import is_ours
 from taskgraph.state.globals import Globals, Way, variables_used
 from taskgraph.state.kinds import is_data, reduced
-from taskgraph.state.origin import is_of_program, is_standard
 from taskgraph.state.reopened import can_be_reopened
 from taskgraph.system.invocation import batch_job_ids, without_scratch
+from taskgraph.system.origin import is_of_program, is_standard
 from taskgraph.tasks.task import Task
 
 _MOST_VALUES, _MOST_ITEMS, _DEEPEST = 300, 32, 3

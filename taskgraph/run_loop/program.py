@@ -34,8 +34,8 @@ from taskgraph.run_loop.sandbox.standard_input import StandardInput
 from taskgraph.run_loop.step_counts import without_counts
 from taskgraph.run_loop.transcript import Transcript
 from taskgraph.state.gaps import GapReporter
-from taskgraph.state.origin import add_package_of, runs_program
 from taskgraph.system.once import shared_logger
+from taskgraph.system.origin import add_package_of, runs_program
 
 log = shared_logger(__name__)
 

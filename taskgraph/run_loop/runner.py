@@ -47,13 +47,13 @@ from taskgraph.run_loop.transcript import Transcript
 from taskgraph.run_loop.turns import Dropped, TurnThread
 from taskgraph.snapshots.log import TaskLog
 from taskgraph.state import holdings, large_state, random_state, settings
-from taskgraph.state.origin import own_work
 from taskgraph.state.packed import Packed
 from taskgraph.state.pickling import dumps
 from taskgraph.state.sizes import Sizes
 from taskgraph.state.snapshot import Growth
 from taskgraph.state.zeros import zeros_for
 from taskgraph.system.once import shared_logger
+from taskgraph.system.origin import own_work
 from taskgraph.tasks.context import Context
 from taskgraph.tasks.framework import SavedParts
 

@@ -21,10 +21,10 @@ from numpy.typing import NDArray
 
 from taskgraph._native.objects import PerType, forget_all
 from taskgraph.errors import UsageError
-from taskgraph.state.after_import import after_import
 from taskgraph.state.entry_points import entry_points_of
 from taskgraph.state.kind import Kind, Reduced
-from taskgraph.state.origin import imported, own_work
+from taskgraph.system.after_import import after_import
+from taskgraph.system.origin import imported, own_work
 
 ENTRY_POINTS = "taskgraph.adapters"
 """The group in which a package offers adapters. The name of an entry point is the module that it waits for."""

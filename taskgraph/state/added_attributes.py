@@ -11,7 +11,7 @@ import numpy as np
 
 from taskgraph.state.attributes import named
 from taskgraph.state.kind import Kind, Parts
-from taskgraph.state.origin import is_of_program, runs_program
+from taskgraph.system.origin import is_of_program, runs_program
 
 _STANDARD = frozenset({*vars(logging.Logger("")), *vars(threading.Thread(name="standard"))})
 _DATA = int, float, complex, str, bytes, list, tuple, dict, set, np.ndarray, np.generic

@@ -16,7 +16,7 @@ import numpy as np
 
 from taskgraph._native.objects import PerType
 from taskgraph.state.kind import Parts
-from taskgraph.state.origin import is_of_program
+from taskgraph.system.origin import is_of_program
 
 ATOMS = (
     int, float, complex, str, bytes, bool, type(None), type(Ellipsis), np.generic, np.dtype, range, slice, type,

@@ -14,7 +14,7 @@ from typing import Any
 
 from taskgraph._native.interpreter import listen
 from taskgraph.state.adapter import load_adapters
-from taskgraph.state.origin import frame_of_program, has_own_files, is_installed
+from taskgraph.system.origin import frame_of_program, has_own_files, is_installed
 
 MOST_FILES = 1000
 """Only the first files are remembered: so many that were read, and as many that were overwritten."""

@@ -10,7 +10,7 @@ from taskgraph.state.adapter import SCRATCH_OBJECTS
 from taskgraph.state.attributes import attributes_of
 from taskgraph.state.excerpts import Excerpts, changed, excerpts_of
 from taskgraph.state.gaps import Gap
-from taskgraph.state.origin import is_of_program
+from taskgraph.system.origin import is_of_program
 
 _REMEDY = "Make it an attribute of the model too. If the result does not depend on it, pass it to tg.scratch"
 

@@ -18,7 +18,7 @@ from taskgraph.state.cpython.flow import assigned
 from taskgraph.state.cpython.internal import Internal
 from taskgraph.state.digest import Prints, fingerprint
 from taskgraph.state.kind import Kind
-from taskgraph.state.origin import is_of_program
+from taskgraph.system.origin import is_of_program
 
 
 class Result(NamedTuple):

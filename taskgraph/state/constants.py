@@ -9,7 +9,7 @@ from typing import Any
 
 from taskgraph.state.attributes import attributes_of, builtin_type, dict_of
 from taskgraph.state.kind import Reduced
-from taskgraph.state.origin import is_of_program
+from taskgraph.system.origin import is_of_program
 
 
 def reduce_constant(value: Any) -> Reduced | None:

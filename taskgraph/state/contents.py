@@ -29,8 +29,8 @@ from taskgraph.state.excerpts import some_of, stride_of
 from taskgraph.state.kind import Kind, Parts
 from taskgraph.state.kinds import DICT, OBJECT, OPAQUE, REDUCED, is_data, kind_of, may_be_address, reduced, size_of_data
 from taskgraph.state.mapped import mapped_file
-from taskgraph.state.origin import is_of_library, is_of_program, is_standard
 from taskgraph.state.own_device import is_own_device
+from taskgraph.system.origin import is_of_library, is_of_program, is_standard
 
 VERSION = 2
 """The current rules. Version 1 cannot tell ``1`` from ``[1]``, or a square matrix from its transpose."""

@@ -16,7 +16,7 @@ from typing import Any
 
 from taskgraph.errors import UsageError
 from taskgraph.state.kind import Kind
-from taskgraph.state.origin import own_work
+from taskgraph.system.origin import own_work
 
 Files = Mapping[str, bytes]
 """The content of a directory, by relative names."""

@@ -32,12 +32,12 @@ from taskgraph.state.gaps import Gap
 from taskgraph.state.internals import has_own_pickle
 from taskgraph.state.isolation import Untried
 from taskgraph.state.kinds import REDUCED, reduced
-from taskgraph.state.origin import is_of_program, is_standard, own_work
 from taskgraph.state.pickling import takes_part_in_loading
 from taskgraph.state.readings import readings_of
 from taskgraph.state.remedies import how_to_save
 from taskgraph.state.trial_copies import SMALL, TrialPickle, is_plain, made_anew, trial
 from taskgraph.state.walk import Among
+from taskgraph.system.origin import is_of_program, is_standard, own_work
 
 MOST_BYTES = 64 << 20
 """A larger object is not searched for views."""

@@ -27,11 +27,11 @@ from taskgraph.state.gaps import Gap
 from taskgraph.state.kind import Kind
 from taskgraph.state.kinds import OBJECT, OPAQUE, SCRATCH, can_be_pickled, kind_of
 from taskgraph.state.opaque import is_opaque
-from taskgraph.state.origin import is_at_module_level, is_of_library, is_of_program
 from taskgraph.state.pickling import pack
 from taskgraph.state.remedies import how_to_register
 from taskgraph.state.snapshot import Found
 from taskgraph.state.walk import Among, Rules, Unkeepable, walk
+from taskgraph.system.origin import is_at_module_level, is_of_library, is_of_program
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,8 +23,8 @@ from taskgraph.state.digest import checksum, checksum_of_content, fingerprint
 from taskgraph.state.draws import RewindingPickler
 from taskgraph.state.kind import Kind
 from taskgraph.state.kinds import DICT, HANDLE, OBJECT, OPAQUE, REDUCED, SCRATCH, is_data, kind_of
-from taskgraph.state.origin import is_of_library, is_of_program, is_standard
 from taskgraph.state.own_device import is_own_device
+from taskgraph.system.origin import is_of_library, is_of_program, is_standard
 
 MOST_ITEMS = 100
 """A dictionary of more numbers and texts contains data, and is one entry."""

@@ -21,7 +21,7 @@ from taskgraph.state.digest import checksum
 from taskgraph.state.internals import internals_of, is_foreign_compiled
 from taskgraph.state.kind import Kind, Parts
 from taskgraph.state.kinds import DICT, OBJECT, REDUCED, SCRATCH, is_data, kind_of, size_of_data
-from taskgraph.state.origin import is_of_library, is_of_program, is_standard
+from taskgraph.system.origin import is_of_library, is_of_program, is_standard
 
 MOST_ELEMENTS = 128
 """About so many elements of an array count, and so many of the last items of a list."""

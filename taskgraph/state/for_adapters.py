@@ -30,9 +30,9 @@ from taskgraph.state.adapter import (
 from taskgraph.state.gaps import Gap, note_gap
 from taskgraph.state.kind import Kind, Reduced
 from taskgraph.state.kinds import AS_IT_IS, CALLER, OPAQUE, SCRATCH
-from taskgraph.state.origin import WITH_OWN_FILES, imported
 from taskgraph.state.register import register
 from taskgraph.system.once import shared_logger
+from taskgraph.system.origin import WITH_OWN_FILES, imported
 from taskgraph.tasks.device_memory import portable_reducers
 
 log = shared_logger(__name__)

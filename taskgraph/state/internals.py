@@ -21,9 +21,9 @@ from taskgraph.state.attributes import ATOMS, array_attributes, builtin_type, na
 from taskgraph.state.files import MEMORY_FILE
 from taskgraph.state.kind import Kind, Parts
 from taskgraph.state.kinds import MEMORY, OBJECT, REDUCED, SCRATCH, SEQUENCE, is_data, reduced
-from taskgraph.state.origin import is_of_program, is_standard
 from taskgraph.state.pointers import addresses_in
 from taskgraph.state.remedies import packages_of
+from taskgraph.system.origin import is_of_program, is_standard
 
 _WORD = struct.calcsize("P")
 _HEAP_TYPE = 1 << 9

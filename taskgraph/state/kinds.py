@@ -67,12 +67,12 @@ from taskgraph.state.files import (
 from taskgraph.state.generators import SUSPENDED
 from taskgraph.state.iterators import ITERATOR
 from taskgraph.state.kind import Kind, Memory, Parts
-from taskgraph.state.origin import is_at_module_level, is_class_of_function, is_of_library, is_of_program
 from taskgraph.state.packed import ArrayContent, is_large
 from taskgraph.state.pointers import pointer_bytes
 from taskgraph.state.random_state import GENERATOR, PYTHON_GENERATOR, SEED_SEQUENCE, STATEFUL_GENERATOR
 from taskgraph.state.reopened import FILE_TO_WRITE, can_be_reopened
 from taskgraph.state.views import base_of, own_memory
+from taskgraph.system.origin import is_at_module_level, is_class_of_function, is_of_library, is_of_program
 
 IDENTITIES = (
     weakref.ref, *weakref.ProxyTypes, logging.Logger, threading.Thread,  threading.Condition,

@@ -7,7 +7,7 @@ import threading
 from typing import Any
 
 from taskgraph.state.cpython.names import may_wait_for_lock
-from taskgraph.state.origin import is_of_program, runs_program
+from taskgraph.system.origin import is_of_program, runs_program
 
 _MOMENT_S = 1.0
 

@@ -41,12 +41,12 @@ from taskgraph.state.files import CSV_READER, reduce_file, reduce_reader
 from taskgraph.state.generators import reduce_generator
 from taskgraph.state.iterators import reduce_wrapper
 from taskgraph.state.kinds import SCRATCH, can_be_pickled, reduced
-from taskgraph.state.origin import REPLACEMENTS, is_at_module_level, is_class_of_function, is_of_program
 from taskgraph.state.packed import ArrayContent, Large, Packed, from_parts, is_large
 from taskgraph.state.reopened import reduce_output
 from taskgraph.state.views import base_of, reduce_array, reduce_memoryview, reduce_view
 from taskgraph.state.walk import TEACH_HOLDER, Unkeepable
 from taskgraph.state.whole import fill_whole, reduce_plain, reduce_whole
+from taskgraph.system.origin import REPLACEMENTS, is_at_module_level, is_class_of_function, is_of_program
 from taskgraph.tasks.device_memory import DeviceMemory
 from taskgraph.tasks.framework import Stored
 from taskgraph.tasks.pickled_names import Unpickler, reduce_ours

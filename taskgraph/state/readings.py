@@ -26,10 +26,10 @@ from taskgraph.state.excerpts import MOST_DIGESTED, excerpt_of_data
 from taskgraph.state.internals import is_foreign_compiled
 from taskgraph.state.kind import Parts
 from taskgraph.state.kinds import is_data
-from taskgraph.state.origin import is_standard
 from taskgraph.state.pickling import NO_TASK, StatePickler
 from taskgraph.state.random_state import is_of_process
 from taskgraph.state.views import base_of
+from taskgraph.system.origin import is_standard
 from taskgraph.tasks.framework import size_of_part
 
 _MOST_ITEMS, _MOST_VALUES = 200, 1000

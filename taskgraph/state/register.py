@@ -35,9 +35,9 @@ from taskgraph.state.directories import InDirectory, InSharedDirectory
 from taskgraph.state.gaps import Gap, note_gap
 from taskgraph.state.kind import Kind, Reduced
 from taskgraph.state.kinds import SCRATCH
-from taskgraph.state.origin import imported
 from taskgraph.state.pickling import CannotCopy, dumps, loads
 from taskgraph.system.once import shared_logger
+from taskgraph.system.origin import imported
 
 T = TypeVar("T")
 

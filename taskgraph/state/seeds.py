@@ -16,8 +16,8 @@ import numpy as np
 
 from taskgraph.state import patches
 from taskgraph.state.adapter import libraries
-from taskgraph.state.origin import frame_of_program
 from taskgraph.state.patches import When
+from taskgraph.system.origin import frame_of_program
 
 _BASE: Any = _random.Random
 _ORIGINAL = {name: vars(_BASE)[name] for name in ("seed", "getstate", "setstate")}

@@ -20,11 +20,11 @@ from taskgraph.state.budget import BUDGET
 from taskgraph.state.files import is_standard_stream
 from taskgraph.state.isolation import Untried, isolated
 from taskgraph.state.kinds import AS_IT_IS, LOCK, kind_of, reduced
-from taskgraph.state.origin import is_at_module_level, is_standard
 from taskgraph.state.packed import Packed
 from taskgraph.state.pickling import NO_TASK, StatePickler, StateUnpickler
 from taskgraph.state.whole import reduce_by_attributes
 from taskgraph.system.memory import available_memory
+from taskgraph.system.origin import is_at_module_level, is_standard
 from taskgraph.tasks.device_memory import DeviceMemory
 
 SMALL = 1 << 20

@@ -46,15 +46,15 @@ from taskgraph.state.kinds import (
     is_filled_once,
     kind_of,
 )
-from taskgraph.state.origin import (
+from taskgraph.state.reopened import can_be_reopened
+from taskgraph.state.views import address_of, base_of
+from taskgraph.system.origin import (
     ORIGINALS,
     is_class_of_function,
     is_made_by_function,
     is_of_library,
     runs_program,
 )
-from taskgraph.state.reopened import can_be_reopened
-from taskgraph.state.views import address_of, base_of
 
 LONGEST_PATH = 400
 """Only the beginning of a longer path is readable. In a linked list the paths would need more memory than the list."""

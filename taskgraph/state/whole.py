@@ -31,7 +31,7 @@ from taskgraph.state.kinds import (
     kind_of,
     reduced,
 )
-from taskgraph.state.origin import is_of_program
+from taskgraph.system.origin import is_of_program
 
 _KINDS: dict[type, Kind] = {object: OBJECT, dict: DICT, list: SEQUENCE, set: SET}
 _COPYING = (

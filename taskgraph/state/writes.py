@@ -19,7 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph.state.attributes import attributes_of
-from taskgraph.state.origin import is_of_program
+from taskgraph.system.origin import is_of_program
 
 MOST_STATEMENTS = 2000
 """The search ends after so many: the first step waits for it."""

@@ -25,7 +25,6 @@ from taskgraph.state.adapter import begin_steps, full_name, protector_of
 from taskgraph.state.cpython.flow import name_of_loop, targets_of_loop
 from taskgraph.state.cpython.trials import require_loops
 from taskgraph.state.loop_frame import loop_frame
-from taskgraph.state.origin import add_package_of, is_of_program
 from taskgraph.state.register import Marker
 from taskgraph.state.zeros import Zeros
 from taskgraph.steps_loop.already_finished import end_program, finished_run
@@ -36,6 +35,7 @@ from taskgraph.steps_loop.loop import Loop
 from taskgraph.steps_loop.session import Session
 from taskgraph.steps_loop.variables import function_in
 from taskgraph.system.mpi_finalize import is_job_running
+from taskgraph.system.origin import add_package_of, is_of_program
 
 T = TypeVar("T")
 

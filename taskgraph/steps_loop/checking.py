@@ -22,9 +22,9 @@ from taskgraph.protocol.verdict import Facts, Unseen
 from taskgraph.rank.exit import flush_files
 from taskgraph.state.digest import checksum
 from taskgraph.state.gaps import GAPS
-from taskgraph.state.origin import own_work
 from taskgraph.steps_loop.engine import Engine
 from taskgraph.steps_loop.meetings import Meetings
+from taskgraph.system.origin import own_work
 
 
 class CheckedRank:

@@ -19,11 +19,11 @@ from taskgraph.state.attributes import ATOMS, attributes_of
 from taskgraph.state.digest import checksum
 from taskgraph.state.generators import parts_of
 from taskgraph.state.kind import Kind
-from taskgraph.state.origin import is_of_program
 from taskgraph.state.pickling import dumps, loads
 from taskgraph.state.random_state import GENERATOR, PYTHON_GENERATOR, STATEFUL_GENERATOR
 from taskgraph.state.walk import Unkeepable, reach
 from taskgraph.system.once import shared_logger
+from taskgraph.system.origin import is_of_program
 
 log = shared_logger(__name__)
 

@@ -29,12 +29,12 @@ from taskgraph.state.budget import BUDGET
 from taskgraph.state.cpython.use import access_to, use_of
 from taskgraph.state.gaps import Gap
 from taskgraph.state.kinds import kind_of
-from taskgraph.state.origin import imported, is_of_program
 from taskgraph.state.random_state import GENERATOR_TYPES, is_of_process
 from taskgraph.state.readings import readings_of
 from taskgraph.state.remedies import packages_of
 from taskgraph.state.within_libraries.search import Scope, Search, SearchResult, package_of
 from taskgraph.state.within_libraries.variable import Attribute
+from taskgraph.system.origin import imported, is_of_program
 
 MOST_ITEMS = 200
 """Only the first items of a dictionary or a list are watched."""

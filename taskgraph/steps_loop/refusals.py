@@ -15,11 +15,11 @@ from taskgraph.state.attributes import ATOMS, attributes_of, named
 from taskgraph.state.entries import Entry
 from taskgraph.state.files import is_file, is_for_reading
 from taskgraph.state.kinds import DICT, SCRATCH, reduced
-from taskgraph.state.origin import is_of_program
 from taskgraph.state.pickling import NO_TASK, CannotCopy, StatePickler
 from taskgraph.state.remedies import how_to_mend, top_object, without_swig
 from taskgraph.state.walk import Unkeepable, refuse
 from taskgraph.steps_loop.left_out import without_place
+from taskgraph.system.origin import is_of_program
 
 _MOST_SEARCHED = 100_000
 _BEFORE_THE_LOOP = "Create it before the loop, so that a resume recreates it"

@@ -23,10 +23,10 @@ from taskgraph.protocol.paths import listed, outermost
 from taskgraph.resume.divergence import DEVICE, REDUCTION, THREADS, Agreement, Circumstances, compare, rests_on_samples
 from taskgraph.state.excerpts import Excerpt, Excerpts
 from taskgraph.state.gaps import labeled
-from taskgraph.state.origin import own_work
 from taskgraph.steps_loop.meetings import Meetings
 from taskgraph.steps_loop.verification import Verification
 from taskgraph.system.files import open_private
+from taskgraph.system.origin import own_work
 from taskgraph.system.supervised import SupervisedAttempt
 
 NOTES = 4

@@ -39,7 +39,6 @@ from taskgraph.state.globals import Globals
 from taskgraph.state.internals import is_foreign_compiled
 from taskgraph.state.kinds import SCRATCH
 from taskgraph.state.opaque import opaque_among
-from taskgraph.state.origin import is_of_library, is_of_program
 from taskgraph.state.outside import Outside
 from taskgraph.state.packed import Packed
 from taskgraph.state.pickling import NO_TASK, StatePickler, StateUnpickler
@@ -54,6 +53,7 @@ from taskgraph.steps_loop.library_variables import LibraryVariables
 from taskgraph.steps_loop.omissions import Omissions
 from taskgraph.steps_loop.refusals import Culprit, causes_in, without_way_back
 from taskgraph.steps_loop.writers import adapt_writers
+from taskgraph.system.origin import is_of_library, is_of_program
 
 _PLAIN = (
     int,

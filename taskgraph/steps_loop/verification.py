@@ -21,9 +21,9 @@ from taskgraph.protocol.verdict import Assurance, CheckResult, Facts, ResumeEvid
 from taskgraph.resume.facts import of_command, of_files, of_libraries
 from taskgraph.resume.provenance import Provenance
 from taskgraph.state.audit import files_overwritten
-from taskgraph.state.origin import own_work
 from taskgraph.steps_loop.meetings import Meetings
 from taskgraph.system.invocation import inherited_environment
+from taskgraph.system.origin import own_work
 from taskgraph.system.supervised import SupervisedAttempt
 
 

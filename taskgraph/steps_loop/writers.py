@@ -21,8 +21,8 @@ from typing import Any
 from taskgraph.state.adapter import SCRATCH_OBJECTS, adapter_of, full_name, mark_as_scratch
 from taskgraph.state.attributes import ATOMS, attributes_of, builtin_type
 from taskgraph.state.for_adapters import declare
-from taskgraph.state.origin import is_of_program
 from taskgraph.state.pickling import NO_TASK, StatePickler
+from taskgraph.system.origin import is_of_program
 
 _MOST_PARTS, _MOST_OF_A_CLASS = 200, 100
 _WRITERS = "Writer", "Logger", "Handler", "Listener", "Sink"

@@ -12,8 +12,8 @@ from types import FrameType
 
 from taskgraph.state.cpython.flow import variables_of_loops
 from taskgraph.state.digest import checksum
-from taskgraph.state.origin import is_of_program
 from taskgraph.system.invocation import without_scratch
+from taskgraph.system.origin import is_of_program
 
 
 def digest_of_loop_variables() -> int:

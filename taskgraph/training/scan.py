@@ -28,7 +28,7 @@ from taskgraph.state.adapter import SCRATCH_OBJECTS
 from taskgraph.state.globals import functions_of, variables_used, wrapped_by
 from taskgraph.state.kinds import SCRATCH, kind_of
 from taskgraph.state.mapped import mapped_file
-from taskgraph.state.origin import is_of_program
+from taskgraph.system.origin import is_of_program
 from taskgraph.training import holders
 from taskgraph.training.holders import PLAIN, ChangedValue, Holder
 

@@ -22,7 +22,7 @@ from contourpy import contour_generator
 
 import taskgraph as tg
 from taskgraph.run_loop import scheduler
-from taskgraph.state.origin import is_of_program
+from taskgraph.system.origin import is_of_program
 
 
 def works_in_its_own_directory(comm):

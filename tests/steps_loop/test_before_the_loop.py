@@ -38,7 +38,7 @@ def test_a_late_rank_is_named_while_the_others_are_in_the_start_of_mpi(tmp_path)
     script = tmp_path / "script.py"
     script.write_text(
         "import os, time, taskgraph as tg\n"
-        "from taskgraph.rank.start import late\n"
+        "from taskgraph.steps_loop import late_ranks as late\n"
         "late.LATE_S = 4\n"
         "while os.environ['RANK'] == '2' and not os.path.exists('named'): time.sleep(0.05)\n"
         "for step in tg.steps(2): pass\n"

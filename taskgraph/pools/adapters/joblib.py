@@ -15,7 +15,7 @@ from taskgraph.pools.adapters.sklearn import is_same_wrapper, keeps_arguments, w
 from taskgraph.pools.calls import CallSeries
 from taskgraph.pools.executor import PoolExecutor
 from taskgraph.pools.futures import CallFuture
-from taskgraph.state.origin import is_of_program
+from taskgraph.system.origin import is_of_program
 
 
 def _caller_of_joblib() -> str | None:

@@ -15,7 +15,7 @@ from threadpoolctl import threadpool_limits
 
 from taskgraph.rank.threads.libraries import MODULES_WITH_POOLS, loaded_pools, resize
 from taskgraph.rank.threads.limit import thread_limit
-from taskgraph.state.after_import import after_import
+from taskgraph.system.after_import import after_import
 from taskgraph.system.cores import count_cores
 from taskgraph.system.thread_variables import USUAL, count_in
 

@@ -11,8 +11,8 @@ from taskgraph.run_loop.sandbox.undone_files import look_at
 from taskgraph.state import patches
 from taskgraph.state.adapter import USE_STEPS
 from taskgraph.state.for_adapters import declare
-from taskgraph.state.origin import imported
 from taskgraph.state.patches import When
+from taskgraph.system.origin import imported
 
 _OPEN = "an open HDF5 file, or a part of one: open the file within each step"
 

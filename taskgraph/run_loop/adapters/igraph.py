@@ -6,6 +6,6 @@ import random
 from functools import partial
 
 from taskgraph.run_loop.hints import hints
-from taskgraph.state.origin import imported
+from taskgraph.system.origin import imported
 
 hints.for_new_thread.append(lambda: partial(imported("igraph.set_random_number_generator"), random))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from taskgraph.run_loop.hints import hints, option_by_keywords
-from taskgraph.state.origin import imported
+from taskgraph.system.origin import imported
 
 hints.for_new_thread.append(lambda: partial(imported("sklearn.set_config"), **imported("sklearn.get_config")()))
 hints.options["sklearn.set_config"] = option_by_keywords("get_config")

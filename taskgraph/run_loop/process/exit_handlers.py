@@ -18,8 +18,8 @@ from typing import Any
 from taskgraph.ids import TaskId
 from taskgraph.run_loop.process.private import PrivateValues
 from taskgraph.state import patches
-from taskgraph.state.origin import is_of_program
 from taskgraph.state.patches import When
+from taskgraph.system.origin import is_of_program
 
 _REGISTER = atexit.register
 

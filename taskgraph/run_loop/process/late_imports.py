@@ -26,9 +26,9 @@ from taskgraph.run_loop.process.process_wide import ProcessWide
 from taskgraph.state import patches
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.attributes import is_found_by_name
-from taskgraph.state.origin import is_of_program
 from taskgraph.state.patches import When
 from taskgraph.system.once import shared_logger
+from taskgraph.system.origin import is_of_program
 
 T = TypeVar("T")
 

@@ -31,9 +31,9 @@ from taskgraph.state.added_attributes import added_to, set_added
 from taskgraph.state.attributes import attributes_of
 from taskgraph.state.kind import Kind
 from taskgraph.state.kinds import AS_IT_IS, DICT, HANDLERS, SEQUENCE
-from taskgraph.state.origin import is_of_program
 from taskgraph.state.patches import When
 from taskgraph.state.settings import set_filters
+from taskgraph.system.origin import is_of_program
 
 
 class _Environment(Kind):

@@ -22,7 +22,7 @@ from taskgraph.run_loop.sandbox.world import RANK_VARIABLES, is_of_processes
 from taskgraph.state.adapter import USE_STEPS
 from taskgraph.state.cpython.flow import code_within
 from taskgraph.state.cpython.names import globals_read
-from taskgraph.state.origin import is_of_program
+from taskgraph.system.origin import is_of_program
 
 _DATA = int, float, str, bytes, tuple, list, dict, set, np.generic, np.ndarray
 """Other objects may well belong to the process, such as a GPU or a logger."""

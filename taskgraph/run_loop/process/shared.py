@@ -17,9 +17,9 @@ from taskgraph.state.digest import Prints, fingerprint
 from taskgraph.state.globals import Globals
 from taskgraph.state.kind import Kind
 from taskgraph.state.kinds import AS_IT_IS, LOCK, OPAQUE, can_be_pickled, is_data, is_refused_by_pickle
-from taskgraph.state.origin import is_class_of_function
 from taskgraph.state.outside import Outside
 from taskgraph.state.walk import TEACH, Refused, SharedByTasks, reach_outside
+from taskgraph.system.origin import is_class_of_function
 
 
 class SharedObjects(Outside):

@@ -7,7 +7,7 @@ import os
 from functools import lru_cache
 from pathlib import Path
 
-from taskgraph.state.origin import own_work
+from taskgraph.system.origin import own_work
 
 
 def made_at(path: bytes) -> int:

@@ -31,9 +31,9 @@ from taskgraph.run_loop.sandbox.recording import earlier_content, has_removed, m
 from taskgraph.run_loop.sandbox.undone_files import note_time
 from taskgraph.state import patches
 from taskgraph.state.files import path_of
-from taskgraph.state.origin import ORIGINALS, imported
 from taskgraph.state.patches import When
 from taskgraph.system.memory_file import memory_file
+from taskgraph.system.origin import ORIGINALS, imported
 
 _OPEN, _RMTREE = io.open, shutil.rmtree
 _OPEN_DESCRIPTOR, _TRUNCATE, _SYMLINK, _LINK = os.open, os.truncate, os.symlink, os.link

@@ -29,9 +29,9 @@ from taskgraph.ids import TaskId
 from taskgraph.run_loop.sandbox.file_times import made_at
 from taskgraph.run_loop.sandbox.undone_files import is_hidden, is_hiding, make_again, place_of
 from taskgraph.state import audit, patches
-from taskgraph.state.origin import frame_of_program, own_work
 from taskgraph.state.patches import When
 from taskgraph.system.memory_file import memory_file
+from taskgraph.system.origin import frame_of_program, own_work
 
 T = TypeVar("T")
 

@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 from taskgraph.errors import UsageError
 from taskgraph.run_loop.sandbox.file_times import made_here_at
 from taskgraph.state import audit, patches
-from taskgraph.state.origin import frame_of_program
 from taskgraph.state.patches import When
 from taskgraph.system.once import shared_logger
+from taskgraph.system.origin import frame_of_program
 
 log = shared_logger(__name__)
 

@@ -15,8 +15,8 @@ from taskgraph._native.interpreter import add_hook, remove_hook
 from taskgraph.errors import UsageError
 from taskgraph.state import patches
 from taskgraph.state.adapter import USE_STEPS
-from taskgraph.state.origin import is_of_program
 from taskgraph.state.patches import When
+from taskgraph.system.origin import is_of_program
 
 RANK_VARIABLES = frozenset({"OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_RANK", "PMI_RANK", "PMIX_RANK", "SLURM_PROCID"})
 """The variables in which launchers tell a process its rank."""

@@ -27,9 +27,9 @@ import numpy as np
 from taskgraph.state.attributes import ATOMS, attributes_of, dict_of, slots_of
 from taskgraph.state.cpython.use import Use, use_of
 from taskgraph.state.kinds import is_data
-from taskgraph.state.origin import is_of_program
 from taskgraph.state.settings import NUMPY_ERRORS
 from taskgraph.state.within_libraries.variable import MISSING, AnyAttributes, Attribute, Option, guessed
+from taskgraph.system.origin import is_of_program
 
 MOST_FUNCTIONS = 300
 """So many functions of each library are read, first those that are nearest to the program."""

@@ -25,7 +25,6 @@ from taskgraph.state.digest import checksum
 from taskgraph.state.entries import Entry, Missing, Shortcuts, Slot, entries_of
 from taskgraph.state.kind import Kind
 from taskgraph.state.kinds import BASE, OBJECT, kind_of
-from taskgraph.state.origin import is_of_program
 from taskgraph.state.pickling import NO_TASK, StatePickler, dumps
 from taskgraph.state.register import SavedObject
 from taskgraph.state.reopened import FILE_TO_WRITE
@@ -35,6 +34,7 @@ from taskgraph.state.walk import CELL, Unkeepable
 from taskgraph.steps_loop.other_ranks.registered import array_in
 from taskgraph.steps_loop.other_ranks.slabs import shape_in
 from taskgraph.steps_loop.variables import Variables
+from taskgraph.system.origin import is_of_program
 
 _CONTAINERS = {"list": list, "dict": dict, "set": set}
 

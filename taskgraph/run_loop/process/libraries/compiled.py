@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph.state.kinds import LOWEST_ADDRESS
-from taskgraph.state.origin import is_library, own_work
+from taskgraph.system.origin import is_library, own_work
 
 _OF_TOOLS = re.compile(
     r"completed\.|__dso_|DW\.|\.gomp|__gcov|_ZStL8__ioinit"  # of compilers

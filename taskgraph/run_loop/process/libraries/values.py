@@ -32,9 +32,9 @@ from taskgraph.state.attributes import is_found_by_name
 from taskgraph.state.constants import note_constants
 from taskgraph.state.kind import Kind
 from taskgraph.state.kinds import AS_IT_IS, can_be_pickled
-from taskgraph.state.origin import is_of_program
 from taskgraph.state.within_libraries.search import Search, SearchResult
 from taskgraph.state.within_libraries.variable import KINDS, Attribute, warn_of_shared
+from taskgraph.system.origin import is_of_program
 
 _SET_UP = re.compile("init|load|regist|patch|install|start|set_?up", re.IGNORECASE)
 """The names of flags by which a library sets up its process once."""

@@ -12,9 +12,9 @@ from functools import cache
 from pathlib import Path
 
 from taskgraph.config import PREFIX
-from taskgraph.state.origin import is_of_program, own_work
 from taskgraph.system.invocation import temporary_directories, with_moves
 from taskgraph.system.launcher import LAUNCHERS_OWN
+from taskgraph.system.origin import is_of_program, own_work
 
 _SET_BY_SYSTEMS = (
     *LAUNCHERS_OWN, PREFIX, "SLURM", "PBS_", "LSB_", "SGE_", "FLUX_", "PALS_", "JOB_", "KUBERNETES_",
