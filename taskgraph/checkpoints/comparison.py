@@ -72,14 +72,15 @@ def declares_inputs(inputs: Inputs) -> bool:
 
 def has_usable_tasks(manifest: Manifest, config: Config) -> bool:
     """Return whether the tasks of a job can be restored from as many as a checkpoint has."""
-    if config.needs.has_task_per_rank or (config.needs.redivides_state and config.resume == "changed"):
+    when = config.needs.takes_other_task_count
+    if when == "always" or (when == "if changed" and config.resume == "changed"):
         return True
     return manifest.num_tasks == config.num_tasks or bool(config.other_ranks and not config.needs.recovers_in_place)
 
 
 def _misfit(manifest: Manifest, config: Config) -> str:
     if not has_usable_tasks(manifest, config):
-        remedy = " (resume='changed' accepts that)" if config.needs.redivides_state else ""
+        remedy = " (resume='changed' accepts that)" if config.needs.takes_other_task_count != "never" else ""
         return f"num_tasks is {config.num_tasks} and was {manifest.num_tasks}{remedy}"
     if config.epochs is not None and manifest.name.boundary > config.epochs:
         return f"epochs is {config.epochs}, but the job has already finished {manifest.name.boundary}"

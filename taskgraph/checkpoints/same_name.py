@@ -8,18 +8,18 @@ from __future__ import annotations
 
 import re
 import secrets
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from taskgraph.checkpoints.beginning import differences
 from taskgraph.checkpoints.candidates import ask
 from taskgraph.checkpoints.comparison import compare_facts, compare_options, declares_inputs, parameters_of
 from taskgraph.checkpoints.heartbeat import wait_for_rescue
 from taskgraph.checkpoints.place import anchored
-from taskgraph.checkpoints.series import StoreMark, why_requeued
+from taskgraph.checkpoints.series import why_requeued
 from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.config import Config
 from taskgraph.errors import CheckpointUnavailable, TaskgraphError
@@ -28,24 +28,12 @@ from taskgraph.protocol.checkpoints import Manifest, Name, Survey, in_order, inp
 from taskgraph.protocol.job_facts import JobFacts, JobNote
 from taskgraph.protocol.paths import differing
 from taskgraph.protocol.stored_jobs import StoredJob, choose_number, resembles_another
-from taskgraph.snapshots.definition import Conclude
+from taskgraph.snapshots.definition import Conclude, FactSource
 from taskgraph.system import invocation
 from taskgraph.system.supervised import SupervisedAttempt
 
 _LONGEST = 50
 """How much of a name is left if a number follows."""
-
-
-class FactSource(Protocol):
-    """What a kind of program knows of its job (`taskgraph.resume.evidence.JobEvidence`)."""
-
-    mark: StoreMark | None
-
-    def facts(self) -> JobFacts:
-        """Describe the start of the job."""
-
-    def check_results(self, job: StoredJob, notes: Sequence[JobNote]) -> StoredJob:
-        """Add what the files and the notes of a finished job say about its results."""
 
 
 class _Started(NamedTuple):

@@ -12,10 +12,12 @@ from typing import TYPE_CHECKING, Any
 
 from numpy.typing import NDArray
 
+from taskgraph.checkpoints.candidates import ask
 from taskgraph.checkpoints.inputs import describe
+from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.config import Inputs, Placement, Resuming
 from taskgraph.engine.site import conclude
-from taskgraph.errors import UsageError
+from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.graph.audit import GraphAudit
 from taskgraph.graph.beginning import choose_checkpoints
 from taskgraph.graph.driver import DriverVariables
@@ -26,14 +28,26 @@ from taskgraph.graph.replay.recorder import TaskRecorder
 from taskgraph.graph.replicated import ReplicatedObject, replicated_of
 from taskgraph.graph.values import GraphCodec
 from taskgraph.ids import ReplicatedId, TaskId
+from taskgraph.protocol.checkpoints import Manifest, Name
 from taskgraph.protocol.placement import Placed
 from taskgraph.protocol.pulse import OwnProgress
 from taskgraph.rank.after_job import PROGRAM_END
 from taskgraph.rank.base_job import BaseJob
-from taskgraph.resume.program_files import program_files, versions_of
-from taskgraph.snapshots.definition import Audit, Board, Encoded, JobDefinition, JoinedRanks, ReplayRecorder, UserCode
+from taskgraph.resume.program_files import changed_since, program_files, versions_of
+from taskgraph.snapshots.definition import (
+    Audit,
+    Board,
+    Conclude,
+    Encoded,
+    FactSource,
+    JobDefinition,
+    JoinedRanks,
+    ReplayRecorder,
+    UserCode,
+)
 from taskgraph.snapshots.replica import Replica
 from taskgraph.state import own_device
+from taskgraph.system.file_digests import list_changes
 from taskgraph.system.launcher import Launched
 from taskgraph.system.once import shared_logger
 from taskgraph.tasks.framework import LARGE_STATE, Framework, ReplicatedState, Saved, SavedObjects
@@ -273,6 +287,7 @@ class GraphDefinition(JobDefinition):
     """One run of a `Job`, as the engine sees it. It is also its own `UserTasks`."""
 
     codec = GraphCodec
+    have_load = True
 
     def __init__(self, job: Job, build: Callable[[TaskId], object]) -> None:
         job._encoded, job._results, job._is_main = None, None, False
@@ -290,6 +305,14 @@ class GraphDefinition(JobDefinition):
     def user_code(self) -> UserCode:
         linkages = {f"the linkage {name}": linkage for name, linkage in self.linkages.items()}
         return UserCode({"the task builder": self._job._build, **linkages})
+
+    def evidence(self) -> FactSource:
+        from taskgraph.resume.evidence import JobEvidence  # only jobs with checkpoints pay for this import
+
+        return JobEvidence(self.config, self.user_code())
+
+    def files(self) -> dict[str, str]:
+        return {one.path: one.digest for one in program_files(with_inputs=True)}
 
     def identity(self) -> Inputs:
         """Add the driver's lists of files: with a fixed number of tasks, one more file changes their shares."""
@@ -309,6 +332,14 @@ class GraphDefinition(JobDefinition):
 
     def place(self, workers: int) -> Placed:
         return Placed() if self._job._placing is None else self._job._placing(workers)
+
+    def resumes(self, store: CheckpointStore, name: Name, tasks: Sequence[TaskId]) -> Callable[[Conclude], None]:
+        """On the rank of task 0, list the files that have changed."""
+        if 0 in tasks and (manifest := ask(store, partial(store.manifest, name))) is not None:
+            with suppress(TaskgraphError):  # the restore of the task says what is wrong with its file
+                began = ask(store, partial(_beginning_of_first_task, store, manifest))
+                list_changes(changed_since(began, program_files(with_inputs=True)), "its checkpoint")
+        return super().resumes(store, name, tasks)
 
     def joined(self, ranks: JoinedRanks) -> None:
         self._board = ranks.board
@@ -348,7 +379,15 @@ class GraphDefinition(JobDefinition):
             state[", ".join(objects)] = saved
         return Replica(framework.task_id, task, framework, state, saved)
 
+    def accepts_results(self, size: int, free: int) -> bool:
+        return size <= free
+
     def take_results(self, results: Mapping[TaskId, Encoded], *, is_main: bool, refusal: str = "") -> None:
         self._job._encoded, self._job._refusal = results, refusal
         if is_main:  # `taskgraph.testing.run` has all ranks in one process
             self._job._is_main = True
+
+
+def _beginning_of_first_task(store: CheckpointStore, manifest: Manifest) -> dict[str, int]:
+    with store.open_task(manifest, 0) as reader:
+        return dict(reader.head.began)

@@ -19,9 +19,9 @@ from taskgraph.outputs import emptied_files
 from taskgraph.outputs.run_twice import why_not_twice
 from taskgraph.outputs.start import ProgramStart
 from taskgraph.protocol.relaunch import HostFailure
-from taskgraph.state.adapter import Cause, at_first_loop, load_adapters
+from taskgraph.state.adapter import at_first_loop, load_adapters
 from taskgraph.state.audit import listeners
-from taskgraph.state.devices import fault_of
+from taskgraph.system.causes import Cause, fault_of
 from taskgraph.system.supervised import SupervisedAttempt
 
 

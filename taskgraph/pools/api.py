@@ -23,6 +23,7 @@ from taskgraph.pools.program import PoolProgram
 from taskgraph.pools.records import RecordedResults
 from taskgraph.pools.reporter import PoolReporter
 from taskgraph.pools.tasks import PoolRank, PoolTask
+from taskgraph.program_needs import ProgramNeeds
 from taskgraph.protocol.pulse import OwnProgress
 from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.state import random_state, seeds
@@ -177,7 +178,7 @@ class _PoolJob(Job):
         )
         if self.config.check is not None:
             raise UsageError("'taskgraph check' compares saved variables, and a pool has none: use 'taskgraph chaos'")
-        needs = replace(self.config.needs, declines_replacement=True, has_task_per_rank=True, returns_from_exit=False)
+        needs = ProgramNeeds(declines_replacement=True, takes_other_task_count="always", returns_from_exit=False)
         self.config = replace(self.config, epochs=None, needs=needs)
 
     def run_inline(self, program: PoolProgram, books: Bookkeeper) -> Any:

@@ -24,8 +24,8 @@ from typing import NamedTuple
 import xxhash
 
 from taskgraph.pools.messages import SourceDigests
-from taskgraph.resume.program_files import source_files
 from taskgraph.system.invocation import temporary_directories, without_scratch
+from taskgraph.system.origin import source_files
 from taskgraph.system.processes import Process
 
 UNKNOWN = "unknown"

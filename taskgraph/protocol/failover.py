@@ -34,7 +34,7 @@ from typing import TypeAlias
 from taskgraph.config import Placement
 from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Generation, Host, Rank, SidecarId
-from taskgraph.program_needs import OF_RUN, ProgramNeeds
+from taskgraph.program_needs import OF_GRAPHS, ProgramNeeds
 from taskgraph.protocol import crowds, etcd_keys
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.ending import ALONE_S, Ending, status_of_dead
@@ -341,7 +341,7 @@ class Failover:
         *,
         backups: int,
         placement: Placement,
-        needs: ProgramNeeds = OF_RUN,
+        needs: ProgramNeeds = OF_GRAPHS,
         lease_s: float = 3.0,
         deciders: int = DECIDERS,
         has_store: bool = False,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from taskgraph.frozen import frozen
 from taskgraph.ids import Host
-from taskgraph.program_needs import OF_RUN, ProgramNeeds
+from taskgraph.program_needs import OF_GRAPHS, ProgramNeeds
 from taskgraph.protocol import typed_json
 from taskgraph.protocol.lost_time import Ledger
 
@@ -118,7 +118,7 @@ class Pulse:
     hosts: list[Host]
     ledger: Ledger
     ranks_per_worker: int = 1
-    needs: ProgramNeeds = OF_RUN
+    needs: ProgramNeeds = OF_GRAPHS
     has_copies: bool = False
     expects_end: bool = False
 

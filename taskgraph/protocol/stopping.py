@@ -19,7 +19,7 @@ from enum import Enum, auto
 from typing import NamedTuple, TypeAlias
 
 from taskgraph.ids import Epoch, Rank
-from taskgraph.program_needs import OF_RUN, ProgramNeeds
+from taskgraph.program_needs import OF_GRAPHS, ProgramNeeds
 from taskgraph.protocol.checkpoints import Name
 from taskgraph.protocol.ending import STOPPED_EARLY, Ending
 from taskgraph.protocol.etcd_keys import StopRequested
@@ -120,7 +120,7 @@ class Stop:
         timeout_s: float,
         locate: Locate,
         amend: Amend = as_it_is,
-        needs: ProgramNeeds = OF_RUN,
+        needs: ProgramNeeds = OF_GRAPHS,
     ) -> None:
         self._request, self._locate, self._amend, self._needs = request, locate, amend, needs
         self._heard: set[StopRequested] = set()

@@ -26,7 +26,7 @@ from taskgraph.rank.error_ending import ending_of_error
 from taskgraph.rank.observer import Observer
 from taskgraph.rank.probes.checked import CheckedCheckpoints
 from taskgraph.rank.probes.injection import refuse_in_one_process
-from taskgraph.rank.start.resume_point import compare_with_checkpoint, find_resume_point_alone
+from taskgraph.rank.start.resume_point import find_resume_point_alone
 from taskgraph.rank.threads.agreement import JobThreads
 from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.snapshots.snapshot_interface import NoSnapshots
@@ -105,7 +105,7 @@ def _run(
 ) -> int:
     config = definition.config
     if heartbeat is not None and (name := resume_point.decision.checkpoint) is not None:
-        compare_with_checkpoint(definition, heartbeat.store, name, range(config.num_tasks))(partial(conclude, None))
+        definition.resumes(heartbeat.store, name, range(config.num_tasks))(partial(conclude, None))
         observer.resumes(name, resume_point.where(config))
     checkpoints = None if heartbeat is None else _checkpoints(definition, resume_point, heartbeat)
     if checkpoints is not None:
@@ -113,7 +113,7 @@ def _run(
     control = Alone(observer, checkpoints)
     worker = Worker(definition, 0, HERE, resume_point.decision, None, checkpoints or NoSnapshots(), control)
     observer.follow(partial(worker.log.curves, only_newest=True))
-    if config.rehearse and not definition.config.needs.saves_process:
+    if config.rehearse and definition.user_tasks is not None:  # a loop rehearses by itself
         control.rehearse = worker.rehearse
     finished = False
     try:

@@ -193,7 +193,8 @@ class BaseJob:
             if program.config.checkpoint is not None:
                 with while_importing():
                     from taskgraph.rank.stored_run import StoredRun
-                stored = self._stored = StoredRun(program)
+
+                    stored = self._stored = StoredRun(program)
                 at_end.callback(setattr, self, "_stored", None)
                 at_end.callback(lambda: stored.end(status))
             status = run(program, reporter, self._stored)

@@ -12,8 +12,7 @@ from typing import Any
 from taskgraph.errors import CheckpointError, DeviceFailed, GraphError, Interrupted, TaskgraphError, TransportError
 from taskgraph.ids import Epoch, Rank, TaskId
 from taskgraph.protocol.ending import Ending
-from taskgraph.state.adapter import Cause
-from taskgraph.state.devices import fault_of
+from taskgraph.system.causes import Cause, fault_of
 
 _OURS = str(Path(__file__).parents[1])
 

@@ -64,22 +64,20 @@ from taskgraph.rank.main_rank import MainRank
 from taskgraph.rank.observer import Observer
 from taskgraph.rank.start.etcd import find_etcd
 from taskgraph.rank.start.handover import hand_over
-from taskgraph.rank.start.late import naming_late_ranks
 from taskgraph.rank.start.prepare import begin, lay_out, placed_by_user, prepare_host
 from taskgraph.rank.start.rescue_order import explain_restart, permit_rescue
-from taskgraph.rank.start.resume_point import compare_with_checkpoint, find_resume_point
+from taskgraph.rank.start.resume_point import find_resume_point
 from taskgraph.rank.start.skipped_jobs import note_beginning
 from taskgraph.rank.sweeper.of_ranks import SWEEPERS
 from taskgraph.rank.threads.agreement import JobThreads
 from taskgraph.rank.triage import Triage
 from taskgraph.rank.warning_claims import WarningClaims
-from taskgraph.resume.program_files import list_changes, program_files
 from taskgraph.snapshots.definition import JobDefinition, JoinedRanks
 from taskgraph.snapshots.replicas import HandedOver
 from taskgraph.snapshots.slot_space import room_of_host
+from taskgraph.system.file_digests import list_changes
 from taskgraph.system.host_directory import HostDir
 from taskgraph.system.launcher import (
-    hidden_from_children,
     launchers,
     rank_in,
     survives,
@@ -142,11 +140,11 @@ def run_rank(definition: JobDefinition, observer: Observer, stored: StoredRun | 
             _wait_for_launcher()
         return exit_without_mpi(refusal.status)
 
-    needs_threads = definition.config.needs.has_task_threads
+    needs_threads = definition.calls_mpi == "from their own threads"
     with _abort_all_on_error(observer, attempt) as waiting, ExitStack() as until_end, ExitStack() as until_keeper:
         until_end.enter_context(sharing_warnings(job))
         until_keeper.enter_context(starting(os.environ))
-        with naming_late_ranks() if definition.config.needs.has_own_messages else nullcontext():
+        with definition.while_meeting():
             communicator = open_communicator(is_first=job == 0, needs_threads=needs_threads)
         note_job()
         waiting.append(communicator)
@@ -167,7 +165,7 @@ def run_rank(definition: JobDefinition, observer: Observer, stored: StoredRun | 
 
             if attempt is not None and site.rank == site.machines.index(site.home):
                 attempt.defined(definition.identity())
-                _note_program(attempt, definition.config)
+                _note_program(attempt, definition.files())
             threads = until_end.enter_context(closing(JobThreads(definition, communicator, site)))
             if stored is not None:
                 stored.describe(partial(conclude, communicator))
@@ -215,10 +213,8 @@ def run_rank(definition: JobDefinition, observer: Observer, stored: StoredRun | 
             observer.close()
 
 
-def _note_program(attempt: SupervisedAttempt, config: Config) -> None:
+def _note_program(attempt: SupervisedAttempt, now: dict[str, str]) -> None:
     """Tell the supervisor which files this attempt runs, and the user which of them the previous one ran otherwise."""
-    # The setup code of a loop may read the job's own output, and a restore compares the values that it computes.
-    now = {one.path: one.digest for one in program_files(with_inputs=not config.needs.saves_process)}
     list_changes(differing(attempt.last_files(), now, only_common=True), "its previous launch")
     attempt.runs_files(now)
 
@@ -386,7 +382,7 @@ def _accept_checkpoint(
     if (name := resume_point.decision.checkpoint) is None:
         return
     own = resume_point.decision.layout.primaries_of(site.rank)
-    compare = together(communicator, partial(compare_with_checkpoint, definition, heartbeat.store, name, own))
+    compare = together(communicator, partial(definition.resumes, heartbeat.store, name, own))
     together(communicator, partial(compare, partial(conclude, communicator)))
     if site.rank == ROOT:
         observer.resumes(name, resume_point.where(definition.config))
@@ -517,13 +513,13 @@ def _work(worker: Worker, control: RankControl, background: BackgroundThreads, d
     if needs.recovers_in_place:
         waiter.enter_job()
     try:
-        with nullcontext() if needs.calls_engine else hidden_from_children(keeps_environ=needs.saves_process):
+        with definition.while_running():
             ending = Ending(status=worker.run())
     except JobEnded as ended:
         ending = ended.ending
     control.end_requests.cancel_deadline()  # its timer would keep the job's state alive for minutes
 
-    has_one_result = not needs.gathers_results and not needs.calls_engine and not ending.status
+    has_one_result = definition.user_tasks is None and needs.recovers_in_place and not ending.status
     if has_one_result and background.has_died(background.decision.layout.primary(0)):
         ending = background.lose_result()  # now, so that the checkpoints remain those of an unfinished job
 

@@ -15,7 +15,6 @@ from taskgraph.errors import TaskgraphError
 from taskgraph.protocol.job_facts import JobNote
 from taskgraph.protocol.stored_jobs import StartAction
 from taskgraph.rank.after_job import PROGRAM_END
-from taskgraph.resume.evidence import JobEvidence
 from taskgraph.snapshots.definition import Conclude, JobDefinition
 
 log = logging.getLogger(__name__)
@@ -27,7 +26,7 @@ class StoredRun:
     def __init__(self, definition: JobDefinition) -> None:
         self._definition, self._has_begun = definition, False
         self.number = JobNumber(definition.config)
-        self.evidence = JobEvidence(definition.config, definition.user_code())
+        self.evidence = definition.evidence()
         definition.config = self.number.config
 
     def describe(self, conclude: Conclude) -> None:

@@ -5,16 +5,14 @@ from __future__ import annotations
 import os
 import sys
 import zlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
 from taskgraph.checkpoints.beginning import FILE
-from taskgraph.notices import say
-from taskgraph.protocol.paths import listed
 from taskgraph.state.audit import files_overwritten, files_read
-from taskgraph.system.file_digests import MOST_HASHED, digest_of_file, shown
-from taskgraph.system.origin import is_of_program, own_work
+from taskgraph.system.file_digests import MOST_HASHED, digest_of_file
+from taskgraph.system.origin import own_work, source_files
 
 _MOST_BYTES = 4 * MOST_HASHED
 """Input files beyond this many bytes are left out. A driver may open many large files, and read little of each."""
@@ -29,14 +27,6 @@ class ProgramFile(NamedTuple):
     role: str
     path: str
     digest: str
-
-
-def source_files(modules: Iterable[str]) -> Iterator[tuple[str, str]]:
-    """Yield the name and the absolute path of each module that belongs to the program."""
-    for name in filter(is_of_program, modules):
-        path = getattr(sys.modules.get(name), "__file__", None)
-        if isinstance(path, str) and not name.startswith("__editable__"):  # pip's finder of a package
-            yield name, os.path.abspath(path)
 
 
 def program_files(*, with_inputs: bool) -> list[ProgramFile]:
@@ -71,12 +61,6 @@ def changed_since(began: Mapping[str, int], files: Sequence[ProgramFile]) -> lis
     """Return the paths of those files that had other contents when a checkpoint's task 0 began."""
     now = versions_of(files)
     return [one.path for one in files if began.get(FILE + one.role, now[one.role]) != now[one.role]]
-
-
-def list_changes(paths: Iterable[str], since: str) -> None:
-    """Say which files have changed, if any."""
-    if names := [shown(path) for path in dict.fromkeys(paths)]:
-        say(f"the job continues with files that have changed since {since}: {listed(names)}")
 
 
 with own_work():  # now, because a driver may take minutes to reach its job, and the user may edit it meanwhile

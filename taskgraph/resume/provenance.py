@@ -20,12 +20,11 @@ from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 from taskgraph.protocol.paths import differing
 from taskgraph.protocol.summary import Summary
-from taskgraph.resume.program_files import list_changes, source_files
 from taskgraph.snapshots.definition import Conclude
 from taskgraph.state.audit import files_overwritten, files_read
 from taskgraph.state.cpython.flow import digest_of_code
 from taskgraph.system.driver_source import arguments_of
-from taskgraph.system.file_digests import digest_of_file, is_same_content
+from taskgraph.system.file_digests import digest_of_file, is_same_content, list_changes
 from taskgraph.system.invocation import (
     command_directory,
     inherited_environment,
@@ -33,7 +32,7 @@ from taskgraph.system.invocation import (
     temporary_directories,
     with_moves,
 )
-from taskgraph.system.origin import own_work
+from taskgraph.system.origin import own_work, source_files
 from taskgraph.system.supervised import SupervisedAttempt
 from taskgraph.system.surroundings import environment_of, upgrades, versions
 

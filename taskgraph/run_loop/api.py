@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import types
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -21,6 +21,7 @@ from taskgraph.protocol.checkpoints import Manifest
 from taskgraph.protocol.pulse import JobPosition
 from taskgraph.protocol.summary import Summary
 from taskgraph.rank.base_job import BaseJob
+from taskgraph.resume.definition import LoopDefinition
 from taskgraph.resume.provenance import Provenance
 from taskgraph.run_loop import adapters  # noqa: F401  # it offers them
 from taskgraph.run_loop.interrupt import InterruptHandled
@@ -40,7 +41,7 @@ from taskgraph.state import holdings, patches, random_state, seeds
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.cpython.trials import require_loops
 from taskgraph.state.patches import When
-from taskgraph.system.launcher import Launched, detect
+from taskgraph.system.launcher import Launched, detect, hidden_from_children
 from taskgraph.system.mpi_finalize import replace_finalize, restore_finalize
 from taskgraph.system.once import shared_logger
 from taskgraph.system.supervised import SupervisedAttempt
@@ -89,15 +90,14 @@ class _LoopJob(BaseJob):
         return JobPosition("step", at.step, at.steps or None, at.label, earlier, beats, is_in_loop)
 
 
-class _RunDefinition(JobDefinition):
+class _RunDefinition(LoopDefinition):
     """A `_LoopJob`, as the engine sees it."""
+
+    calls_mpi = "from their own threads"
 
     def __init__(self, job: _LoopJob, build: Callable[[TaskId], object]) -> None:
         super().__init__(job.config, build)
-        self._job, self.watched = job, WatchedTasks(job.made)
-
-    def user_code(self) -> UserCode:
-        return self._job.code
+        self._job, self.code, self.watched = job, job.code, WatchedTasks(job.made)
 
     def agree(self, communicator: Intracomm | None) -> None:
         assert self._job.private is not None
@@ -107,9 +107,12 @@ class _RunDefinition(JobDefinition):
             stored.evidence.watch_driver()
             self.config = stored.number.choose(partial(conclude, communicator))
 
-    def resumes(self, manifest: Manifest, summaries: Mapping[TaskId, Summary], conclude: Conclude) -> None:
+    def compare(self, manifest: Manifest, summaries: Mapping[TaskId, Summary], conclude: Conclude) -> None:
         if self._job.provenance is not None:
             self._job.provenance.compare(summaries, conclude)
+
+    def while_running(self) -> AbstractContextManager[None]:
+        return hidden_from_children(keeps_environ=True)
 
     def locate(self, boundary: Epoch) -> str | None:
         """Say which step comes next at a boundary. The first boundary lies before the start of the function."""

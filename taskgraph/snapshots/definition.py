@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, Protocol
 
 from taskgraph.config import Config, Inputs
 from taskgraph.ids import Epoch, Rank, ReplicatedId, TaskId
 from taskgraph.protocol.checkpoint_requests import Requests
-from taskgraph.protocol.checkpoints import Manifest, inputs_of
+from taskgraph.protocol.checkpoints import Name, inputs_of
 from taskgraph.protocol.placement import Placed
 from taskgraph.protocol.reasons import ReplayRun
 from taskgraph.protocol.stopping import epoch_at
-from taskgraph.protocol.summary import Summary
 from taskgraph.record.activity import Watched
 from taskgraph.snapshots.replica import Replica
+from taskgraph.system.launcher import hidden_from_children
 from taskgraph.tasks.codec import Codec
 from taskgraph.tasks.framework import Framework, ReplicatedState
 from taskgraph.tasks.linkage import Linkage
@@ -23,6 +24,11 @@ from taskgraph.tasks.task import Task
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
+
+    from taskgraph.checkpoints.series import StoreMark
+    from taskgraph.checkpoints.store import CheckpointStore
+    from taskgraph.protocol.job_facts import JobFacts, JobNote
+    from taskgraph.protocol.stored_jobs import StoredJob
 
 Conclude = Callable[[Any, Callable[[list[Any]], Any]], Any]
 """Takes a value and a function on each rank. Returns what that function makes of all values, on one rank."""
@@ -50,10 +56,10 @@ class UserCode(NamedTuple):
 
 
 class JobDefinition:
-    """A job as its driver has defined it, the same on every rank. A kind of program overrides what it needs.
+    """A job as its driver has defined it, the same on every rank. The defaults are those of a graph.
 
-    The engine calls the methods in the order in which they stand here. Where the engine itself has to behave
-    differently, it asks `Config.needs`.
+    The engine calls the methods in the order in which they stand here. Keepers, the supervisor and the rules for stored
+    jobs cannot call a program, so they read `Config.needs`.
 
     Attributes
     ----------
@@ -62,6 +68,8 @@ class JobDefinition:
     user_tasks
         The services for tasks that the user has written. None: the tasks are ours, take turns within one processor,
         and send through a mailbox.
+    calls_mpi
+        Whether the tasks call MPI. If they never do, a background thread may drive transfers.
     watched
         Tells the sampler what the program does. None: the worker knows that.
     before_exit
@@ -69,6 +77,7 @@ class JobDefinition:
     """
 
     codec: ClassVar[type[Codec]] = Codec
+    calls_mpi: ClassVar[Literal["never", "from the main thread", "from their own threads"]] = "never"
     linkages: Mapping[str, Linkage] = {}
     user_tasks: UserTasks | None = None
     watched: Watched | None = None
@@ -79,9 +88,17 @@ class JobDefinition:
 
     # ---- the start ----
 
-    def user_code(self) -> UserCode:
-        """Return what the job runs of its driver. Called only if the job has checkpoints."""
-        return UserCode()
+    def evidence(self) -> FactSource:
+        """Return what the job's results depend on. Called only if the job has checkpoints."""
+        raise NotImplementedError
+
+    def while_meeting(self) -> AbstractContextManager[None]:
+        """Return the context in which this rank starts MPI, and waits for the other ranks."""
+        return nullcontext()
+
+    def files(self) -> dict[str, str]:
+        """Return the digests of the files whose changes a relaunch lists, by path."""
+        return {}
 
     def identity(self) -> Inputs:
         """Return what new ranks must have in common with these to take over from them."""
@@ -95,8 +112,9 @@ class JobDefinition:
         """Return where the user wants the tasks, given the number of ranks that run tasks."""
         return Placed()
 
-    def resumes(self, manifest: Manifest, summaries: Mapping[TaskId, Summary], conclude: Conclude) -> None:
-        """Compare the program with the checkpoint that it resumes from, given the summaries of this rank's tasks."""
+    def resumes(self, store: CheckpointStore, name: Name, tasks: Sequence[TaskId]) -> Callable[[Conclude], None]:
+        """Read what a checkpoint says about this rank's tasks. Return what then compares it, on all ranks together."""
+        return lambda conclude: None
 
     def joined(self, ranks: JoinedRanks) -> None:
         """Take note of the other ranks. Called only under a launcher."""
@@ -105,6 +123,10 @@ class JobDefinition:
         """Take note of where to ask for checkpoints. Called only if the job has any."""
 
     # ---- the tasks ----
+
+    def while_running(self) -> AbstractContextManager[None]:
+        """Return the context in which a rank runs its tasks. Called only under a launcher."""
+        return hidden_from_children(keeps_environ=False)
 
     def wrap(self, task_id: TaskId, task: Task) -> Task:
         """Return the object whose `init`, `set_epoch` and `exit` are called in place of those of a task."""
@@ -125,15 +147,39 @@ class JobDefinition:
         """Return how many steps the outermost loop had done at a boundary, or None if `locate` has that number."""
         return None
 
-    def take_results(self, results: Mapping[TaskId, Encoded], *, is_main: bool, refusal: str = "") -> None:
-        """Take the results of a finished job that `ProgramNeeds.gathers_results`, or the reason why there are none."""
+
+class FactSource(Protocol):
+    """What decides whether the stored run of a job applies to this one. `mark` is the file of its series, if any."""
+
+    mark: StoreMark | None
+
+    def facts(self) -> JobFacts:
+        """Describe the start of the job."""
+
+    def check_results(self, job: StoredJob, notes: Sequence[JobNote]) -> StoredJob:
+        """Add what the files and the notes of a finished job say about its results."""
+
+    def begin(self, store: CheckpointStore, origin: str, facts: JobFacts, *, is_returned: bool) -> None:
+        """Note where the job stores its end."""
+
+    def watch_driver(self) -> None:
+        """Take note of the driver's variables."""
+
+    def record_end(self, tasks: Sequence[Replica], status: int) -> None:
+        """Store what this rank has seen of the job, before its tasks exit."""
+
+    def effects(self) -> tuple[str, ...]:
+        """Return the variables and generators that have changed since `watch_driver`."""
 
 
 class UserTasks(Protocol):
     """What the engine needs to run tasks whose `init` and `set_epoch` are user code.
 
-    It offers such tasks collectives and delays, checks their graphs, times them, and retries their exceptions.
+    It offers such tasks collectives and delays, checks their graphs, retries their exceptions, and gathers their
+    results. It times them if `have_load` says that their times tell how to balance them.
     """
+
+    have_load: bool
 
     def audit(self) -> Audit | None:
         """Return what looks for unprotected state on a rank, or None if the tasks can have none."""
@@ -149,6 +195,12 @@ class UserTasks(Protocol):
 
     def replicate(self, replicated: ReplicatedId, build: Callable[[], object]) -> ReplicatedState:
         """Build the object that a task asks for by `Framework.replicated`."""
+
+    def accepts_results(self, size: int, free: int) -> bool:
+        """Return whether results of so many bytes are gathered, given the memory that is free for them."""
+
+    def take_results(self, results: Mapping[TaskId, Encoded], *, is_main: bool, refusal: str = "") -> None:
+        """Take the results of a finished job, or the reason why there are none."""
 
 
 class JoinedRanks(NamedTuple):

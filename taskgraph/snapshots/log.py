@@ -54,11 +54,11 @@ class RankLog(RankLogBase):
 
     file: CsvLog | None
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Config, *, sorts_names: bool = False) -> None:
         self.file = CsvLog.of_job(config)
         self.series: dict[str, Series] = {}
         self.room = RANK_ROWS
-        self.sorts_names = config.needs.sorts_log_names
+        self.sorts_names = sorts_names
         self._num_tasks = config.num_tasks
         self._all_series: dict[str, Series] = {}
         self._tasks: list[TaskLog] = []

@@ -160,7 +160,7 @@ class Replicas:
         self.shutdowns, self.replicated = shutdowns, ReplicatedTable(self._user_tasks)
         self.has_calls = self.has_delays = False
         self.call_bytes = 0
-        self.log = RankLog(definition.config)
+        self.log = RankLog(definition.config, sorts_names=definition.user_tasks is not None)
         self._with_calls: set[CommitCalls] = set()
         self._audit = None if self._user_tasks is None else self._user_tasks.audit()
         self.next_audit: Epoch = sys.maxsize

@@ -12,7 +12,6 @@ import types
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from enum import Enum, auto
 from functools import partial
 from pkgutil import iter_modules, resolve_name
 from typing import Any, NamedTuple, Protocol
@@ -167,15 +166,6 @@ class Cursor(Protocol):
         """Return an iterator at a place. None: the items have to be drawn again, and the user has been told."""
 
 
-class Cause(Enum):
-    """The cause of a library's exception, if it is not the program. Members are ordered from most to least certain."""
-
-    DEVICE = auto()
-    """A device of this host."""
-    UNKNOWN = auto()
-    """Something that names no host, as after a timeout."""
-
-
 class OpenFile(NamedTuple):
     """A file that a library holds open.
 
@@ -255,8 +245,6 @@ class Libraries:
         What `taskgraph.state.layouts` was told of classes, by their names.
     batchings
         Return the `taskgraph.resume.position.Batching` of a loader, or None.
-    faults
-        Return what has failed, given an exception. None: the program, for all that the library knows.
     on_disk
         Return whether an object is a writable array in a file.
     uses_devices
@@ -282,7 +270,6 @@ class Libraries:
     layouts: dict[str, Callable[[Any], Any]] = field(default_factory=dict)
     shards: dict[str, Callable[[Any], Any]] = field(default_factory=dict)
     batchings: list[Callable[[Any], Any]] = field(default_factory=list)
-    faults: list[Callable[[BaseException], Cause | None]] = field(default_factory=list)
     on_disk: list[Callable[[Any], bool]] = field(default_factory=list)
     uses_devices: list[Callable[[], bool]] = field(default_factory=list)
     select_device: dict[str, Callable[[int], Any]] = field(default_factory=dict)

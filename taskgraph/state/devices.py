@@ -15,20 +15,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph.errors import DeviceFailed
-from taskgraph.state.adapter import Cause, libraries
 from taskgraph.state.kind import Reduced
 from taskgraph.state.packed import ArrayContent
+from taskgraph.system.causes import Cause, fault_of
 from taskgraph.tasks.device_memory import DeviceMemory
-
-
-def fault_of(error: BaseException | None) -> Cause | None:
-    """Return what has failed, given an exception or one that it has caused. None: the program has."""
-    seen: list[BaseException] = []
-    while error is not None and not any(error is one for one in seen):
-        seen.append(error)
-        error = error.__cause__ or error.__context__
-    found = {judge(one) for one in seen for judge in libraries.faults}
-    return next((fault for fault in Cause if fault in found), None)
 
 
 class Readable(DeviceMemory):

@@ -15,7 +15,6 @@ from taskgraph.errors import UsageError
 from taskgraph.state import patches, random_state
 from taskgraph.state.adapter import (
     Adapter,
-    Cause,
     Cursor,
     Generators,
     Holding,
@@ -31,6 +30,7 @@ from taskgraph.state.gaps import Gap, note_gap
 from taskgraph.state.kind import Kind, Reduced
 from taskgraph.state.kinds import AS_IT_IS, CALLER, OPAQUE, SCRATCH
 from taskgraph.state.register import register
+from taskgraph.system.causes import Cause, fault_judges
 from taskgraph.system.once import shared_logger
 from taskgraph.system.origin import WITH_OWN_FILES, imported
 from taskgraph.tasks.device_memory import portable_reducers
@@ -270,7 +270,7 @@ def register_arrays(
     libraries.on_disk += [on_disk] if on_disk else []
     libraries.shared_memory += [shared_memory] if shared_memory else []
     libraries.uses_devices += [uses_devices] if uses_devices else []
-    libraries.faults += [fault] if fault else []
+    fault_judges.extend([fault] if fault else [])
 
 
 def register_devices(

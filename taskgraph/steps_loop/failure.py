@@ -10,10 +10,10 @@ from typing import NoReturn
 from taskgraph.config import Config, from_environment
 from taskgraph.errors import DeviceFailed, Interrupted, TaskgraphError
 from taskgraph.outputs.run_twice import why_not_twice
-from taskgraph.state.adapter import Cause, at_first_loop
-from taskgraph.state.devices import fault_of
+from taskgraph.state.adapter import at_first_loop
 from taskgraph.state.own_device import uses_devices
 from taskgraph.steps_loop.engine import Engine
+from taskgraph.system.causes import Cause, fault_of
 from taskgraph.system.supervised import SupervisedAttempt
 
 DEATH_S = 0.5

@@ -12,7 +12,7 @@ import time
 import traceback
 import types
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, assert_never
@@ -36,12 +36,14 @@ from taskgraph.protocol.stopping import Unrestorable
 from taskgraph.protocol.summary import Summary
 from taskgraph.protocol.verdict import Unseen
 from taskgraph.rank.exit import exit_without_mpi, status_of_program
+from taskgraph.rank.start.late import naming_late_ranks
 from taskgraph.record.activity import counts_as
+from taskgraph.resume.definition import LoopDefinition
 from taskgraph.resume.divergence import Circumstances
 from taskgraph.resume.marks import Mark
 from taskgraph.resume.provenance import Edit, Provenance
 from taskgraph.resume.task_state import TaskState
-from taskgraph.snapshots.definition import Conclude, JobDefinition, JoinedRanks
+from taskgraph.snapshots.definition import Conclude, JoinedRanks
 from taskgraph.state import directories, large_state, seeds
 from taskgraph.state.excerpts import Excerpts
 from taskgraph.state.gaps import note_gap
@@ -578,8 +580,10 @@ class Session:
         self.watched.is_on_its_way_back = self.state.has_resumed
 
 
-class _StepsDefinition(JobDefinition):
+class _StepsDefinition(LoopDefinition):
     """A session, as the engine sees it."""
+
+    calls_mpi = "from the main thread"
 
     def __init__(self, session: Session, provenance: Provenance | None) -> None:
         super().__init__(
@@ -587,7 +591,13 @@ class _StepsDefinition(JobDefinition):
         )
         self._session, self._provenance, self.watched = session, provenance, session.watched
 
-    def resumes(self, manifest: Manifest, summaries: Mapping[TaskId, Summary], conclude: Conclude) -> None:
+    def while_meeting(self) -> AbstractContextManager[None]:
+        return naming_late_ranks()
+
+    def while_running(self) -> AbstractContextManager[None]:
+        return nullcontext()  # the environment is the program's own
+
+    def compare(self, manifest: Manifest, summaries: Mapping[TaskId, Summary], conclude: Conclude) -> None:
         assert self._provenance is not None
         if manifest.num_tasks != self.config.num_tasks:
             self._session.state.note_other_ranks(manifest)

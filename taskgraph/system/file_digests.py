@@ -9,6 +9,9 @@ from contextlib import suppress
 
 import xxhash
 
+from taskgraph.notices import say
+from taskgraph.protocol.paths import listed
+
 MOST_HASHED = 64 << 20
 """Of a larger file, size and time stand for the content."""
 
@@ -56,3 +59,9 @@ def shown(path: str) -> str:
     with suppress(OSError):  # that directory has been removed
         return path.removeprefix(os.path.join(os.getcwd(), ""))
     return path
+
+
+def list_changes(paths: Iterable[str], since: str) -> None:
+    """Say which files have changed, if any."""
+    if names := [shown(path) for path in dict.fromkeys(paths)]:
+        say(f"the job continues with files that have changed since {since}: {listed(names)}")

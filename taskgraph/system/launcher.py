@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from taskgraph.config import from_environment
 from taskgraph.frozen import frozen
-from taskgraph.program_needs import OF_RUN, ProgramNeeds
+from taskgraph.program_needs import OF_GRAPHS, ProgramNeeds
 from taskgraph.system.processes import Process, ancestors, children, name
 
 log = logging.getLogger(__name__)
@@ -306,7 +306,7 @@ def warn_of_mortality(
     ranks: int,
     environ: Mapping[str, str],
     argv: Sequence[str],
-    needs: ProgramNeeds = OF_RUN,
+    needs: ProgramNeeds = OF_GRAPHS,
     obstacle: Obstacle | None = None,
 ) -> None:
     """Log a warning if the death of one rank ends the job.

@@ -7,7 +7,7 @@ import os
 import sys
 import threading
 import types
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
@@ -186,3 +186,11 @@ def _installed_from_sources(site: str) -> frozenset[str]:
             if is_here and not any(name.endswith(".so") for name in files):
                 found |= {name.partition("/")[0] for name in files if name.endswith(".py")}
     return frozenset(found)
+
+
+def source_files(modules: Iterable[str]) -> Iterator[tuple[str, str]]:
+    """Yield the name and the absolute path of each module that belongs to the program."""
+    for name in filter(is_of_program, modules):
+        path = getattr(sys.modules.get(name), "__file__", None)
+        if isinstance(path, str) and not name.startswith("__editable__"):  # pip's finder of a package
+            yield name, os.path.abspath(path)

@@ -71,7 +71,7 @@ class TrainerDefinition(GraphDefinition):
         self._handover = Handover(process, self._saved)
         self._resumer = Resumer(training, self._saved, settings)
         super().__init__(trainer, self._build_learner)
-        self.config = replace(config, needs=replace(config.needs, redivides_state=True, insists_on_results=True))
+        self.config = replace(config, needs=replace(config.needs, takes_other_task_count="if changed"))
 
         self._began: dict[str, int] = {}
         self._objective: Objective | None = None
@@ -181,6 +181,10 @@ class TrainerDefinition(GraphDefinition):
     def locate(self, boundary: Epoch) -> str:
         """Say which step comes next at a boundary."""
         return f"step {boundary}"
+
+    def accepts_results(self, size: int, free: int) -> bool:
+        """Accept any size, since the driver cannot go on without its optimizer."""
+        return True
 
     def take_results(self, results: Mapping[TaskId, Encoded], *, is_main: bool, refusal: str = "") -> None:
         """Complete the user's objects."""

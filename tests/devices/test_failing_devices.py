@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from taskgraph.state.adapter import Cause, load_adapters
-from taskgraph.state.devices import fault_of
+from taskgraph.state.adapter import load_adapters
+from taskgraph.system.causes import Cause, fault_of
 from tests.scripts import run, write
 
 PROGRAM = Path(__file__).parents[1] / "programs" / "on_devices.py"

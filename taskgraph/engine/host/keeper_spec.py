@@ -11,7 +11,7 @@ from typing import Literal
 from taskgraph.config import Placement
 from taskgraph.frozen import frozen
 from taskgraph.ids import Host, Rank
-from taskgraph.program_needs import OF_RUN, ProgramNeeds
+from taskgraph.program_needs import OF_GRAPHS, ProgramNeeds
 from taskgraph.protocol import typed_json
 from taskgraph.system.processes import Process
 from taskgraph.system.supervised import SupervisedAttempt
@@ -85,7 +85,7 @@ class KeeperSpec:
     several_machines: bool = False
     supervised: str | None = None
     supervisor: Process | None = None
-    needs: ProgramNeeds = OF_RUN
+    needs: ProgramNeeds = OF_GRAPHS
     writes_checkpoints: bool = False
     ends_launcher: bool = False
     launch_id: str = ""

@@ -361,7 +361,7 @@ class Keeper:
             sidecar_id,
             on_end=partial(self._on_end, failover=failover),
             rank_status=self._rank_status,
-            periodic=[lease, *departures] if self._spec.needs.has_own_messages else [lease],
+            periodic=[lease, *departures] if self._spec.needs.calls_engine else [lease],
             recovery=recovery,
             on_bug=lambda error: os._exit(1),  # a rank restarts the keeper
             patience=Patience(own=self._spec.etcd != "none", lost_after_s=self._spec.etcd_lost_after_s),

@@ -87,8 +87,7 @@ class Epochs:
         self._errors = errors
         self.long_strides = LongStrides(config, rank, transport, control, warn)
         self.composing = Composing(rank, member, replicas, runner, transport, delays, self.lookahead.repeat)
-        is_timed = definition.user_tasks is not None and bool(config.watch or config.balance)
-        is_timed = is_timed and not config.needs.has_task_per_rank
+        is_timed = bool(definition.user_tasks and definition.user_tasks.have_load and (config.watch or config.balance))
         self.balancing = Balancing(
             config, rank, member, replicas, runner, transport, control, is_on=is_timed, waited_s=self._waited_s
         )

@@ -19,14 +19,13 @@ import pickle
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
-from taskgraph.config import Config
 from taskgraph.engine.worker.control import Control
 from taskgraph.errors import CannotPickle
 from taskgraph.ids import Rank, TaskId
 from taskgraph.protocol.decision import Decision
 from taskgraph.protocol.messages import Topic
 from taskgraph.protocol.tree import subtree, tree_place
-from taskgraph.snapshots.definition import Encoded
+from taskgraph.snapshots.definition import Encoded, JobDefinition
 from taskgraph.spelling import size
 from taskgraph.system.transport import Transport
 from taskgraph.tasks.codec import MAX_FRAMES, Codec
@@ -50,8 +49,10 @@ class ResultExchange:
         Why the results are not gathered. Usually empty.
     """
 
-    def __init__(self, config: Config, rank: Rank, codec: Codec, transport: Transport | None, control: Control) -> None:
-        self._config, self._only_main = config, config.results == "main"
+    def __init__(
+        self, job: JobDefinition, rank: Rank, codec: Codec, transport: Transport | None, control: Control
+    ) -> None:
+        self._config, self._tasks, self._only_main = job.config, job.user_tasks, job.config.results == "main"
         self._rank, self._codec, self._transport, self._control = rank, codec, transport, control
         self.refusal = ""
         self._borrowed: set[TaskId] = set()
@@ -161,10 +162,10 @@ class ResultExchange:
         if (total := sum(sizes.values())) <= _EAGER_BYTES:
             self._is_decided = True
             self._copy_borrowed()
-        elif self._config.needs.insists_on_results:
-            self._decided("")
         else:
-            self._decided("" if total <= (limit := self._limit()) else self.refusal or self._refusal(total, limit))
+            limit = self._limit()
+            is_accepted = self._tasks is not None and self._tasks.accepts_results(total, limit)
+            self._decided("" if is_accepted else self.refusal or self._refusal(total, limit))
 
     def _decided(self, refusal: str) -> None:
         self._is_decided, self.refusal = True, refusal

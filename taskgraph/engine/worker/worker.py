@@ -128,7 +128,7 @@ class Worker:
             handlers = Handlers(self._on_control, self._on_copy, self._on_stray, control.lost, self._on_blocks)
             self._transport = connect(self._runner, codec, handlers)
             self._transport.urgent = ALWAYS
-            self._transport.streams_copies = not config.needs.may_call_mpi and self._transport.moves_in_background
+            self._transport.streams_copies = definition.calls_mpi == "never" and self._transport.moves_in_background
         self._warnings = JobWarnings(rank, self._transport)
         self._collectives: Collectives | None = None
         self._delays: Delays | None = None
@@ -152,7 +152,7 @@ class Worker:
         if self._delays is not None:
             self._delays.replicas = self._replicas
         self._definition = definition
-        self._results = ResultExchange(config, rank, codec, self._transport, control)
+        self._results = ResultExchange(definition, rank, codec, self._transport, control)
         self._awaits_results = False
         room = None if definition.user_tasks is None else snapshots.room
         self._disk: DiskSnapshots | None = None
@@ -286,7 +286,7 @@ class Worker:
     @property
     def has_results(self) -> bool:
         """Whether this rank could be the main one of a job that has finished."""
-        if not self._definition.config.needs.gathers_results:
+        if self._definition.user_tasks is None:
             return self._decision.layout.primary(0) == self._rank
         return self._results.is_complete or bool(self._results.refusal)
 
@@ -299,12 +299,14 @@ class Worker:
         """Give the results of a graph that has finished to its driver. The main rank completes the log file."""
         if is_main:
             self.log.finish()
+        if (tasks := self._definition.user_tasks) is None:
+            return
         if refusal := self._results.refusal:
             if is_main:
                 log.warning("%s", refusal)
-            self._definition.take_results({}, is_main=is_main, refusal=refusal)
+            tasks.take_results({}, is_main=is_main, refusal=refusal)
         elif self._results.is_complete:
-            self._definition.take_results(self._results.known, is_main=is_main)
+            tasks.take_results(self._results.known, is_main=is_main)
 
     def _fail(self, error: BaseException) -> None:
         """End the job because of an error, unless a failure came first or the job goes back."""
@@ -574,7 +576,7 @@ class Worker:
             trace.hook("exit", (self._member.generation, exiting))
             trace.hook("commit.exiting", None)
         results = self._replicas.exit(task for task in action.tasks if task not in self._results.known)
-        if not self._definition.config.needs.gathers_results:
+        if self._definition.user_tasks is None:
             return self._member.exited()
         self._results.add(results)
         self._awaits_results = True

@@ -19,7 +19,7 @@ from taskgraph.launch.lone_rank import without_variables
 from taskgraph.launch.mpirun import Launcher, Where, find_launcher, keeps_children, launch_line, srun_line
 from taskgraph.launch.preload import preloading
 from taskgraph.launch.torchrun import as_under_torchrun
-from taskgraph.program_needs import OF_RUN, ProgramNeeds
+from taskgraph.program_needs import OF_GRAPHS, ProgramNeeds
 from taskgraph.protocol.pulse import Pulse
 from taskgraph.protocol.strength import SUSPECT, Plan, place, same_hosts
 from taskgraph.system import slurm
@@ -328,7 +328,7 @@ class Launch:
         return self.for_network if self.launcher.survives_ranks else "only Open MPI 5 can continue when a rank dies"
 
     def command(
-        self, plan: Plan, *, is_again: bool = False, needs: ProgramNeeds = OF_RUN, errand: Sequence[str] = ()
+        self, plan: Plan, *, is_again: bool = False, needs: ProgramNeeds = OF_GRAPHS, errand: Sequence[str] = ()
     ) -> Command:
         """Return the command that starts an attempt.
 

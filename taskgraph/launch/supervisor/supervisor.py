@@ -30,7 +30,7 @@ from taskgraph.launch.supervisor.launch import Launch
 from taskgraph.launch.supervisor.replacement import Replacement
 from taskgraph.launch.supervisor.requests import StopRequest
 from taskgraph.launch.supervisor.running import LEAVE_S, Running, ignores_hangups
-from taskgraph.program_needs import OF_RUN, OF_STEPS
+from taskgraph.program_needs import OF_GRAPHS, OF_STEPS
 from taskgraph.protocol.ending import STOPPED_EARLY
 from taskgraph.protocol.relaunch import ENDING, STOPPING, Done, EndedAttempt, GiveUp, Outcome, Wish, after
 from taskgraph.protocol.strength import Plan, changes
@@ -210,7 +210,7 @@ class Supervisor:
             self._say(
                 f"the program needs all its {plan.ranks} ranks, so they share {plan.capacity} CPUs and run more slowly"
             )
-        needs = OF_STEPS if attempt.has_state else OF_RUN
+        needs = OF_STEPS if attempt.has_state else OF_GRAPHS
         command = self._launch.command(plan, is_again=attempt.number > 0, needs=needs)
         return Running(attempt, plan, command, self._launch.environ_of_ranks)
 

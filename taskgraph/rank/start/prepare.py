@@ -25,13 +25,13 @@ from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots
 from taskgraph.rank.start.etcd import own_etcd
 from taskgraph.rank.start.inheritance import inherit, pass_on, remove_cancelled, remove_of_job, remove_of_other_ranks
 from taskgraph.rank.start.skipped_jobs import forget_if_displaced
-from taskgraph.resume.program_files import source_files
 from taskgraph.snapshots.commit_record import CommitRecords
 from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.snapshots.slots import SlotDir
 from taskgraph.system.host_directory import HostDir
 from taskgraph.system.launcher import launchers, returns_0_without_ranks
 from taskgraph.system.mpi_files import mpi_files
+from taskgraph.system.origin import source_files
 from taskgraph.system.processes import Process
 from taskgraph.system.rank_status import RankStatusTable, hold_lifeline
 from taskgraph.system.surroundings import environment_of

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -12,7 +11,6 @@ from taskgraph.checkpoints.candidates import (
     LIST_S,
     Candidates,
     allow_fresh_start,
-    ask,
     candidates,
     pass_over,
     verified,
@@ -21,19 +19,16 @@ from taskgraph.checkpoints.candidates import (
 from taskgraph.checkpoints.catalog import ResumePoint
 from taskgraph.checkpoints.heartbeat import HeartbeatWriter
 from taskgraph.checkpoints.job_arrays import warn_of_unfinished_sibling
-from taskgraph.checkpoints.reading import read_summary
 from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.config import Config
 from taskgraph.engine.site import HERE, ROOT, Site, from_all, together
 from taskgraph.errors import CheckpointError, TaskgraphError
 from taskgraph.ids import Host, Rank, TaskId
 from taskgraph.protocol.attempts import first_generation
-from taskgraph.protocol.checkpoints import Manifest, Name, share_of, template_of
+from taskgraph.protocol.checkpoints import Manifest, Name, share_of
 from taskgraph.protocol.decision import Decision, initial_decision
 from taskgraph.protocol.placement import Layout
 from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots, StateLost, first_decision_after_relaunch
-from taskgraph.resume.program_files import changed_since, list_changes, program_files
-from taskgraph.snapshots.definition import Conclude, JobDefinition
 from taskgraph.system.once import shared_logger
 
 if TYPE_CHECKING:
@@ -199,35 +194,6 @@ def find_resume_point_alone(
     allow_fresh_start(store, config, found.lost_with(useless))
     warn_of_unfinished_sibling(config)
     return stored.begin(ResumePoint(decision=afresh, run=run, origin=run, verdict=found.otherwise), store, is_root=True)
-
-
-def compare_with_checkpoint(
-    definition: JobDefinition, store: CheckpointStore, name: Name, tasks: Sequence[TaskId]
-) -> Callable[[Conclude], None]:
-    """Read the summaries of some tasks, and return the function that lets the job compare itself with them.
-
-    Graphs have no summaries. The rank of task 0 lists the files that have changed.
-
-    Raises
-    ------
-    CheckpointError
-        The store cannot be read.
-    """
-    is_loop = definition.config.needs.saves_process
-    manifest = ask(store, partial(store.manifest, name)) if is_loop or 0 in tasks else None
-    if manifest is not None and not is_loop:
-        with suppress(TaskgraphError):  # the restore of the task says what is wrong with its file
-            began = ask(store, partial(_beginning_of_first_task, store, manifest))
-            list_changes(changed_since(began, program_files(with_inputs=True)), "its checkpoint")
-    if manifest is None or not is_loop:
-        return lambda conclude: None
-    summaries = {task: read_summary(store, manifest, template_of(task, manifest.num_tasks)) for task in tasks}
-    return partial(definition.resumes, manifest, {task: one for task, one in summaries.items() if one is not None})
-
-
-def _beginning_of_first_task(store: CheckpointStore, manifest: Manifest) -> dict[str, int]:
-    with store.open_task(manifest, 0) as reader:
-        return dict(reader.head.began)
 
 
 def _files_read(manifest: Manifest, tasks: Iterable[TaskId], config: Config) -> tuple[TaskId, ...]:

@@ -12,20 +12,22 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
+import xxhash
+
 from taskgraph.checkpoints.beginning import without_files
 from taskgraph.config import Config
 from taskgraph.ids import Rank
 from taskgraph.protocol.checkpoints import inputs_of
 from taskgraph.protocol.ending import Ending
 from taskgraph.snapshots.replica import Replica
-from taskgraph.state.digest import checksum
 from taskgraph.system.supervised import SupervisedAttempt
 
 
 def note_beginning(attempt: SupervisedAttempt, rank: Rank, config: Config, tasks: Iterable[Replica]) -> None:
     """Leave a checksum of each of some tasks, as `init` has made it, with the supervisor."""
     job = re.sub(r"\.job\d+$", "", config.name), inputs_of(config)
-    digests = {one.id: checksum((job, sorted(without_files(one.began).items()))) for one in tasks if one.began}
+    began = {one.id: ascii((job, sorted(without_files(one.began).items()))) for one in tasks if one.began}
+    digests = {task: xxhash.xxh3_64_intdigest(text.encode()) for task, text in began.items()}
     if digests:
         attempt.began(rank, json.dumps(digests))
 
