@@ -99,8 +99,6 @@ class Epochs:
             self._pacer = Pacer(config, member, replicas, copying.spent_s, is_wanted, control.unwritten_checkpoint)
         self._saves_always = config.snapshot_grid == 1
         self._waiting_s = 0.0
-        self._balance = 0
-        """Of the last epoch: see `taskgraph.protocol.commit.Contribution`."""
         self._fast_commit: FastCommit | None = None
         self._seen_fast_commit: object = None
         """The state of the member's fast path when `_fast_commit` was chosen."""
@@ -161,7 +159,7 @@ class Epochs:
 
     def waits_for_values(self, code: CodeType) -> bool:
         """Return True if an epoch is under way, but no processor runs."""
-        return code is Epochs._compute.__code__ and self._runner.running is None
+        return code in _WITHIN_EPOCH and self._runner.running is None
 
     def activity(self, code: CodeType, *, was_held: bool) -> Activity | None:
         """Return what compiled code does between two epochs, or None if the main thread is elsewhere."""
@@ -176,6 +174,8 @@ class Epochs:
 
     def run(self, action: do.RunEpoch) -> RankActions:
         """Run an epoch or a stride, and further ones as long as compiled code commits them.
+
+        An epoch has five steps: compose, compute, check, snapshot and commit (docs/architecture.md).
 
         Returns the actions that the member returns for the last one. Going through the member and the worker is
         slow next to a short epoch, so this loop stays with the committer until something unusual happens.
@@ -193,7 +193,7 @@ class Epochs:
 
         while True:
             if has_lookahead:
-                idle, balance, boundary = self._run_stride(epoch)
+                idle, balance, boundary = self._run_stride(epoch)  # steps 1 to 3, several times
                 strides = member.strides
                 reached = None if boundary == strides.after(epoch) else boundary
                 following = strides.after(boundary)
@@ -204,27 +204,29 @@ class Epochs:
             else:
                 if not self._control.begins(epoch, epoch):
                     self._wait_to_begin(epoch)
-                idle = self._compute(epoch)
-                balance = self._balance
+                idle = self._compose(epoch)  # step 1
+                self._compute()  # step 2
+                balance = self._check(epoch)  # step 3
                 boundary, following = epoch + 1, epoch + 2
 
             if has_log_file and replicas.log.is_due():
                 replicas.log.write()
             if has_backups and member.is_behind:
                 self._receive_acknowledgements()
+
+            # Step 4: vote on the next snapshot, and choose who takes this one, if it is due. The committer knows only
+            # full strides, and writes only arrays (`SlotWriter`). Its snapshot would lack the pending calls of
+            # `on_commit`, the values with a delay and the log. The member takes those, after this loop.
             if voter is not None:
                 vote = voter(following)
-
             if fast_commit is None or self._committer is None or replicas.shutdowns.asked != NO_END or needs_lockstep:
                 break
-            if reached is not None or (
-                (replicas.has_calls or replicas.has_delays or has_log_file) and fast_commit.saves_next
-            ):
-                # The committer knows only full strides, and writes only arrays (`SlotWriter`). Its snapshot would lack
-                # the pending calls of `on_commit`, the values with a delay and the log, and a restore would lose them.
+            has_more_than_arrays = replicas.has_calls or replicas.has_delays or has_log_file
+            if reached is not None or (has_more_than_arrays and fast_commit.saves_next):
                 self._committer.end()
                 break
 
+            # Step 5: the committer writes the snapshot and commits, in one call. Then the tasks hear what is safe.
             self._inbox.is_committing = True
             done = self._committer.commit(idle, balance, vote)
             self._inbox.is_committing = False
@@ -256,9 +258,10 @@ class Epochs:
         for epoch in range(start, member.strides.after(start)):
             if lookahead.needs_each_epoch and not lookahead.before_epoch(epoch):
                 break
-            if self._compute(epoch):
+            if self._compose(epoch):
                 idle |= 1 << (epoch - start)
-            balance += self._balance
+            self._compute()
+            balance += self._check(epoch)
             lookahead.reached = epoch + 1
             if lookahead.needs_each_epoch or replicas.shutdowns.asked != NO_END:
                 lookahead.after_epoch()
@@ -271,8 +274,8 @@ class Epochs:
             self._wait_to_finish()
         return idle, balance % 2**64, lookahead.reached
 
-    def _compute(self, epoch: Epoch) -> bool:
-        """Run an epoch up to its commit. Return True if no task composed anything."""
+    def _compose(self, epoch: Epoch) -> bool:
+        """Call `set_epoch` of each task. Return True if no task composed anything."""
         self._runner.begin(epoch)
         if trace.hook is not None:
             trace.hook("epoch", epoch)
@@ -282,11 +285,12 @@ class Epochs:
         if self._inbox.queue or self._copying.shared.waiting.copies:
             self._inbox.handle_all()
 
-        replicas = self._replicas
-        is_audited = epoch >= replicas.next_audit
-        if is_audited:
-            replicas.before_audit()
-        idle = self.composing.compose(epoch)
+        if epoch >= self._replicas.next_audit:
+            self._replicas.before_audit()
+        return self.composing.compose(epoch)
+
+    def _compute(self) -> None:
+        """Run the processors, and wait for the values that they need."""
         try:
             self._runner.run()
         except Exception as error:
@@ -294,15 +298,18 @@ class Epochs:
                 self._errors.run_other_tasks(error)
         if self._control.discards_epoch:
             self._wait_for_stop()
-        self._balance = self._runner.balance
+
+    def _check(self, epoch: Epoch) -> int:
+        """Make sure that a snapshot would hold the tasks' state. Return the balance of the epoch's `Contribution`."""
+        replicas, balance = self._replicas, self._runner.balance
         if replicas.has_delays and self._delays is not None:
-            self._balance = (self._balance + self._delays.finish(epoch)) % 2**64
+            balance = (balance + self._delays.finish(epoch)) % 2**64
 
         # After `self.x = self.x + 1`, the protected array is no longer the one that the task uses. This has to be
         # caught before the snapshot, which would save the stale one.
         if first_changed(replicas.bindings) >= 0:
             replicas.check_changed_tasks()
-        if is_audited:
+        if epoch >= replicas.next_audit:
             replicas.audit(epoch)
         if epoch >= self.balancing.due:
             self.balancing.after_epoch(epoch)
@@ -313,7 +320,7 @@ class Epochs:
                 trace.hook("send.pending", None)
             self._transport.finish_sends()
         self._inbox.is_computing = False
-        return idle
+        return balance
 
     def _begin_fast_path(self) -> FastCommit | None:
         """Let compiled code commit the next epochs. Return its commit state, or None if it cannot commit them."""
@@ -387,3 +394,6 @@ class Epochs:
             self._transport.pump()
             self._inbox.handle_all()  # after a commit, copies may ask for their pieces
         self._inbox.is_computing = False
+
+
+_WITHIN_EPOCH = Epochs._compose.__code__, Epochs._compute.__code__, Epochs._check.__code__
