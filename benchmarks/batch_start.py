@@ -25,13 +25,13 @@ ORIGINS = "mpirun", "decision"
 PROGRAM = """
 import sys, time
 import taskgraph as tg
-from taskgraph.rank import rank
+from taskgraph.rank import phases
 
-def begin(*arguments, begin=rank.begin):
-    decision, rank.decided_at = begin(*arguments), time.time()
+def begin(*arguments, begin=phases.begin):
+    decision, phases.decided_at = begin(*arguments), time.time()
     return decision
 
-rank.begin = begin
+phases.begin = begin
 if sys.argv[2] == "no_step":
     from taskgraph.rank.sweeper.of_ranks import SWEEPERS
     SWEEPERS.start = lambda: None
@@ -42,7 +42,7 @@ class Idle(tg.Task):
 
     def set_epoch(self, ctx, epoch):
         if (self.id, epoch) == (0, 1):
-            print(time.time() - float(sys.argv[1]), time.time() - rank.decided_at)
+            print(time.time() - float(sys.argv[1]), time.time() - phases.decided_at)
         ctx.compose(lambda ins, outs: None)
 
 job = tg.Job("idle", num_tasks=6, epochs=3, backups=1, checkpoint=sys.argv[1])

@@ -21,9 +21,8 @@ from taskgraph.engine.sidecar.periodic import Show
 from taskgraph.engine.sidecar.recovery import Recovery
 from taskgraph.engine.sidecar.sidecar import Sidecar
 from taskgraph.engine.sidecar.stall import StallWatch
-from taskgraph.engine.site import ROOT, Site
+from taskgraph.engine.site import ROOT
 from taskgraph.errors import CoordinatorError
-from taskgraph.etcd.client import EtcdCoordinator
 from taskgraph.ids import Epoch, Generation, Rank, SidecarId
 from taskgraph.notices import say
 from taskgraph.protocol import crowds, etcd_keys
@@ -32,7 +31,6 @@ from taskgraph.protocol.ending import Ending, without_result
 from taskgraph.protocol.etcd_keys import PRINTED_BY, Checkpoints
 from taskgraph.protocol.failover import Failover
 from taskgraph.protocol.history import History
-from taskgraph.protocol.lost_time import Ledger
 from taskgraph.protocol.memory import Footprint
 from taskgraph.protocol.pulse import JobPosition
 from taskgraph.protocol.rollback import has_effects
@@ -42,12 +40,11 @@ from taskgraph.rank.account import Account
 from taskgraph.rank.directory_watch import DirectoryWatch
 from taskgraph.rank.end_requests import report_if_first
 from taskgraph.rank.exit import exit_for_relaunch, exit_now
-from taskgraph.rank.observer import Observer
 from taskgraph.rank.peer_watch import PeerProcessWatch
+from taskgraph.rank.phases import RankStart
 from taskgraph.rank.rank_listener import RankListener
 from taskgraph.rank.watching import Watching
 from taskgraph.snapshots.commit_record import CommitRecords
-from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.snapshots.slots import SlotDir
 from taskgraph.system.host_directory import HostDir
 from taskgraph.system.rank_status import RankStatusTable
@@ -90,32 +87,15 @@ class BackgroundThreads:
 
     Parameters
     ----------
-    coordinator
-        The connection of this rank to etcd.
-    decision
-        The decision of generation 0.
     gate
         Stops this rank at a boundary if it is the root.
-    ledger, crowding
-        As `open_ledger` returns them.
     checkpointing
         The thread that writes this rank's checkpoints. None: the job writes none.
     """
 
-    def __init__(
-        self,
-        definition: JobDefinition,
-        site: Site,
-        directory: HostDir,
-        shared: Shared,
-        coordinator: EtcdCoordinator,
-        decision: Decision,
-        observer: Observer,
-        gate: Gate,
-        ledger: Ledger,
-        crowding: int,
-        checkpointing: CheckpointThread | None = None,
-    ) -> None:
+    def __init__(self, start: RankStart, shared: Shared, gate: Gate, checkpointing: CheckpointThread | None) -> None:
+        definition, observer, site, directory = start.definition, start.observer, start.site, start.directory
+        coordinator, decision, ledger, crowding = start.coordinator, start.decision, start.ledger, start.crowding
         config = definition.config
         self._site = site
         self._coordinator = coordinator

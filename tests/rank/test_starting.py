@@ -37,17 +37,17 @@ LOSES_ONE = """
     import taskgraph as tg
     from taskgraph.system.mpi_files import own_segments
     from taskgraph.system.mpi import open_communicator
-    from taskgraph.rank import rank as steps
+    from taskgraph.rank import phases as steps
     job = tg.Job("halfway", 3, epochs=1)
     job.set_task_builder(lambda task_id: None)
     def dies(*what):
         os.kill(os.getpid(), signal.SIGKILL)
     if os.environ["OMPI_COMM_WORLD_RANK"] == "1":
-        assert hasattr(steps, sys.argv[1])
-        setattr(steps, sys.argv[1], dies)
         if sys.argv[1] == "run_rank":  # in MPI_Init's wake; within `meet` it would leave a note for the next job
             open_communicator()
             dies()
+        assert hasattr(steps, sys.argv[1])
+        setattr(steps, sys.argv[1], dies)
     status = job.start()
     print(status, own_segments(os.environ), flush=True)
     sys.exit(status)
@@ -64,10 +64,10 @@ GARBAGE = """
 """
 BROKEN = """
     import taskgraph as tg
-    from taskgraph.rank import rank
+    from taskgraph.rank import phases
     def fail(*arguments):
         raise RuntimeError("a bug")
-    rank.prepare_host = fail
+    phases.prepare_host = fail
     tg.run(lambda comm: None, tasks=1, name="broken")
 """
 LIMITED = """
