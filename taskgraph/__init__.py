@@ -19,6 +19,7 @@ import sys
 from typing import TYPE_CHECKING
 
 from taskgraph import old_paths as _old_paths
+from taskgraph.at_import import prepare_process as _prepare_process
 from taskgraph.errors import CallFailed, CoordinatorError, GraphError, TaskgraphError, UsageError
 from taskgraph.garbage import while_importing as _while_importing
 
@@ -83,21 +84,16 @@ __version__ = "0.1.0"
 _LOADED_AT_ONCE = {
     "taskgraph.rank.base_job": ("TaskBuilder",),
     "taskgraph.graph.job": ("Job",),
-    "taskgraph.adapters.libraries": (),  # it offers them
-    "taskgraph.state.seeds": (),  # it notes the seeds that the script gives from now on
-    "taskgraph.rank.threads.script_calls": (),  # and the numbers of threads
     "taskgraph.state.register": ("Marker", "register", "register_global", "scratch"),
     "taskgraph.state.layouts": ("split",),
     "taskgraph.state.own_device": ("device",),
-    "taskgraph.resume.clocks": (),  # it reads the clocks, to recognize the times that the script reads from now on
-    "taskgraph.outputs.at_import": (),  # it records what the script does to files from now on
     "taskgraph.tasks.channel": ("InboundChannel", "OutboundChannel"),
     "taskgraph.tasks.collective": ("ABSENT", "CollectiveChannel"),
     "taskgraph.tasks.context": ("Context",),
     "taskgraph.tasks.framework": ("Framework",),
     "taskgraph.tasks.task": ("Task",),
 }
-"""The public names of each module. These modules watch what a script does before its loop, so they cannot wait."""
+"""The public names of each module."""
 
 _LOADED_ON_USE = {
     "taskgraph.checkpoints.loading": ("load_checkpoint",),
@@ -118,6 +114,7 @@ _MODULES = ("adapters", "testing", "topology")
 
 def _load(modules: dict[str, tuple[str, ...]]) -> None:
     with _while_importing():
+        _prepare_process()
         for path, names in modules.items():
             module = importlib.import_module(path)
             for name in names:
@@ -148,8 +145,6 @@ _old_paths.install()
 if _is_supervisor():
     atexit.register(gc.freeze)  # it has nothing to finalize, so Python's last collections need not look
 else:
-    if "PRTE_LAUNCHED" in os.environ:  # by Open MPI 5. This comes first, while a fork is still safe
-        importlib.import_module("taskgraph.system.waiter.fork").fork_waiter()
     _load(_LOADED_AT_ONCE)
 
 # A program that shows messages of level INFO means its own. A keeper does not import this module, and writes all.

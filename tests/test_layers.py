@@ -53,7 +53,7 @@ LAYERS = (
     ("graph", "steps_loop", "run_loop"),
     ("pools", "testing", "training"),
     ("doctor", "report"),
-    ("cli",),
+    ("cli", "at_import"),
     ("__main__",),
 )
 LEVEL = {name: level for level, names in enumerate(LAYERS) for name in names}

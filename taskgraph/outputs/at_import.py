@@ -1,4 +1,4 @@
-"""Install, at the import of taskgraph, the hooks that must see what a script does before its loop or its job."""
+"""Watch what a script does before its loop: its changes to files, and its failures."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from taskgraph.engine.host.early_failures import leave_failure
 from taskgraph.errors import Interrupted, UsageError
 from taskgraph.launch.lone_rank import is_misled
 from taskgraph.notices import say
-from taskgraph.outputs import emptied_files
 from taskgraph.outputs.run_twice import why_not_twice
 from taskgraph.outputs.start import ProgramStart
 from taskgraph.protocol.relaunch import HostFailure
@@ -23,6 +22,20 @@ from taskgraph.state.adapter import at_first_loop, load_adapters
 from taskgraph.state.audit import listeners
 from taskgraph.system.causes import Cause, fault_of
 from taskgraph.system.supervised import SupervisedAttempt
+
+program_start = ProgramStart()
+
+
+def watch_start() -> None:
+    """Load ``libjournal.so``, and record what the script does from now on."""
+    program_start.listen()
+    listeners.append(program_start.hear)
+    atexit.register(program_start.leave_at_exit)
+    atexit.register(program_start.temporaries.remove_links)
+
+    # From the first loop on, the job itself reports an exception of the program.
+    atexit.register(_note_early_failure)
+    at_first_loop.append(lambda: atexit.unregister(_note_early_failure))
 
 
 def _note_early_failure() -> None:
@@ -47,14 +60,3 @@ def _note_early_failure() -> None:
     elif error is not None and attempt is not None and not attempt.number and is_misled(error, os.environ):
         failure = HostFailure(host, str(Interrupted(error)), False, time.time(), is_of_launcher=True)
         leave_failure(attempt.supervisor_id, failure)
-
-
-program_start = ProgramStart()
-program_start.listen()
-listeners.extend([program_start.hear, emptied_files.hear])
-atexit.register(program_start.leave_at_exit)
-atexit.register(program_start.temporaries.remove_links)
-
-# From the first loop on, the job itself reports an exception of the program.
-atexit.register(_note_early_failure)
-at_first_loop.append(lambda: atexit.unregister(_note_early_failure))

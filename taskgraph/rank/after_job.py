@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import os
 import sys
 from collections.abc import Iterator
@@ -17,7 +16,6 @@ from taskgraph.errors import TaskgraphError
 from taskgraph.notices import say
 from taskgraph.protocol.checkpoints import in_order
 from taskgraph.protocol.ending import STOPPED_EARLY, Ending
-from taskgraph.rank.exit import before_os_exit, status_of_program
 from taskgraph.system.once import is_first_on_host
 
 
@@ -96,6 +94,3 @@ def _advice(config: Config) -> Iterator[str]:
 
 
 PROGRAM_END = ProgramEnd()
-# The last handler runs first, so this one follows those of the program, and precedes that of `taskgraph.rank.exit`.
-atexit.register(lambda: PROGRAM_END.close(status_of_program()))
-before_os_exit.append(PROGRAM_END.close)

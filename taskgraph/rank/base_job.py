@@ -19,7 +19,6 @@ from taskgraph.garbage import JobGarbage, while_importing
 from taskgraph.ids import TaskId
 from taskgraph.notices import note_launchers
 from taskgraph.protocol.faults import Draw, Fault, parse
-from taskgraph.rank import exit  # noqa: F401  # it must register its exit handler before the program does
 from taskgraph.rank.after_job import PROGRAM_END
 from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.snapshots.log_file import reserve_log

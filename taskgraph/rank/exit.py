@@ -365,7 +365,11 @@ def _exit_told(status: int) -> NoReturn:
 
 
 _exit = _Exit()
-atexit.register(_exit.leave, _AfterExitHandlers())  # handlers that the program registers from now on run before
+
+
+def leave_at_exit() -> None:
+    """Register the exit handler that leaves MPI. The handlers that the program registers from now on run before it."""
+    atexit.register(_exit.leave, _AfterExitHandlers())
 
 
 def tell_at_exit(attempt: SupervisedAttempt, *, survived: bool, has_result: bool) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import datetime
 from itertools import islice
 from typing import Any
@@ -25,14 +25,19 @@ _YEAR_S = 365 * 24 * 3600
 _LEAST_UPTIME_S = time.monotonic() / 2
 """`time.monotonic` counts from the start of the machine. A duration that the program has measured is far less."""
 
-_CLOCKS = [(clock, clock()) for clock in (time.time, time.time_ns, time.monotonic, time.monotonic_ns)]
-"""Each clock, and what it showed when this module was imported."""
+_CLOCKS: list[tuple[Callable[[], float], float]] = []
+"""Each clock, and what it showed at the import of taskgraph."""
 
 _WORDS = re.compile(
     r"(w|wall|run|cpu)?tim(es?|ers?|ings?|eit|estamps?)|clock|elapsed|durations?|wall|sec(ond)?s?|ms|ns|perf|monotonic"
     r"|(utc)?now|today|tic|toc|eta|throughput|memory|rss|(get)?rusage|pid"
 )
 """Words in the names of times, and of what else a process measures of itself."""
+
+
+def read_clocks() -> None:
+    """Let `is_reading` recognize the times that the program reads from now on."""
+    _CLOCKS.extend((clock, clock()) for clock in (time.time, time.time_ns, time.monotonic, time.monotonic_ns))
 
 
 def is_name_of_time(name: str) -> bool:

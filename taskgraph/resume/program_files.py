@@ -63,5 +63,7 @@ def changed_since(began: Mapping[str, int], files: Sequence[ProgramFile]) -> lis
     return [one.path for one in files if began.get(FILE + one.role, now[one.role]) != now[one.role]]
 
 
-with own_work():  # now, because a driver may take minutes to reach its job, and the user may edit it meanwhile
-    _sources(["__main__"])
+def read_script() -> None:
+    """Take the digest of the script. A driver may take minutes to reach its job, and the user may edit it meanwhile."""
+    with own_work():
+        _sources(["__main__"])

@@ -145,4 +145,6 @@ def _ordinary_file(path: object) -> str:
         return ""
 
 
-listen(_hear)
+def watch() -> None:
+    """Install the audit hook. Python cannot remove one."""
+    listen(_hear)

@@ -91,6 +91,3 @@ def watch() -> None:
 def stop_watching() -> None:
     """Note no seeds. Those that are given within a job belong to its tasks."""
     patches.undo(When.IMPORT)
-
-
-watch()

@@ -64,7 +64,10 @@ def _watch_module(name: str) -> None:
         resize(module, thread_limit.count)
 
 
-def _watch_limiters() -> None:
+def watch() -> None:
+    """Wrap the functions that set a number of threads."""
+    for name in MODULES_WITH_POOLS:
+        after_import(name, partial(_watch_module, name))
     begin, end = threadpool_limits.__init__, threadpool_limits.restore_original_limits
 
     @wraps(begin)
@@ -82,6 +85,3 @@ def _watch_limiters() -> None:
 
 
 _defaults_at_import = _defaults()
-_watch_limiters()
-for _name in MODULES_WITH_POOLS:
-    after_import(_name, partial(_watch_module, _name))

@@ -1,0 +1,40 @@
+"""What ``import taskgraph`` does to a process. docs/patches.md explains each step to users."""
+
+import atexit
+import os
+from functools import cache
+from importlib.util import find_spec
+
+
+@cache
+def prepare_process() -> None:
+    """Install, once, all that has to see what a script does before its job. No other module does so when imported."""
+    if "PRTE_LAUNCHED" in os.environ:  # by Open MPI 5
+        from taskgraph.system.waiter.fork import fork_waiter
+
+        fork_waiter()
+
+    # Only now: these load NumPy, whose threads would make the fork unsafe.
+    from taskgraph.adapters.libraries import offer_adapters
+    from taskgraph.outputs import emptied_files
+    from taskgraph.rank import after_job, exit
+    from taskgraph.rank.threads import script_calls
+    from taskgraph.resume import clocks, program_files
+    from taskgraph.state import audit, seeds
+
+    # The last exit handler runs first: those of the program, then the end of its series of jobs, then that of MPI.
+    exit.leave_at_exit()
+    atexit.register(lambda: after_job.PROGRAM_END.close(exit.status_of_program()))
+    exit.before_os_exit.append(after_job.PROGRAM_END.close)
+
+    program_files.read_script()
+    clocks.read_clocks()
+    audit.watch()
+    seeds.watch()
+    offer_adapters()
+    script_calls.watch()
+    if find_spec("taskgraph.outputs") is not None:  # a graph runs without this folder
+        from taskgraph.outputs.at_import import watch_start
+
+        watch_start()
+    audit.listeners.append(emptied_files.hear)
