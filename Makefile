@@ -141,7 +141,7 @@ training-test: build $(VENV)/.torch
 
 outputs-test: build $(VENV)/.extra-test
 	pip install --quiet netCDF4 tensorboard loguru mlflow-skinny sqlalchemy alembic
-	$(PYTEST) -m '' tests/outputs/test_outputs_of_libraries.py
+	$(PYTEST) -m '' tests/loops/outputs/test_outputs_of_libraries.py
 
 trainers-test: build $(VENV)/.torch
 	pip install --quiet '$(TORCH)' 'transformers==5.27.*' accelerate 'lightning==2.6.*' 'keras==3.16.*' \
@@ -166,7 +166,7 @@ oldest-torch-test: build
 	    python=3.11 openmpi 'pytorch=2.6.*=cpu*' numpy=2.0 timm scikit-learn
 
 conda-test: build
-	buildsystem/test-with-conda.sh $(VENV)/conda 'tests/steps_loop tests/outputs tests/adapters/test_steps_libraries.py tests/adapters/test_public_adapters.py tests/adapters/test_arrays_on_other_ranks.py' \
+	buildsystem/test-with-conda.sh $(VENV)/conda 'tests/loops/steps tests/loops/outputs tests/adapters/test_steps_libraries.py tests/adapters/test_public_adapters.py tests/adapters/test_arrays_on_other_ranks.py' \
 	    python=3.12 mpich petsc4py mpi4py-fft 'h5py=*=mpi_mpich*'
 
 # Dedalus and mpi4py-fft need different builds of FFTW.
@@ -186,7 +186,7 @@ gpu-test: build $(VENV)/.torch
 
 cluster-test: build $(VENV)/.torch
 	python tests/cluster/lab.py prepare
-	$(LAB_TESTS) tests/cluster tests/checkpoints/test_checkpoint_file.py
+	$(LAB_TESTS) tests/cluster tests/core/checkpoints/test_checkpoint_file.py
 	python -m pytest -W error -m useradd
 
 # Debian unstable builds Slurm without PMIx, so srun is tested with trixie's. MPI_Init fails there in PMIx's gds/shmem2.
@@ -226,7 +226,7 @@ etcd-test: export PATH := $(CURDIR)/build/etcd/bin:$(PATH)
 etcd-test: export OMPI_MCA_mpi_yield_when_idle := 1
 etcd-test: build $(VENV)/.extra-test build/etcd/bin/etcd
 	taskgraph get-etcd
-	$(PYTEST) -m '' tests/etcd tests/engine/test_*etcd*.py
+	$(PYTEST) -m '' tests/core/etcd tests/core/engine/test_*etcd*.py
 	taskgraph chaos --runs 20 -- $(MPIRUN) examples/descent.py
 
 wheels: build/etcd/bin/etcd

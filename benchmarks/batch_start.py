@@ -25,7 +25,7 @@ ORIGINS = "mpirun", "decision"
 PROGRAM = """
 import sys, time
 import taskgraph as tg
-from taskgraph.rank import phases
+from taskgraph.core.rank import phases
 
 def begin(*arguments, begin=phases.begin):
     decision, phases.decided_at = begin(*arguments), time.time()
@@ -33,7 +33,7 @@ def begin(*arguments, begin=phases.begin):
 
 phases.begin = begin
 if sys.argv[2] == "no_step":
-    from taskgraph.rank.sweeper.of_ranks import SWEEPERS
+    from taskgraph.core.rank.sweeper.of_ranks import SWEEPERS
     SWEEPERS.start = lambda: None
 
 class Idle(tg.Task):

@@ -59,7 +59,7 @@ class Worker(tg.Task):
 def run_job(place):
     """Run one rank of the job."""
     logging.basicConfig(format="%(message)s")
-    logging.getLogger("taskgraph.checkpoints.rounds").setLevel(logging.INFO)
+    logging.getLogger("taskgraph.core.checkpoints.rounds").setLevel(logging.INFO)
     job = tg.Job("checkpoint", TASKS, epochs=EPOCHS, ranks_per_host=1, progress="off",
                  checkpoint=place, checkpoint_every=EVERY, resume="never")  # fmt: skip
     job.set_task_builder(lambda task_id: Worker())

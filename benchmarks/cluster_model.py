@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 
-from taskgraph.protocol.piece_plan import PiecePlan
+from taskgraph.core.protocol.piece_plan import PiecePlan
 
 PER_HOST, LATENCY_S, FAR_BYTES_PER_S, NEAR_BYTES_PER_S = 8, 2e-6, 12.5e9, 10e9
 

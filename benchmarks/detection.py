@@ -78,8 +78,8 @@ def run_job(how, seconds):
     """Run one rank of the job."""
     handler = logging.StreamHandler(sys.stdout)
     handler.setFormatter(logging.Formatter("%(message)s, heard at %(created).6f"))
-    logging.getLogger("taskgraph.watch.timeline").addHandler(handler)
-    logging.getLogger("taskgraph.watch.timeline").setLevel(logging.INFO)
+    logging.getLogger("taskgraph.core.watch.timeline").addHandler(handler)
+    logging.getLogger("taskgraph.core.watch.timeline").setLevel(logging.INFO)
     job = tg.Job("detection", RANKS, epochs=EPOCHS, progress="off")
     job.set_task_builder(lambda task_id: Ring(how, seconds))
     return job.start()

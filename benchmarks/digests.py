@@ -22,7 +22,7 @@ from types import SimpleNamespace
 import numpy as np
 import pandas as pd
 
-from taskgraph.graph.task_digests import TaskDigests
+from taskgraph.graph.audit.task_digests import TaskDigests
 from taskgraph.state.adapter import load_adapters
 
 

@@ -45,7 +45,7 @@ import numpy as np
 import psutil
 from launch import report
 
-from taskgraph.checkpoints.store import CheckpointStore
+from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.testing import mpirun
 
 PROGRAM = str(Path(__file__).resolve().with_name("large_program.py"))

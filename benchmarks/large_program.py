@@ -133,9 +133,9 @@ def timed(function, name, clock=time.perf_counter):
 
 if WAY != "plain":
     import taskgraph as tg
-    from taskgraph.snapshots import pages
-    from taskgraph.snapshots.snapshot_writer import SnapshotWriter
-    from taskgraph.steps_loop import api
+    from taskgraph.core.snapshots import pages
+    from taskgraph.core.snapshots.snapshot_writer import SnapshotWriter
+    from taskgraph.loops.steps import api
 
     SnapshotWriter.write = timed(SnapshotWriter.write, "snapshot")
     pages.provide = timed(pages.provide, "pages", time.thread_time)

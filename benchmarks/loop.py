@@ -38,8 +38,8 @@ import numpy as np
 from launch import as_ranks, report
 
 import taskgraph as tg
-from taskgraph.protocol import pacing
-from taskgraph.run_loop import scheduler
+from taskgraph.core.protocol import pacing
+from taskgraph.loops.run import scheduler
 
 SIZES = [8, 512, 4096, 16384, 65536, 1 << 18, 1 << 20, 1 << 22, 1 << 24, 1 << 26]
 FEWER = [8, 4096, 65536, 1 << 20]

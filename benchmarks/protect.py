@@ -67,7 +67,7 @@ class Worker(tg.Task):
 
 def count_copies(directory):
     """Make this rank record the size of the copies that it sends to the backup, except in the first epochs."""
-    from taskgraph.engine.host_snapshots import HostSnapshots
+    from taskgraph.core.engine.host_snapshots import HostSnapshots
 
     outgoing = HostSnapshots.outgoing
 

@@ -46,8 +46,8 @@ COUNTERS = {
 
 
 def first_decision(ranks, per_host):
-    from taskgraph.protocol.decision import initial_decision
-    from taskgraph.protocol.placement import assign
+    from taskgraph.core.protocol.decision import initial_decision
+    from taskgraph.core.protocol.placement import assign
 
     hosts = [f"nid{rank // per_host:06d}" for rank in range(ranks)]
     return initial_decision(dict(enumerate(hosts)), assign(ranks, hosts, 1, "buddy"))
@@ -55,8 +55,8 @@ def first_decision(ranks, per_host):
 
 def snapshots_of(decision, host):
     """Return what a host holds in a job that runs: two boundaries of its tasks, and of those that it backs up."""
-    from taskgraph.protocol.inventory import SnapshotRange
-    from taskgraph.protocol.task_ranges import to_ranges
+    from taskgraph.core.protocol.inventory import SnapshotRange
+    from taskgraph.core.protocol.task_ranges import to_ranges
 
     layout, ranks = decision.layout, decision.ranks_of[host]
     tasks = sorted({task for rank in ranks for task in (*layout.primaries_of(rank), *layout.backups_of(rank))})
@@ -70,7 +70,7 @@ class Memory:
         self.snapshots = snapshots
 
     def read(self):
-        from taskgraph.protocol.inventory import CommitPoint
+        from taskgraph.core.protocol.inventory import CommitPoint
 
         return CommitPoint(0, 7, 7), None
 
@@ -84,9 +84,9 @@ class Memory:
 
 
 def recovery_of(host, rank, memory, listener):
-    from taskgraph.engine.sidecar.recovery import Recovery
+    from taskgraph.core.engine.sidecar.recovery import Recovery
+    from taskgraph.core.protocol.failover import Failover
     from taskgraph.ids import SidecarId
-    from taskgraph.protocol.failover import Failover
 
     who = SidecarId(attempt_id=ATTEMPT, host=host, rank=rank)
     return who, Recovery(Failover(who, backups=1, placement="buddy"), memory, memory, memory, listener)
@@ -101,7 +101,7 @@ class Crowd:
     def __init__(self, server, decision):
         from dataclasses import replace
 
-        from taskgraph.etcd.client import EtcdCoordinator
+        from taskgraph.core.etcd.client import EtcdCoordinator
 
         self.server, self.decision = server, decision
         access = replace(server.access(), endpoints=(server.endpoint,), timeout_s=LONG_S, attempt_s=LONG_S)
@@ -112,7 +112,7 @@ class Crowd:
         self.heard = collections.defaultdict(set)
 
     def counters(self):
-        from taskgraph.etcd.tls import TlsFiles
+        from taskgraph.core.etcd.tls import TlsFiles
 
         context = TlsFiles(Path(self.server.directory, "tls")).client()
         connection = http.client.HTTPSConnection(self.server.endpoint, timeout=LONG_S, context=context)
@@ -125,7 +125,7 @@ class Crowd:
         return found
 
     def add(self, host, rank, coordinator, periodic=()):
-        from taskgraph.engine.sidecar.sidecar import Sidecar
+        from taskgraph.core.engine.sidecar.sidecar import Sidecar
 
         listener = SimpleNamespace(
             on_decision=lambda decision, history: self.heard[decision.generation].add((host, rank)),
@@ -148,10 +148,10 @@ class Crowd:
         self.wait_until(lambda: len(self.heard[what]) == sum(map(len, self.sidecars.values())))
 
     def start(self):
-        """Do in etcd what `taskgraph.rank.start.prepare.begin` and the keepers do."""
-        from taskgraph.engine.sidecar.periodic import HostLease
-        from taskgraph.protocol import crowds, etcd_keys
-        from taskgraph.system.processes import Process
+        """Do in etcd what `taskgraph.core.rank.start.prepare.begin` and the keepers do."""
+        from taskgraph.core.engine.sidecar.periodic import HostLease
+        from taskgraph.core.protocol import crowds, etcd_keys
+        from taskgraph.core.system.processes import Process
 
         self.root.claim(ATTEMPT)
         for host in self.memory:
@@ -169,8 +169,8 @@ class Crowd:
         self.wait_until(lambda: self.counters()["watchers"] >= len(self.heard[0]))
 
     def checkpoint(self):
-        from taskgraph.protocol import etcd_keys
-        from taskgraph.protocol.checkpoints import Name
+        from taskgraph.core.protocol import etcd_keys
+        from taskgraph.core.protocol.checkpoints import Name
 
         wanted, name = etcd_keys.CheckpointWanted(7, 0), Name(7, ATTEMPT, 0)
         self.root.write(etcd_keys.request_checkpoint(wanted).entries)
@@ -193,9 +193,9 @@ class Crowd:
 
 def crowd(ranks, per_host):
     """Print the costs of one size as JSON, and exit before etcd does: sidecars that miss it leave no time to others."""
-    from taskgraph.engine.sidecar import recovery, sidecar
-    from taskgraph.etcd import server as etcd_server
-    from taskgraph.protocol.decision import Decision
+    from taskgraph.core.engine.sidecar import recovery, sidecar
+    from taskgraph.core.etcd import server as etcd_server
+    from taskgraph.core.protocol.decision import Decision
 
     resource.setrlimit(resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE)[1:] * 2)
     sys.setswitchinterval(1.0)  # each thread that waits for the GIL wakes this often
@@ -237,15 +237,15 @@ def sidecars(shapes=()):
 
 
 def lost_host(ranks=16_000, per_host=128):
-    from taskgraph.engine.site import Site
-    from taskgraph.etcd.coordinator import Put
-    from taskgraph.protocol import etcd_keys
-    from taskgraph.protocol.inventory import HostInventory, SnapshotId
-    from taskgraph.protocol.member import Member
-    from taskgraph.protocol.resume import decide
-    from taskgraph.protocol.tombstone import Evidence, Tombstone
-    from taskgraph.rank.background import BackgroundThreads
-    from taskgraph.watch.timeline import Timeline
+    from taskgraph.core.engine.site import Site
+    from taskgraph.core.etcd.coordinator import Put
+    from taskgraph.core.protocol import etcd_keys
+    from taskgraph.core.protocol.inventory import HostInventory, SnapshotId
+    from taskgraph.core.protocol.member import Member
+    from taskgraph.core.protocol.resume import decide
+    from taskgraph.core.protocol.tombstone import Evidence, Tombstone
+    from taskgraph.core.rank.background import BackgroundThreads
+    from taskgraph.core.watch.timeline import Timeline
 
     before = first_decision(ranks, per_host)
     rank, hosts = ranks - 1, tuple(before.host_of.values())

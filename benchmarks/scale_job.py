@@ -20,11 +20,11 @@ from pathlib import Path
 
 import recovery
 
-from taskgraph.protocol.inventory import CommitPoint, SnapshotRange
-from taskgraph.protocol.placement import assign
-from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots, first_decision_after_relaunch, handovers
-from taskgraph.protocol.strength import place
-from taskgraph.protocol.task_ranges import to_ranges
+from taskgraph.core.protocol.inventory import CommitPoint, SnapshotRange
+from taskgraph.core.protocol.placement import assign
+from taskgraph.core.protocol.resume_after_relaunch import InheritedSnapshots, first_decision_after_relaunch, handovers
+from taskgraph.core.protocol.strength import place
+from taskgraph.core.protocol.task_ranges import to_ranges
 
 # It lies in a directory called site-packages, so that its variables do not count as the state of the program.
 _COUNTER = """

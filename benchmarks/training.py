@@ -55,7 +55,7 @@ from pathlib import Path
 import numpy as np
 from time_slices import SlicedJob, alternate
 
-from taskgraph.protocol.pacing import WORK_PER_COST
+from taskgraph.core.protocol.pacing import WORK_PER_COST
 
 RANKS = Path(__file__).resolve().with_name("training_ranks.py")
 STEPS = {

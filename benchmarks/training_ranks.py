@@ -23,12 +23,12 @@ from mpi4py import MPI
 from time_slices import RankClock
 from torch.utils.data import DataLoader, DistributedSampler
 
-from taskgraph.engine.worker import copying, pacer
+from taskgraph.core.engine.worker import copying, pacer
+from taskgraph.core.watch import sampler as rank_sampler
 from taskgraph.training.gradients import Gradients
 from taskgraph.training.heap import KeptHeap
 from taskgraph.training.loss_check import LossCheck
 from taskgraph.training.saved import SavedTraining
-from taskgraph.watch import sampler as rank_sampler
 
 WORLD = MPI.COMM_WORLD
 RANK, OTHER = WORLD.rank, 1 - WORLD.rank

@@ -14,8 +14,8 @@ conda_environment "$home/compiler" "gcc_impl_$platform=13" "sysroot_$platform=2.
 copy_source
 cd "$home/source"
 
-trap 'rm -rf "$home/source/taskgraph/etcd/bin" "$home/source/third-party"' EXIT  # other scripts use this copy too
-install -D --mode 755 "$etcd/bin/etcd" taskgraph/etcd/bin/etcd
+trap 'rm -rf "$home/source/taskgraph/core/etcd/bin" "$home/source/third-party"' EXIT  # other scripts use this copy too
+install -D --mode 755 "$etcd/bin/etcd" taskgraph/core/etcd/bin/etcd
 cp -rT "$etcd/licenses" third-party
 
 # Only these wheels contain the code of others, so only their metadata name its licenses (PEP 639).

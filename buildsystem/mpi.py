@@ -34,7 +34,7 @@ class Mpi:
     compile_args: list[str]
 
     def record(self) -> str:
-        """Return name and version as JSON, for the file that ``taskgraph/system/mpi_version.py`` reads."""
+        """Return name and version as JSON, for the file that ``taskgraph/core/system/mpi_version.py`` reads."""
         return json.dumps({"name": self.name, "version": self.version}) + "\n"
 
 

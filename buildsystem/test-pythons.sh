@@ -7,11 +7,11 @@ home=$(realpath "$1")
 
 TESTS=(
     tests/state/test_{internals,liveness,corpus,writes}.py
-    tests/run_loop/test_{purity,loop_generators,loop_yields,loop_variables,loop_kills}.py
-    tests/steps_loop/test_survival.py
+    tests/loops/run/test_{purity,loop_generators,loop_yields,loop_variables,loop_kills}.py
+    tests/loops/steps/test_survival.py
     tests/native/test_{atoms,sets,memory}.py
-    tests/engine/test_same_everywhere.py
-    tests/rank/test_waiter.py
+    tests/core/engine/test_same_everywhere.py
+    tests/core/rank/test_waiter.py
 )
 
 command -v etcd >/dev/null || { buildsystem/get-etcd.sh "$home/bin" && PATH=$home/bin:$PATH; }

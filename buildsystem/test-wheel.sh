@@ -98,10 +98,10 @@ for version in $PYTHONS; do
         as_user sh -c '! command -v etcd' || fail "an etcd is on the PATH of the test"
         etcd=$(as_user taskgraph get-etcd)  # it fetches nothing if the wheel has etcd
         echo "$etcd"
-        [[ $etcd == "$venv"/*/taskgraph/etcd/bin/etcd\ is\ already* ]] || fail "the wheel does not contain etcd"
+        [[ $etcd == "$venv"/*/taskgraph/core/etcd/bin/etcd\ is\ already* ]] || fail "the wheel does not contain etcd"
         ! ldd "${etcd%% is already*}" &>/dev/null || fail "the etcd of the wheel needs libraries of the system"
         check_licenses "$venv"/lib/*/site-packages/taskgraph_mpi-*.dist-info
-        found=$(as_user python -c 'from taskgraph.system.mpi_version import built_with; print(built_with())')
+        found=$(as_user python -c 'from taskgraph.core.system.mpi_version import built_with; print(built_with())')
         echo "Python $version, $found"
         [[ $found == "$expected"* ]] || fail "mpi4py has loaded $found, and not $expected"
         survives relax.py step=3900 '4000 [0.982 1.962 2.944 3.925]'

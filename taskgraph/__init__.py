@@ -25,22 +25,22 @@ from taskgraph.garbage import while_importing as _while_importing
 
 if TYPE_CHECKING:
     from taskgraph import adapters, testing
-    from taskgraph.checkpoints.loading import load_checkpoint
+    from taskgraph.core.base_job import TaskBuilder
+    from taskgraph.core.checkpoints.loading import load_checkpoint
+    from taskgraph.core.tasks.channel import InboundChannel, OutboundChannel
+    from taskgraph.core.tasks.collective import ABSENT, CollectiveChannel
+    from taskgraph.core.tasks.context import Context
+    from taskgraph.core.tasks.framework import Framework
+    from taskgraph.core.tasks.task import Task
     from taskgraph.graph import topology
     from taskgraph.graph.job import Job
+    from taskgraph.loops.run.api import run
+    from taskgraph.loops.run.comm.communicator import Comm
+    from taskgraph.loops.steps.api import on_commit, protect, resuming, steps
     from taskgraph.pools.api import pool
-    from taskgraph.rank.base_job import TaskBuilder
-    from taskgraph.run_loop.api import run
-    from taskgraph.run_loop.comm.communicator import Comm
     from taskgraph.state.layouts import split
     from taskgraph.state.own_device import device
     from taskgraph.state.register import Marker, register, register_global, scratch
-    from taskgraph.steps_loop.api import on_commit, protect, resuming, steps
-    from taskgraph.tasks.channel import InboundChannel, OutboundChannel
-    from taskgraph.tasks.collective import ABSENT, CollectiveChannel
-    from taskgraph.tasks.context import Context
-    from taskgraph.tasks.framework import Framework
-    from taskgraph.tasks.task import Task
     from taskgraph.training.trainer import Trainer
 
 __all__ = [
@@ -82,25 +82,25 @@ __all__ = [
 __version__ = "0.1.0"
 
 _LOADED_AT_ONCE = {
-    "taskgraph.rank.base_job": ("TaskBuilder",),
+    "taskgraph.core.base_job": ("TaskBuilder",),
     "taskgraph.graph.job": ("Job",),
     "taskgraph.state.register": ("Marker", "register", "register_global", "scratch"),
     "taskgraph.state.layouts": ("split",),
     "taskgraph.state.own_device": ("device",),
-    "taskgraph.tasks.channel": ("InboundChannel", "OutboundChannel"),
-    "taskgraph.tasks.collective": ("ABSENT", "CollectiveChannel"),
-    "taskgraph.tasks.context": ("Context",),
-    "taskgraph.tasks.framework": ("Framework",),
-    "taskgraph.tasks.task": ("Task",),
+    "taskgraph.core.tasks.channel": ("InboundChannel", "OutboundChannel"),
+    "taskgraph.core.tasks.collective": ("ABSENT", "CollectiveChannel"),
+    "taskgraph.core.tasks.context": ("Context",),
+    "taskgraph.core.tasks.framework": ("Framework",),
+    "taskgraph.core.tasks.task": ("Task",),
 }
 """The public names of each module."""
 
 _LOADED_ON_USE = {
-    "taskgraph.checkpoints.loading": ("load_checkpoint",),
+    "taskgraph.core.checkpoints.loading": ("load_checkpoint",),
     "taskgraph.graph.topology": ("topology",),
-    "taskgraph.steps_loop.api": ("on_commit", "protect", "resuming", "steps"),
-    "taskgraph.run_loop.comm.communicator": ("Comm",),
-    "taskgraph.run_loop.api": ("run",),
+    "taskgraph.loops.steps.api": ("on_commit", "protect", "resuming", "steps"),
+    "taskgraph.loops.run.comm.communicator": ("Comm",),
+    "taskgraph.loops.run.api": ("run",),
     "taskgraph.training.trainer": ("Trainer",),
     "taskgraph.pools.api": ("pool",),
     "taskgraph.testing": ("testing",),
@@ -132,7 +132,7 @@ if not TYPE_CHECKING:  # a type checker would accept every name
 
     def __getattr__(name: str) -> object:
         if name not in __all__:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+            return _old_paths.submodule(__name__, name)
         _load(_LOADED_AT_ONCE | {path: names for path, names in _LOADED_ON_USE.items() if name in names})
         return globals()[name]
 
@@ -150,5 +150,5 @@ else:
 # A program that shows messages of level INFO means its own. A keeper does not import this module, and writes all.
 _runtime = logging.getLogger("taskgraph.runtime")
 _runtime.setLevel(logging.WARNING)
-for _part in ("system", "etcd", "snapshots", "checkpoints", "engine", "watch", "rank", "launch"):
+for _part in ("core", "launch"):
     logging.getLogger(f"taskgraph.{_part}").parent = _runtime  # users set one level for all of them

@@ -10,17 +10,15 @@ from importlib.util import find_spec
 def prepare_process() -> None:
     """Install, once, all that has to see what a script does before its job. No other module does so when imported."""
     if "PRTE_LAUNCHED" in os.environ:  # by Open MPI 5
-        from taskgraph.system.waiter.fork import fork_waiter
+        from taskgraph.core.system.waiter.fork import fork_waiter
 
         fork_waiter()
 
     # Only now: these load NumPy, whose threads would make the fork unsafe.
     from taskgraph.adapters.libraries import offer_adapters
-    from taskgraph.outputs import emptied_files
-    from taskgraph.rank import after_job, exit
-    from taskgraph.rank.threads import script_calls
-    from taskgraph.resume import clocks, program_files
-    from taskgraph.state import audit, seeds
+    from taskgraph.core.rank import after_job, exit
+    from taskgraph.core.rank.threads import script_calls
+    from taskgraph.state import audit, clocks, emptied_files, program_files, seeds
 
     # The last exit handler runs first: those of the program, then the end of its series of jobs, then that of MPI.
     exit.leave_at_exit()
@@ -33,8 +31,8 @@ def prepare_process() -> None:
     seeds.watch()
     offer_adapters()
     script_calls.watch()
-    if find_spec("taskgraph.outputs") is not None:  # a graph runs without this folder
-        from taskgraph.outputs.at_import import watch_start
+    if find_spec("taskgraph.loops") is not None:  # a graph runs without this folder
+        from taskgraph.loops.outputs.at_import import watch_start
 
         watch_start()
     audit.listeners.append(emptied_files.hear)

@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple, TypeAlias, get_args, get_type_hints
 
 from taskgraph import option_values as takes
+from taskgraph.core.program_needs import OF_GRAPHS, OF_RUN, OF_STEPS, ProgramNeeds
 from taskgraph.errors import UsageError
-from taskgraph.program_needs import OF_GRAPHS, OF_RUN, OF_STEPS, ProgramNeeds
 
 Placement = Literal["buddy", "dedicated"]
 ProgressMode = Literal["auto", "bar", "lines", "off"]

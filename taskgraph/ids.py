@@ -91,7 +91,7 @@ class Pattern(NamedTuple):
         Its implementation: `taskgraph._native.tree_collective` or `taskgraph._native.exchange`. ``"local"`` is a tree
         of the tasks of each process.
     is_update
-        Whether it only makes tasks meet for an update of replicated state (`taskgraph.tasks.replicated`).
+        Whether it only makes tasks meet for an update of replicated state (`taskgraph.core.tasks.replicated`).
     """
 
     puts: Literal["group", "root"]

@@ -5,8 +5,8 @@ of another process. So on a terminal the line is erased, as ``tqdm.write`` does,
 file shows by its last byte whether its line is open. A pipe shows nothing, and there ``taskgraph run`` mends the lines.
 
 `say` is for reports: progress, recoveries, and how a job ends. A warning goes through `logging` instead, and arrives
-here only if the program has no handler of its own (`taskgraph.system.warning_handler`). If several ranks may have
-the same one, use `taskgraph.system.once.shared_logger`.
+here only if the program has no handler of its own (`taskgraph.core.system.warning_handler`). If several ranks may have
+the same one, use `taskgraph.core.system.once.shared_logger`.
 """
 
 from __future__ import annotations

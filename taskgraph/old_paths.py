@@ -7,126 +7,138 @@ although the class lies elsewhere now. Nothing in the package imports these path
 from __future__ import annotations
 
 import importlib
-import importlib.util
+import os
 import sys
+from functools import partial
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
-_FOLDERS = {
-    "backends": "system",
-    "backends.kubernetes": "launch.kubernetes",
-    "console": "watch.console",
-    "loop": "",
-    "loop.adapters": "adapters.libraries",
-    "loop.adapters.torch": "adapters.libraries.torch",
-    "loop.cpython": "state.cpython",
-    "loop.resume": "resume",
-    "loop.run": "run_loop",
-    "loop.run.adapters": "run_loop.adapters",
-    "loop.run.comm": "run_loop.comm",
-    "loop.run.process": "run_loop.process",
-    "loop.run.process.libraries": "run_loop.process.libraries",
-    "loop.run.sandbox": "run_loop.sandbox",
-    "loop.state": "state",
-    "loop.steps": "steps_loop",
-    "loop.steps.outputs": "outputs",
-    "program": "tasks",
-    "runtime": "rank",
-    "runtime.checkpoints": "checkpoints",
-    "runtime.host": "engine.host",
-    "runtime.keeper": "engine.keeper",
-    "runtime.pod": "launch.pod",
-    "runtime.probes": "rank.probes",
-    "runtime.rank": "rank",
-    "runtime.sidecar": "engine.sidecar",
-    "runtime.start": "rank.start",
-    "runtime.state": "snapshots",
-    "runtime.supervisor": "launch.supervisor",
-    "runtime.watch": "watch",
-    "runtime.worker": "engine.worker",
-}
-"""For each old package, where its modules are. Empty: it has only packages."""
 
-_FILES = {
-    "backends.batch_hosts": "launch.batch_hosts",
+def _each(old: str, new: str, names: str) -> dict[str, str]:
+    return {f"{old}.{name}".lstrip("."): f"{new}.{name}" for name in names.split()}
+
+
+# Each table leads from the paths of one release to those of the next. The longest prefix of a path counts.
+_AFTER_FA7803D = {
+    "loop": "loops",
+    "backends": "system",
     "backends.checkpoint_blocks": "checkpoints.blocks",
     "backends.checkpoint_file": "checkpoints.file",
     "backends.checkpoint_place": "checkpoints.place",
     "backends.checkpoint_sharing": "checkpoints.sharing",
     "backends.checkpoint_store": "checkpoints.store",
     "backends.checkpoint_values": "checkpoints.values",
-    "backends.commit_record": "snapshots.commit_record",
-    "backends.coordinator": "etcd.coordinator",
-    "backends.daemon_wrapper": "launch.daemon_wrapper",
     "backends.etcd": "etcd.client",
     "backends.etcd_access": "etcd.access",
     "backends.etcd_bridge": "etcd.bridge",
     "backends.etcd_channel": "etcd.channel",
     "backends.etcd_server": "etcd.server",
     "backends.etcd_watch": "etcd.watch",
-    "backends.hostfile": "launch.hostfile",
-    "backends.hosts": "launch.hosts",
-    "backends.mpirun": "launch.mpirun",
-    "backends.pages": "snapshots.pages",
-    "backends.preload": "launch.preload",
     "backends.record_place": "watch.record_place",
-    "backends.slot_delta": "snapshots.slot_delta",
-    "backends.slot_file": "snapshots.slot_file",
-    "backends.slot_pool": "snapshots.slot_pool",
-    "backends.slot_space": "snapshots.slot_space",
-    "backends.slots": "snapshots.slots",
-    "backends.snapshot_writer": "snapshots.snapshot_writer",
-    "backends.tls": "etcd.tls",
-    "backends.torchrun": "launch.torchrun",
     "base_job": "rank.base_job",
+    "console": "watch.console",
     "job": "graph.job",
+    "loop.adapters": "adapters.libraries",
+    "loop.cpython": "state.cpython",
+    "loop.resume": "resume",
+    "loop.run": "run_loop",
+    "loop.state": "state",
+    "loop.steps": "steps_loop",
+    "loop.steps.outputs": "outputs",
+    "program": "tasks",
     "program.garbage": "garbage",
     "program.graph": "protocol.graph",
     "program.inputs": "checkpoints.inputs",
     "program.topology": "graph.topology",
+    "runtime": "rank",
+    "runtime.checkpoints": "checkpoints",
     "runtime.checkpoints.values": "checkpoints.reading",
     "runtime.host.directory": "system.host_directory",
-    "runtime.host.supervised": "system.supervised",
-    "runtime.host.user_directory": "system.user_directory",
+    "runtime.rank": "rank",
     "runtime.rank.timeline": "watch.timeline",
     "runtime.start.site": "engine.site",
+    "runtime.state": "snapshots",
     "runtime.state.host_snapshots": "engine.host_snapshots",
     "runtime.state.task_files": "checkpoints.task_files",
+    "runtime.watch": "watch",
+    **_each("backends", "launch", "batch_hosts daemon_wrapper hostfile hosts kubernetes mpirun preload torchrun"),
+    **_each("backends", "snapshots", "commit_record pages slot_delta slot_file"),
+    **_each("backends", "snapshots", "slot_pool slot_space slots snapshot_writer"),
+    **_each("backends", "etcd", "coordinator tls"),
+    **_each("runtime", "engine", "host keeper sidecar worker"),
+    **_each("runtime.host", "system", "supervised user_directory"),
+    **_each("runtime", "launch", "pod supervisor"),
 }
-"""The modules that lie elsewhere than the rest of their package."""
-
+_AFTER_D683C4F = {
+    "protocol.check_budget": "testing.check_budget",
+    "protocol.quiescence": "loops.run.quiescence",
+    "rank.base_job": "core.base_job",
+    "rank.start.late": "loops.steps.late_ranks",
+    "resume.surroundings": "core.system.surroundings",
+    "run_loop": "loops.run",
+    "snapshots.set_aside": "training.set_aside",
+    "steps_loop": "loops.steps",
+    **_each("", "core", "checkpoints engine etcd program_needs protocol"),
+    **_each("", "core", "rank record snapshots system tasks watch"),
+    **_each("", "cli", "doctor report"),
+    **_each("graph", "graph.audit", "attribute_watch calls carried committed_files disk_arrays first_epoch"),
+    **_each(
+        "graph", "graph.audit", "imports init_comparison protected_twice shared_generators shared_values task_digests"
+    ),
+    **_each("", "loops", "outputs resume"),
+    **_each("outputs", "state", "emptied_files outlook"),
+    **_each("protocol", "launch", "broken_hosts pods"),
+    **_each("protocol", "loops.steps", "loop_stride steps_actions steps_member"),
+    **_each("resume", "state", "clocks last_item position program_files"),
+    **_each("snapshots", "core", "definition replicas"),
+    **_each("state", "core.system", "after_import origin"),
+    **_each("state", "loops.variables", "by_name covered enclosed large_state"),
+    **_each("state", "loops.variables", "loop_frame sizes unseen within_libraries zeros"),
+}
+_BACK_TO_D683C4F = {new: old for old, new in _AFTER_D683C4F.items()}
 _PACKAGE = "taskgraph."
+
+
+def _moved(name: str, table: dict[str, str]) -> str:
+    path = prefix = name.removeprefix(_PACKAGE)
+    while prefix and prefix not in table:
+        prefix = prefix.rpartition(".")[0]
+    return _PACKAGE + table[prefix] + path.removeprefix(prefix) if prefix else name
+
+
+def name_in_digests(name: str) -> str:
+    """Return the path that one of our modules has in stored digests, which no alias could mend. Other text stays."""
+    return _moved(name, _BACK_TO_D683C4F) if name.startswith(_PACKAGE) else name
+
+
+def submodule(package: str, name: str) -> ModuleType:
+    """Return a module as the attribute of its package, as in ``tg.checkpoints.loading``."""
+    if _OldPaths().find_spec(f"{package}.{name}") is None:
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+    return importlib.import_module(f"{package}.{name}")
 
 
 class _OldPaths:
     """A finder and a loader. It comes last in `sys.meta_path`, so it is asked only for modules that do not exist."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        if not name.startswith(_PACKAGE):
+        if not name.startswith(_PACKAGE) or (new := _moved(_moved(name, _AFTER_FA7803D), _AFTER_D683C4F)) == name:
             return None
-        # An old package stays empty. With the files of the new one, Python would run each of them a second time.
-        is_package = name.removeprefix(_PACKAGE) in _FOLDERS
-        if not is_package and _new_path(name) is None:
+        place = os.path.join(os.path.dirname(__file__), *new.split(".")[1:])
+        if not (is_package := os.path.isfile(f"{place}/__init__.py")) and not os.path.isfile(f"{place}.py"):
             return None
-        return ModuleSpec(name, self, is_package=is_package)  # type: ignore[arg-type]  # `importlib.abc` is slow to import
+        # It does not inherit from `importlib.abc.Loader`, which is slow to import.
+        return ModuleSpec(name, self, loader_state=new, is_package=is_package)  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        if not hasattr(module, "__path__") and (new := _new_path(module.__name__)) is not None:
-            sys.modules[module.__name__] = importlib.import_module(new)  # an import returns what it finds there
-
-
-def _new_path(name: str) -> str | None:
-    old = name.removeprefix(_PACKAGE)
-    if old in _FILES:
-        return _PACKAGE + _FILES[old]
-    package, _, module = old.rpartition(".")
-    if not _FOLDERS.get(package):
-        return None
-    new = f"{_PACKAGE}{_FOLDERS[package]}.{module}"
-    return new if importlib.util.find_spec(new) is not None else None
+        assert module.__spec__ is not None
+        if hasattr(module, "__path__"):  # with the files of the new package, Python would run each a second time
+            vars(module)["__getattr__"] = partial(submodule, module.__name__)
+        else:  # an import returns what it finds there
+            sys.modules[module.__name__] = importlib.import_module(module.__spec__.loader_state)
 
 
 def install() -> None:

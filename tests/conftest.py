@@ -14,13 +14,13 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-from taskgraph.checkpoints import stop_signals
+from taskgraph.core.checkpoints import stop_signals
+from taskgraph.core.system import thread_variables
+from taskgraph.core.system.processes import clock_of_machine, descendants
 from taskgraph.state import audit
-from taskgraph.system import thread_variables
-from taskgraph.system.processes import clock_of_machine, descendants
 from taskgraph.testing import spmd
-from tests import selection
-from tests.forked import ForkServer
+from tests.helpers import selection
+from tests.helpers.forked import ForkServer
 
 HAS_FIXED_SEEDS = os.environ.get("SEEDS") != "random"
 
@@ -135,7 +135,7 @@ def no_files_of_other_tests() -> None:
 @pytest.fixture(autouse=True)
 def as_in_a_notebook(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a test start a job again with other values, which then count as an edit and not as another trial."""
-    monkeypatch.setattr("taskgraph.system.invocation.is_interactive", lambda: True)
+    monkeypatch.setattr("taskgraph.core.system.invocation.is_interactive", lambda: True)
 
 
 @pytest.fixture(autouse=True)

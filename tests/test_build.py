@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from taskgraph.core.system import mpi_version
 from taskgraph.errors import MpiMismatch, UsageError
-from taskgraph.system import mpi_version
 
 ROOT = Path(__file__).resolve().parent.parent
 
@@ -37,14 +37,14 @@ def run_python(code: str, **env: str) -> subprocess.CompletedProcess[str]:
 
 def test_the_extension_was_built_for_the_mpi_that_mpi4py_loads():
     done = run_python(
-        "from taskgraph.system import mpi_version as v; v.check(); print(v.built_with().fits(v.loaded()))"
+        "from taskgraph.core.system import mpi_version as v; v.check(); print(v.built_with().fits(v.loaded()))"
     )
     assert done.stdout == "True\n", done.stderr
 
 
 def test_after_the_check_the_compiled_modules_import():
     done = run_python("""
-from taskgraph.system import mpi_version
+from taskgraph.core.system import mpi_version
 mpi_version.check()
 from taskgraph._native import channel, message, mpi_transport
 print("imported")
@@ -56,7 +56,7 @@ print("imported")
 def test_another_mpi_than_the_one_built_for_is_refused_and_both_are_named(record, name, version):
     code = f"""
 from pathlib import Path
-from taskgraph.system import mpi_version
+from taskgraph.core.system import mpi_version
 from taskgraph.errors import MpiMismatch
 try:
     mpi_version.check(Path({str(record(name=name, version=version))!r}))
@@ -83,7 +83,7 @@ def test_a_broken_record_is_no_record(tmp_path):
 
 def test_an_mpi4py_without_any_mpi_says_what_to_install(tmp_path):
     done = run_python(
-        "from taskgraph.system import mpi_version\nmpi_version.check()",
+        "from taskgraph.core.system import mpi_version\nmpi_version.check()",
         MPI4PY_MPIABI="openmpi",
         MPI4PY_LIBMPI=str(tmp_path / "libmpi.so"),
     )
@@ -121,7 +121,7 @@ def test_minor_versions_of_one_major_fit_each_other():
 def test_a_wheel_for_several_mpis_names_the_one_of_mpi4py_without_loading_it(tmp_path):
     (tmp_path / "built_with.json").write_text('{"abis": ["openmpi", "mpich"]}')
     ask = (
-        "import pathlib, sys; from taskgraph.system.mpi_version import built_with\n"
+        "import pathlib, sys; from taskgraph.core.system.mpi_version import built_with\n"
         "print(built_with(pathlib.Path('built_with.json')).fits(built_with()), 'mpi4py.MPI' in sys.modules)"
     )
     assert subprocess.check_output([sys.executable, "-c", ask], cwd=tmp_path, text=True, timeout=120) == "True False\n"
@@ -131,7 +131,7 @@ def test_a_wheel_refuses_an_mpi_for_which_it_has_no_modules(tmp_path):
     (tmp_path / "built_with.json").write_text('{"abis": []}')
     done = run_python(
         "import mpi4py, pathlib; mpi4py.rc.initialize = False\n"
-        "from taskgraph.system import mpi_version\n"
+        "from taskgraph.core.system import mpi_version\n"
         f"mpi_version.check(pathlib.Path({str(tmp_path / 'built_with.json')!r}))"
     )
     assert "MpiMismatch" in done.stderr and "from its source" in done.stderr

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskgraph.checkpoints.schedule import CheckpointSchedule
 from taskgraph.config import PREFIX, Config
+from taskgraph.core.checkpoints.schedule import CheckpointSchedule
 from taskgraph.errors import UsageError
 from taskgraph.spelling import read_duration
 

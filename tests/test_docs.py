@@ -47,7 +47,7 @@ def test_every_file_that_a_page_names_exists(page):
     assert not [file for file in files if not any((base / file).exists() for base in (ROOT, *PACKAGES))]
 
 
-PACKAGES = (ROOT / "taskgraph", ROOT / "taskgraph" / "engine")
+PACKAGES = (ROOT / "taskgraph", ROOT / "taskgraph" / "core" / "engine")
 
 
 def test_the_table_of_layers_has_every_package():

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from taskgraph.system.thread_variables import USUAL
+from taskgraph.core.system.thread_variables import USUAL
 from taskgraph.testing import spmd
-from tests import scripts
-from tests.pages import blocks
+from tests.helpers import scripts
+from tests.helpers.pages import blocks
 
 ROOT = Path(__file__).parent.parent
 EXAMPLES = ROOT / "examples"

@@ -12,8 +12,8 @@ import pytest
 
 import taskgraph as tg
 from taskgraph.config import VALUES
-from tests import scripts
-from tests.pages import ROOT, blocks
+from tests.helpers import scripts
+from tests.helpers.pages import ROOT, blocks
 
 LOOPS, GRAPHS, OPTIONS, GRAPH_TUTORIAL = (
     (Path(__file__).resolve().parent.parent / "docs" / name).read_text(encoding="utf-8")

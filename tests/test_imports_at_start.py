@@ -31,10 +31,10 @@ def test_the_supervisor_imports_neither_numpy_nor_grpc():
 
 @pytest.mark.essential
 def test_a_keeper_does_not_import_numpy(tmp_path):
-    from taskgraph.engine.keeper import __main__ as keeper
+    from taskgraph.core.engine.keeper import __main__ as keeper
 
     modules = imported_by("-P", keeper.__file__, str(tmp_path / "gone"))
-    assert "taskgraph.engine.keeper.keeper" in modules
+    assert "taskgraph.core.engine.keeper.keeper" in modules
     assert not modules & {"numpy", "http.client"}
 
 
@@ -45,7 +45,7 @@ def test_a_graph_without_checkpoints_does_not_import_fsspec():
 def test_a_waiter_imports_little_more_than_ctypes():
     program = (
         "import sys, types; package = sys.modules['taskgraph'] = types.ModuleType('taskgraph');"
-        f"package.__path__ = {taskgraph.__path__}; import taskgraph.system.waiter.wait"
+        f"package.__path__ = {taskgraph.__path__}; import taskgraph.core.system.waiter.wait"
     )
     assert not imported_by("-I", "-S", "-c", program) & {"dataclasses", "logging", "pathlib", "shutil", "socket"}
 

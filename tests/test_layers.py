@@ -6,6 +6,7 @@ import ast
 import functools
 import graphlib
 import re
+import shutil
 import subprocess
 import sys
 from collections import Counter
@@ -15,9 +16,11 @@ import pytest
 
 import taskgraph
 from taskgraph.ids import COLLECTIVES
+from tests.programs.batch.plain import results
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "taskgraph"
+BATCH = ROOT / "tests" / "programs" / "batch"
 
 # The lowest first. Folders that share a line do not import each other.
 LAYERS = (
@@ -30,34 +33,32 @@ LAYERS = (
         "notices",
         "old_paths",
         "option_values",
-        "program_needs",
+        "core",
+        "core.program_needs",
         "spelling",
         "trace",
     ),
-    ("protocol",),
-    ("record",),
-    ("tasks",),
+    ("core.protocol",),
+    ("core.record",),
+    ("core.tasks",),
     ("_native",),
-    ("system",),
-    ("etcd",),
-    ("snapshots",),
-    ("checkpoints",),
+    ("core.system",),
+    ("core.etcd",),
+    ("core.snapshots",),
+    ("core.checkpoints",),
+    ("core.engine",),
+    ("core.watch",),
+    ("core.rank",),
+    ("core.base_job",),
     ("state",),
-    ("resume",),
-    ("engine",),
-    ("watch",),
-    ("rank",),
-    ("launch",),
-    ("outputs",),
-    ("adapters",),
-    ("graph", "steps_loop", "run_loop"),
+    ("adapters", "launch"),
+    ("graph", "loops"),
     ("pools", "testing", "training"),
-    ("doctor", "report"),
     ("cli", "at_import"),
     ("__main__",),
 )
 LEVEL = {name: level for level, names in enumerate(LAYERS) for name in names}
-OF_LOOPS = ("state", "resume", "outputs", "adapters", "steps_loop", "run_loop")
+OF_LOOPS = ("state", "adapters", "loops")
 
 CYTHON_IMPORT = re.compile(
     r"^[ \t]*(?:from[ \t]+([\w.]+)[ \t]+c?import[ \t]+\(?([\w, \t]+)|c?import[ \t]+([\w., \t]+))", re.MULTILINE
@@ -127,7 +128,9 @@ def imports() -> dict[str, set[str]]:
 
 
 def layer(module: str) -> str:
-    return module.split(".")[1]
+    """The interface of the engine lies at the top of its folder, but is called from the level of the snapshots."""
+    name = ".".join(module.split(".")[1 : 3 if module.startswith("taskgraph.core.") else 2])
+    return "core.snapshots" if name in ("core.definition", "core.replicas") else name
 
 
 def test_every_module_has_its_layer():
@@ -143,19 +146,22 @@ def test_no_module_imports_a_higher_layer_or_another_folder_of_its_own():
         return own == other or LEVEL[other] < LEVEL[own] or LEVEL[other] == LEVEL[own] == 0
 
     graph = {module: others for module, others in imports().items() if module != "taskgraph"}  # it lies above all
-    graph["taskgraph.snapshots.definition"] = {  # the interface names the types of the store
-        other for other in graph["taskgraph.snapshots.definition"] if layer(other) != "checkpoints"
+    graph["taskgraph.core.definition"] = {  # the interface names the types of the store
+        other for other in graph["taskgraph.core.definition"] if layer(other) != "core.checkpoints"
     }
     pairs = [(module, other) for module, others in graph.items() for other in others]
     assert not [f"{module} imports {other}" for module, other in pairs if not may_import(layer(module), layer(other))]
 
 
-@pytest.mark.parametrize("folder", sorted({path.parts[-3] for path in PACKAGE.glob("*/*/__init__.py")}))
+@pytest.mark.parametrize(
+    "folder", sorted({str(path.parents[1].relative_to(PACKAGE)) for path in PACKAGE.glob("*/*/**/__init__.py")})
+)
 def test_the_folders_within_a_folder_form_no_circle(folder):
     def part(module: str) -> str:
-        return ".".join(module.split(".")[:3])
+        return ".".join(module.split(".")[: 3 + folder.count("/")])
 
-    graph = {f"taskgraph.{folder}.{path.parent.name}": set() for path in (PACKAGE / folder).glob("*/__init__.py")}
+    package = folder.replace("/", ".")
+    graph = {f"taskgraph.{package}.{path.parent.name}": set() for path in (PACKAGE / folder).glob("*/__init__.py")}
     for module, others in imports().items():
         if part(module) in graph:
             graph[part(module)] |= {part(other) for other in others if part(other) in graph} - {part(module)}
@@ -173,8 +179,8 @@ def test_each_folder_says_what_it_may_import_and_which_file_to_read_first():
 def test_a_program_with_steps_loads_nothing_of_run_or_of_testing():
     program = "import sys, taskgraph as tg\nfor _ in tg.steps(2): pass\nprint(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
-    assert "taskgraph.steps_loop.api" in done.stdout.split()
-    assert not re.findall(r"taskgraph\.(?:run_loop|testing)\b\S*", done.stdout)
+    assert "taskgraph.loops.steps.api" in done.stdout.split()
+    assert not re.findall(r"taskgraph\.(?:loops\.run|testing)\b\S*", done.stdout)
 
 
 def test_a_graph_loads_nothing_of_the_loops_but_what_watches_a_script_from_the_import_on():
@@ -190,9 +196,41 @@ print(*sys.modules)
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
     loaded = set(done.stdout.split())
-    assert not re.findall(r"taskgraph\.(?:steps_loop|run_loop|testing)\b\S*", done.stdout)
-    assert {"taskgraph.outputs.at_import", "taskgraph.resume.clocks"} <= loaded
-    assert not loaded & {"taskgraph.outputs.files", "taskgraph.outputs.journal", "taskgraph.resume.task_state"}
+    assert not re.findall(r"taskgraph\.(?:loops\.steps|loops\.run|testing)\b\S*", done.stdout)
+    assert {"taskgraph.loops.outputs.at_import", "taskgraph.state.clocks"} <= loaded
+    assert not loaded & {
+        "taskgraph.loops.outputs.files",
+        "taskgraph.loops.outputs.journal",
+        "taskgraph.loops.resume.task_state",
+    }
+
+
+def test_a_graph_recovers_from_a_kill_without_the_other_kinds_of_program_and_the_commands(mpirun, tmp_path):
+    left_out = shutil.ignore_patterns("loops", "training", "pools", "cli", "*.c")
+    shutil.copytree(PACKAGE, tmp_path / "taskgraph", ignore=left_out)
+    # The finder of an editable installation would supply the missing folders.
+    (driver := tmp_path / "driver.py").write_text(f"""
+import runpy, sys
+sys.meta_path[:] = [finder for finder in sys.meta_path if "editable" not in repr(finder)]
+import taskgraph
+assert taskgraph.__file__.startswith({str(tmp_path)!r}) and "taskgraph.loops" not in sys.modules
+sys.path.append({str(BATCH)!r})
+runpy.run_path({str(BATCH / "as_graph.py")!r}, run_name="__main__")
+""")
+    env = {"TASKGRAPH_FAULTS": "kill rank=1 epoch=5", "TASKGRAPH_CHECKPOINT": str(tmp_path / "saved")}
+    done = mpirun.run(driver, ranks=3, args=[10, 0], env=env)
+    assert done.status == 0 and "rank 1 " in done.stderr, done.stderr
+    assert set(re.findall("result.*", done.stdout)) == results(10)
+
+
+def test_no_module_changes_the_process_when_it_is_imported():
+    """That is the job of `prepare_process`. The calls that remain fill our own tables."""
+    program = "import sys, taskgraph\nprint(*sys.modules)"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
+    paths = [path for name in set(done.stdout.split()) - {"taskgraph"} for path in modules().get(name, ())]
+    statements = [one for path in paths if path.suffix == ".py" for one in ast.parse(path.read_bytes()).body]
+    calls = [one.value for one in statements if isinstance(one, ast.Expr) and isinstance(one.value, ast.Call)]
+    assert {ast.unparse(call.func) for call in calls} == {"adapt", "register"}
 
 
 def test_no_two_classes_have_the_same_name():
@@ -220,19 +258,19 @@ def test_the_engine_asks_what_a_program_needs_and_never_which_kind_it_is():
 
 def test_only_the_table_and_the_public_methods_name_a_collective():
     name = re.compile(rf'(?<!``)(?<!adapter, )"({"|".join(COLLECTIVES)})"')
-    paths = [path for module, paths in modules().items() if "run_loop" not in module for path in paths]
+    paths = [path for module, paths in modules().items() if "loops.run" not in module for path in paths]
     found = Counter(path.name for path in paths for _ in name.findall(path.read_text(encoding="utf-8")))
     assert found == {"ids.py": len(COLLECTIVES), "context.py": len(COLLECTIVES)}
 
 
 def test_only_one_folder_analyzes_bytecode():
     others = [path for path in PACKAGE.rglob("*.py") if path.parent.name != "cpython"]
-    others.remove(PACKAGE / "watch" / "frames.py")  # it only names the call that a rank is in
+    others.remove(PACKAGE / "core" / "watch" / "frames.py")  # it only names the call that a rank is in
     assert not [path.name for path in others if re.search(r"\bdis\b|opname|instructions_of", path.read_text("utf-8"))]
 
 
 LIBRARIES = PACKAGE / "adapters" / "libraries"
-ADAPTERS = {path.stem for path in (*LIBRARIES.glob("[!_]*"), *PACKAGE.glob("run_loop/adapters/[!_]*"))}
+ADAPTERS = {path.stem for path in (*LIBRARIES.glob("[!_]*"), *PACKAGE.glob("loops/run/adapters/[!_]*"))}
 
 
 def test_only_its_adapter_names_a_library():
@@ -247,7 +285,7 @@ def test_only_its_adapter_names_a_library():
 
 def test_no_module_imports_an_adapter():
     def adapter(module: str) -> str:
-        return "".join(re.findall(r"^taskgraph\.(?:adapters\.libraries|run_loop\.adapters)\.(\w+)", module))
+        return "".join(re.findall(r"^taskgraph\.(?:adapters\.libraries|loops\.run\.adapters)\.(\w+)", module))
 
     def shared(module: str) -> tuple[str, ...]:
         return ("_replay", "_compressed", "_schedules") if adapter(module) else ()
@@ -291,15 +329,15 @@ def test_imports_form_no_circle():
 @pytest.mark.parametrize(
     ("suffix", "text", "expected"),
     [
-        (".py", "def f():\n    from taskgraph.engine import worker", {("taskgraph.engine", "worker")}),
+        (".py", "def f():\n    from taskgraph.core.engine import worker", {("taskgraph.core.engine", "worker")}),
         (".py", "if True:\n    import taskgraph.config as c", {("taskgraph.config", "")}),
         (".py", "import taskgraph", {("taskgraph", "")}),
-        (".py", "from ..engine import worker", {("taskgraph.engine", "worker")}),
+        (".py", "from ..core.engine import worker", {("taskgraph.core.engine", "worker")}),
         (".py", "from . import mpi", {("taskgraph._native", "mpi")}),
-        (".pyx", "from taskgraph.engine cimport worker", {("taskgraph.engine", "worker")}),
+        (".pyx", "from taskgraph.core.engine cimport worker", {("taskgraph.core.engine", "worker")}),
         (".pyx", "cdef f():\n    from .message cimport Message, Head as H", {
             ("taskgraph._native.message", "Message"), ("taskgraph._native.message", "Head")}),
-        (".pxd", "cimport numpy as np, taskgraph.protocol.commit", {("numpy", ""), ("taskgraph.protocol.commit", "")}),
+        (".pxd", "cimport numpy as np, taskgraph._native.slots", {("numpy", ""), ("taskgraph._native.slots", "")}),
     ],
 )  # fmt: skip
 def test_imports_are_seen_wherever_they_stand(tmp_path, monkeypatch, suffix, text, expected):

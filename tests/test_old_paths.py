@@ -9,8 +9,13 @@ import pytest
 
 import taskgraph as tg
 from taskgraph import old_paths
+from taskgraph.core.checkpoints.loading import Checkpoint
+from taskgraph.loops.run.comm.communicator import Grid
+from taskgraph.pools.keys import KeyPickler
+from taskgraph.state.digest import checksum
 
-IN_FA7803D = {
+RELEASED = {
+    # fa7803d
     "taskgraph.job": [tg.Job],
     "taskgraph.loop.run.api": [tg.run],
     "taskgraph.loop.run.comm.communicator": [tg.Comm],
@@ -20,12 +25,19 @@ IN_FA7803D = {
     "taskgraph.program.task": [tg.Task],
     "taskgraph.program.topology": [tg.topology.Ring, tg.topology.Static, tg.topology.Tree],
     "taskgraph.runtime.checkpoints.loading": [tg.load_checkpoint],
+    # d683c4f
+    "taskgraph.checkpoints.loading": [tg.load_checkpoint, Checkpoint],
+    "taskgraph.rank.base_job": [tg.TaskBuilder],
+    "taskgraph.run_loop.api": [tg.run],
+    "taskgraph.run_loop.comm.communicator": [tg.Comm, Grid],
+    "taskgraph.steps_loop.api": [tg.steps, tg.protect],
+    "taskgraph.tasks.task": [tg.Task],
 }
 
 
-@pytest.mark.parametrize("module", IN_FA7803D)
+@pytest.mark.parametrize("module", RELEASED)
 def test_a_pickle_that_names_an_old_module_finds_the_same_object(module):
-    for value in IN_FA7803D[module]:
+    for value in RELEASED[module]:
         assert pickle.loads(f"c{module}\n{value.__name__}\n.".encode()) is value
 
 
@@ -35,12 +47,30 @@ def test_a_topology_that_fa7803d_has_pickled_loads():
     assert pickle.loads(pickled) == tg.topology.Tree(3)
 
 
-def test_each_new_path_exists():
-    for new in filter(None, [*old_paths._FILES.values(), *old_paths._FOLDERS.values()]):
-        assert importlib.util.find_spec(f"taskgraph.{new}") is not None, new
+def test_each_old_path_leads_to_a_module():
+    for old in (*old_paths._AFTER_FA7803D, *old_paths._AFTER_D683C4F):
+        assert importlib.util.find_spec(f"taskgraph.{old}") is not None, old
+
+
+def test_the_paths_that_the_manual_has_shown_work_as_attributes():
+    assert tg.checkpoints.loading.Checkpoint is tg.runtime.checkpoints.loading.Checkpoint is Checkpoint
+    assert tg.run_loop.comm.communicator.Grid is Grid
+    assert not hasattr(tg, "absent") and not hasattr(tg.checkpoints, "absent")
+
+
+@pytest.mark.parametrize(
+    ("value", "key"),
+    [(tg.load_checkpoint, "d6c908e5f3095c665dd11df34fd44512"), (tg.Task, "d52e57d0f3e86c67b8c8c71b9c9a5161")],
+)
+def test_a_call_of_a_pool_that_names_a_moved_object_has_the_key_that_d683c4f_recorded(value, key):
+    assert KeyPickler(id).digest(value).hex() == key
 
 
 @pytest.mark.parametrize("name", ["taskgraph.absent", "taskgraph.program.absent", "taskgraph.loop.absent"])
 def test_a_module_that_never_existed_is_not_found(name):
     with pytest.raises(ModuleNotFoundError, match=name):
         importlib.import_module(name)
+
+
+def test_a_variable_that_holds_a_moved_class_has_the_checksum_that_d683c4f_stored():
+    assert checksum(tg.Comm) == 5715105988095058578

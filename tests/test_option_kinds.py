@@ -9,14 +9,18 @@ import pytest
 
 import taskgraph as tg
 from taskgraph.config import KINDS, VALUES, CheckPlan, Config, ProgramKind, variable_of
+from taskgraph.core import base_job
+from taskgraph.loops.run.api import _configure
+from taskgraph.loops.run.program import Program
+from taskgraph.loops.steps.job import StepsJob
 from taskgraph.option_values import FILE, FLAG
-from taskgraph.rank import base_job
-from taskgraph.run_loop.api import _configure
-from taskgraph.run_loop.program import Program
-from taskgraph.steps_loop.job import StepsJob
 
 PACKAGE = Path(tg.__file__).parent
-FOLDERS = {ProgramKind.GRAPH: {"graph"}, ProgramKind.RUN: {"run_loop"}, ProgramKind.STEPS: {"steps_loop", "outputs"}}
+FOLDERS = {
+    ProgramKind.GRAPH: {"graph"},
+    ProgramKind.RUN: {"loops/run"},
+    ProgramKind.STEPS: {"loops/steps", "loops/outputs"},
+}
 KEYWORDS = [option for option, values in VALUES.items() if values.is_keyword]
 LACKING = [(option, kind) for option in KINDS for kind in ProgramKind if kind not in KINDS[option]]
 SAMPLES = {"etcd": "localhost:1", "faults": "kill rank=1 epoch=1", "check": CheckPlan(0, 1, 1, "check").encode()}
@@ -72,7 +76,9 @@ def test_a_keyword_changes_the_job_or_is_named(option, kind, caplog):
 @pytest.mark.parametrize("kind", ProgramKind)
 def test_code_that_a_kind_runs_reads_each_of_its_options(kind):
     foreign = set().union(*FOLDERS.values()) - FOLDERS[kind]
-    files = [path for path in PACKAGE.glob("*/**/*.py") if path.relative_to(PACKAGE).parts[0] not in foreign]
+    files = [
+        path for path in PACKAGE.glob("*/**/*.py") if foreign.isdisjoint(map(str, path.relative_to(PACKAGE).parents))
+    ]
     source = "".join(path.read_text(encoding="utf-8") for path in files)
     read = set(re.findall(r'(?:config\.|from_environment\(")(\w+)', source))
     read_by_config = {"array", "etcd_password", "etcd_password_file"}

@@ -18,7 +18,7 @@ import yaml
 import taskgraph as tg
 from taskgraph.cli.main import main
 from taskgraph.testing import mpirun
-from tests.pages import PAGES, ROOT, Block, blocks
+from tests.helpers.pages import PAGES, ROOT, Block, blocks
 
 
 def examples_of_docstrings():

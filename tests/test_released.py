@@ -11,10 +11,10 @@ from click.testing import CliRunner
 
 import taskgraph as tg
 from taskgraph.cli.main import main
-from tests.forked import ForkServer
+from tests.helpers.forked import ForkServer
+from tests.helpers.selection import imports_torch
 from tests.released import samples
 from tests.released.interface import interface
-from tests.selection import imports_torch
 
 SAMPLES = sorted((path.parent.name, path.stem) for path in samples.HERE.glob("*/*.json") if path.stem != "sharded")
 ESSENTIAL = [("fa7803d", "graph"), ("fa7803d", "variables")]

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests import scripts
+from tests.helpers import scripts
 
 
 def markers_of(request):

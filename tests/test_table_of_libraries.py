@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
+from tests.helpers.pages import ROOT
 from tests.libraries.test_programs import CASES, PROGRAMS
-from tests.pages import ROOT
 
 ROWS = re.findall(
     r"(?m)^\| `(\w+)` \| `(\w+)` \| (.+?) \| (\d+): .* \| (.+?) \|$", (ROOT / "docs/libraries.md").read_text()

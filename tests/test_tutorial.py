@@ -15,7 +15,7 @@ import pytest
 from taskgraph.testing import mpirun
 from taskgraph.testing.leftovers import MARKER
 from taskgraph.testing.spmd import RunningJob
-from tests.pages import ROOT, blocks
+from tests.helpers.pages import ROOT, blocks
 
 BLOCKS = blocks(ROOT / "docs" / "tutorial.md")
 SESSION = "".join(block.code for block in BLOCKS if block.language == "console")

@@ -1,5 +1,5 @@
 """The compiled hot path: channels, the MPI transport, commits and snapshots.
 
-It also has what only C can do. Call `taskgraph.system.mpi_version.check` before importing `mpi_transport`. It may
+It also has what only C can do. Call `taskgraph.core.system.mpi_version.check` before importing `mpi_transport`. It may
 import `tasks`, and all layers below. Read `channel.pyx` first.
 """

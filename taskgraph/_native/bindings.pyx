@@ -1,6 +1,6 @@
 """Check whether a task still refers to its protected arrays as it did before.
 
-The check runs after every epoch, so it is compiled. `taskgraph.snapshots.protected_names` handles differences.
+The check runs after every epoch, so it is compiled. `taskgraph.core.snapshots.protected_names` handles differences.
 """
 
 cimport cython

@@ -23,7 +23,7 @@ cdef class Pump:
     cdef void enter(self) noexcept
 
 cdef class Recipient:
-    """Receives the values for tasks, not channels (`taskgraph.tasks.task_messenger`)."""
+    """Receives the values for tasks, not channels (`taskgraph.core.tasks.task_messenger`)."""
     cdef int take(self, uint64_t key, uint64_t stamp, object value) except -1
     cdef ndarray buffer_for(self, uint64_t key, uint64_t stamp, int dtype, uint64_t nbytes)
 
@@ -88,7 +88,7 @@ cdef struct TaskGraph:          # the graph of a task
     uint64_t fingerprint
     Py_ssize_t next             # index of the processor to run next, once `EpochRunner` has visited the task
 
-cdef struct Mark:               # the layout is that of `taskgraph.system.rank_status`
+cdef struct Mark:               # the layout is that of `taskgraph.core.system.rank_status`
     int64_t epoch
     int64_t working             # the task whose code runs, plus 1; 0: none
     int64_t entered_ns          # when the epoch was entered, since 1970
@@ -102,7 +102,7 @@ cdef class EpochRunner:
     cdef Pump transport
     cdef object codec
     cdef list tasks             # for each task the list of its processors, in order
-    cdef readonly uint64_t balance      # the sums of all processors: see `taskgraph.protocol.commit.Contribution`
+    cdef readonly uint64_t balance      # the sums of all processors: see `taskgraph.core.protocol.commit.Contribution`
     cdef readonly uint64_t fingerprint
     cdef TaskGraph* graphs      # by task
     cdef Py_ssize_t count       # number of processors

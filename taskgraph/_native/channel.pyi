@@ -30,7 +30,7 @@ class Port:
 
 @disjoint_base
 class Recipient:
-    """Receives the values for tasks, not channels (`taskgraph.tasks.task_messenger`)."""
+    """Receives the values for tasks, not channels (`taskgraph.core.tasks.task_messenger`)."""
 
 @disjoint_base
 class Pump:
@@ -133,7 +133,7 @@ class EpochRunner:
         """A hash of the processors of all tasks and their channels."""
 
     recipient: Recipient
-    """Gets the values for tasks, not channels (`taskgraph.tasks.task_messenger`)."""
+    """Gets the values for tasks, not channels (`taskgraph.core.tasks.task_messenger`)."""
     spent_ns: dict[TaskId, int] | None
     """The time of each processor is added to the entry of its task. None: processors are not timed."""
 

@@ -390,7 +390,7 @@ cdef class Processor:
         self.missing = <int>len(ins)
 
         # Both ends of a channel have the same key. So the balances of all processors of the job add up to 0 if every
-        # channel has both ends, and the commit can check the graph with one number (`taskgraph.protocol.commit`). The
+        # channel has both ends, and the commit can check the graph with one number (`core.protocol.commit`). The
         # fingerprint identifies a graph, so that work for one that comes back need not be repeated.
         self.fingerprint = scrambled((<uint64_t>task << 32) | <uint64_t>index)
         for inbound in ins:
@@ -433,7 +433,7 @@ cdef class EpochRunner:
         free(self.graphs)
 
     def mark_in(self, int64_t[::1] words not None):
-        """From now on, record in `words` where this rank is: epoch, task, time (`taskgraph.system.rank_status`)."""
+        """From now on, record in `words` where this rank is: epoch, task, time (`core.system.rank_status`)."""
         if words.shape[0] < <Py_ssize_t>(sizeof(Mark) // sizeof(int64_t)):
             raise ValueError(f"{words.shape[0]} words are too few for a mark")
         self.marked = words
@@ -658,7 +658,7 @@ cdef class EpochRunner:
     cdef int deliver(self, uint64_t key, int64_t epoch, object value) except -1:
         """Give a value to its channel, or keep it for later. A duplicate is dropped."""
         cdef InboundChannel inbound
-        if key >> 63:           # for a task, not for a channel: `taskgraph.tasks.task_messenger`
+        if key >> 63:           # for a task, not for a channel: `taskgraph.core.tasks.task_messenger`
             return self.recipient.take(key, epoch, value)
         if epoch == self.number:
             inbound = self.find(key)
@@ -811,7 +811,7 @@ cdef class EpochRunner:
         self.running = processor
 
         # The mark is in shared memory, where the keeper reads it if this process crashes. That is how a task that kills
-        # every rank that runs it is identified (`taskgraph.protocol.failover.poisoned`).
+        # every rank that runs it is identified (`taskgraph.core.protocol.failover.poisoned`).
         self.mark.working = processor.task + 1
         try:
             if self.hook is not None:

@@ -92,7 +92,7 @@ cdef class Collective:
 
 @cython.final
 cdef class Conversation(Relay):
-    """Runs a generator of a collective, which yields for each message that it needs (`taskgraph.tasks.pieces`).
+    """Runs a generator of a collective, which yields for each message that it needs (`taskgraph.core.tasks.pieces`).
 
     The generator is resumed between two processors, when that message is there. A message that comes sooner waits in
     the runner, like a value whose channel has not been composed yet.

@@ -1,7 +1,7 @@
 import numpy as np
 from typing_extensions import disjoint_base
 
-from taskgraph.tasks.codec import Codec
+from taskgraph.core.tasks.codec import Codec
 
 __pyx_capi__: dict[str, object]
 

@@ -14,7 +14,7 @@ from collections import Counter, OrderedDict
 
 import numpy as np
 
-from taskgraph.tasks.leaves import (
+from taskgraph.core.tasks.leaves import (
     Candidate, Mismatch, PackedLeaf, combined_leaves, described, is_boolean, is_tuple_of_scalars,
 )
 

@@ -114,7 +114,7 @@ cdef class NativeComm:
     cdef public int64_t _calls  # number of collectives so far: part of the program's state, as `__slots__` says
     cdef public bint _is_freed
     # The attributes of the subclass are part of it too. These are not:
-    cdef object tree            # `taskgraph.run_loop.comm.collectives.RankTree`
+    cdef object tree            # `taskgraph.loops.run.comm.collectives.RankTree`
     cdef dict reductions        # id of an operation -> the operation, and what `_reduction` has returned for it
     cdef dict dtypes            # id of a datatype -> the datatype, and what `_dtype_of` has returned for it
     cdef tuple sums             # what `_reduction` has returned for the default operation

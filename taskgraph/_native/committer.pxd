@@ -12,7 +12,7 @@ cdef enum Done:
     _LEFT = 0
     _COMMITTED = 1
 
-cdef struct CommitPoint:        # the layout is that of `taskgraph.protocol.inventory`
+cdef struct CommitPoint:        # the layout is that of `taskgraph.core.protocol.inventory`
     int64_t generation
     int64_t safe
     int64_t committed_called

@@ -1,10 +1,10 @@
 """The fast path of a commit, in one call: write snapshots, send copies and the contribution, wait for the commit.
 
-It has the same effect as the worker, which executes the actions of `taskgraph.protocol.member` one by one.
+It has the same effect as the worker, which executes the actions of `taskgraph.core.protocol.member` one by one.
 `FastCommit` decides what is sent.
 
 Rule 1: the floor of the host is checked before each step, as before every action
-(`taskgraph.protocol.messages.may_act`).
+(`taskgraph.core.protocol.messages.may_act`).
 Rule 2: a message that the fast path does not handle goes to the member, which takes over from the state of
 `FastCommit`. The member assumes that every step in that state has been carried out, so none is left half done here.
 """
@@ -94,7 +94,7 @@ cdef class Committer:
         Parameters
         ----------
         idle, balance, vote : int
-            See `taskgraph.protocol.commit.Contribution`.
+            See `taskgraph.core.protocol.commit.Contribution`.
 
         Returns
         -------

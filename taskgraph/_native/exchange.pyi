@@ -4,8 +4,8 @@ from typing import final
 from taskgraph._native.channel import Port
 from taskgraph._native.collective import Collective
 from taskgraph._native.graph_runner import GraphRunner
+from taskgraph.core.protocol.collective_plan import PieceRoutes
 from taskgraph.ids import CollectiveId, TaskId
-from taskgraph.protocol.collective_plan import PieceRoutes
 
 @final
 class Exchange(Collective):

@@ -21,8 +21,8 @@ from collections.abc import Mapping
 from operator import index, itemgetter
 
 from taskgraph.errors import GraphError
-from taskgraph.tasks.collective import checked_items
-from taskgraph.tasks.pieces import is_short
+from taskgraph.core.tasks.collective import checked_items
+from taskgraph.core.tasks.pieces import is_short
 
 cdef enum:                  # the first number of a label
     LETTERS

@@ -2,12 +2,12 @@
 
 from libc.stdint cimport int64_t, uint64_t
 
-cdef enum:          # values of `taskgraph.protocol.messages.Topic`
+cdef enum:          # values of `taskgraph.core.protocol.messages.Topic`
     CONTRIBUTION = 1
     COMMIT = 2
     ACK = 8
 
-cdef enum:          # values of `taskgraph.protocol.snapshot_plan`
+cdef enum:          # values of `taskgraph.core.protocol.snapshot_plan`
     LATER = 1
     REMEMBERED = 4
 
@@ -32,7 +32,7 @@ cdef struct Backup:     # a rank that receives copies of the snapshots of a task
     int64_t acked       # the newest boundary that it has acknowledged
     int64_t acked_then  # the value of `acked` when this rank finished its epoch
 
-cdef packed struct Copy:        # an acknowledgement; the layout is that of `taskgraph.protocol.messages`
+cdef packed struct Copy:        # an acknowledgement; the layout is that of `taskgraph.core.protocol.messages`
     int64_t task
     int64_t boundary
 
@@ -46,7 +46,7 @@ cdef class FastCommit:
     cdef readonly bint is_over
     cdef readonly int64_t committed, safe, committed_called
     cdef readonly int64_t called, called_then, begun
-    cdef int64_t length, grid, start, stop_at   # `taskgraph.protocol.strides.Strides`
+    cdef int64_t length, grid, start, stop_at   # `taskgraph.core.protocol.strides.Strides`
     cdef int64_t next           # the end of the stride that begins at `committed`
     cdef readonly bint has_finished
     cdef readonly uint64_t idle, balance

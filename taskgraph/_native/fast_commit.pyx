@@ -1,4 +1,4 @@
-"""The commits of one rank as long as there are no failures or other events. No I/O: see `taskgraph.protocol.member`.
+"""The commits of one rank as long as there are no failures or other events. No I/O: see `core.protocol.member`.
 
 It is compiled, because every epoch of every rank uses it. With a lookahead, read *stride* for *epoch*.
 """
@@ -8,7 +8,7 @@ from cpython.bytes cimport PyBytes_FromStringAndSize
 from libc.stdint cimport int64_t, uint8_t, uint64_t
 from libc.stdlib cimport calloc, free
 
-cdef packed struct Contribution:        # the layout is that of `taskgraph.protocol.commit`
+cdef packed struct Contribution:        # the layout is that of `taskgraph.core.protocol.commit`
     int64_t epoch
     uint64_t idle
     uint8_t last
@@ -61,9 +61,9 @@ cdef class FastCommit:
         The ranks that receive copies, ascending by task: task, rank, and the newest boundary that the rank has
         acknowledged.
     chosen : tuple of int
-        See `taskgraph.protocol.snapshot_plan.SnapshotPlan`.
+        See `taskgraph.core.protocol.snapshot_plan.SnapshotPlan`.
     strides : tuple of int
-        See `taskgraph.protocol.strides.Strides`.
+        See `taskgraph.core.protocol.strides.Strides`.
     called : int or None
         This rank has called ``committed`` for all epochs below; None: below `safe`.
 
@@ -78,7 +78,7 @@ cdef class FastCommit:
     has_finished : bool
         True if this rank has finished the epoch that begins at `committed`.
     idle, balance, vote : int
-        See `taskgraph.protocol.commit.Contribution`, for the last epoch that this rank finished.
+        See `taskgraph.core.protocol.commit.Contribution`, for the last epoch that this rank finished.
     choices : int
         How many boundaries the commits of this object have chosen.
     reported_watermarks : tuple of int

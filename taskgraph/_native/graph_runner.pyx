@@ -1,6 +1,6 @@
 """The runner of a graph's processors. It adds to `EpochRunner` what keeps other ranks from waiting.
 
-- Where processors are long, those that another rank waits for run first (`taskgraph.protocol.priorities`). Short ones
+- Where processors are long, those that another rank waits for run first (`core.protocol.priorities`). Short ones
   run task by task, since any other order would cost more than it saves.
 - While a processor computes, the transport may move large values in a thread of its own.
 - An array that a processor puts for several tasks of one rank travels there once.
@@ -20,7 +20,7 @@ from collections import Counter, deque
 from heapq import heappop, heappush
 from weakref import WeakValueDictionary
 
-from taskgraph.protocol.priorities import Links, by_priority
+from taskgraph.core.protocol.priorities import Links, by_priority
 
 cnp.import_array()
 

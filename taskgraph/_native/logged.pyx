@@ -1,4 +1,4 @@
-"""The work of `taskgraph.snapshots.log` for each value, which in Python would take half as long as a short epoch."""
+"""The work of `core.snapshots.log` for each value, which in Python would take half as long as a short epoch."""
 
 from libc.math cimport fabs, floor, frexp, ldexp, log10
 from libc.stdint cimport int64_t, uint64_t
@@ -6,7 +6,7 @@ from libc.stdint cimport int64_t, uint64_t
 from taskgraph._native.clock cimport now_ns
 
 from taskgraph.errors import UsageError
-from taskgraph.record.bounds import CURVE_POINTS
+from taskgraph.core.record.bounds import CURVE_POINTS
 
 cdef enum:
     BATCH_ROWS = 128        # so many rows are still in the CPU's cache, and start no collection of garbage
@@ -16,7 +16,7 @@ cdef extern from *:
 
 
 cdef class Series:
-    """The values that the tasks of one rank log under one name, reduced as `taskgraph.record.curves` describes.
+    """The values that the tasks of one rank log under one name, reduced as `taskgraph.core.record.curves` describes.
 
     Attributes
     ----------

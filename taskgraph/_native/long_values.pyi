@@ -3,10 +3,10 @@ from typing import Any, final
 
 from taskgraph._native.collective import Conversation
 from taskgraph._native.combining import Combiner
+from taskgraph.core.protocol.collective_plan import PieceRoutes
+from taskgraph.core.protocol.piece_plan import Span
+from taskgraph.core.tasks.pieces import Announcement, Waiting
 from taskgraph.ids import CollectiveId, TaskId
-from taskgraph.protocol.collective_plan import PieceRoutes
-from taskgraph.protocol.piece_plan import Span
-from taskgraph.tasks.pieces import Announcement, Waiting
 
 @final
 class LongValues:

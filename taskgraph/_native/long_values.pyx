@@ -1,6 +1,6 @@
 """Move the long values of a collective in pieces, once its tree has shown all ranks what they are.
 
-`packing` turns the values into flat arrays, and `taskgraph.tasks.pieces` sends and combines these. The results are
+`packing` turns the values into flat arrays, and `taskgraph.core.tasks.pieces` sends and combines these. The results are
 views of memory that may still be on its way to other ranks, so nobody may write to them within the epoch.
 """
 
@@ -14,8 +14,8 @@ from functools import partial
 
 import numpy as np
 
-from taskgraph.tasks.leaves import PackedLeaf
-from taskgraph.tasks.pieces import OwnRows, copy_pieces, reduce_scatter
+from taskgraph.core.tasks.leaves import PackedLeaf
+from taskgraph.core.tasks.pieces import OwnRows, copy_pieces, reduce_scatter
 
 cdef enum:
     ALIGNMENT = 64          # of each frame, as PyTorch aligns its tensors

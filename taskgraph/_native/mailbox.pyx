@@ -1,7 +1,7 @@
 """Values that tasks send to each other without channels.
 
 Each task has a mailbox. The router of a rank sends values to other ranks, and distributes those that arrive. The
-address of a value takes the place of a channel's key and epoch in a message (`taskgraph.tasks.task_messenger`).
+address of a value takes the place of a channel's key and epoch in a message (`taskgraph.core.tasks.task_messenger`).
 
 Rule 1: a value goes to the oldest open receive that it fits. If there is none, it stays in the mailbox.
 Rule 2: a task receives the values of another task in the order in which they were sent.
@@ -36,7 +36,7 @@ cnp.import_array()
 cdef extern from "numpy/arrayobject.h":
     PyObject* PyArray_HANDLER(ndarray array)
 
-cdef enum:                      # as in `taskgraph.tasks.task_messenger`
+cdef enum:                      # as in `taskgraph.core.tasks.task_messenger`
     CONTEXT_AT = 48
     SOURCE_AT = 24
     TAG_AT = 32
@@ -49,7 +49,7 @@ cdef enum:
     BETWEEN = 64                # sends between two polls
     LOOK_NS = 20000             # between two looks for messages before a step
     BRIEF_NS = 100000           # about the time that it takes to let another task run
-    FULL = 100                  # tags of messages to schedulers; those below belong to `run_loop.scheduler`
+    FULL = 100                  # tags of messages to schedulers; those below belong to `loops.run.scheduler`
     HAS_ROOM = 101
 
 cdef uint64_t MAIL = 1ULL << 63

@@ -1,6 +1,6 @@
 """The transport: the messages that one rank sends to others and receives from them over MPI.
 
-Importing this module loads the MPI library. Call `taskgraph.system.mpi_version.check` before.
+Importing this module loads the MPI library. Call `taskgraph.core.system.mpi_version.check` before.
 
 Rule 1: a buffer stays alive until its request is complete.
 Rule 2: only the thread that initialized MPI may use this module.

@@ -9,7 +9,7 @@ A message of a later one is kept until this rank adopts that generation.
 
 Payloads complete in any order. This does not matter for values of channels, which are identified by channel and epoch.
 But a copy of a snapshot may be a change of the one before, and a task receives values from another task in the order in
-which they were sent (`taskgraph.tasks.task_messenger`). So these two kinds wait until those before them are complete.
+which they were sent (`core.tasks.task_messenger`). So these two kinds wait until those before them are complete.
 
 Rule 1: a buffer stays alive until its request is complete. `requests` keeps it.
 Rule 2: a send to a dead rank may never complete. Nothing waits for a send of an older generation.
@@ -141,7 +141,7 @@ cdef class MpiTransport(MpiSender):
     epoch : EpochRunner
         Receives the values.
     codec
-        Converts objects to buffers and dtypes to bytes, and back (`taskgraph.tasks.codec.Codec`).
+        Converts objects to buffers and dtypes to bytes, and back (`taskgraph.core.tasks.codec.Codec`).
     handlers
         ``on_control(source, topic, epoch, data)`` is called for every control message of this generation,
         ``on_copy(source, frames)`` for every copy of a snapshot, and ``on_stray(source, generation)`` for every
@@ -355,7 +355,7 @@ cdef class MpiTransport(MpiSender):
         cdef int64_t start = now_ns(), working = self.epoch.mark.working
 
         # We may be inside a task's `put`. If the rank is killed now, the death must not count against that task
-        # (`taskgraph.protocol.failover.poisoned`).
+        # (`taskgraph.core.protocol.failover.poisoned`).
         self.epoch.mark.working = 0
         self.flush()
 
@@ -971,7 +971,7 @@ cdef class MpiTransport(MpiSender):
 
 
 cdef inline bint is_for_task(uint64_t channel) noexcept:
-    """Return True if a key is the address of a task (`taskgraph.tasks.task_messenger`). Channel keys have 63 bits."""
+    """Return True if a key is the address of a task (`core.tasks.task_messenger`). Channel keys have 63 bits."""
     return channel >> 63
 
 

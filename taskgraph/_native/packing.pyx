@@ -16,7 +16,7 @@ from math import prod
 
 import numpy as np
 
-from taskgraph.tasks.leaves import PackedLeaf
+from taskgraph.core.tasks.leaves import PackedLeaf
 
 cnp.import_array()
 

@@ -6,7 +6,7 @@ main thread is in a processor that has lasted for a millisecond. Shorter ones pa
 
 Rule: one thread at a time calls MPI, which is all that `MPI_THREAD_SERIALIZED` allows. The other thread advances
 the `Streams` and the `Backlog`. Of other requests it only asks for the state: it completes none, and changes nothing of
-the transport. Some networks allow no second thread at all (`taskgraph.system.mpi_threads`).
+the transport. Some networks allow no second thread at all (`taskgraph.core.system.mpi_threads`).
 """
 
 cimport cython

@@ -1,14 +1,14 @@
 """A faster `Context`, for the usual case that an epoch composes a graph that an earlier one had.
 
-This case is handled in compiled code. All other cases are left to `taskgraph.tasks.context`, which defines the rules.
+This case is handled in compiled code. All other cases are left to `core.tasks.context`, which defines the rules.
 """
 
 from collections.abc import Callable
 
 from taskgraph._native.channel import EpochRunner, Port
+from taskgraph.core.tasks.context import Context
+from taskgraph.core.tasks.task import Task
 from taskgraph.ids import Epoch, TaskId
-from taskgraph.tasks.context import Context
-from taskgraph.tasks.task import Task
 
 class QuickContext(Context): ...
 

@@ -1,6 +1,6 @@
 """A faster `Context`, for the usual case that an epoch composes a graph that an earlier one had.
 
-This case is handled in compiled code. All other cases are left to `taskgraph.tasks.context`, which defines the rules.
+This case is handled in compiled code. All other cases are left to `core.tasks.context`, which defines the rules.
 
 With many tasks, memory that is not in a cache takes most of the time. So what an epoch reads lies close together.
 """
@@ -18,9 +18,9 @@ from taskgraph._native.collective cimport CollectiveChannel
 
 from taskgraph._native.seeding import EpochGenerators
 from taskgraph.ids import DelayedTag, Group
-from taskgraph.tasks.channel import delayed_tag
-from taskgraph.tasks.collective import checked_group
-from taskgraph.tasks.context import Context
+from taskgraph.core.tasks.channel import delayed_tag
+from taskgraph.core.tasks.collective import checked_group
+from taskgraph.core.tasks.context import Context
 
 cdef extern from "Python.h":
     PyTypeObject* Py_TYPE(PyObject* thing) noexcept

@@ -31,7 +31,7 @@ Rule 8: a commit frees the snapshots in the slots of its process, and those that
 began. Every snapshot is freed that way: one completed later is in a slot of a live rank, or a new generation begins.
 Rule 9: at most one slot refers to a piece of memory. `place` stores the size last, so that a process killed in between
 leaves a slot without memory.
-Rule 10: the slots of the task SHARED have the state that all tasks share (`taskgraph.snapshots.packs`). They stay with
+Rule 10: the slots of the task SHARED have the state that all tasks share (`core.snapshots.packs`). They stay with
 no process, so the commit of any process that uses them frees them.
 
 Everything else in an entry is written by the owner of the slot, between changes of the word.

@@ -1,7 +1,7 @@
 """The beginning of a step of a loop program.
 
 Most steps have nothing to do there, and begin within this module: no boundary is due, and no other rank has sent a
-message. Every other step begins in `taskgraph.run_loop.steps`.
+message. Every other step begins in `taskgraph.loops.run.steps`.
 """
 
 from libc.stdint cimport INT64_MAX, int64_t

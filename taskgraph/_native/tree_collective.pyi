@@ -4,8 +4,8 @@ from typing import final
 from taskgraph._native.channel import Port
 from taskgraph._native.collective import Collective
 from taskgraph._native.graph_runner import GraphRunner, Relay
+from taskgraph.core.protocol.collective_plan import CollectivePlan, PieceRoutes
 from taskgraph.ids import CollectiveId, TaskId
-from taskgraph.protocol.collective_plan import CollectivePlan, PieceRoutes
 
 @final
 class Part(Relay): ...

@@ -33,9 +33,9 @@ from bisect import bisect_left
 
 from taskgraph.errors import GraphError
 from taskgraph.ids import tasks_as_text
-from taskgraph.tasks.collective import ABSENT, checked_items
-from taskgraph.tasks.leaves import Mismatch
-from taskgraph.tasks.pieces import MIXED, Announcement, Outline, OwnRows
+from taskgraph.core.tasks.collective import ABSENT, checked_items
+from taskgraph.core.tasks.leaves import Mismatch
+from taskgraph.core.tasks.pieces import MIXED, Announcement, Outline, OwnRows
 
 cnp.import_array()
 
@@ -47,7 +47,7 @@ cdef enum:
 
 @cython.final
 cdef class Part(Relay):
-    """A `taskgraph.protocol.collective_plan.TreePart` while it runs."""
+    """A `taskgraph.core.protocol.collective_plan.TreePart` while it runs."""
     cdef TreeCollective collective
     cdef Part parent
     cdef Py_ssize_t index, start, end

@@ -1,15 +1,16 @@
 """What the adapter of a library may need beside `taskgraph.register`.
 
 Our own adapters in `libraries` use nothing else. `arrays` is for a library with arrays of its own, and `loaders` for
-one that loads the items of a loop. It may import `outputs`, and all layers below. Read `libraries/emcee.py` first.
+one that loads the items of a loop. It may import `state`, and all layers below. Read `libraries/emcee.py` first.
 """
 
 from taskgraph.adapters import arrays, loaders
-from taskgraph.outputs.emptied_files import note_open
+from taskgraph.core.system.origin import imported, is_of_program, own_work
 from taskgraph.state.adapter import Generators, Holding, OpenFile, Tracker, instances_of, when_steps_begin, within
 from taskgraph.state.attributes import attributes_of, named, set_attributes
 from taskgraph.state.beside import IfPossible, Unsaved
 from taskgraph.state.digest import checksum
+from taskgraph.state.emptied_files import note_open
 from taskgraph.state.for_adapters import (
     Numbers,
     declare,
@@ -32,7 +33,6 @@ from taskgraph.state.kind import Checked, Kind, Parts, Reduced
 from taskgraph.state.layouts import Adjustment, RankChange, declare_layout
 from taskgraph.state.pickling import CannotCopy
 from taskgraph.state.whole import reduce_by_attributes
-from taskgraph.system.origin import imported, is_of_program, own_work
 
 __all__ = [
     "Adjustment",

@@ -1,6 +1,7 @@
 """For a library with arrays of its own: their views, their shards, and their memory on devices."""
 
-from taskgraph.checkpoints.values import ranges_of
+from taskgraph.core.checkpoints.values import ranges_of
+from taskgraph.core.system.causes import Cause
 from taskgraph.state.adapter import SharedMemory
 from taskgraph.state.devices import AllocationOf, DeviceAllocation, Readable, RestoredAllocation, SavedAllocations
 from taskgraph.state.for_adapters import register_arrays, register_devices
@@ -9,7 +10,6 @@ from taskgraph.state.layouts import declare_shard
 from taskgraph.state.own_device import device, selected_device
 from taskgraph.state.packed import LARGE, ArrayContent
 from taskgraph.state.views import address_of, base_of
-from taskgraph.system.causes import Cause
 
 __all__ = [
     "LARGE",

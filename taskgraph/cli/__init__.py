@@ -1,5 +1,5 @@
 """The command ``taskgraph``.
 
-Its files parse arguments and print, and leave the work to the folders below. It may import `doctor` and `report`, and
+Its files parse arguments and print, and leave the work to the folders below. It may import `testing`, and
 all layers below. Read `main.py` first.
 """

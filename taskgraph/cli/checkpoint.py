@@ -10,17 +10,17 @@ from pathlib import Path
 
 import click
 
-from taskgraph.checkpoints.file import LOOP, OBJECTS
-from taskgraph.checkpoints.heartbeat import find_live, first_heartbeat
-from taskgraph.checkpoints.loading import load_checkpoint
-from taskgraph.checkpoints.reading import Values, read_summary
-from taskgraph.checkpoints.store import CheckpointStore, jobs_at
-from taskgraph.checkpoints.values import bytes_of, describe, leaves
 from taskgraph.cli.export import arrays_of, writer_of
 from taskgraph.config import JOB_NAME
+from taskgraph.core.checkpoints.file import LOOP, OBJECTS
+from taskgraph.core.checkpoints.heartbeat import find_live, first_heartbeat
+from taskgraph.core.checkpoints.loading import load_checkpoint
+from taskgraph.core.checkpoints.reading import Values, read_summary
+from taskgraph.core.checkpoints.store import CheckpointStore, jobs_at
+from taskgraph.core.checkpoints.values import bytes_of, describe, leaves
+from taskgraph.core.protocol.checkpoints import Manifest, Name, in_order, number_of, rewound
+from taskgraph.core.protocol.rescue import is_of_rescue
 from taskgraph.errors import CheckpointDamaged, CheckpointError, TaskgraphError, UsageError
-from taskgraph.protocol.checkpoints import Manifest, Name, in_order, number_of, rewound
-from taskgraph.protocol.rescue import is_of_rescue
 
 _MOST_ROWS = 30
 

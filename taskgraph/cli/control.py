@@ -13,15 +13,15 @@ import click
 
 from taskgraph.cli.jobs import JOB, JOB_HELP, POLL_S, Found, errors, find_job
 from taskgraph.cli.times import Seconds
+from taskgraph.core.record.commands import WATCHED_S, Answer, Verb
+from taskgraph.core.record.model import Event
+from taskgraph.core.record.words import duration, printable
+from taskgraph.core.system.host_directory import HostDir
+from taskgraph.core.watch.commands import carry_out
+from taskgraph.core.watch.places import HOST
 from taskgraph.errors import TaskgraphError
 from taskgraph.launch.supervisor.requests import connected
-from taskgraph.record.commands import WATCHED_S, Answer, Verb
-from taskgraph.record.model import Event
-from taskgraph.record.words import duration, printable
 from taskgraph.spelling import size
-from taskgraph.system.host_directory import HostDir
-from taskgraph.watch.commands import carry_out
-from taskgraph.watch.places import HOST
 
 _ANSWER_S = 90.0
 """How long a job may take to answer, in seconds. Over NFS it may see a new file only after a minute."""

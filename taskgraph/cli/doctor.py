@@ -31,8 +31,8 @@ def doctor(checkpoint: str | None, ulfm: bool | None, launcher: str, as_json: bo
     Two small jobs run on the hosts that 'taskgraph run' would use, and a rank of the second one is killed. The exit
     status is 1 if there is an error, and 0 if there are only warnings.
     """
-    from taskgraph.doctor.examination import examine
-    from taskgraph.doctor.findings import judge
+    from taskgraph.cli.doctor.examination import examine
+    from taskgraph.cli.doctor.findings import judge
 
     os.environ.setdefault("HOME", os.path.expanduser("~"))
     flags = ["--launcher", launcher, *{True: ["--ulfm"], False: ["--no-ulfm"], None: []}[ulfm]]

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from taskgraph.etcd.executable import FetchFailed, provide_etcd
+from taskgraph.core.etcd.executable import FetchFailed, provide_etcd
 
 
 @click.command("get-etcd")

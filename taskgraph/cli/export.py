@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph.checkpoints.reading import Values
+from taskgraph.core.checkpoints.reading import Values
 from taskgraph.errors import UsageError
 
 Arrays: TypeAlias = Mapping[str, NDArray[Any]]

@@ -2,7 +2,7 @@
 
 The script may empty its files in its first line, so this is decided before any rank starts, from the environment and
 from the options that the source shows. A program with `taskgraph.steps` that computes its options decides for itself
-(`taskgraph.steps_loop.already_finished`).
+(`taskgraph.loops.steps.already_finished`).
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from taskgraph.checkpoints.place import locate
 from taskgraph.config import Config
+from taskgraph.core.checkpoints.place import locate
+from taskgraph.core.system.driver_source import arguments_of, shows_steps, source_of
+from taskgraph.core.system.file_digests import digest_of_file
 from taskgraph.errors import CheckpointError, UsageError
-from taskgraph.resume.finished import FinishedRun, Origin
-from taskgraph.resume.provenance import describe_command
-from taskgraph.system.driver_source import arguments_of, shows_steps, source_of
-from taskgraph.system.file_digests import digest_of_file
+from taskgraph.loops.resume.finished import FinishedRun, Origin
+from taskgraph.loops.resume.provenance import describe_command
 
 log = logging.getLogger(__name__)
 
@@ -44,7 +44,7 @@ class IdempotentCommand:
 
     @classmethod
     def of(cls, program: Sequence[str], environ: Mapping[str, str], config: Config) -> IdempotentCommand:
-        """Describe a command that is about to run, given its `taskgraph.system.driver_source.shown_config`."""
+        """Describe a command that is about to run, given its `taskgraph.core.system.driver_source.shown_config`."""
         driver, *modules = map(os.path.abspath, source_of(program))
         run = secrets.token_hex(8)
         paths = {"__main__": driver} | {path: path for path in modules}

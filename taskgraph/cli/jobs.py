@@ -12,14 +12,14 @@ from pathlib import Path
 import click
 
 from taskgraph.config import JOB_NAME, from_environment
+from taskgraph.core.record.commands import Answer, Verb
+from taskgraph.core.record.format import decode, loads
+from taskgraph.core.record.model import Record
+from taskgraph.core.record.words import duration, printable
+from taskgraph.core.system.user_directory import shared_memory
+from taskgraph.core.watch.places import live_places
+from taskgraph.core.watch.record_place import RECORD, RecordPlace
 from taskgraph.errors import TaskgraphError, UsageError
-from taskgraph.record.commands import Answer, Verb
-from taskgraph.record.format import decode, loads
-from taskgraph.record.model import Record
-from taskgraph.record.words import duration, printable
-from taskgraph.system.user_directory import shared_memory
-from taskgraph.watch.places import live_places
-from taskgraph.watch.record_place import RECORD, RecordPlace
 
 JOB = click.argument("job", required=False)
 JOB_HELP = (

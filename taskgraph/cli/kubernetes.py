@@ -22,8 +22,8 @@ from taskgraph.launch.kubernetes.identity import FIELDS
 from taskgraph.launch.kubernetes.manifest import VOLUME, Workload, as_yaml, objects
 from taskgraph.launch.pod.main import run_pod
 from taskgraph.launch.pod.plan import PodPlan
+from taskgraph.launch.pods import FAILED
 from taskgraph.notices import say
-from taskgraph.protocol.pods import FAILED
 
 T = TypeVar("T")
 

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import click
 
-from taskgraph.record.words import counted
-from taskgraph.snapshots.log_file import CsvLog
-from taskgraph.snapshots.log_table import HEADER, name_in
+from taskgraph.core.record.words import counted
+from taskgraph.core.snapshots.log_file import CsvLog
+from taskgraph.core.snapshots.log_table import HEADER, name_in
 
 
 @click.command()

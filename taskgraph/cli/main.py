@@ -8,8 +8,8 @@ from typing import Any
 
 import click
 
+from taskgraph.core.system.warning_handler import name_warnings
 from taskgraph.garbage import while_importing
-from taskgraph.system.warning_handler import name_warnings
 
 _MODULES = {
     "chaos": "taskgraph.cli.chaos",

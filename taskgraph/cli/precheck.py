@@ -10,21 +10,21 @@ from dataclasses import replace
 from pathlib import Path
 from types import FrameType
 
-from taskgraph.checkpoints.loading import tasks_of_checkpoint
-from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.config import Config
+from taskgraph.core.checkpoints.loading import tasks_of_checkpoint
+from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.protocol.ending import STOPPED_EARLY
+from taskgraph.core.protocol.relaunch import STOPPING
+from taskgraph.core.protocol.stopping import WARNINGS
+from taskgraph.core.protocol.verdict import Assurance, CheckResult, ResumeVerdict, changes
+from taskgraph.core.record.words import duration
+from taskgraph.core.system.driver_source import driver_of
+from taskgraph.core.system.listing import matching
 from taskgraph.errors import TaskgraphError
 from taskgraph.launch.supervisor.running import ignores_hangups
+from taskgraph.loops.outputs.places import PASSING
+from taskgraph.loops.outputs.records import HOME
 from taskgraph.notices import say
-from taskgraph.outputs.places import PASSING
-from taskgraph.outputs.records import HOME
-from taskgraph.protocol.ending import STOPPED_EARLY
-from taskgraph.protocol.relaunch import STOPPING
-from taskgraph.protocol.stopping import WARNINGS
-from taskgraph.protocol.verdict import Assurance, CheckResult, ResumeVerdict, changes
-from taskgraph.record.words import duration
-from taskgraph.system.driver_source import driver_of
-from taskgraph.system.listing import matching
 from taskgraph.testing.check import OutOfTime, ResumeFailed
 from taskgraph.testing.check_command import CommandCheck, remember
 from taskgraph.testing.check_report import report

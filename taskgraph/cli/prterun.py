@@ -14,7 +14,7 @@ from contextlib import chdir
 from itertools import pairwise
 
 from taskgraph.config import variable_of
-from taskgraph.system.driver_source import shows_job
+from taskgraph.core.system.driver_source import shows_job
 
 _PYTHON = re.compile(r"(.*/)?python[\d.]*")
 _RANKS = ("-n", "-np", "--n", "--np", "-c")

@@ -15,13 +15,13 @@ from dataclasses import dataclass, replace
 import click
 
 from taskgraph.cli.driver import DriverCommand
+from taskgraph.core.rank.error_ending import describe_error, users_traceback
+from taskgraph.core.rank.threads.limit import thread_limit
 from taskgraph.errors import UsageError
 from taskgraph.graph.job import Job, before_start
 from taskgraph.graph.replay.file import TaskReplay
 from taskgraph.graph.replay.player import Player
 from taskgraph.notices import notice, say
-from taskgraph.rank.error_ending import describe_error, users_traceback
-from taskgraph.rank.threads.limit import thread_limit
 from taskgraph.state.own_device import uses_devices
 
 _PROFILE_LINES = 25

@@ -11,7 +11,7 @@ from pathlib import Path
 import click
 
 from taskgraph.cli.jobs import JOB, JOB_HELP, find_job, refresh
-from taskgraph.record.model import Record
+from taskgraph.core.record.model import Record
 
 _LIBRARIES = ("jinja2", "matplotlib", "networkx", "scipy")
 
@@ -64,7 +64,7 @@ def _renderer() -> Callable[[Record], str]:
         raise click.ClickException(
             f"the report needs the `report` extra of taskgraph-mpi: pip install {' '.join(missing)}"
         )
-    from taskgraph.report.document import render
+    from taskgraph.cli.report.document import render
 
     return render
 

@@ -17,20 +17,20 @@ from typing import TYPE_CHECKING
 
 import click
 
-from taskgraph.checkpoints.place import locate
-from taskgraph.checkpoints.series import note_requeue
 from taskgraph.cli.driver import DriverCommand
 from taskgraph.cli.times import Seconds
 from taskgraph.config import Config, refuse_unknown
+from taskgraph.core.checkpoints.place import locate
+from taskgraph.core.checkpoints.series import note_requeue
+from taskgraph.core.protocol.ending import STOPPED_EARLY
+from taskgraph.core.system import slurm
+from taskgraph.core.system.driver_source import shown_config, shows_option, shows_steps
 from taskgraph.errors import CheckpointError, TaskgraphError, UsageError
 from taskgraph.launch.hosts import is_this_machine
 from taskgraph.launch.supervisor.launch import Launch
 from taskgraph.launch.supervisor.standard_output import relayed_output
 from taskgraph.launch.supervisor.supervisor import Supervisor
 from taskgraph.notices import say
-from taskgraph.protocol.ending import STOPPED_EARLY
-from taskgraph.system import slurm
-from taskgraph.system.driver_source import shown_config, shows_option, shows_steps
 
 if TYPE_CHECKING:
     from taskgraph.cli.idempotent import IdempotentCommand
@@ -217,7 +217,7 @@ def run(
             return
         config = shown_config(words, os.environ)
         if config is not None and _has_heartbeat(config):
-            from taskgraph.checkpoints.heartbeat import refuse_second_run  # imports NumPy, as below
+            from taskgraph.core.checkpoints.heartbeat import refuse_second_run  # imports NumPy, as below
 
             refuse_second_run(config)
         idempotent = _idempotent(words, config)
@@ -238,7 +238,7 @@ def run(
         with relayed_output():
             status = supervisor.run(check_result=verdict)
         if status and supervisor.running is not None and supervisor.running.attempt.number:
-            from taskgraph.outputs.given_up import leave_as_found  # few supervisors need these modules
+            from taskgraph.loops.outputs.given_up import leave_as_found  # few supervisors need these modules
 
             leave_as_found(supervisor.running.attempt.supervisor_id)
         if status == 0 and idempotent is not None:
@@ -298,7 +298,7 @@ def _refuse_other_ranks(words: Sequence[str], config: Config) -> None:
         return
     with suppress(CheckpointError, OSError):  # the job says so
         if (place := locate(config.checkpoint, os.environ)).is_local and Path(place.path, config.name).is_dir():
-            from taskgraph.checkpoints.loading import ranks_of_checkpoint  # imports NumPy, as below
+            from taskgraph.core.checkpoints.loading import ranks_of_checkpoint  # imports NumPy, as below
 
             ranks_of_checkpoint(replace(config, checkpoint_timeout_s=0))
 

@@ -15,13 +15,13 @@ from rich.table import Table
 from rich.text import Text
 
 from taskgraph.cli.jobs import Found
-from taskgraph.record import words
-from taskgraph.record.curves import newest_as_text
-from taskgraph.record.model import RankRecord, Record, TaskTime, Times
-from taskgraph.record.stragglers import Stragglers, find_stragglers
-from taskgraph.record.words import counted, duration, percent, printable
+from taskgraph.core.record import words
+from taskgraph.core.record.curves import newest_as_text
+from taskgraph.core.record.model import RankRecord, Record, TaskTime, Times
+from taskgraph.core.record.stragglers import Stragglers, find_stragglers
+from taskgraph.core.record.words import counted, duration, percent, printable
+from taskgraph.core.watch.console.closing import shares
 from taskgraph.spelling import size
-from taskgraph.watch.console.closing import shares
 
 WIDTH = 160
 """How wide a view may be that goes to no terminal."""

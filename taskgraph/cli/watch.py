@@ -15,8 +15,8 @@ from contextlib import contextmanager, suppress
 import click
 
 from taskgraph.cli.jobs import JOB, JOB_HELP, Found, errors, find_job, find_jobs, refresh
-from taskgraph.record.commands import WATCHED_S
-from taskgraph.record.words import printable, several
+from taskgraph.core.record.commands import WATCHED_S
+from taskgraph.core.record.words import printable, several
 
 _JSON = click.option("--json", "as_json", is_flag=True, help="Print machine-readable JSON.")
 _DRAW_S, _READ_S = 1.0, 0.25

@@ -12,29 +12,29 @@ from typing import Any
 import numpy as np
 
 from taskgraph._native.aligned import call_with_zeros
-from taskgraph.checkpoints.beginning import FILE, LINKAGES, VERSION_KEY, TaskBeginning
-from taskgraph.checkpoints.same_name import JobNumber
 from taskgraph.config import Config
-from taskgraph.graph.attribute_watch import attributes_of_task
+from taskgraph.core.checkpoints.beginning import FILE, LINKAGES, VERSION_KEY, TaskBeginning
+from taskgraph.core.checkpoints.same_name import JobNumber
+from taskgraph.core.definition import Conclude, JobDefinition
+from taskgraph.core.snapshots.replicated_table import ReplicatedTable
+from taskgraph.core.system.once import shared_logger
+from taskgraph.core.tasks.framework import Framework
+from taskgraph.core.tasks.own_context import set_context
+from taskgraph.core.tasks.task import Task
+from taskgraph.graph.audit.attribute_watch import attributes_of_task
+from taskgraph.graph.audit.shared_generators import SharedGenerators
+from taskgraph.graph.audit.task_digests import Digests, TaskDigests, is_output, numbers_of
 from taskgraph.graph.driver import DriverVariables, changed_by_init
 from taskgraph.graph.replicated import replicated_of
-from taskgraph.graph.shared_generators import SharedGenerators
-from taskgraph.graph.task_digests import Digests, TaskDigests, is_output, numbers_of
 from taskgraph.ids import TaskId
-from taskgraph.outputs.emptied_files import building
-from taskgraph.snapshots.definition import Conclude, JobDefinition
-from taskgraph.snapshots.replicated_table import ReplicatedTable
 from taskgraph.state import own_device
 from taskgraph.state.adapter import SCRATCH_OBJECTS, load_adapters
 from taskgraph.state.attributes import lasting_attributes
 from taskgraph.state.contents import VERSION, Cache
 from taskgraph.state.digest import checksum
+from taskgraph.state.emptied_files import building
 from taskgraph.state.entries import Shortcuts, Slot, entries_of
 from taskgraph.state.kinds import size_of_data
-from taskgraph.system.once import shared_logger
-from taskgraph.tasks.framework import Framework
-from taskgraph.tasks.own_context import set_context
-from taskgraph.tasks.task import Task
 
 log = shared_logger(__name__)
 

@@ -12,14 +12,14 @@ from pathlib import PurePath
 from types import CellType, FunctionType, MethodType, SimpleNamespace
 from typing import Any
 
-from taskgraph.graph.task_digests import Digests, TaskDigests
-from taskgraph.protocol.paths import differing, listed
+from taskgraph.core.protocol.paths import differing, listed
+from taskgraph.core.system.origin import is_of_library, is_of_program
+from taskgraph.graph.audit.task_digests import Digests, TaskDigests
 from taskgraph.state.attributes import ATOMS, attributes_of, class_data, named
 from taskgraph.state.entries import is_ours
 from taskgraph.state.gaps import Gap
 from taskgraph.state.kind import Kind, Parts
 from taskgraph.state.kinds import kind_of
-from taskgraph.system.origin import is_of_library, is_of_program
 
 _MAX_OBJECTS, _MAX_ITEMS = 5000, 100
 """The search for objects ends after this many, the nearest first, and takes this many from one container."""

@@ -12,29 +12,12 @@ from typing import TYPE_CHECKING, Any
 
 from numpy.typing import NDArray
 
-from taskgraph.checkpoints.candidates import ask
-from taskgraph.checkpoints.inputs import describe
-from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.config import Inputs, Placement, Resuming
-from taskgraph.engine.site import conclude
-from taskgraph.errors import TaskgraphError, UsageError
-from taskgraph.graph.audit import GraphAudit
-from taskgraph.graph.beginning import choose_checkpoints
-from taskgraph.graph.driver import DriverVariables
-from taskgraph.graph.objects import ProtectedObjects
-from taskgraph.graph.placing import Place, Placing, Weights
-from taskgraph.graph.random_streams import SeededTask, build_seeded
-from taskgraph.graph.replay.recorder import TaskRecorder
-from taskgraph.graph.replicated import ReplicatedObject, replicated_of
-from taskgraph.graph.values import GraphCodec
-from taskgraph.ids import ReplicatedId, TaskId
-from taskgraph.protocol.checkpoints import Manifest, Name
-from taskgraph.protocol.placement import Placed
-from taskgraph.protocol.pulse import OwnProgress
-from taskgraph.rank.after_job import PROGRAM_END
-from taskgraph.rank.base_job import BaseJob
-from taskgraph.resume.program_files import changed_since, program_files, versions_of
-from taskgraph.snapshots.definition import (
+from taskgraph.core.base_job import BaseJob
+from taskgraph.core.checkpoints.candidates import ask
+from taskgraph.core.checkpoints.inputs import describe
+from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.definition import (
     Audit,
     Board,
     Conclude,
@@ -45,15 +28,32 @@ from taskgraph.snapshots.definition import (
     ReplayRecorder,
     UserCode,
 )
-from taskgraph.snapshots.replica import Replica
+from taskgraph.core.engine.site import conclude
+from taskgraph.core.protocol.checkpoints import Manifest, Name
+from taskgraph.core.protocol.placement import Placed
+from taskgraph.core.protocol.pulse import OwnProgress
+from taskgraph.core.rank.after_job import PROGRAM_END
+from taskgraph.core.snapshots.replica import Replica
+from taskgraph.core.system.file_digests import list_changes
+from taskgraph.core.system.launcher import Launched
+from taskgraph.core.system.once import shared_logger
+from taskgraph.core.tasks.framework import LARGE_STATE, Framework, ReplicatedState, Saved, SavedObjects
+from taskgraph.core.tasks.linkage import Linkage
+from taskgraph.core.tasks.task import Task
+from taskgraph.core.watch.console.reporter import Reporter
+from taskgraph.errors import TaskgraphError, UsageError
+from taskgraph.graph.audit.audit import GraphAudit
+from taskgraph.graph.beginning import choose_checkpoints
+from taskgraph.graph.driver import DriverVariables
+from taskgraph.graph.objects import ProtectedObjects
+from taskgraph.graph.placing import Place, Placing, Weights
+from taskgraph.graph.random_streams import SeededTask, build_seeded
+from taskgraph.graph.replay.recorder import TaskRecorder
+from taskgraph.graph.replicated import ReplicatedObject, replicated_of
+from taskgraph.graph.values import GraphCodec
+from taskgraph.ids import ReplicatedId, TaskId
 from taskgraph.state import own_device
-from taskgraph.system.file_digests import list_changes
-from taskgraph.system.launcher import Launched
-from taskgraph.system.once import shared_logger
-from taskgraph.tasks.framework import LARGE_STATE, Framework, ReplicatedState, Saved, SavedObjects
-from taskgraph.tasks.linkage import Linkage
-from taskgraph.tasks.task import Task
-from taskgraph.watch.console.reporter import Reporter
+from taskgraph.state.program_files import changed_since, program_files, versions_of
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -307,7 +307,7 @@ class GraphDefinition(JobDefinition):
         return UserCode({"the task builder": self._job._build, **linkages})
 
     def evidence(self) -> FactSource:
-        from taskgraph.resume.evidence import JobEvidence  # only jobs with checkpoints pay for this import
+        from taskgraph.state.evidence import JobEvidence  # only jobs with checkpoints pay for this import
 
         return JobEvidence(self.config, self.user_code())
 

@@ -13,6 +13,9 @@ from types import FrameType, GeneratorType
 
 import numpy as np
 
+from taskgraph.core.tasks.context import Context
+from taskgraph.core.tasks.framework import Framework, ObjectParts, SavedObjects, Stored
+from taskgraph.core.tasks.task import Task
 from taskgraph.errors import UsageError
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.attributes import ATOMS, attributes_of
@@ -26,9 +29,6 @@ from taskgraph.state.packed import Large, Packed, Places, from_parts
 from taskgraph.state.shared import in_memory_of
 from taskgraph.state.snapshot import Found, LoopState, SavedOutside, SavedState
 from taskgraph.state.walk import Rules, Unkeepable, walk
-from taskgraph.tasks.context import Context
-from taskgraph.tasks.framework import Framework, ObjectParts, SavedObjects, Stored
-from taskgraph.tasks.task import Task
 
 
 class ObjectState(LoopState):

@@ -7,10 +7,10 @@ import operator
 from collections.abc import Callable, Iterable, Mapping, Set
 from typing import SupportsFloat, TypeAlias
 
+from taskgraph.core.protocol.placement import Placed
+from taskgraph.core.protocol.weights import by_weight, coarse
 from taskgraph.errors import UsageError
 from taskgraph.ids import Rank, TaskId
-from taskgraph.protocol.placement import Placed
-from taskgraph.protocol.weights import by_weight, coarse
 
 Weights: TypeAlias = Iterable[SupportsFloat] | Callable[[TaskId], SupportsFloat]
 Place: TypeAlias = Callable[[TaskId, int], Rank]

@@ -12,12 +12,12 @@ from functools import partial
 from hashlib import blake2b
 from typing import Any, TypeVar
 
+from taskgraph.core.tasks.context import Context
+from taskgraph.core.tasks.framework import Framework
+from taskgraph.core.tasks.task import Task
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.state import random_state
 from taskgraph.state.adapter import load_adapters
-from taskgraph.tasks.context import Context
-from taskgraph.tasks.framework import Framework
-from taskgraph.tasks.task import Task
 
 _Result = TypeVar("_Result")
 

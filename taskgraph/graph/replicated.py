@@ -10,12 +10,15 @@ from typing import Any, cast
 import numpy as np
 
 from taskgraph.config import Config
+from taskgraph.core.protocol.paths import differing
+from taskgraph.core.replicas import copy_of_part
+from taskgraph.core.tasks.framework import Framework, ObjectParts, ReplicatedState, Stored
+from taskgraph.core.tasks.replicated import UpdateCall
+from taskgraph.core.tasks.task import Task
 from taskgraph.errors import UsageError
 from taskgraph.graph.objects import ObjectState, comparable_digests
 from taskgraph.graph.random_streams import call_apart, call_seeded, seed_of
 from taskgraph.ids import Epoch, ReplicatedId, TaskId
-from taskgraph.protocol.paths import differing
-from taskgraph.snapshots.replicas import copy_of_part
 from taskgraph.state.attributes import ATOMS, attributes_of
 from taskgraph.state.entries import assign
 from taskgraph.state.gaps import Gap
@@ -23,9 +26,6 @@ from taskgraph.state.kinds import is_data
 from taskgraph.state.pickling import NO_TASK
 from taskgraph.state.snapshot import SavedState
 from taskgraph.state.walk import Unkeepable
-from taskgraph.tasks.framework import Framework, ObjectParts, ReplicatedState, Stored
-from taskgraph.tasks.replicated import UpdateCall
-from taskgraph.tasks.task import Task
 
 
 class _Replaceable(ObjectState):

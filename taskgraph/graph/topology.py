@@ -29,9 +29,9 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from taskgraph.core.tasks.linkage import Linkage, Static
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
-from taskgraph.tasks.linkage import Linkage, Static
 
 __all__ = ["Adjacency", "Full", "Grid", "Hypercube", "Linkage", "Ring", "Star", "Static", "Topology", "Tree"]
 

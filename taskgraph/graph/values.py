@@ -8,7 +8,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
-from taskgraph.tasks.codec import Codec
+from taskgraph.core.tasks.codec import Codec
 
 _LIBRARIES = ("torch", "pandas", "xarray")
 """Each has a module in `taskgraph.graph.adapters`."""

@@ -1,5 +1,5 @@
 """Where a job runs and what starts it: hosts, MPI's launcher, batch systems and Kubernetes.
 
-This code runs outside of the ranks, and outlives them. It may import `rank`, and all layers below. Read
+This code runs outside of the ranks, and outlives them. It may import `state`, and all layers below. Read
 `supervisor/supervisor.py` first.
 """

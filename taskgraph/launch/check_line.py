@@ -6,9 +6,9 @@ import os
 import shlex
 import sys
 
-from taskgraph.checkpoints.place import without_login
 from taskgraph.config import Config, array_task, variable_of
-from taskgraph.system.invocation import inherited_environment
+from taskgraph.core.checkpoints.place import without_login
+from taskgraph.core.system.invocation import inherited_environment
 
 
 def check_line(config: Config) -> str:

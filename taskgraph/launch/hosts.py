@@ -12,11 +12,11 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Protocol
 
+from taskgraph.core.protocol.strength import is_same_host
+from taskgraph.core.system import slurm
+from taskgraph.core.system.addresses import own_addresses
 from taskgraph.errors import UsageError
 from taskgraph.frozen import frozen
-from taskgraph.protocol.strength import is_same_host
-from taskgraph.system import slurm
-from taskgraph.system.addresses import own_addresses
 
 log = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import traceback
 from collections.abc import Mapping, Sequence
 
-from taskgraph.system.launcher import LONE_RANK
+from taskgraph.core.system.launcher import LONE_RANK
 
 _SIZE = "OMPI_COMM_WORLD_SIZE"
 _VARIABLES = [f"OMPI_COMM_WORLD_{name}" for name in ("SIZE", "RANK", "LOCAL_SIZE", "LOCAL_RANK", "NODE_RANK")]

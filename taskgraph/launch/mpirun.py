@@ -11,12 +11,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import field
 from pathlib import Path
 
+from taskgraph.core.system.memory_file import memory_file
+from taskgraph.core.system.mpi import components_are_set, excluded_components
+from taskgraph.core.system.mpi_version import Mpi
+from taskgraph.core.system.thread_variables import SUPPLIED
 from taskgraph.errors import UsageError
 from taskgraph.frozen import frozen
-from taskgraph.system.memory_file import memory_file
-from taskgraph.system.mpi import components_are_set, excluded_components
-from taskgraph.system.mpi_version import Mpi
-from taskgraph.system.thread_variables import SUPPLIED
 
 _NAMES = ("mpirun", "mpiexec", "mpirun.openmpi", "mpiexec.hydra", "mpirun.mpich", "mpiexec.mpich", "mpirun.intel")
 _OPEN_MPI = re.compile(r"\((?:Open MPI|OpenRTE)\) ([\w.]+)")  # OpenRTE: if its name is, for example, mpirun.openmpi

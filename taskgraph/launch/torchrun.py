@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from taskgraph.system import slurm
+from taskgraph.core.system import slurm
 
 # Each launcher has its own names: those of Open MPI come first, then those of Hydra, then those of srun.
 # srun has no variable for the ranks of this host, only a list for all hosts, such as "4(x2),2".

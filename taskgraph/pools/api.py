@@ -10,6 +10,11 @@ from datetime import timedelta
 from typing import Any, TypeVar, cast
 
 from taskgraph.config import array_task, from_environment
+from taskgraph.core.definition import JobDefinition
+from taskgraph.core.program_needs import ProgramNeeds
+from taskgraph.core.protocol.pulse import OwnProgress
+from taskgraph.core.system.launcher import Launched, detect
+from taskgraph.core.system.supervised import SupervisedAttempt
 from taskgraph.errors import UsageError
 from taskgraph.graph.job import Job
 from taskgraph.option_values import FLAG, Domain, integer, seconds
@@ -23,13 +28,8 @@ from taskgraph.pools.program import PoolProgram
 from taskgraph.pools.records import RecordedResults
 from taskgraph.pools.reporter import PoolReporter
 from taskgraph.pools.tasks import PoolRank, PoolTask
-from taskgraph.program_needs import ProgramNeeds
-from taskgraph.protocol.pulse import OwnProgress
-from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.state import random_state, seeds
 from taskgraph.state.adapter import load_adapters
-from taskgraph.system.launcher import Launched, detect
-from taskgraph.system.supervised import SupervisedAttempt
 
 _Result = TypeVar("_Result")
 

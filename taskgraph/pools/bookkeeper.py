@@ -6,6 +6,9 @@ import os
 import pickle
 from collections.abc import Iterable, Sequence
 
+from taskgraph.core.protocol.paths import listed
+from taskgraph.core.record.words import counted
+from taskgraph.core.system.invocation import temporary_directories
 from taskgraph.notices import say
 from taskgraph.pools import sources
 from taskgraph.pools.messages import (
@@ -21,11 +24,8 @@ from taskgraph.pools.messages import (
 from taskgraph.pools.program import PoolProgram
 from taskgraph.pools.records import BOUND, FAILED, OUTDATED, SEEDED, CallRecord, RecordedResults
 from taskgraph.pools.traits import differences, names_in
-from taskgraph.protocol.paths import listed
-from taskgraph.record.words import counted
 from taskgraph.state.audit import MOST_FILES
 from taskgraph.state.gaps import Gap, GapReporter
-from taskgraph.system.invocation import temporary_directories
 
 _MOST_TRAITS = 64
 """A run of ``main`` stores the traits of this many kinds of call, since each snapshot has them all."""

@@ -13,6 +13,8 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
+from taskgraph.core.system.child_process import has_received_sigterm
+from taskgraph.core.system.warning_handler import name_warnings
 from taskgraph.pools.blobs import BlobCache
 from taskgraph.pools.calls import unpack
 from taskgraph.pools.connection import MessageSocket
@@ -40,8 +42,6 @@ from taskgraph.pools.script import ScriptDefinitions, pass_on_to_subprocesses
 from taskgraph.pools.settings import compare_with_script
 from taskgraph.pools.sources import ImportWatch
 from taskgraph.state import seeds
-from taskgraph.system.child_process import has_received_sigterm
-from taskgraph.system.warning_handler import name_warnings
 
 
 def serve(descriptor: int) -> None:

@@ -19,10 +19,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
+from taskgraph.core.rank.threads.limit import thread_limit
+from taskgraph.core.system.child_process import ChildProcess, end_children
+from taskgraph.core.system.child_usage import CHILD_USAGE
 from taskgraph.pools.messages import MainSetup, WorkerSetup
-from taskgraph.rank.threads.limit import thread_limit
-from taskgraph.system.child_process import ChildProcess, end_children
-from taskgraph.system.child_usage import CHILD_USAGE
 
 _Sent = TypeVar("_Sent")
 _Received = TypeVar("_Received")

@@ -6,19 +6,19 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from taskgraph.checkpoints.file import OBJECTS
-from taskgraph.checkpoints.store import CheckpointStore
-from taskgraph.engine.site import conclude
+from taskgraph.core.checkpoints.file import OBJECTS
+from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.definition import JoinedRanks, UserCode
+from taskgraph.core.engine.site import conclude
+from taskgraph.core.protocol.checkpoints import Manifest
+from taskgraph.core.snapshots.replica import Replica
+from taskgraph.core.tasks.framework import Framework
+from taskgraph.core.tasks.task import Task
 from taskgraph.errors import UsageError
 from taskgraph.graph.job import GraphDefinition, Job
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.pools.records import RecordedResults
 from taskgraph.pools.tasks import PoolRank
-from taskgraph.protocol.checkpoints import Manifest
-from taskgraph.snapshots.definition import JoinedRanks, UserCode
-from taskgraph.snapshots.replica import Replica
-from taskgraph.tasks.framework import Framework
-from taskgraph.tasks.task import Task
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm

@@ -11,13 +11,13 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from taskgraph.outputs.emptied_files import collect_writes
 from taskgraph.pools.calls import name_of
 from taskgraph.pools.generators import codes_within, is_own_generator, state_of
 from taskgraph.pools.messages import CallEffects
 from taskgraph.pools.pickling import CACHED_FUNCTION, CallContents, digest_of_array
 from taskgraph.pools.sources import own_modules
 from taskgraph.state import random_state
+from taskgraph.state.emptied_files import collect_writes
 
 SPAWN = "Give each call its own generator, as in pool.map(f, items, np.random.default_rng(seed).spawn(len(items)))"
 

@@ -12,6 +12,7 @@ from typing import Any, NoReturn, TypeVar
 
 import numpy as np
 
+from taskgraph.core.record.words import counted
 from taskgraph.errors import UsageError
 from taskgraph.pools.adapters.multiprocessing import PoolMethods
 from taskgraph.pools.calls import CallOrigin, CallSeries, Submission
@@ -22,7 +23,6 @@ from taskgraph.pools.output_files import FilesOfCalls
 from taskgraph.pools.pickling import load_result
 from taskgraph.pools.running import error_in
 from taskgraph.pools.sources import own_modules
-from taskgraph.record.words import counted
 from taskgraph.state.gaps import GapReporter
 
 _Result = TypeVar("_Result")

@@ -17,9 +17,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from taskgraph.core.system.memory_file import memory_file
+from taskgraph.core.system.origin import own_work
 from taskgraph.pools.messages import PackedCall
-from taskgraph.system.memory_file import memory_file
-from taskgraph.system.origin import own_work
 
 SHARED_BYTES = 4 << 20
 """A blob of this size becomes a file."""

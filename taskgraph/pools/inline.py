@@ -13,6 +13,8 @@ from typing import Any
 
 from greenlet import getcurrent, greenlet
 
+from taskgraph.core.tasks.context import Context
+from taskgraph.core.tasks.task import Task
 from taskgraph.ids import Epoch
 from taskgraph.pools.bookkeeper import Bookkeeper
 from taskgraph.pools.calls import Submission
@@ -23,8 +25,6 @@ from taskgraph.pools.program import PoolProgram, call_main
 from taskgraph.pools.running import CallRunner, failures_behind, sequential_joblib
 from taskgraph.pools.sources import ImportWatch
 from taskgraph.state import random_state
-from taskgraph.tasks.context import Context
-from taskgraph.tasks.task import Task
 
 _SNAPSHOT_WAIT_S, _NAP_S = 10.0, 0.01
 

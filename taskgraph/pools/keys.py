@@ -27,13 +27,14 @@ import cloudpickle
 import numpy as np
 import xxhash
 
+from taskgraph.core.system.invocation import without_scratch
+from taskgraph.core.system.origin import is_of_program
+from taskgraph.old_paths import name_in_digests
 from taskgraph.pools.adapters.identities import CONTENTS
 from taskgraph.pools.generators import codes_within, seeded_by
 from taskgraph.pools.pickling import SCALARS, global_generator, is_importable, is_large_array, order_of
 from taskgraph.pools.traits import trait
 from taskgraph.state.cpython.names import globals_assigned, globals_read, modules_imported, read_by_module
-from taskgraph.system.invocation import without_scratch
-from taskgraph.system.origin import is_of_program
 
 _INCIDENTAL = frozenset({"__dict__", "__weakref__", "_abc_impl", "__slotnames__", "__firstlineno__"})
 """Attributes that Python adds to a class for its own use."""
@@ -176,7 +177,7 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
         cls = type(value)
         if cls is str:
             self._strings.add(value)
-            return b"s:" + value.encode("utf-8", "surrogatepass")
+            return b"s:" + name_in_digests(value).encode("utf-8", "surrogatepass")  # it may be the module of a class
         if (cls is set or cls is frozenset) and SCALARS.issuperset(map(type, value)):
             return self._sets.setdefault(id(value), (value, [cls, *sorted(value, key=repr)]))[1]
         return None

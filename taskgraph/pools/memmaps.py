@@ -18,7 +18,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import numpy as np
 
-from taskgraph.system.host_directory import machine
+from taskgraph.core.system.host_directory import machine
 
 _NOTE = (
     "An np.memmap was passed as a read-only copy, since only calls on the host of main can share its file. To write "

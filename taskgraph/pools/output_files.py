@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from taskgraph.outputs.emptied_files import OldContent, pop_emptied
+from taskgraph.core.protocol.paths import listed
+from taskgraph.core.system.file_digests import shown
 from taskgraph.pools.messages import KEY_DIGEST, CallKey, ExecutorSetup
-from taskgraph.protocol.paths import listed
+from taskgraph.state.emptied_files import OldContent, pop_emptied
 from taskgraph.state.gaps import Gap
-from taskgraph.system.file_digests import shown
 
 
 class FilesOfCalls:

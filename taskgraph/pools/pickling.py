@@ -19,11 +19,11 @@ import cloudpickle
 import numpy as np
 import xxhash
 
+from taskgraph.core.system.origin import is_at_module_level
 from taskgraph.pools.generators import is_own_generator
 from taskgraph.pools.host_blobs import OpenBlob
 from taskgraph.pools.memmaps import PlaceInFile, lock_copy, place_of, reopen, stands_for_file
 from taskgraph.pools.plain_functions import are_plain, copy_plain
-from taskgraph.system.origin import is_at_module_level
 
 LARGE_BYTES = 32 << 10
 """An array or a pickle of this size becomes a blob, which is sent to each process once."""

@@ -9,10 +9,10 @@ import os
 import sys
 from collections.abc import Mapping
 
+from taskgraph.core.system.invocation import without_scratch
 from taskgraph.errors import CallFailed
 from taskgraph.pools.adapters.identities import SET_BY_IMPORTS
 from taskgraph.pools.messages import ProcessChanges
-from taskgraph.system.invocation import without_scratch
 
 _NO_CHANGES = ProcessChanges(None, {}, None)
 

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-from taskgraph.outputs.emptied_files import building
 from taskgraph.pools.calls import CallOrigin, CallSeries, Submission, digest_of
 from taskgraph.pools.executor import PoolExecutor
 from taskgraph.pools.keys import KeyPickler
@@ -19,6 +18,7 @@ from taskgraph.pools.running import has_joblib, without_forks
 from taskgraph.pools.traits import names_in
 from taskgraph.state import random_state
 from taskgraph.state.adapter import load_adapters
+from taskgraph.state.emptied_files import building
 
 log = logging.getLogger(__name__)
 

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from taskgraph.core.tasks.framework import ObjectParts, SavedObjects, Stored
 from taskgraph.errors import CheckpointTooNew
 from taskgraph.pools.messages import (
     KEY_BYTES,
@@ -30,7 +31,6 @@ from taskgraph.pools.messages import (
     SourceDigests,
     Traits,
 )
-from taskgraph.tasks.framework import ObjectParts, SavedObjects, Stored
 
 log = logging.getLogger(__name__)
 

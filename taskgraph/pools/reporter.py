@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from taskgraph.core.protocol.checkpoints import Name
+from taskgraph.core.protocol.decision import Decision
+from taskgraph.core.protocol.ending import Ending
+from taskgraph.core.protocol.lost_time import Ledger
+from taskgraph.core.protocol.pulse import JobPosition
+from taskgraph.core.record.model import Record
+from taskgraph.core.record.words import counted, several
+from taskgraph.core.watch.console.reporter import Reporter
+from taskgraph.core.watch.timeline import Recovered
 from taskgraph.notices import notice
-from taskgraph.protocol.checkpoints import Name
-from taskgraph.protocol.decision import Decision
-from taskgraph.protocol.ending import Ending
-from taskgraph.protocol.lost_time import Ledger
-from taskgraph.protocol.pulse import JobPosition
-from taskgraph.record.model import Record
-from taskgraph.record.words import counted, several
-from taskgraph.watch.console.reporter import Reporter
-from taskgraph.watch.timeline import Recovered
 
 
 class PoolReporter(Reporter):

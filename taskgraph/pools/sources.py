@@ -23,10 +23,10 @@ from typing import NamedTuple
 
 import xxhash
 
+from taskgraph.core.system.invocation import temporary_directories, without_scratch
+from taskgraph.core.system.origin import source_files
+from taskgraph.core.system.processes import Process
 from taskgraph.pools.messages import SourceDigests
-from taskgraph.system.invocation import temporary_directories, without_scratch
-from taskgraph.system.origin import source_files
-from taskgraph.system.processes import Process
 
 UNKNOWN = "unknown"
 """The digest of a module that may have run in another version than its file has. It matches no file."""

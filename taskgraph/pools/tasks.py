@@ -10,8 +10,10 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import Any
 
+from taskgraph.core.definition import JoinedRanks
+from taskgraph.core.tasks.context import Context
+from taskgraph.core.tasks.task import Task
 from taskgraph.ids import Epoch, TaskId
-from taskgraph.outputs.emptied_files import take_emptied
 from taskgraph.pools.bookkeeper import Bookkeeper
 from taskgraph.pools.connection import wait_for
 from taskgraph.pools.dealer import Dealer
@@ -19,9 +21,7 @@ from taskgraph.pools.host_blobs import HostBlobs
 from taskgraph.pools.messages import StationOrders, StationReport, Tick
 from taskgraph.pools.program import PoolProgram
 from taskgraph.pools.station import Station
-from taskgraph.snapshots.definition import JoinedRanks
-from taskgraph.tasks.context import Context
-from taskgraph.tasks.task import Task
+from taskgraph.state.emptied_files import take_emptied
 
 
 class PoolRank:

@@ -19,11 +19,11 @@ from typing import Any, NamedTuple, Protocol
 from numpy.typing import NDArray
 
 from taskgraph._native.objects import PerType, forget_all
+from taskgraph.core.system.after_import import after_import
+from taskgraph.core.system.origin import imported, own_work
 from taskgraph.errors import UsageError
 from taskgraph.state.entry_points import entry_points_of
 from taskgraph.state.kind import Kind, Reduced
-from taskgraph.system.after_import import after_import
-from taskgraph.system.origin import imported, own_work
 
 ENTRY_POINTS = "taskgraph.adapters"
 """The group in which a package offers adapters. The name of an entry point is the module that it waits for."""
@@ -244,7 +244,7 @@ class Libraries:
     layouts, shards
         What `taskgraph.state.layouts` was told of classes, by their names.
     batchings
-        Return the `taskgraph.resume.position.Batching` of a loader, or None.
+        Return the `taskgraph.state.position.Batching` of a loader, or None.
     on_disk
         Return whether an object is a writable array in a file.
     uses_devices

@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 
+from taskgraph.core.system.origin import is_of_program, runs_program
 from taskgraph.state.attributes import named
 from taskgraph.state.kind import Kind, Parts
-from taskgraph.system.origin import is_of_program, runs_program
 
 _STANDARD = frozenset({*vars(logging.Logger("")), *vars(threading.Thread(name="standard"))})
 _DATA = int, float, complex, str, bytes, list, tuple, dict, set, np.ndarray, np.generic

@@ -15,8 +15,8 @@ from typing import Any
 import numpy as np
 
 from taskgraph._native.objects import PerType
+from taskgraph.core.system.origin import is_of_program
 from taskgraph.state.kind import Parts
-from taskgraph.system.origin import is_of_program
 
 ATOMS = (
     int, float, complex, str, bytes, bool, type(None), type(Ellipsis), np.generic, np.dtype, range, slice, type,

@@ -13,8 +13,8 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from taskgraph._native.interpreter import listen
+from taskgraph.core.system.origin import frame_of_program, has_own_files, is_installed
 from taskgraph.state.adapter import load_adapters
-from taskgraph.system.origin import frame_of_program, has_own_files, is_installed
 
 MOST_FILES = 1000
 """Only the first files are remembered: so many that were read, and as many that were overwritten."""
@@ -29,10 +29,11 @@ _versions: dict[int, dict[str, int]] = {}  # by thread
 
 _WRITES = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
 _STAT = os.stat
-_WITH_ONLY_OWN_FILES = tuple(f"taskgraph.{name}" for name in ("system", "etcd", "snapshots", "checkpoints", "notices"))
+_STORING = "core.system", "core.etcd", "core.snapshots", "core.replicas", "core.checkpoints", "notices"
+_WITH_ONLY_OWN_FILES = tuple(f"taskgraph.{name}" for name in _STORING)
 """What these open is ours, whoever has called them."""
-_RUNNING = tuple(f"taskgraph.{name}." for name in ("engine", "watch", "rank", "launch", "outputs"))
-_WITH_OWN_FILES = ("importlib", *_WITH_ONLY_OWN_FILES, *_RUNNING)
+_RUNNING = "core.engine", "core.watch", "core.rank", "core.base_job", "launch", "loops.outputs", "state.emptied_files"
+_WITH_OWN_FILES = ("importlib", *_WITH_ONLY_OWN_FILES, *(f"taskgraph.{name}" for name in _RUNNING))
 
 
 def files_read() -> list[str]:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Iterator
 from typing import Any
 
-from taskgraph.protocol.paths import outermost
+from taskgraph.core.protocol.paths import outermost
+from taskgraph.core.system.origin import is_of_program
 from taskgraph.state.adapter import SCRATCH_OBJECTS
 from taskgraph.state.attributes import attributes_of
 from taskgraph.state.excerpts import Excerpts, changed, excerpts_of
 from taskgraph.state.gaps import Gap
-from taskgraph.system.origin import is_of_program
 
 _REMEDY = "Make it an attribute of the model too. If the result does not depend on it, pass it to tg.scratch"
 

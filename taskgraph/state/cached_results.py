@@ -12,13 +12,13 @@ from collections.abc import Container, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from taskgraph._native.interpreter import remember
-from taskgraph.protocol.paths import differing
+from taskgraph.core.protocol.paths import differing
+from taskgraph.core.system.origin import is_of_program
 from taskgraph.state.attributes import ATOMS
 from taskgraph.state.cpython.flow import assigned
 from taskgraph.state.cpython.internal import Internal
 from taskgraph.state.digest import Prints, fingerprint
 from taskgraph.state.kind import Kind
-from taskgraph.system.origin import is_of_program
 
 
 class Result(NamedTuple):

@@ -7,9 +7,9 @@ import importlib
 import sys
 from typing import Any
 
+from taskgraph.core.system.origin import is_of_program
 from taskgraph.state.attributes import attributes_of, builtin_type, dict_of
 from taskgraph.state.kind import Reduced
-from taskgraph.system.origin import is_of_program
 
 
 def reduce_constant(value: Any) -> Reduced | None:

@@ -21,6 +21,7 @@ import xxhash
 from numpy.typing import NDArray
 
 from taskgraph._native.objects import checksum_of_atoms, checksum_of_items
+from taskgraph.core.system.origin import is_of_library, is_of_program, is_standard
 from taskgraph.state.adapter import adapter_of
 from taskgraph.state.attributes import ATOMS, array_attributes, builtin_type, lasting_attributes, named
 from taskgraph.state.digest import checksum, checksum_of_content, checksum_of_data
@@ -30,7 +31,6 @@ from taskgraph.state.kind import Kind, Parts
 from taskgraph.state.kinds import DICT, OBJECT, OPAQUE, REDUCED, is_data, kind_of, may_be_address, reduced, size_of_data
 from taskgraph.state.mapped import mapped_file
 from taskgraph.state.own_device import is_own_device
-from taskgraph.system.origin import is_of_library, is_of_program, is_standard
 
 VERSION = 2
 """The current rules. Version 1 cannot tell ``1`` from ``[1]``, or a square matrix from its transpose."""

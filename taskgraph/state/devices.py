@@ -14,11 +14,11 @@ from typing import Any, Self
 import numpy as np
 from numpy.typing import NDArray
 
+from taskgraph.core.system.causes import Cause, fault_of
+from taskgraph.core.tasks.device_memory import DeviceMemory
 from taskgraph.errors import DeviceFailed
 from taskgraph.state.kind import Reduced
 from taskgraph.state.packed import ArrayContent
-from taskgraph.system.causes import Cause, fault_of
-from taskgraph.tasks.device_memory import DeviceMemory
 
 
 class Readable(DeviceMemory):

@@ -17,7 +17,8 @@ import xxhash
 from numpy.typing import NDArray
 
 from taskgraph._native.objects import checksum_of_atoms
-from taskgraph.snapshots.hashed import hash_of
+from taskgraph.core.snapshots.hashed import hash_of
+from taskgraph.old_paths import name_in_digests
 from taskgraph.state.adapter import adapter_of
 from taskgraph.state.attributes import ATOMS, attributes_of, attributes_without_caches, lasting_attributes
 from taskgraph.state.draws import reduce_without_draws
@@ -176,6 +177,8 @@ def checksum(value: Any) -> int:
         text = repr([checksum(one) for one in value] if is_sequence else pickle.dumps(value))
     if "dtype('<" in text:  # a pickle forgets that the native order of bytes was spelled out
         text = re.sub(r"dtype\('(<[a-z]\d+)'\)", lambda found: repr(np.dtype(found[1])), text)
+    if "<class 'taskgraph." in text:
+        text = re.sub(r"(?<=<class ')[\w.]+", lambda found: name_in_digests(found[0]), text)
     if "<code object " in text:
         text = re.sub(r"(<code object \S+) at \w+", r"\1", text)  # the address
     return xxhash.xxh3_64_intdigest(text.encode(errors="surrogatepass"))

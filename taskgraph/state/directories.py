@@ -14,9 +14,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from taskgraph.core.system.origin import own_work
 from taskgraph.errors import UsageError
 from taskgraph.state.kind import Kind
-from taskgraph.system.origin import own_work
 
 Files = Mapping[str, bytes]
 """The content of a directory, by relative names."""

@@ -19,8 +19,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph._native.objects import PerType
+from taskgraph.core.protocol.paths import differing, listed
+from taskgraph.core.system.origin import is_of_program, is_standard, own_work
 from taskgraph.garbage import without_collections
-from taskgraph.protocol.paths import differing, listed
 from taskgraph.state import random_state
 from taskgraph.state.adapter import full_name
 from taskgraph.state.attributes import attributes_of, builtin_type, named, telling_attributes
@@ -37,7 +38,6 @@ from taskgraph.state.readings import readings_of
 from taskgraph.state.remedies import how_to_save
 from taskgraph.state.trial_copies import SMALL, TrialPickle, is_plain, made_anew, trial
 from taskgraph.state.walk import Among
-from taskgraph.system.origin import is_of_program, is_standard, own_work
 
 MOST_BYTES = 64 << 20
 """A larger object is not searched for views."""

@@ -17,6 +17,7 @@ from weakref import ProxyTypes
 import xxhash
 
 from taskgraph._native.objects import checksum_of_atoms
+from taskgraph.core.system.origin import is_of_library, is_of_program, is_standard
 from taskgraph.state.adapter import adapt, adapter_of
 from taskgraph.state.attributes import ATOMS, attributes_of, attributes_without_caches, set_attributes
 from taskgraph.state.digest import checksum, checksum_of_content, fingerprint
@@ -24,7 +25,6 @@ from taskgraph.state.draws import RewindingPickler
 from taskgraph.state.kind import Kind
 from taskgraph.state.kinds import DICT, HANDLE, OBJECT, OPAQUE, REDUCED, SCRATCH, is_data, kind_of
 from taskgraph.state.own_device import is_own_device
-from taskgraph.system.origin import is_of_library, is_of_program, is_standard
 
 MOST_ITEMS = 100
 """A dictionary of more numbers and texts contains data, and is one entry."""

@@ -14,14 +14,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph._native.objects import checksum_of_atoms
-from taskgraph.protocol.paths import differing
+from taskgraph.core.protocol.paths import differing
+from taskgraph.core.system.origin import is_of_library, is_of_program, is_standard
 from taskgraph.state.adapter import adapter_of
 from taskgraph.state.attributes import ATOMS, attributes_without_caches, named, telling_attributes
 from taskgraph.state.digest import checksum
 from taskgraph.state.internals import internals_of, is_foreign_compiled
 from taskgraph.state.kind import Kind, Parts
 from taskgraph.state.kinds import DICT, OBJECT, REDUCED, SCRATCH, is_data, kind_of, size_of_data
-from taskgraph.system.origin import is_of_library, is_of_program, is_standard
 
 MOST_ELEMENTS = 128
 """About so many elements of an array count, and so many of the last items of a list."""

@@ -11,6 +11,10 @@ from typing import Any, NamedTuple
 
 from numpy.typing import NDArray
 
+from taskgraph.core.system.causes import Cause, fault_judges
+from taskgraph.core.system.once import shared_logger
+from taskgraph.core.system.origin import WITH_OWN_FILES, imported
+from taskgraph.core.tasks.device_memory import portable_reducers
 from taskgraph.errors import UsageError
 from taskgraph.state import patches, random_state
 from taskgraph.state.adapter import (
@@ -30,10 +34,6 @@ from taskgraph.state.gaps import Gap, note_gap
 from taskgraph.state.kind import Kind, Reduced
 from taskgraph.state.kinds import AS_IT_IS, CALLER, OPAQUE, SCRATCH
 from taskgraph.state.register import register
-from taskgraph.system.causes import Cause, fault_judges
-from taskgraph.system.once import shared_logger
-from taskgraph.system.origin import WITH_OWN_FILES, imported
-from taskgraph.tasks.device_memory import portable_reducers
 
 log = shared_logger(__name__)
 

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+from taskgraph.core.system.once import shared_logger
+from taskgraph.core.system.warning_handler import warn_anyway
 from taskgraph.errors import UsageError
-from taskgraph.system.once import shared_logger
-from taskgraph.system.warning_handler import warn_anyway
 
 log = shared_logger(__name__)
 

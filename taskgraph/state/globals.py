@@ -17,11 +17,11 @@ from contextlib import suppress
 from itertools import islice
 from typing import Any
 
+from taskgraph.core.system.origin import is_at_module_level, is_of_library, is_of_program
 from taskgraph.state.adapter import adapter_of
 from taskgraph.state.attributes import ATOMS, class_data, dict_of, is_dead_proxy, is_found_by_name
 from taskgraph.state.cpython.flow import code_within
 from taskgraph.state.cpython.names import globals_assigned, globals_given_attributes, globals_loaded, modules_imported
-from taskgraph.system.origin import is_at_module_level, is_of_library, is_of_program
 
 Names = dict[str, tuple[Mapping[str, Any], str]]
 """Objects at module level: for each path the attributes of the module or class, and the name of the object there."""

@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 
 from taskgraph._native.objects import PerType
+from taskgraph.core.system.origin import is_of_program, is_standard
 from taskgraph.state.adapter import Adapter, adapter_of, libraries, registered_by_program
 from taskgraph.state.attributes import ATOMS, array_attributes, builtin_type, named, slots_of, telling_attributes
 from taskgraph.state.files import MEMORY_FILE
@@ -23,7 +24,6 @@ from taskgraph.state.kind import Kind, Parts
 from taskgraph.state.kinds import MEMORY, OBJECT, REDUCED, SCRATCH, SEQUENCE, is_data, reduced
 from taskgraph.state.pointers import addresses_in
 from taskgraph.state.remedies import packages_of
-from taskgraph.system.origin import is_of_program, is_standard
 
 _WORD = struct.calcsize("P")
 _HEAP_TYPE = 1 << 9

@@ -18,11 +18,11 @@ from contextlib import ExitStack, contextmanager, redirect_stdout
 from functools import partial
 from typing import Any
 
+from taskgraph.core.system.origin import is_standard, own_work
 from taskgraph.state import audit, random_state
 from taskgraph.state.attributes import dict_of
 from taskgraph.state.iterators import ITERATOR
 from taskgraph.state.kinds import kind_of
-from taskgraph.system.origin import is_standard, own_work
 
 _MOST_ITEMS = 10_000
 _TABLES = dict, weakref.WeakKeyDictionary, weakref.WeakValueDictionary

@@ -37,7 +37,7 @@ class Memory(NamedTuple):
     array
         The numbers. It is no copy.
     type, element
-        As in the table of a checkpoint (`taskgraph.checkpoints.values`).
+        As in the table of a checkpoint (`taskgraph.core.checkpoints.values`).
     whole
         All memory of which they are a part, if a snapshot may contain a copy of that.
     """

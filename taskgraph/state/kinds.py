@@ -33,6 +33,7 @@ import numpy as np
 import xxhash
 
 from taskgraph._native.objects import PerType
+from taskgraph.core.system.origin import is_at_module_level, is_class_of_function, is_of_library, is_of_program
 from taskgraph.state.adapter import SCRATCH_OBJECTS, Adapter, adapter_of, full_name, is_for_steps, libraries
 from taskgraph.state.added_attributes import WITH_ADDED
 from taskgraph.state.attributes import (
@@ -72,7 +73,6 @@ from taskgraph.state.pointers import pointer_bytes
 from taskgraph.state.random_state import GENERATOR, PYTHON_GENERATOR, SEED_SEQUENCE, STATEFUL_GENERATOR
 from taskgraph.state.reopened import FILE_TO_WRITE, can_be_reopened
 from taskgraph.state.views import base_of, own_memory
-from taskgraph.system.origin import is_at_module_level, is_class_of_function, is_of_library, is_of_program
 
 IDENTITIES = (
     weakref.ref, *weakref.ProxyTypes, logging.Logger, threading.Thread,  threading.Condition,

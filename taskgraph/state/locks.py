@@ -6,8 +6,8 @@ import sys
 import threading
 from typing import Any
 
+from taskgraph.core.system.origin import is_of_program, runs_program
 from taskgraph.state.cpython.names import may_wait_for_lock
-from taskgraph.system.origin import is_of_program, runs_program
 
 _MOMENT_S = 1.0
 

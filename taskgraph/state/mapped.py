@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from taskgraph.core.system.origin import own_work
 from taskgraph.state.adapter import libraries
 from taskgraph.state.views import address_of, base_of
-from taskgraph.system.origin import own_work
 
 _LARGE = 16 << 20
 """Asking the kernel takes about as long as reading this many bytes."""

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 from typing import Any
 
+from taskgraph.core.system.launcher import local_rank_in
 from taskgraph.errors import UsageError
 from taskgraph.state.adapter import libraries, load_adapters
-from taskgraph.system.launcher import local_rank_in
 
 _selected: dict[str, Any] = {}
 """The devices that the program has asked for, by library."""

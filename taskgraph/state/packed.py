@@ -11,9 +11,9 @@ from typing import Any, NamedTuple, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from taskgraph.core.tasks.device_memory import DeviceMemory
+from taskgraph.core.tasks.framework import Stored, size_of_part
 from taskgraph.state.views import address_of, base_of, memory_of
-from taskgraph.tasks.device_memory import DeviceMemory
-from taskgraph.tasks.framework import Stored, size_of_part
 
 Large: TypeAlias = "NDArray[Any] | bytes | DeviceMemory"
 

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any
 
 from taskgraph._native.interpreter import assign_attribute
-from taskgraph.system.origin import REPLACEMENTS, imported
+from taskgraph.core.system.origin import REPLACEMENTS, imported
 
 
 class When(Enum):

@@ -28,6 +28,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph._native.objects import PerType, SkipsAtoms, checksum_of_atoms
+from taskgraph.core.system.origin import REPLACEMENTS, is_at_module_level, is_class_of_function, is_of_program
+from taskgraph.core.tasks.device_memory import DeviceMemory
+from taskgraph.core.tasks.framework import Stored
+from taskgraph.core.tasks.pickled_names import Unpickler, reduce_ours
+from taskgraph.core.tasks.pickled_names import find as find_ours
 from taskgraph.state.adapter import SCRATCH_OBJECTS, adapter_of, libraries, mark_as_scratch
 from taskgraph.state.attributes import array_attributes
 from taskgraph.state.constants import reduce_constant
@@ -46,11 +51,6 @@ from taskgraph.state.reopened import reduce_output
 from taskgraph.state.views import base_of, reduce_array, reduce_memoryview, reduce_view
 from taskgraph.state.walk import TEACH_HOLDER, Unkeepable
 from taskgraph.state.whole import fill_whole, reduce_plain, reduce_whole
-from taskgraph.system.origin import REPLACEMENTS, is_at_module_level, is_class_of_function, is_of_program
-from taskgraph.tasks.device_memory import DeviceMemory
-from taskgraph.tasks.framework import Stored
-from taskgraph.tasks.pickled_names import Unpickler, reduce_ours
-from taskgraph.tasks.pickled_names import find as find_ours
 
 
 class CannotCopy(pickle.PicklingError):

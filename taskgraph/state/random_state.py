@@ -20,10 +20,10 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 
 from taskgraph._native.interpreter import exchange
+from taskgraph.core.tasks.pickled_names import THIRD_GENERATOR
 from taskgraph.state.adapter import Generators, GeneratorsOfDevices, ThreadGenerators, libraries
 from taskgraph.state.attributes import attributes_of, named, set_attributes
 from taskgraph.state.kind import Kind, Parts
-from taskgraph.tasks.pickled_names import THIRD_GENERATOR
 
 States = tuple[Any, Any, Any]
 """The states of `random` and `np.random`, and a dictionary with those of other libraries, as checkpoints store them.

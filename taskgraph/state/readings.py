@@ -17,6 +17,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import xxhash
 
+from taskgraph.core.system.origin import is_standard
+from taskgraph.core.tasks.framework import size_of_part
 from taskgraph.state.adapter import SCRATCH_OBJECTS, Adapter, adapter_of
 from taskgraph.state.attributes import ATOMS, named, telling_attributes
 from taskgraph.state.digest import checksum
@@ -29,8 +31,6 @@ from taskgraph.state.kinds import is_data
 from taskgraph.state.pickling import NO_TASK, StatePickler
 from taskgraph.state.random_state import is_of_process
 from taskgraph.state.views import base_of
-from taskgraph.system.origin import is_standard
-from taskgraph.tasks.framework import size_of_part
 
 _MOST_ITEMS, _MOST_VALUES = 200, 1000
 """The number of items that are read in one container, and of values in one object. The nearest come first."""

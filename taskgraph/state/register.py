@@ -14,6 +14,8 @@ from typing import Any, Protocol, Self, TypeVar
 
 import numpy as np
 
+from taskgraph.core.system.once import shared_logger
+from taskgraph.core.system.origin import imported
 from taskgraph.errors import UsageError
 from taskgraph.state.adapter import (
     Adapter,
@@ -36,8 +38,6 @@ from taskgraph.state.gaps import Gap, note_gap
 from taskgraph.state.kind import Kind, Reduced
 from taskgraph.state.kinds import SCRATCH
 from taskgraph.state.pickling import CannotCopy, dumps, loads
-from taskgraph.system.once import shared_logger
-from taskgraph.system.origin import imported
 
 T = TypeVar("T")
 

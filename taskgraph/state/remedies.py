@@ -7,8 +7,8 @@ import re
 from collections.abc import Callable
 
 from taskgraph._native.objects import PerType
+from taskgraph.core.system.origin import is_of_program, is_standard
 from taskgraph.state.adapter import full_name
-from taskgraph.system.origin import is_of_program, is_standard
 
 _EXPRESSION = re.compile(r"\w+(\.\w+|\[(\d+|'\w*')\])*")
 

@@ -1,7 +1,7 @@
 """Keep a file that a step of `taskgraph.steps` has opened for writing, and that stays open.
 
 Variables are restored before files go back, and nothing may be written or created in between. So a restored stream
-leads nowhere at first. `taskgraph.outputs.reopening` connects it to its file.
+leads nowhere at first. `taskgraph.loops.outputs.reopening` connects it to its file.
 """
 
 from __future__ import annotations

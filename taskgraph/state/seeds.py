@@ -14,10 +14,10 @@ from typing import Any
 
 import numpy as np
 
+from taskgraph.core.system.origin import frame_of_program
 from taskgraph.state import patches
 from taskgraph.state.adapter import libraries
 from taskgraph.state.patches import When
-from taskgraph.system.origin import frame_of_program
 
 _BASE: Any = _random.Random
 _ORIGINAL = {name: vars(_BASE)[name] for name in ("seed", "getstate", "setstate")}

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Sequence
 
+from taskgraph.core.tasks.device_memory import DeviceMemory
 from taskgraph.state.kinds import kind_of
 from taskgraph.state.packed import Large
 from taskgraph.state.views import address_of
-from taskgraph.tasks.device_memory import DeviceMemory
 
 
 def in_memory_of(objects: Iterable[object], large: Sequence[Large]) -> tuple[int, ...]:

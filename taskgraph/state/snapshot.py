@@ -22,9 +22,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from taskgraph.core.protocol.paths import differing
+from taskgraph.core.tasks.framework import LARGE_STATE
 from taskgraph.errors import TaskgraphError
 from taskgraph.garbage import without_collections
-from taskgraph.protocol.paths import differing
 from taskgraph.state import holdings, random_state, settings
 from taskgraph.state.adapter import adapter_of, full_name, libraries, load_adapters
 from taskgraph.state.cached_results import (
@@ -58,7 +59,6 @@ from taskgraph.state.table import with_table
 from taskgraph.state.views import base_of, shift
 from taskgraph.state.walk import INSTEAD, Refused, RefusedPart, Unkeepable, reach
 from taskgraph.state.writes import written_in_each_step
-from taskgraph.tasks.framework import LARGE_STATE
 
 CONSTANT = 1 << 20
 """A shorter array is always stored. It may come from `np.empty`, and contain something else after a restart."""

@@ -1,4 +1,4 @@
-"""Describe the variables of a loop so that other programs can read them (`taskgraph.checkpoints.values`).
+"""Describe the variables of a loop so that other programs can read them (`taskgraph.core.checkpoints.values`).
 
 The table refers to the large arrays that the state contains anyway. Only small ones are stored a second time.
 """
@@ -17,14 +17,14 @@ from numpy.lib.array_utils import byte_bounds
 from numpy.lib.format import dtype_to_descr
 from numpy.typing import NDArray
 
-from taskgraph.checkpoints.values import Node, label_of
+from taskgraph.core.checkpoints.values import Node, label_of
+from taskgraph.core.tasks.device_memory import DeviceMemory
 from taskgraph.state.adapter import adapter_of
 from taskgraph.state.attributes import ATOMS, attributes_without_caches
 from taskgraph.state.entries import is_ours
 from taskgraph.state.kind import Memory
 from taskgraph.state.kinds import OBJECT, REDUCED, SCRATCH, kind_of
 from taskgraph.state.packed import LARGE, Large, Packed
-from taskgraph.tasks.device_memory import DeviceMemory
 
 MOST_NODES = 20_000
 """A variable gets at most so many nodes. What lies deeper is left to the program."""

@@ -14,6 +14,9 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Self
 
+from taskgraph.core.system.memory import available_memory
+from taskgraph.core.system.origin import is_at_module_level, is_standard
+from taskgraph.core.tasks.device_memory import DeviceMemory
 from taskgraph.state.adapter import SCRATCH_OBJECTS, Adapter, adapter_of, libraries
 from taskgraph.state.attributes import ATOMS, builtin_type
 from taskgraph.state.budget import BUDGET
@@ -23,9 +26,6 @@ from taskgraph.state.kinds import AS_IT_IS, LOCK, kind_of, reduced
 from taskgraph.state.packed import Packed
 from taskgraph.state.pickling import NO_TASK, StatePickler, StateUnpickler
 from taskgraph.state.whole import reduce_by_attributes
-from taskgraph.system.memory import available_memory
-from taskgraph.system.origin import is_at_module_level, is_standard
-from taskgraph.tasks.device_memory import DeviceMemory
 
 SMALL = 1 << 20
 """A copy of at most this many bytes is made without a look at the free memory and the budget."""

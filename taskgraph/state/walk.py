@@ -22,6 +22,13 @@ import numpy as np
 import xxhash
 
 from taskgraph._native.objects import checksum_of_atoms, integers_above
+from taskgraph.core.system.origin import (
+    ORIGINALS,
+    is_class_of_function,
+    is_made_by_function,
+    is_of_library,
+    runs_program,
+)
 from taskgraph.state.adapter import SCRATCH_OBJECTS, adapter_of, is_for_steps
 from taskgraph.state.attributes import (
     ATOMS,
@@ -48,13 +55,6 @@ from taskgraph.state.kinds import (
 )
 from taskgraph.state.reopened import can_be_reopened
 from taskgraph.state.views import address_of, base_of
-from taskgraph.system.origin import (
-    ORIGINALS,
-    is_class_of_function,
-    is_made_by_function,
-    is_of_library,
-    runs_program,
-)
 
 LONGEST_PATH = 400
 """Only the beginning of a longer path is readable. In a linked list the paths would need more memory than the list."""

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import Any
 
 from taskgraph._native.objects import PerType
+from taskgraph.core.system.origin import is_of_program
 from taskgraph.state.adapter import adapter_of
 from taskgraph.state.attributes import attributes_of, builtin_type, defines
 from taskgraph.state.kind import Kind
@@ -31,7 +32,6 @@ from taskgraph.state.kinds import (
     kind_of,
     reduced,
 )
-from taskgraph.system.origin import is_of_program
 
 _KINDS: dict[type, Kind] = {object: OBJECT, dict: DICT, list: SEQUENCE, set: SET}
 _COPYING = (

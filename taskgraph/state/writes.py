@@ -18,8 +18,8 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from taskgraph.core.system.origin import is_of_program
 from taskgraph.state.attributes import attributes_of
-from taskgraph.system.origin import is_of_program
 
 MOST_STATEMENTS = 2000
 """The search ends after so many: the first step waits for it."""

@@ -1,6 +1,6 @@
 """Tools for testing drivers: run the ranks as threads of one process, run real MPI jobs, inject failures.
 
-It may import `graph`, `steps_loop` and `run_loop`, and all layers below. Read `ranks.py` first.
+It may import `graph` and `loops`, and all layers below. Read `ranks.py` first.
 
 Examples
 --------

@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TextIO
 
+from taskgraph.core.protocol.faults import Fault, draw
 from taskgraph.errors import TaskgraphError, UsageError
-from taskgraph.protocol.faults import Fault, draw
 from taskgraph.testing.differences import Differences, in_file, in_printed
 from taskgraph.testing.leftovers import MARKER, SHARED, processes
 from taskgraph.testing.outputs import Outputs, content_of

@@ -17,13 +17,13 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from taskgraph.checkpoints.check import PACE
 from taskgraph.config import CheckPlan
+from taskgraph.core.checkpoints.check import PACE
+from taskgraph.core.protocol.paths import differing, listed, matches
+from taskgraph.core.protocol.verdict import Assurance, ResumeVerdict, Unseen
+from taskgraph.core.snapshots.samples import Sample
 from taskgraph.errors import TaskgraphError
-from taskgraph.protocol.check_budget import fitting_steps
-from taskgraph.protocol.paths import differing, listed, matches
-from taskgraph.protocol.verdict import Assurance, ResumeVerdict, Unseen
-from taskgraph.snapshots.samples import Sample
+from taskgraph.testing.check_budget import fitting_steps
 from taskgraph.testing.results import in_files, in_lines, lines_of, written_since
 
 _SHOWN_BYTES = 4000
@@ -48,7 +48,7 @@ class _TooManySteps(Exception):
 
 
 class CheckRecord(NamedTuple):
-    """What the processes of one run have recorded (`taskgraph.checkpoints.check`).
+    """What the processes of one run have recorded (`taskgraph.core.checkpoints.check`).
 
     Attributes
     ----------

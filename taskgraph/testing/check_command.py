@@ -13,18 +13,18 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.config import CheckPlan, variable_of
+from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.protocol.paths import listed, outermost
+from taskgraph.core.protocol.verdict import Assurance, CheckResult, Facts, ResumeVerdict
+from taskgraph.core.record.words import counted
+from taskgraph.core.system.driver_source import arguments_of, shows_steps, source_of
+from taskgraph.core.system.file_digests import digest_of_file
 from taskgraph.errors import TaskgraphError
+from taskgraph.loops.outputs.places import remove_if_empty
+from taskgraph.loops.outputs.records import HOME
+from taskgraph.loops.resume import facts
 from taskgraph.notices import say
-from taskgraph.outputs.places import remove_if_empty
-from taskgraph.outputs.records import HOME
-from taskgraph.protocol.paths import listed, outermost
-from taskgraph.protocol.verdict import Assurance, CheckResult, Facts, ResumeVerdict
-from taskgraph.record.words import counted
-from taskgraph.resume import facts
-from taskgraph.system.driver_source import arguments_of, shows_steps, source_of
-from taskgraph.system.file_digests import digest_of_file
 from taskgraph.testing.as_found import files_as_found
 from taskgraph.testing.check import Check, CheckRecord, Findings
 

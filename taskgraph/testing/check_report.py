@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from taskgraph.record.words import counted
+from taskgraph.core.record.words import counted
 from taskgraph.testing.check import CheckRecord, Difference, Findings
 
 _MOST = 8

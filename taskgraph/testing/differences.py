@@ -10,11 +10,11 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph.protocol.paths import differing
-from taskgraph.resume.divergence import rounding_error
+from taskgraph.core.protocol.paths import differing
+from taskgraph.core.tasks.canonical import Leaf, ValueKind, encoded
+from taskgraph.core.tasks.objects import Incomparable, leaves_of
+from taskgraph.loops.resume.divergence import rounding_error
 from taskgraph.state.excerpts import excerpts_of
-from taskgraph.tasks.canonical import Leaf, ValueKind, encoded
-from taskgraph.tasks.objects import Incomparable, leaves_of
 from taskgraph.testing.printed import of_program
 
 _SHOWN = 3

@@ -7,9 +7,9 @@ name one point of a phase, such as ``send.middle``; `taskgraph.trace` has the li
 
 from __future__ import annotations
 
+from taskgraph.core.protocol.faults import Draw, Fault
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, Rank
-from taskgraph.protocol.faults import Draw, Fault
 
 
 def kill_at(

@@ -18,11 +18,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from taskgraph.system.files import read_process
-from taskgraph.system.listing import matching
-from taskgraph.system.mpi_files import lone_sessions
-from taskgraph.system.processes import alive
-from taskgraph.system.waiter.fork import PROGRAM as WAITER
+from taskgraph.core.system.files import read_process
+from taskgraph.core.system.listing import matching
+from taskgraph.core.system.mpi_files import lone_sessions
+from taskgraph.core.system.processes import alive
+from taskgraph.core.system.waiter.fork import PROGRAM as WAITER
 
 MARKER = "SPMD_JOB"
 """Name of the environment variable. It does not begin with ``TASKGRAPH_``, which is reserved for options."""

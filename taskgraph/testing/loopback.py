@@ -12,10 +12,10 @@ from typing import Any
 
 from taskgraph._native.channel import EpochRunner, Port, Pump, own_copy
 from taskgraph._native.committer import Committer
+from taskgraph.core.system.transport import Handlers
+from taskgraph.core.tasks.codec import Codec
 from taskgraph.errors import EpochAborted
 from taskgraph.ids import Epoch, Generation, Rank
-from taskgraph.system.transport import Handlers
-from taskgraph.tasks.codec import Codec
 
 _IDLE_S = 0.02
 

@@ -8,10 +8,10 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from pathlib import Path
 
+from taskgraph.core.system.launcher import LAUNCHERS_OWN
+from taskgraph.core.system.mpi_version import built_with
 from taskgraph.errors import UsageError
 from taskgraph.launch.mpirun import Launcher, find_launcher
-from taskgraph.system.launcher import LAUNCHERS_OWN
-from taskgraph.system.mpi_version import built_with
 
 _FOREIGN = (*LAUNCHERS_OWN, "OPAL_", "MPIEXEC_", "SLURM_", "TASKGRAPH_")
 

@@ -13,11 +13,11 @@ from enum import Enum
 from pathlib import Path
 from typing import Any
 
+from taskgraph.core.protocol.ending import without_result
+from taskgraph.core.protocol.faults import Fault, parse
+from taskgraph.core.protocol.paths import differing
+from taskgraph.core.snapshots.samples import ProvenContent
 from taskgraph.ids import Epoch, Generation, Rank, TaskId
-from taskgraph.protocol.ending import without_result
-from taskgraph.protocol.faults import Fault, parse
-from taskgraph.protocol.paths import differing
-from taskgraph.snapshots.samples import ProvenContent
 from taskgraph.testing.differences import Differences, in_values
 
 _LOST = "all copies of task "

@@ -8,15 +8,15 @@ from collections.abc import Callable
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, cast, overload
 
-from taskgraph.engine.site import HERE
-from taskgraph.engine.worker.control import Control
-from taskgraph.engine.worker.worker import Worker
+from taskgraph.core.engine.site import HERE
+from taskgraph.core.engine.worker.control import Control
+from taskgraph.core.engine.worker.worker import Worker
+from taskgraph.core.protocol.decision import initial_decision
+from taskgraph.core.protocol.placement import assign, workers_among
+from taskgraph.core.rank.probes.injection import refuse_in_one_process
+from taskgraph.core.snapshots.snapshot_interface import NoSnapshots
 from taskgraph.errors import EpochAborted, UsageError
 from taskgraph.ids import Rank
-from taskgraph.protocol.decision import initial_decision
-from taskgraph.protocol.placement import assign, workers_among
-from taskgraph.rank.probes.injection import refuse_in_one_process
-from taskgraph.snapshots.snapshot_interface import NoSnapshots
 from taskgraph.state.adapter import load_adapters
 from taskgraph.testing.functions import run_function
 from taskgraph.testing.loopback import Loopback, LoopbackTransport

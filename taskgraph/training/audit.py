@@ -20,9 +20,9 @@ from typing import Any
 import numpy as np
 import torch
 
+from taskgraph.core.protocol.paths import differing, listed
+from taskgraph.core.snapshots.replica import Replica
 from taskgraph.ids import Epoch
-from taskgraph.protocol.paths import differing, listed
-from taskgraph.snapshots.replica import Replica
 from taskgraph.state import seeds
 from taskgraph.state.gaps import MOST_FINDINGS, Gap, GapReporter
 from taskgraph.training.batches import Indices

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from taskgraph.protocol.paths import listed
+from taskgraph.core.protocol.paths import listed
 from taskgraph.training.holders import digest_of
 
 _OF_BATCH_NORM = "running_mean", "running_var", "num_batches_tracked"

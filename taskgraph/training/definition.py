@@ -9,20 +9,20 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakKeyDictionary
 
-from taskgraph.checkpoints.beginning import FILE, POSITION
-from taskgraph.checkpoints.same_name import JobNumber, identity_of
-from taskgraph.engine.site import conclude
+from taskgraph.core.checkpoints.beginning import FILE, POSITION
+from taskgraph.core.checkpoints.same_name import JobNumber, identity_of
+from taskgraph.core.definition import Audit, Encoded, JoinedRanks, ReplayRecorder, UserCode
+from taskgraph.core.engine.site import conclude
+from taskgraph.core.protocol.paths import differing, listed
+from taskgraph.core.rank.after_job import PROGRAM_END
+from taskgraph.core.snapshots.replica import Replica
+from taskgraph.core.tasks.framework import Framework, ReplicatedState
+from taskgraph.core.tasks.task import Task
 from taskgraph.graph.job import GraphDefinition, Job
 from taskgraph.ids import Epoch, ReplicatedId, TaskId
-from taskgraph.protocol.paths import differing, listed
-from taskgraph.rank.after_job import PROGRAM_END
-from taskgraph.snapshots.definition import Audit, Encoded, JoinedRanks, ReplayRecorder, UserCode
-from taskgraph.snapshots.replica import Replica
 from taskgraph.state import own_device
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.digest import checksum
-from taskgraph.tasks.framework import Framework, ReplicatedState
-from taskgraph.tasks.task import Task
 from taskgraph.training.audit import TrainerAudit
 from taskgraph.training.environment import advice_on_devices, advice_on_hooks, advice_on_modes, device_use
 from taskgraph.training.handover import Handover

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from taskgraph.protocol.paths import listed
+from taskgraph.core.protocol.paths import listed
 
 _VISIBLE = "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"
 

@@ -20,11 +20,11 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
+from taskgraph.core.system.invocation import without_scratch
+from taskgraph.core.system.origin import is_of_program
+from taskgraph.core.system.processes import Process
 from taskgraph.state.cpython.flow import code_within, digest_of_code
 from taskgraph.state.digest import checksum
-from taskgraph.system.invocation import without_scratch
-from taskgraph.system.origin import is_of_program
-from taskgraph.system.processes import Process
 from taskgraph.training.holders import ArrayCopy, Elements, GlobalVariable, Holder, StreamPosition
 from taskgraph.training.scan import Scan
 

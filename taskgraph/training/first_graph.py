@@ -17,9 +17,9 @@ import numpy as np
 import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from taskgraph.tasks.context import Context
-from taskgraph.tasks.framework import Framework
-from taskgraph.tasks.task import Task
+from taskgraph.core.tasks.context import Context
+from taskgraph.core.tasks.framework import Framework
+from taskgraph.core.tasks.task import Task
 from taskgraph.training.batches import BatchPlan
 from taskgraph.training.buffers import Buffers
 from taskgraph.training.gradients import Gradients

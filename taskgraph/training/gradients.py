@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from taskgraph.protocol.reduction_tree import middle_of
+from taskgraph.core.protocol.reduction_tree import middle_of
 from taskgraph.training.layout import CHUNK_ON_CPU, ParameterLayout
 from taskgraph.training.losses import nodes_of
 from taskgraph.training.parameters import Parameters

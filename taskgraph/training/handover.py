@@ -10,8 +10,8 @@ from weakref import WeakKeyDictionary, WeakSet
 import numpy as np
 import torch
 
+from taskgraph.core.system.memory import available_memory
 from taskgraph.state.digest import checksum_of_data
-from taskgraph.system.memory import available_memory
 from taskgraph.training.process import TrainingProcess
 from taskgraph.training.saved import SavedTraining
 from taskgraph.training.slices import Slices, return_to_optimizers, size_of

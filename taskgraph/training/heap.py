@@ -19,7 +19,7 @@ import time
 from collections.abc import Mapping
 
 from taskgraph._native.message import bypass_pool
-from taskgraph.system.memory import available_memory
+from taskgraph.core.system.memory import available_memory
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_MMAP_MAX = -1, -3, -4
 _KEEPING = {_M_MMAP_MAX: 0, _M_TRIM_THRESHOLD: -1}

@@ -17,10 +17,10 @@ from typing import Any
 import numpy as np
 import torch
 
-from taskgraph.tasks.collective import ABSENT
-from taskgraph.tasks.context import Context
-from taskgraph.tasks.framework import Framework
-from taskgraph.tasks.task import Task
+from taskgraph.core.tasks.collective import ABSENT
+from taskgraph.core.tasks.context import Context
+from taskgraph.core.tasks.framework import Framework
+from taskgraph.core.tasks.task import Task
 from taskgraph.training.audit import TrainerAudit
 from taskgraph.training.batches import BatchPlan, Indices
 from taskgraph.training.buffers import digests_of, pack

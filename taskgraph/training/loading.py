@@ -26,11 +26,11 @@ from torch.utils._pytree import tree_map
 from torch.utils.data import DataLoader, TensorDataset, default_collate
 from torch.utils.data._utils.signal_handling import _remove_worker_pids
 
+from taskgraph.core.system.child_process import ChildProcess, end_children, stop_signals_blocked
+from taskgraph.core.system.child_usage import CHILD_USAGE
 from taskgraph.errors import TaskgraphError
 from taskgraph.graph.random_streams import seed_of
 from taskgraph.state import random_state
-from taskgraph.system.child_process import ChildProcess, end_children, stop_signals_blocked
-from taskgraph.system.child_usage import CHILD_USAGE
 from taskgraph.training.batches import BatchPlan, Indices
 from taskgraph.training.recipe import Recipe
 

@@ -10,10 +10,10 @@ from contextlib import suppress
 from traceback import walk_stack
 from types import FrameType
 
+from taskgraph.core.system.invocation import without_scratch
+from taskgraph.core.system.origin import is_of_program
 from taskgraph.state.cpython.flow import variables_of_loops
 from taskgraph.state.digest import checksum
-from taskgraph.system.invocation import without_scratch
-from taskgraph.system.origin import is_of_program
 
 
 def digest_of_loop_variables() -> int:

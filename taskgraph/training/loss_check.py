@@ -19,8 +19,8 @@ import torch
 from torch.overrides import TorchFunctionMode
 from torch.utils.data import default_collate
 
+from taskgraph.core.system.memory import available_memory
 from taskgraph.state import random_state
-from taskgraph.system.memory import available_memory
 from taskgraph.training.batches import Indices
 from taskgraph.training.independent_samples import ConstantDraws, independent_samples
 from taskgraph.training.loading import on_device, samples_of

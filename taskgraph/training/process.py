@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from taskgraph.core.tasks.context import Context
 from taskgraph.errors import UsageError
 from taskgraph.graph.random_streams import call_seeded
-from taskgraph.tasks.context import Context
 from taskgraph.training.buffers import advice_on_buffers, pack, unpack
 from taskgraph.training.evaluation import Scores, checked_metrics, joined, means_of
 from taskgraph.training.gradients import FlatGradient, Gradients, join_sparse, take_sparse

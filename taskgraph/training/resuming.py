@@ -10,16 +10,16 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import Any, cast
 
-from taskgraph.checkpoints.file import OBJECTS, WAITING, Head
-from taskgraph.checkpoints.loading import Checkpoint
-from taskgraph.checkpoints.store import CheckpointStore
+from taskgraph.core.checkpoints.file import OBJECTS, WAITING, Head
+from taskgraph.core.checkpoints.loading import Checkpoint
+from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.protocol.checkpoints import Manifest, share_of, template_of
+from taskgraph.core.protocol.paths import listed
+from taskgraph.core.snapshots.object_index import ObjectIndex
+from taskgraph.core.snapshots.replica import Replica
 from taskgraph.errors import UsageError
 from taskgraph.graph.objects import ObjectState
 from taskgraph.ids import Epoch, TaskId
-from taskgraph.protocol.checkpoints import Manifest, share_of, template_of
-from taskgraph.protocol.paths import listed
-from taskgraph.snapshots.object_index import ObjectIndex
-from taskgraph.snapshots.replica import Replica
 from taskgraph.state.entries import Missing
 from taskgraph.state.pickling import NO_TASK
 from taskgraph.training.first_graph import first_layout, first_objects

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from taskgraph.tasks.context import Context
+from taskgraph.core.tasks.context import Context
 from taskgraph.training.audit import TrainerAudit
 from taskgraph.training.batches import Indices
 from taskgraph.training.holders import PLAIN, digest_of

@@ -13,22 +13,22 @@ from typing import Any, NoReturn
 
 import torch
 
+from taskgraph.core.replicas import copy_of_part
+from taskgraph.core.tasks.framework import ObjectParts, ReplicatedState, Stored
+from taskgraph.core.tasks.replicated import UpdateCall
+from taskgraph.core.tasks.task import Task
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.graph.objects import ObjectState, comparable_digests
 from taskgraph.ids import Epoch, ReplicatedId, TaskId
-from taskgraph.snapshots.replicas import copy_of_part
-from taskgraph.snapshots.set_aside import set_aside
 from taskgraph.state.entries import Missing, Shortcuts, Slot, entries_of
 from taskgraph.state.gaps import Gap
 from taskgraph.state.opaque import opaque_among
 from taskgraph.state.pickling import NO_TASK
 from taskgraph.state.snapshot import Found, SavedState
 from taskgraph.state.walk import Unkeepable
-from taskgraph.tasks.framework import ObjectParts, ReplicatedState, Stored
-from taskgraph.tasks.replicated import UpdateCall
-from taskgraph.tasks.task import Task
 from taskgraph.training.parameters import modules_of
 from taskgraph.training.process import TrainingProcess
+from taskgraph.training.set_aside import set_aside
 from taskgraph.training.training import Training
 
 

@@ -23,12 +23,12 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from taskgraph.core.system.origin import is_of_program
 from taskgraph.state import random_state
 from taskgraph.state.adapter import SCRATCH_OBJECTS
 from taskgraph.state.globals import functions_of, variables_used, wrapped_by
 from taskgraph.state.kinds import SCRATCH, kind_of
 from taskgraph.state.mapped import mapped_file
-from taskgraph.system.origin import is_of_program
 from taskgraph.training import holders
 from taskgraph.training.holders import PLAIN, ChangedValue, Holder
 

@@ -20,8 +20,8 @@ import numpy as np
 import torch
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
+from taskgraph.core.protocol.paths import listed
 from taskgraph.errors import UsageError
-from taskgraph.protocol.paths import listed
 from taskgraph.state.digest import checksum
 from taskgraph.state.entries import Missing
 from taskgraph.training.buffers import digests_of

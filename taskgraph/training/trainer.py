@@ -9,18 +9,18 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, SupportsFloat
 
+from taskgraph.core.definition import JobDefinition
+from taskgraph.core.protocol.pulse import OwnProgress
+from taskgraph.core.system.launcher import Launched
+from taskgraph.core.watch.console.reporter import Reporter
 from taskgraph.errors import UsageError
 from taskgraph.graph.job import GraphDefinition, Job
 from taskgraph.notices import say
-from taskgraph.protocol.pulse import OwnProgress
-from taskgraph.snapshots.definition import JobDefinition
 from taskgraph.state import random_state
 from taskgraph.state.adapter import load_adapters
-from taskgraph.system.launcher import Launched
 from taskgraph.training.batches import BatchPlan
 from taskgraph.training.recipe import Recipe
 from taskgraph.training.sampler import PassSampler
-from taskgraph.watch.console.reporter import Reporter
 
 if TYPE_CHECKING:
     from taskgraph.training.process import TrainingProcess

@@ -6,8 +6,8 @@ import importlib.util
 
 import pytest
 
-from tests.scripts import run
-from tests.steps_loop.test_other_ranks import write
+from tests.helpers.scripts import run
+from tests.loops.steps.test_other_ranks import write
 
 VECTORS = """
     from petsc4py import PETSc

@@ -17,7 +17,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from taskgraph.state.adapter import load_adapters
-from tests.scripts import run, start, survives, write
+from tests.helpers.scripts import run, start, survives, write
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore:This (process|DataLoader)"),  # the workers are forks, and may outnumber cores

@@ -3,7 +3,7 @@
 import pytest
 
 import taskgraph as tg
-from tests.scripts import run, stopped_and_resumed, survives, write
+from tests.helpers.scripts import run, stopped_and_resumed, survives, write
 
 
 @pytest.mark.soak

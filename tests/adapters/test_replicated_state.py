@@ -6,13 +6,13 @@ import json
 
 import pytest
 
-from tests.scripts import run, write
+from tests.helpers.scripts import run, write
 
 SOURCE = """
     import json
     import torch, torch.distributed as dist
     from torch.distributed.optim import ZeroRedundancyOptimizer
-    from taskgraph.steps_loop.variables import Variables
+    from taskgraph.loops.steps.variables import Variables
 
     dist.init_process_group("gloo", f"file://{os.getcwd()}/store", rank=0, world_size=1)
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import taskgraph as tg
-from tests.scripts import files_in, run, stopped_and_resumed, survives, write
+from tests.helpers.scripts import files_in, run, stopped_and_resumed, survives, write
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "steps"
 

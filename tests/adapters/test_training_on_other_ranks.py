@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.training import CHANGES, goes_on, numbers_in, samples_in, train
+from tests.helpers.training import CHANGES, goes_on, numbers_in, samples_in, train
 
 pytestmark = pytest.mark.torch
 

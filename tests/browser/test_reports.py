@@ -8,10 +8,10 @@ import pytest
 from click.testing import CliRunner
 
 from taskgraph.cli.main import main
-from taskgraph.report.document import render
-from tests.records import simulated_record
-from tests.reports import NAMES, record_with_names
-from tests.supervised import RING, supervised
+from taskgraph.cli.report.document import render
+from tests.helpers.records import simulated_record
+from tests.helpers.reports import NAMES, record_with_names
+from tests.helpers.supervised import RING, supervised
 
 UNEVEN = RING.with_name("uneven.py")
 

@@ -6,7 +6,7 @@ import pytest
 
 import taskgraph as tg
 from taskgraph.cli.main import main
-from tests.pages import PAGES, ROOT
+from tests.helpers.pages import PAGES, ROOT
 
 SITE = ROOT / "build" / "docs"
 

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from supervised import LIMIT_S, RING, results, supervised
 
 from taskgraph.cli.main import main
-from taskgraph.system.network import Device, fast_devices, lost_to_ulfm
+from taskgraph.core.system.network import Device, fast_devices, lost_to_ulfm
 from taskgraph.testing import spmd
 
 

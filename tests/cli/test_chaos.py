@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from taskgraph.snapshots.samples import ProvenContent
+from taskgraph.core.snapshots.samples import ProvenContent
 from taskgraph.testing.chaos import draws
 from taskgraph.testing.mpirun import command
 from taskgraph.testing.proofs import Comparison, judge, read

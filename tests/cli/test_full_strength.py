@@ -11,7 +11,7 @@ import psutil
 import pytest
 from supervised import LIMIT_S, RING, results, supervised
 
-from taskgraph.protocol.ending import STOPPED_EARLY
+from taskgraph.core.protocol.ending import STOPPED_EARLY
 from taskgraph.testing import spmd
 
 PROGRAM = RING.with_name("strength.py")

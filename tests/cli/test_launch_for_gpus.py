@@ -12,13 +12,13 @@ import pytest
 from click.testing import CliRunner
 
 from taskgraph.cli.main import main
+from taskgraph.core.system import slurm
+from taskgraph.core.system.launcher import warn_of_lone_tasks
+from taskgraph.core.system.mpi_version import Mpi, identify
+from taskgraph.core.system.thread_variables import count_of_environment
 from taskgraph.launch.mpirun import srun_line
 from taskgraph.launch.supervisor.launch import Launch
 from taskgraph.launch.torchrun import as_under_torchrun
-from taskgraph.system import slurm
-from taskgraph.system.launcher import warn_of_lone_tasks
-from taskgraph.system.mpi_version import Mpi, identify
-from taskgraph.system.thread_variables import count_of_environment
 
 IN_CONTAINER = {"PATH": os.path.dirname(sys.executable), "SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "gpu07"}
 

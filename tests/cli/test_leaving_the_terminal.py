@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from tests.scripts import LIMIT_S, run, start, write
+from tests.helpers.scripts import LIMIT_S, run, start, write
 
 WAITS = """
     total = 0

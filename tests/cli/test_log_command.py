@@ -7,7 +7,7 @@ from click.testing import CliRunner
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from taskgraph.cli.main import main
-from tests.snapshots.test_log import run
+from tests.core.snapshots.test_log import run
 
 
 def log(*words):

@@ -11,8 +11,8 @@ import textwrap
 import pytest
 from test_check import GRAPH
 
-from tests.scripts import LIMIT_S, files_in, run, start, write
-from tests.steps_loop.test_repeated_step import SELDOM
+from tests.helpers.scripts import LIMIT_S, files_in, run, start, write
+from tests.loops.steps.test_repeated_step import SELDOM
 
 WALK = """
     import ctypes

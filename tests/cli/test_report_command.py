@@ -11,8 +11,8 @@ import pytest
 from click.testing import CliRunner
 
 from taskgraph.cli.main import main
-from taskgraph.record.format import encode
-from tests.records import simulated_record
+from taskgraph.core.record.format import encode
+from tests.helpers.records import simulated_record
 
 
 @pytest.fixture(autouse=True)

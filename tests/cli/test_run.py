@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from supervised import LIMIT_S, RING, kill_launcher, launcher, results, supervised
 
-from taskgraph.protocol.ending import STOPPED_EARLY
+from taskgraph.core.protocol.ending import STOPPED_EARLY
 from taskgraph.testing import spmd
 
 TASKS, EPOCHS = 5, 60

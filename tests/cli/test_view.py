@@ -12,10 +12,10 @@ from rich.console import Console
 from taskgraph.cli.jobs import Found
 from taskgraph.cli.main import main
 from taskgraph.cli.view import overview
-from taskgraph.record.format import encode
-from taskgraph.record.model import TaskTime
-from taskgraph.watch.record_place import RecordPlace
-from tests.records import simulated_record
+from taskgraph.core.record.format import encode
+from taskgraph.core.record.model import TaskTime
+from taskgraph.core.watch.record_place import RecordPlace
+from tests.helpers.records import simulated_record
 
 
 @pytest.fixture(autouse=True)

@@ -16,9 +16,9 @@ import pytest
 from click.testing import CliRunner
 
 from taskgraph.cli.main import main
-from taskgraph.record.format import decode
-from taskgraph.record.stragglers import find_stragglers
-from tests.supervised import LIMIT_S, kill_launcher, supervised
+from taskgraph.core.record.format import decode
+from taskgraph.core.record.stragglers import find_stragglers
+from tests.helpers.supervised import LIMIT_S, kill_launcher, supervised
 
 PROGRAM = Path(__file__).parents[1] / "programs" / "uneven.py"
 KINDS = ["steps", "run", "graph"]

@@ -9,7 +9,7 @@ import pytest
 from batch import RING, assert_nothing_left
 
 from tests.devices.build import environment
-from tests.scripts import run
+from tests.helpers.scripts import run
 
 PROGRAM = RING.with_name("on_devices.py")
 

@@ -11,8 +11,8 @@ import pytest
 from batch import Batch, assert_nothing_left, kill_all, ring, undisturbed
 from lab import Lab
 
-from taskgraph.checkpoints.store import CheckpointStore
-from taskgraph.protocol.checkpoints import Manifest, Name
+from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.protocol.checkpoints import Manifest, Name
 
 KILLS = int(os.environ.get("CLUSTER_KILLS", "20"))
 SEED = int(os.environ.get("CLUSTER_SEED", "1"))

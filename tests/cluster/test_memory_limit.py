@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.scripts import run, write
+from tests.helpers.scripts import run, write
 
 ENOUGH, TOO_LITTLE = 3200, 1700
 """In MiB. Two tasks have 300 each, and two or three snapshots of that. The processes need about 400."""

@@ -7,7 +7,7 @@ import pytest
 from batch import assert_nothing_left, kill, ranks
 from test_own_script import EPOCHS, GRAPH, MISSING, MS, assert_no_work_lost, restarts, resume, script
 
-from taskgraph.system.mpi_version import built_with
+from taskgraph.core.system.mpi_version import built_with
 
 __all__ = ["script"]
 

@@ -16,7 +16,7 @@ from batch import RING, assert_nothing_left, kill, pids, ranks
 from lab import HEAD
 
 import taskgraph as tg
-from taskgraph.system.mpi_version import built_with
+from taskgraph.core.system.mpi_version import built_with
 from tests.programs.batch import plain
 
 PROGRAMS = RING.with_name("batch")

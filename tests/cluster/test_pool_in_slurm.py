@@ -9,7 +9,7 @@ from pathlib import Path
 from batch import Batch, assert_nothing_left
 from lab import HEAD, ROOT, Lab
 
-from tests.pooled import alone, reuse_in
+from tests.helpers.pooled import alone, reuse_in
 
 DRAWS = ROOT / "tests" / "programs" / "pool_draws.py"
 MAPS, CALLS = 36, 6

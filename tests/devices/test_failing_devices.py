@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 import torch
 
+from taskgraph.core.system.causes import Cause, fault_of
 from taskgraph.state.adapter import load_adapters
-from taskgraph.system.causes import Cause, fault_of
-from tests.scripts import run, write
+from tests.helpers.scripts import run, write
 
 PROGRAM = Path(__file__).parents[1] / "programs" / "on_devices.py"
 ADVICE = "\nCompile with `TORCH_USE_CUDA_DSA` to enable device-side assertions.\n"

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import taskgraph as tg
-from tests.scripts import start
+from tests.helpers.scripts import start
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "steps" / "finetune.py"
 

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 import taskgraph as tg
-from taskgraph.system.launcher import local_rank_in
+from taskgraph.core.system.launcher import local_rank_in
 from tests.devices.build import HERE, IS_REAL
-from tests.scripts import run
+from tests.helpers.scripts import run
 
 PROGRAM = Path(__file__).parents[1] / "programs" / "graph_on_devices.py"
 IN_PLACE = ["--oversubscribe", "--no-replace"]

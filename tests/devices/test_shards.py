@@ -12,9 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import taskgraph as tg
-from taskgraph.checkpoints.values import numbers_in, ranges_of
+from taskgraph.core.checkpoints.values import numbers_in, ranges_of
 from tests.devices.build import IS_REAL
-from tests.scripts import survives
+from tests.helpers.scripts import survives
 
 SHARDS = """
     import json, torch, torch.distributed as dist

@@ -9,7 +9,7 @@ import pytest
 
 import taskgraph as tg
 from tests.devices.build import HERE, IS_REAL
-from tests.scripts import run, survives, write
+from tests.helpers.scripts import run, survives, write
 
 TRAINS = """
     import hashlib, torch, gpu

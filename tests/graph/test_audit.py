@@ -18,7 +18,7 @@ from sklearn.linear_model import SGDRegressor
 from sklearn.neighbors import KNeighborsRegressor
 
 import taskgraph as tg
-from taskgraph.graph.audit import TIME_SHARE, next_look
+from taskgraph.graph.audit.audit import TIME_SHARE, next_look
 
 SHARED = np.random.default_rng(0)
 
@@ -287,7 +287,7 @@ def test_one_save_function_covers_only_what_it_saves(findings):
 
 
 def test_a_value_that_only_later_epochs_carry_is_found(findings, monkeypatch):
-    monkeypatch.setattr("taskgraph.graph.audit.TIME_SHARE", float("inf"))
+    monkeypatch.setattr("taskgraph.graph.audit.audit.TIME_SHARE", float("inf"))
 
     def step(task):
         if task.epoch > 20 and task.epoch % 2:

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 import taskgraph as tg
-from taskgraph.record.format import decode
+from taskgraph.core.record.format import decode
 
 PROGRAM = Path(__file__).parents[1] / "programs" / "lopsided.py"
 EPOCHS, MS = 60, 25

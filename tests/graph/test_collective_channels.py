@@ -10,8 +10,8 @@ import pytest
 import scipy.sparse
 
 import taskgraph as tg
-from taskgraph.protocol.reduction_tree import middle_of
-from tests.jobs import job_of, on_any_ranks, put, run
+from taskgraph.core.protocol.reduction_tree import middle_of
+from tests.helpers.jobs import job_of, on_any_ranks, put, run
 
 TASKS, EPOCHS = 7, 3
 Pair = namedtuple("Pair", "first second")

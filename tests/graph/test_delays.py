@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import taskgraph as tg
-from tests.jobs import get_into, put, run
+from tests.helpers.jobs import get_into, put, run
 
 RANDOM = Path(__file__).parents[1] / "programs" / "random_graph.py"
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 import taskgraph as tg
 from tests.graph.test_long_values import collected, exactly, sent  # noqa: F401 - a fixture
-from tests.jobs import get_into, on_any_ranks, put, run
+from tests.helpers.jobs import get_into, on_any_ranks, put, run
 
 TASKS = 12
 places = st.lists(st.integers(0, 2), min_size=TASKS, max_size=TASKS)

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import taskgraph as tg
-from taskgraph.outputs import emptied_files
+from taskgraph.state import emptied_files
 
 EPOCHS = 6
 

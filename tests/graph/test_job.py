@@ -9,8 +9,8 @@ import pytest
 from jobs import Composed, get_into, job_of, on_any_ranks, put
 
 import taskgraph as tg
-from taskgraph.engine.site import Site
-from taskgraph.rank.start.prepare import lay_out
+from taskgraph.core.engine.site import Site
+from taskgraph.core.rank.start.prepare import lay_out
 
 
 def nothing(ins, outs):
@@ -233,7 +233,7 @@ def test_a_class_that_is_no_task_builder_is_refused_with_what_to_write(cls, advi
 
 
 def test_more_tasks_than_the_memory_holds_are_refused(monkeypatch):
-    monkeypatch.setattr("taskgraph.rank.base_job.available_memory", lambda: 1 << 40)
+    monkeypatch.setattr("taskgraph.core.base_job.available_memory", lambda: 1 << 40)
     job = tg.Job("many", num_tasks=2**31 - 1)
     job.set_task_builder(Builder())
     with pytest.raises(tg.UsageError, match="num_tasks=2147483647 needs at least"):

@@ -7,7 +7,7 @@ import pytest
 import scipy.sparse
 
 from taskgraph.graph.values import GraphCodec
-from tests.jobs import get_into, put, run
+from tests.helpers.jobs import get_into, put, run
 
 
 def sent(value, ranks):

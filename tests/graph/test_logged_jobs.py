@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from taskgraph.cli.main import main
-from taskgraph.record.format import decode
+from taskgraph.core.record.format import decode
 from tests.cli.test_chaos import chaos
 
 PROGRAM = Path(__file__).parents[1] / "programs" / "logged.py"

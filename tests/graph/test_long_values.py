@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 
 import taskgraph as tg
 from taskgraph.testing.loopback import LoopbackPort
-from tests.jobs import job_of, put
-from tests.selection import scaled
+from tests.helpers.jobs import job_of, put
+from tests.helpers.selection import scaled
 
 LONG = 40_000
 """So many doubles are a long value."""

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import taskgraph as tg
-from taskgraph.protocol.balance import CommitWaits, Report, joined
+from taskgraph.core.protocol.balance import CommitWaits, Report, joined
 
 PROGRAMS = Path(__file__).parents[1] / "programs"
 RANDOM, AHEAD = PROGRAMS / "random_graph.py", PROGRAMS / "ahead.py"

@@ -44,7 +44,7 @@ def test_a_changed_attribute_is_watched_until_its_first_use():
 
 def test_scans_find_a_late_change_between_the_watched_epochs(monkeypatch):
     for name, value in {"TIME_SHARE": 1e-12, "SCAN_SHARE": 1e3, "SCAN_EVERY_S": 1e-9}.items():
-        monkeypatch.setattr(f"taskgraph.graph.audit.{name}", value)
+        monkeypatch.setattr(f"taskgraph.graph.audit.audit.{name}", value)
 
     def step(task, epoch):
         task.x += (epoch, task.ctx.task_id) == (30, 19)
@@ -185,7 +185,7 @@ def test_the_last_line_after_a_recovery_names_what_is_possibly_not_protected(mpi
 
 @pytest.mark.soak
 def test_a_survivor_is_scanned_at_a_recovery(mpirun, shards):
-    without_scans = "import taskgraph.graph.audit as audit; audit.SCAN_SHARE = audit.TIME_SHARE = 1e-12"
+    without_scans = "import taskgraph.graph.audit.audit as audit; audit.SCAN_SHARE = audit.TIME_SHARE = 1e-12"
     program = without_scans + HEIRS.replace("== (6, 0)", "== (2, 30)")
     done = mpirun.run(program, ranks=2, ulfm=True, args=[shards], env={"TASKGRAPH_FAULTS": "kill rank=1 epoch=40"})
     assert "NOT PROTECTED: self.best of task 2 is carried" in done.stderr, done

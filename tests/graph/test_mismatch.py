@@ -10,7 +10,7 @@ import pytest
 from jobs import get_into, job_of, on_any_ranks, put, run
 
 import taskgraph as tg
-from taskgraph.engine.worker import composing
+from taskgraph.core.engine.worker import composing
 
 
 def nothing(ins, outs):

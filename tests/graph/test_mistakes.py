@@ -135,7 +135,7 @@ def test_an_interrupt_of_one_rank_while_the_job_starts_ends_it(mpirun, ulfm):
     program = """
         import os, signal, sys
         import taskgraph as tg
-        from taskgraph.rank.start import prepare
+        from taskgraph.core.rank.start import prepare
         if os.environ["OMPI_COMM_WORLD_RANK"] == "1":
             prepare.HostDir.open = lambda path: os.kill(os.getpid(), signal.SIGINT)
         job = tg.Job("interrupted", 2, epochs=3)
@@ -153,7 +153,7 @@ def test_a_fault_of_ours_on_one_rank_while_the_job_starts_ends_it(mpirun):
     program = """
         import os, sys
         import taskgraph as tg
-        from taskgraph.rank.start import prepare
+        from taskgraph.core.rank.start import prepare
         if os.environ["OMPI_COMM_WORLD_RANK"] == "1":
             def fails(path):
                 raise OSError("no room for a fault")

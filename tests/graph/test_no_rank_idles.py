@@ -7,7 +7,7 @@ import pytest
 
 import taskgraph as tg
 from taskgraph.testing.loopback import LoopbackPort
-from tests.jobs import run
+from tests.helpers.jobs import run
 
 
 def test_a_pipeline_fills_at_once_and_each_task_keeps_its_order():

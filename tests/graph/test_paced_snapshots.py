@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import taskgraph as tg
-from tests.jobs import job_of
+from tests.helpers.jobs import job_of
 
 PROGRAM = Path(__file__).parents[1] / "programs" / "paced.py"
 TWO_HOSTS = {"TASKGRAPH_BACKUPS": "1", "TASKGRAPH_RANKS_PER_HOST": "1"}

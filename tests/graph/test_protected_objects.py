@@ -13,8 +13,8 @@ import scipy.sparse
 from jobs import job_of
 
 import taskgraph as tg
+from taskgraph.core.snapshots.packs import as_piece
 from taskgraph.graph.objects import ProtectedObjects
-from taskgraph.snapshots.packs import as_piece
 
 
 def squares():

@@ -12,7 +12,7 @@ import pytest
 import scipy.sparse
 
 import taskgraph as tg
-from tests.jobs import get_into, on_any_ranks, put, run
+from tests.helpers.jobs import get_into, on_any_ranks, put, run
 
 
 def reduced(values, op="sum", ranks=1):

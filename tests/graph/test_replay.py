@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 
 import taskgraph as tg
 import taskgraph.testing
+from taskgraph.core.protocol.numerics import Library, Numerics
+from taskgraph.core.tasks.canonical import digest
 from taskgraph.graph.replay.file import TaskReplay
 from taskgraph.graph.replay.player import Player
-from taskgraph.protocol.numerics import Library, Numerics
-from taskgraph.tasks.canonical import digest
 
 TASKS, EPOCHS = 4, 8
 KINDS = ("channel", "allreduce", "reduce", "broadcast", "allgather", "gather", "scatter", "reduce_scatter", "exchange")

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from sklearn.cluster import KMeans
 
 import taskgraph as tg
-from tests.jobs import get_into, on_any_ranks, put
+from tests.helpers.jobs import get_into, on_any_ranks, put
 
 PROGRAM = Path(__file__).parents[1] / "programs" / "replicated.py"
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import taskgraph as tg
-from tests.jobs import job_of
+from tests.helpers.jobs import job_of
 
 
 class Returning(tg.Task):

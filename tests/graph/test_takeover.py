@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from taskgraph.core.snapshots.takeover import build_patiently
 from taskgraph.errors import EpochAborted
 from taskgraph.graph.driver import DriverVariables
-from taskgraph.snapshots.takeover import build_patiently
-from tests.scripts import LIMIT_S, run, start
+from tests.helpers.scripts import LIMIT_S, run, start
 
 PROGRAM = Path(__file__).parents[1] / "programs" / "takeover.py"
 ON_HOSTS = {"ranks": 3, "ranks_per_host": 1, "backups": 1, "flags": ["--oversubscribe", "--no-replace"]}

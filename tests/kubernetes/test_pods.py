@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from taskgraph.protocol.keeper_phases import HOLD_S
+from taskgraph.core.protocol.keeper_phases import HOLD_S
 
 pytestmark = pytest.mark.timeout(1200)
 BOTH_LOOPS = pytest.mark.parametrize("program", ["loop.py", "steps.py"])
@@ -17,7 +17,7 @@ STRANGER = """
 import json, os, pathlib, ssl, sys
 from taskgraph.launch.kubernetes.identity import PORT, SECRET
 from taskgraph.launch.kubernetes.link import CREDENTIALS, Link
-from taskgraph.etcd.tls import sign_for_peers
+from taskgraph.core.etcd.tls import sign_for_peers
 
 other = pathlib.Path("/tmp")
 for name, pem in zip(CREDENTIALS, [(SECRET / "ca.crt").read_bytes(), *sign_for_peers()[1:]]):

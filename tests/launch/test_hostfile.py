@@ -8,10 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from taskgraph.cli.main import main
+from taskgraph.core.system.memory import available_memory
 from taskgraph.errors import UsageError
 from taskgraph.launch.hostfile import HostOptions, parse_hostfile
 from taskgraph.launch.hosts import keeping_last
-from taskgraph.system.memory import available_memory
 
 HERE = socket.gethostname()
 

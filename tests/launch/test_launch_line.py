@@ -14,12 +14,12 @@ from taskgraph import __version__
 from taskgraph.cli.driver import split
 from taskgraph.cli.main import main
 from taskgraph.cli.run import _Launch, program
+from taskgraph.core.system import slurm
+from taskgraph.core.system.cores import count_cores
+from taskgraph.core.system.mpi_version import Mpi, built_with
+from taskgraph.core.system.slurm import expand_counts
 from taskgraph.errors import UsageError
 from taskgraph.launch.mpirun import Launcher, Where, find_launcher, launch_line
-from taskgraph.system import slurm
-from taskgraph.system.cores import count_cores
-from taskgraph.system.mpi_version import Mpi, built_with
-from taskgraph.system.slurm import expand_counts
 
 OPEN_MPI_5 = Launcher("/mpi/mpirun", Mpi("Open MPI", "5.0.11"))
 OPEN_MPI_4 = Launcher("/mpi/mpirun", Mpi("Open MPI", "4.1.4"))

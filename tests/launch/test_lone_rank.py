@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from taskgraph.launch.lone_rank import is_misled
-from tests.scripts import run
+from tests.helpers.scripts import run
 
 IMPORT = "import taskgraph as tg\n"
 MISLED = "import os\nassert 'OMPI_COMM_WORLD_SIZE' not in os.environ\n"

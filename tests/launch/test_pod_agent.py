@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 import taskgraph.launch.pod
+from taskgraph.core.etcd.tls import sign_for_peers
 from taskgraph.errors import UsageError
-from taskgraph.etcd.tls import sign_for_peers
 from taskgraph.launch.kubernetes.daemon import daemon_arguments
 from taskgraph.launch.kubernetes.identity import FIELDS, Identity
 from taskgraph.launch.kubernetes.link import CREDENTIALS, Link

@@ -1,9 +1,9 @@
-"""Recipes like those of `tests.recipes`, with transformers, peft and timm."""
+"""Recipes like those of `tests.helpers.recipes`, with transformers, peft and timm."""
 
 import torch
 from torch.optim import AdamW
 
-from tests.recipes import Recipe, arguments, batches, descend, main, simple
+from tests.helpers.recipes import Recipe, arguments, batches, descend, main, simple
 
 
 def gpt(dropout):

@@ -4,7 +4,7 @@ from importlib.util import find_spec
 
 import pytest
 
-from tests.pooled import WORKLOADS, alone, reuse_in
+from tests.helpers.pooled import WORKLOADS, alone, reuse_in
 
 CLIENTS = WORKLOADS.with_name("pool_clients.py")
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.pooled import assert_resumes_on_more_ranks, assert_survives_kills
+from tests.helpers.pooled import assert_resumes_on_more_ranks, assert_survives_kills
 
 pytest.importorskip("emcee")
 

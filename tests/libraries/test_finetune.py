@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from taskgraph.protocol.ending import STOPPED_EARLY
+from taskgraph.core.protocol.ending import STOPPED_EARLY
 
 transformers = pytest.importorskip("transformers")
 pytestmark = pytest.mark.timeout(1200)

@@ -4,8 +4,8 @@ import pytest
 
 pytest.importorskip("torch")
 
+from tests.helpers.recipe_checks import check_against_loop, check_kill, check_resume, double_precision  # noqa: F401
 from tests.libraries import library_recipes
-from tests.recipe_checks import check_against_loop, check_kill, check_resume, double_precision  # noqa: F401
 
 
 @pytest.mark.timeout(600)

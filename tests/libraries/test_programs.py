@@ -13,8 +13,8 @@ from typing import NamedTuple
 import pytest
 
 from taskgraph.testing import mpirun
+from tests.helpers.scripts import run, stopped_and_resumed, write
 from tests.libraries.contents import contents_of
-from tests.scripts import run, stopped_and_resumed, write
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "steps"
 PROGRAMS = Path(__file__).parent / "programs"

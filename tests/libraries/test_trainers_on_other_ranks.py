@@ -8,18 +8,18 @@ from pathlib import Path
 
 import pytest
 
-from taskgraph.resume.position import batching_of
 from taskgraph.state.adapter import load_adapters
+from taskgraph.state.position import batching_of
+from tests.helpers.scripts import run, write
+from tests.helpers.training import CHANGES, goes_on, numbers_in, samples_in, train
 from tests.libraries.test_programs import need
-from tests.scripts import run, write
-from tests.training import CHANGES, goes_on, numbers_in, samples_in, train
 
 # Goes before a program: each step has a boundary, and the first run gets the signal of a time limit in step 7.
 STOPPING = """\
 import os, signal, time
 from taskgraph import trace
-from taskgraph.protocol import pacing
-from taskgraph.protocol import loop_stride
+from taskgraph.core.protocol import pacing
+from taskgraph.loops.steps import loop_stride
 
 def stop(point, what):
     if point == "step" and what[0] >= 7 and "JOB_STOPS" in os.environ:

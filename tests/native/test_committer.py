@@ -18,18 +18,18 @@ from taskgraph import trace
 from taskgraph._native.channel import Pump
 from taskgraph._native.committer import COMMITTED, LEFT, NOT_DONE, Committer
 from taskgraph._native.fast_commit import FastCommit
+from taskgraph.core.protocol.commit import Commit, Contribution
+from taskgraph.core.protocol.inventory import CommitPoint
+from taskgraph.core.protocol.messages import Copy, Topic
+from taskgraph.core.protocol.snapshot_plan import SLOTS
+from taskgraph.core.protocol.tree import tree_place
+from taskgraph.core.snapshots.commit_record import CommitRecords
+from taskgraph.core.snapshots.copies import decode_copy, encode_copy
+from taskgraph.core.snapshots.notes import END_BITS, committed_called_of, exit_status_of
+from taskgraph.core.snapshots.slot_file import Form
+from taskgraph.core.snapshots.slots import Refusal, SlotDir
+from taskgraph.core.snapshots.snapshot_writer import SnapshotWriter
 from taskgraph.errors import EpochAborted
-from taskgraph.protocol.commit import Commit, Contribution
-from taskgraph.protocol.inventory import CommitPoint
-from taskgraph.protocol.messages import Copy, Topic
-from taskgraph.protocol.snapshot_plan import SLOTS
-from taskgraph.protocol.tree import tree_place
-from taskgraph.snapshots.commit_record import CommitRecords
-from taskgraph.snapshots.copies import decode_copy, encode_copy
-from taskgraph.snapshots.notes import END_BITS, committed_called_of, exit_status_of
-from taskgraph.snapshots.slot_file import Form
-from taskgraph.snapshots.slots import Refusal, SlotDir
-from taskgraph.snapshots.snapshot_writer import SnapshotWriter
 
 GENERATION = 3
 
@@ -487,7 +487,7 @@ def test_each_step_passes_the_point_that_is_named_for_it(path, monkeypatch):
 
 JOB = """
 import sys, numpy as np, taskgraph as tg
-from taskgraph.protocol.fast_member import FastMember
+from taskgraph.core.protocol.fast_member import FastMember
 
 asked = []
 finished = FastMember.finished

@@ -11,16 +11,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from taskgraph._native.fast_commit import FastCommit
+from taskgraph.core.protocol import messages as do
+from taskgraph.core.protocol import tree
+from taskgraph.core.protocol.decision import initial_decision
+from taskgraph.core.protocol.fast_member import FastMember
+from taskgraph.core.protocol.inventory import NO_END
+from taskgraph.core.protocol.member import Member, RankPhase
+from taskgraph.core.protocol.messages import Copy, Topic
+from taskgraph.core.protocol.placement import assign
+from taskgraph.core.protocol.snapshot_plan import Vote
 from taskgraph.errors import GraphError
-from taskgraph.protocol import messages as do
-from taskgraph.protocol import tree
-from taskgraph.protocol.decision import initial_decision
-from taskgraph.protocol.fast_member import FastMember
-from taskgraph.protocol.inventory import NO_END
-from taskgraph.protocol.member import Member, RankPhase
-from taskgraph.protocol.messages import Copy, Topic
-from taskgraph.protocol.placement import assign
-from taskgraph.protocol.snapshot_plan import Vote
 
 
 class Twins:

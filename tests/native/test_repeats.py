@@ -13,11 +13,11 @@ from jobs import run
 import taskgraph as tg
 from taskgraph._native.channel import EpochRunner
 from taskgraph._native.repeats import QuickContext
-from taskgraph.engine.worker.composing import ChannelEnds
+from taskgraph.core.engine.worker.composing import ChannelEnds
+from taskgraph.core.tasks.codec import Codec
+from taskgraph.core.tasks.context import Context
 from taskgraph.graph.topology import Static
-from taskgraph.tasks.codec import Codec
-from taskgraph.tasks.context import Context
-from tests.selection import scaled
+from tests.helpers.selection import scaled
 
 TASKS, ME = 4, 1
 

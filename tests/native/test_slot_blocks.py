@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from taskgraph._native.blocks import Blocks
-from tests.selection import scaled
+from tests.helpers.selection import scaled
 
 BLOCK = 1024
 ROOMS = (3000, 0, 5000)

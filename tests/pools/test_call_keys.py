@@ -18,7 +18,7 @@ from taskgraph.pools.calls import CallOrigin, CallSeries, digest_of, unpack
 from taskgraph.pools.keys import digest_of_numbers
 from taskgraph.pools.messages import KEY_DIGEST
 from taskgraph.pools.sources import ImportWatch, compare
-from tests.pooled import alone
+from tests.helpers.pooled import alone
 
 SCRIPT = """
 import dataclasses, enum, functools, os, sys, numpy as np

@@ -14,7 +14,7 @@ from joblib import Parallel, delayed
 
 import taskgraph as tg
 from taskgraph.testing import mpirun as launching
-from tests.pooled import WORKLOADS, alone, assert_resumes_on_more_ranks, assert_survives_kills, reuse_in
+from tests.helpers.pooled import WORKLOADS, alone, assert_resumes_on_more_ranks, assert_survives_kills, reuse_in
 
 CONTRACT, DRAWS = WORKLOADS.with_name("pool_contract.py"), WORKLOADS.with_name("pool_draws.py")
 EXAMPLE = WORKLOADS.parents[2] / "examples" / "search.py"

@@ -6,13 +6,13 @@ import sys
 import traceback
 from functools import partial
 
-from taskgraph.engine.worker.control import Control
-from taskgraph.engine.worker.worker import Worker
+from taskgraph.core.engine.worker.control import Control
+from taskgraph.core.engine.worker.worker import Worker
+from taskgraph.core.protocol import decision
+from taskgraph.core.protocol.placement import assign
+from taskgraph.core.snapshots.snapshot_interface import NoSnapshots
+from taskgraph.core.system.mpi import open_communicator, open_transport
 from taskgraph.graph.job import Job
-from taskgraph.protocol import decision
-from taskgraph.protocol.placement import assign
-from taskgraph.snapshots.snapshot_interface import NoSnapshots
-from taskgraph.system.mpi import open_communicator, open_transport
 
 
 def start(job: Job) -> int:

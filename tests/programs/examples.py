@@ -4,8 +4,8 @@ import runpy
 import sys
 
 import taskgraph as tg
-from taskgraph.tasks.canonical import digest
-from taskgraph.tasks.objects import apart
+from taskgraph.core.tasks.canonical import digest
+from taskgraph.core.tasks.objects import apart
 
 run = tg.run
 

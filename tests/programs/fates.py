@@ -30,7 +30,7 @@ FATES = {(int(rank), int(epoch)): fate for rank, epoch, fate in (word.split(":")
 TASKS = 4
 
 logging.basicConfig(format="%(created).4f %(message)s")
-logging.getLogger("taskgraph.watch.timeline").setLevel(logging.INFO)
+logging.getLogger("taskgraph.core.watch.timeline").setLevel(logging.INFO)
 faulthandler.disable()
 
 
@@ -90,7 +90,7 @@ def meet(fate: str) -> None:
         os.kill(keeper(), signal.SIGKILL)
         os.kill(os.getpid(), signal.SIGKILL)
     elif kind == "sidecar":
-        from taskgraph.engine.sidecar.periodic import Schedule
+        from taskgraph.core.engine.sidecar.periodic import Schedule
 
         def broken(*_: object) -> float:
             raise RuntimeError("a fault of ours")

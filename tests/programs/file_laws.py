@@ -28,10 +28,10 @@ from random_files import IS_PRELOADED, NAMES, change, tree
 from taskgraph import trace
 from taskgraph.config import Config
 from taskgraph.errors import UsageError
-from taskgraph.outputs import leader, report, trimming
-from taskgraph.outputs.files import OutputFiles
-from taskgraph.outputs.records import HOME
-from taskgraph.outputs.start import ProgramStart
+from taskgraph.loops.outputs import leader, report, trimming
+from taskgraph.loops.outputs.files import OutputFiles
+from taskgraph.loops.outputs.records import HOME
+from taskgraph.loops.outputs.start import ProgramStart
 from taskgraph.state import audit
 
 STEPS, LIVES, LAG, LIMIT_S = 24, 9, 2, 60

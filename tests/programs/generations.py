@@ -10,11 +10,11 @@ import numpy as np
 from taskgraph import trace
 from taskgraph._native.channel import EpochRunner, InboundChannel, Processor
 from taskgraph._native.mpi_transport import MpiTransport
+from taskgraph.core.system.mpi import open_communicator
+from taskgraph.core.system.transport import Handlers
+from taskgraph.core.tasks.codec import Codec
 from taskgraph.errors import EpochAborted
 from taskgraph.ids import ChannelId
-from taskgraph.system.mpi import open_communicator
-from taskgraph.system.transport import Handlers
-from taskgraph.tasks.codec import Codec
 
 LARGE = 1 << 22
 LIMIT_S = 20.0

@@ -9,18 +9,18 @@ import os
 import sys
 from pathlib import Path
 
-from taskgraph.engine.host.etcd_file import wait_for_etcd
-from taskgraph.engine.host.keeper_spec import KeeperSpec
-from taskgraph.engine.host.roster import add_rank, leave
-from taskgraph.engine.keeper.guard import KeeperGuard
-from taskgraph.engine.sidecar.sidecar import Sidecar
-from taskgraph.etcd.client import EtcdCoordinator
+from taskgraph.core.engine.host.etcd_file import wait_for_etcd
+from taskgraph.core.engine.host.keeper_spec import KeeperSpec
+from taskgraph.core.engine.host.roster import add_rank, leave
+from taskgraph.core.engine.keeper.guard import KeeperGuard
+from taskgraph.core.engine.sidecar.sidecar import Sidecar
+from taskgraph.core.etcd.client import EtcdCoordinator
+from taskgraph.core.protocol.ending import Ending
+from taskgraph.core.system.host_directory import HostDir
+from taskgraph.core.system.mpi_files import mpi_files
+from taskgraph.core.system.processes import Process
+from taskgraph.core.system.rank_status import RankStatusTable
 from taskgraph.ids import SidecarId
-from taskgraph.protocol.ending import Ending
-from taskgraph.system.host_directory import HostDir
-from taskgraph.system.mpi_files import mpi_files
-from taskgraph.system.processes import Process
-from taskgraph.system.rank_status import RankStatusTable
 
 LIMIT_S = 20.0
 

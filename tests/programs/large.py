@@ -9,7 +9,8 @@ import sys
 import numpy as np
 
 import taskgraph as tg
-from taskgraph.protocol import loop_stride, pacing
+from taskgraph.core.protocol import pacing
+from taskgraph.loops.steps import loop_stride
 
 pacing.WORK_PER_COST = 2
 loop_stride.MEETING_S = 0.05

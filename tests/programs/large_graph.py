@@ -29,8 +29,8 @@ import numpy as np
 import xxhash
 
 import taskgraph as tg
-from taskgraph.checkpoints.store import CheckpointStore
-from taskgraph.system.memory import private_memory
+from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.system.memory import private_memory
 
 WAY, (TASKS, MIB, EPOCHS) = sys.argv[1], map(int, sys.argv[2:5])
 OPTIONS = os.environ

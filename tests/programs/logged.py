@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 
 import taskgraph as tg
-from taskgraph.snapshots import log
+from taskgraph.core.snapshots import log
 
 EPOCHS = 1000
 log.RANK_ROWS, log.TASK_ROWS = 100, 0  # so that rows are written between snapshots

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import taskgraph as tg
-from taskgraph.protocol import loop_stride
+from taskgraph.loops.steps import loop_stride
 
 MOST = 40
 WRAPPERS = {

@@ -5,7 +5,7 @@ import time
 from pathlib import Path
 
 import taskgraph as tg
-from taskgraph.protocol.pulse import OwnProgress
+from taskgraph.core.protocol.pulse import OwnProgress
 
 LAUNCHED = Path(sys.argv[1])
 IS_RELAUNCH = LAUNCHED.exists()

@@ -23,7 +23,7 @@ import joblib
 import numpy as np
 from numpy.random import rand
 
-from taskgraph.system.processes import Process
+from taskgraph.core.system.processes import Process
 
 HAS_RANKS = "OMPI_COMM_WORLD_RANK" in os.environ
 model, tables, seen = None, {}, []

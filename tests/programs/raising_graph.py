@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 
 import taskgraph as tg
-from taskgraph.protocol import rollback
+from taskgraph.core.protocol import rollback
 
 TASKS, EPOCHS = 6, 30
 ERRORS = {"memory": MemoryError("no room"), "exit": SystemExit(3), "usage": tg.UsageError("misused")}

@@ -17,10 +17,10 @@ from pathlib import Path
 
 from taskgraph import trace
 from taskgraph.config import Config
-from taskgraph.outputs import trimming
-from taskgraph.outputs.files import OutputFiles
-from taskgraph.outputs.records import HOME
-from taskgraph.outputs.start import ProgramStart
+from taskgraph.loops.outputs import trimming
+from taskgraph.loops.outputs.files import OutputFiles
+from taskgraph.loops.outputs.records import HOME
+from taskgraph.loops.outputs.start import ProgramStart
 from taskgraph.state import audit
 
 STEPS, KILLED = 30, 9

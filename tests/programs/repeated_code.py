@@ -21,8 +21,8 @@ from file_laws import KILLED, LIMIT_S, begin, boundary, fork, meet, status_of
 from random_files import IS_PRELOADED, tree
 
 from taskgraph import trace
-from taskgraph.outputs import report, trimming
-from taskgraph.outputs.records import HOME
+from taskgraph.loops.outputs import report, trimming
+from taskgraph.loops.outputs.records import HOME
 
 BETWEEN, STEPS, LIVES, WIDTH = 5, 12, 6, 32
 DIRECTORIES = "out", "out/deep", "frames"

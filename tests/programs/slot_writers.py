@@ -21,10 +21,10 @@ from pathlib import Path
 import numpy as np
 
 from taskgraph._native import slots as native
-from taskgraph.snapshots.slot_delta import WrittenSnapshot
-from taskgraph.snapshots.slot_file import Form
-from taskgraph.snapshots.slots import Refusal, SlotDir
-from taskgraph.snapshots.snapshot_writer import SnapshotWriter
+from taskgraph.core.snapshots.slot_delta import WrittenSnapshot
+from taskgraph.core.snapshots.slot_file import Form
+from taskgraph.core.snapshots.slots import Refusal, SlotDir
+from taskgraph.core.snapshots.snapshot_writer import SnapshotWriter
 
 PR_SET_PDEATHSIG = 1
 NUMBERS = 20_000  # of the state: 160 kB

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 
 import taskgraph as tg
-from taskgraph.snapshots import takeover
+from taskgraph.core.snapshots import takeover
 
 takeover.RETRY_S = float(os.environ.get("RETRY_S", 60))
 FILES = sorted(glob.glob("part-*"))

@@ -61,7 +61,8 @@ def main(way):
 
 
 if __name__ == "__main__":
-    from taskgraph.protocol import loop_stride, pacing
+    from taskgraph.core.protocol import pacing
+    from taskgraph.loops.steps import loop_stride
 
     loop_stride.GROWTH, pacing.WORK_PER_COST = 1, 0  # each step has a boundary, so the job stops within the epoch
     loop_stride.Stride.pays_for_inner = lambda *_: True

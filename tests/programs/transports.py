@@ -18,11 +18,11 @@ from programs.forged import forged, header, mutated
 from taskgraph._native.channel import EpochRunner, InboundChannel, Processor
 from taskgraph._native.message import eager_bytes
 from taskgraph._native.mpi_transport import MpiTransport
+from taskgraph.core.system.mpi import DOZE_S, SPIN_S
+from taskgraph.core.system.transport import Handlers
+from taskgraph.core.tasks.codec import Codec
 from taskgraph.errors import EpochAborted, TaskgraphError
 from taskgraph.ids import ChannelId
-from taskgraph.system.mpi import DOZE_S, SPIN_S
-from taskgraph.system.transport import Handlers
-from taskgraph.tasks.codec import Codec
 
 WORLD = MPI.COMM_WORLD
 RANK = WORLD.rank

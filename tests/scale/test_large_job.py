@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from taskgraph.etcd.server import find_etcd
-from taskgraph.protocol.ending import STOPPED_EARLY
+from taskgraph.core.etcd.server import find_etcd
+from taskgraph.core.protocol.ending import STOPPED_EARLY
 from tests.cluster.lab import ROOT, Lab, cluster
 from tests.scale import ring
 

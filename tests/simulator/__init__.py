@@ -1,1 +1,1 @@
-"""A deterministic simulation in which the code of `taskgraph.protocol` runs through seeded schedules of failures."""
+"""A deterministic simulation in which the code of `core.protocol` runs through seeded schedules of failures."""

@@ -1,6 +1,6 @@
 """Simulated checkpoints: written from snapshots that are kept for them, and stored where nothing is ever lost.
 
-As in `taskgraph.checkpoints.writer`, all ranks know the first checkpoint boundary of a generation. Later ones
+As in `taskgraph.core.checkpoints.writer`, all ranks know the first checkpoint boundary of a generation. Later ones
 are requested, and a rank that receives the request too late makes the checkpoint fail. A file is written some time
 after its boundary is safe, the manifest some time after the last file, and the key in etcd some time after that. The
 writer may die between any two of these steps.
@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from taskgraph.protocol import etcd_keys
-from taskgraph.protocol.checkpoints import Name, next_boundary
-from taskgraph.protocol.decision import Decision
+from taskgraph.core.protocol import etcd_keys
+from taskgraph.core.protocol.checkpoints import Name, next_boundary
+from taskgraph.core.protocol.decision import Decision
 from tests.simulator.parts import Rank
 
 if TYPE_CHECKING:

@@ -20,15 +20,15 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, NoReturn
 
-from taskgraph.protocol import etcd_keys
-from taskgraph.protocol.checkpoints import Name
-from taskgraph.protocol.decision import Decision
-from taskgraph.protocol.ending import Ending
-from taskgraph.protocol.etcd_keys import Write
-from taskgraph.protocol.inventory import CommitPoint
-from taskgraph.protocol.memory import Usage
-from taskgraph.protocol.strides import AUDITED_EPOCHS
-from taskgraph.protocol.tombstone import Evidence, Tombstone
+from taskgraph.core.protocol import etcd_keys
+from taskgraph.core.protocol.checkpoints import Name
+from taskgraph.core.protocol.decision import Decision
+from taskgraph.core.protocol.ending import Ending
+from taskgraph.core.protocol.etcd_keys import Write
+from taskgraph.core.protocol.inventory import CommitPoint
+from taskgraph.core.protocol.memory import Usage
+from taskgraph.core.protocol.strides import AUDITED_EPOCHS
+from taskgraph.core.protocol.tombstone import Evidence, Tombstone
 from tests.simulator.parts import Host, Rank, Slot
 from tests.simulator.schedules import SUSPENSIONS, Moment
 

@@ -7,11 +7,11 @@ from dataclasses import replace
 from enum import Enum
 from typing import TYPE_CHECKING, NamedTuple
 
-from taskgraph.protocol import etcd_keys
-from taskgraph.protocol.decision import Decision
-from taskgraph.protocol.ending import Ending
-from taskgraph.protocol.reasons import Retry
-from taskgraph.protocol.rollback import (
+from taskgraph.core.protocol import etcd_keys
+from taskgraph.core.protocol.decision import Decision
+from taskgraph.core.protocol.ending import Ending
+from taskgraph.core.protocol.reasons import Retry
+from taskgraph.core.protocol.rollback import (
     End,
     Failure,
     FailureDue,

@@ -2,7 +2,7 @@
 
 If a schedule kills etcd, it behaves like a single member before version 3.5.5. Such a member answers clients and
 notifies watchers before a write is in its log, so it may forget the write when it restarts. A sidecar trusts an answer
-only once a read that started afterwards has been answered (`taskgraph.etcd.channel`, `etcd_watch`). The
+only once a read that started afterwards has been answered (`taskgraph.core.etcd.channel`, `etcd_watch`). The
 simulation treats both as one event. Only tombstones and inventories are delivered earlier (`etcd_keys.is_put_back`).
 """
 
@@ -12,8 +12,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from taskgraph.protocol import etcd_keys, outage
-from taskgraph.protocol.etcd_keys import INVENTORIES, Write
+from taskgraph.core.protocol import etcd_keys, outage
+from taskgraph.core.protocol.etcd_keys import INVENTORIES, Write
 from tests.simulator.parts import Sidecar
 from tests.simulator.schedules import Kind, Moment
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from taskgraph.protocol import outage
-from taskgraph.protocol.ending import Ending
-from taskgraph.protocol.tombstone import Evidence
+from taskgraph.core.protocol import outage
+from taskgraph.core.protocol.ending import Ending
+from taskgraph.core.protocol.tombstone import Evidence
 from tests.simulator.etcd import FOR_EVER, LEASE
 from tests.simulator.parts import Host, Rank, Sidecar
 from tests.simulator.schedules import ON_HOSTS, Fault, Kind, Moment

@@ -10,15 +10,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from taskgraph.engine.worker.composing import Composing
+from taskgraph.core.engine.worker.composing import Composing
+from taskgraph.core.protocol import etcd_keys
+from taskgraph.core.protocol.decision import Decision
+from taskgraph.core.protocol.ending import Ending
+from taskgraph.core.protocol.graph import Ends, TaskGraph
+from taskgraph.core.protocol.messages import Topic
+from taskgraph.core.tasks.channel import channel_key
 from taskgraph.errors import GraphError
 from taskgraph.ids import ChannelId
-from taskgraph.protocol import etcd_keys
-from taskgraph.protocol.decision import Decision
-from taskgraph.protocol.ending import Ending
-from taskgraph.protocol.graph import Ends, TaskGraph
-from taskgraph.protocol.messages import Topic
-from taskgraph.tasks.channel import channel_key
 from tests.simulator.parts import Rank
 
 if TYPE_CHECKING:

@@ -10,19 +10,19 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from taskgraph.core.protocol import etcd_keys, messages
+from taskgraph.core.protocol.checkpoints import Name
+from taskgraph.core.protocol.collective_plan import plan
+from taskgraph.core.protocol.ending import Ending
+from taskgraph.core.protocol.failover import Over
+from taskgraph.core.protocol.history import in_current_history
+from taskgraph.core.protocol.inventory import NO_END, SnapshotId
+from taskgraph.core.protocol.member import RankPhase
+from taskgraph.core.protocol.messages import ALWAYS, Fate, Topic, fate
+from taskgraph.core.protocol.rollback import Failure, FailureDue, has_effects
+from taskgraph.core.protocol.shared_pieces import WaitingCopies
+from taskgraph.core.protocol.snapshot_plan import Vote
 from taskgraph.ids import CollectiveId
-from taskgraph.protocol import etcd_keys, messages
-from taskgraph.protocol.checkpoints import Name
-from taskgraph.protocol.collective_plan import plan
-from taskgraph.protocol.ending import Ending
-from taskgraph.protocol.failover import Over
-from taskgraph.protocol.history import in_current_history
-from taskgraph.protocol.inventory import NO_END, SnapshotId
-from taskgraph.protocol.member import RankPhase
-from taskgraph.protocol.messages import ALWAYS, Fate, Topic, fate
-from taskgraph.protocol.rollback import Failure, FailureDue, has_effects
-from taskgraph.protocol.shared_pieces import WaitingCopies
-from taskgraph.protocol.snapshot_plan import Vote
 from tests.simulator.graphs import Graphs
 from tests.simulator.parts import Rank, Slot
 from tests.simulator.replicas import ReplicaChecks

@@ -5,9 +5,9 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING
 
-from taskgraph.protocol.decision import Decision
-from taskgraph.protocol.member import RankPhase
-from taskgraph.protocol.reasons import Rebalance
+from taskgraph.core.protocol.decision import Decision
+from taskgraph.core.protocol.member import RankPhase
+from taskgraph.core.protocol.reasons import Rebalance
 from tests.simulator.parts import Rank
 
 if TYPE_CHECKING:

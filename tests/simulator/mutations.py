@@ -1,6 +1,6 @@
 """Mutations: each leaves out one rule of recovery, and the simulator has to detect that.
 
-A rule is a named function of `taskgraph.protocol`, or of compiled code. A mutation has the name of this function, and
+A rule is a named function of `core.protocol`, or of compiled code. A mutation has the name of this function, and
 replaces it wherever it is used.
 """
 
@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from taskgraph.protocol import (
+from taskgraph.core.protocol import (
     agreement,
     contacts,
     ending,
@@ -35,9 +35,9 @@ from taskgraph.protocol import (
     snapshot_plan,
     strides,
 )
-from taskgraph.protocol.inventory import NO_END, SnapshotId
-from taskgraph.protocol.messages import Fate
-from taskgraph.protocol.snapshot_plan import SnapshotPlan
+from taskgraph.core.protocol.inventory import NO_END, SnapshotId
+from taskgraph.core.protocol.messages import Fate
+from taskgraph.core.protocol.snapshot_plan import SnapshotPlan
 from tests.simulator import main_thread
 
 
@@ -307,7 +307,7 @@ def applied(mutation: Mutation) -> Iterator[None]:
     places = [
         (module, name, value)
         for module_name, module in list(sys.modules.items())
-        if module_name.startswith(("taskgraph.protocol", "taskgraph.engine.worker", "tests.simulator"))
+        if module_name.startswith(("taskgraph.core.protocol", "taskgraph.core.engine.worker", "tests.simulator"))
         and module_name != __name__
         for name, value in list(vars(module).items())
         if callable(value) and value in mutation.instead

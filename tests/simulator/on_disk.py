@@ -1,4 +1,4 @@
-"""Simulated snapshots on disk, as in `taskgraph.checkpoints.live_writer`.
+"""Simulated snapshots on disk, as in `taskgraph.core.checkpoints.live_writer`.
 
 A rank waits while a thread reads its live state, which takes some time. The store may fail or hang, and the rank stops
 waiting after a while, or when its generation is over. The thread goes on all the same. The root also waits for the
@@ -11,12 +11,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from taskgraph.protocol import etcd_keys, on_disk
-from taskgraph.protocol.checkpoints import Name
-from taskgraph.protocol.memory import Footprint
-from taskgraph.protocol.messages import WriteCheckpoint
-from taskgraph.protocol.rollback import has_effects
-from taskgraph.protocol.snapshot_plan import ON_DISK
+from taskgraph.core.protocol import etcd_keys, on_disk
+from taskgraph.core.protocol.checkpoints import Name
+from taskgraph.core.protocol.memory import Footprint
+from taskgraph.core.protocol.messages import WriteCheckpoint
+from taskgraph.core.protocol.rollback import has_effects
+from taskgraph.core.protocol.snapshot_plan import ON_DISK
 from tests.simulator.checkpoints import RUN
 from tests.simulator.parts import Rank
 from tests.simulator.schedules import Moment

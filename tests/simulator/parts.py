@@ -6,12 +6,12 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from taskgraph.engine.sidecar import job_end
+from taskgraph.core.engine.sidecar import job_end
+from taskgraph.core.protocol.failover import Failover, Over
+from taskgraph.core.protocol.inventory import NO_COMMIT, CommitPoint, SnapshotId
+from taskgraph.core.protocol.member import Member
+from taskgraph.core.protocol.shared_pieces import WaitingCopies
 from taskgraph.ids import SidecarId
-from taskgraph.protocol.failover import Failover, Over
-from taskgraph.protocol.inventory import NO_COMMIT, CommitPoint, SnapshotId
-from taskgraph.protocol.member import Member
-from taskgraph.protocol.shared_pieces import WaitingCopies
 
 
 @dataclass(slots=True, eq=False)

@@ -1,7 +1,7 @@
 """Simulated shared state: the packs of a host, and the copies that wait for their pieces.
 
 Each snapshot refers to a piece that all tasks have in common. Depending on the schedule, some tasks also have one of
-their own. Ranks write without the lock of `taskgraph.snapshots.packs`, since nothing may depend on it.
+their own. Ranks write without the lock of `taskgraph.core.snapshots.packs`, since nothing may depend on it.
 """
 
 from __future__ import annotations
@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING
 
-from taskgraph.protocol import messages
-from taskgraph.protocol.history import History, in_current_history
-from taskgraph.protocol.member import RankPhase
-from taskgraph.protocol.shared_pieces import PieceList, is_restorable
+from taskgraph.core.protocol import messages
+from taskgraph.core.protocol.history import History, in_current_history
+from taskgraph.core.protocol.member import RankPhase
+from taskgraph.core.protocol.shared_pieces import PieceList, is_restorable
 from tests.simulator.parts import Host, Pack, Rank
 from tests.simulator.schedules import Moment
 

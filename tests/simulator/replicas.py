@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from dataclasses import replace
 
+from taskgraph.core.protocol.reasons import Disagreement
 from taskgraph.ids import ReplicatedId
-from taskgraph.protocol.reasons import Disagreement
 
 
 def with_replicas(plan):

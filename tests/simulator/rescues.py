@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from taskgraph.protocol.history import in_current_history
-from taskgraph.protocol.inventory import NO_END, SnapshotRange
-from taskgraph.protocol.rescue import plan_rescue
-from taskgraph.protocol.resume_after_relaunch import InheritedSnapshots
+from taskgraph.core.protocol.history import in_current_history
+from taskgraph.core.protocol.inventory import NO_END, SnapshotRange
+from taskgraph.core.protocol.rescue import plan_rescue
+from taskgraph.core.protocol.resume_after_relaunch import InheritedSnapshots
 from tests.simulator.parts import Host, Slot
 
 if TYPE_CHECKING:

@@ -6,11 +6,11 @@ import random
 from dataclasses import dataclass, field, replace
 from enum import Enum
 
-from taskgraph.protocol.decision import initial_decision
-from taskgraph.protocol.failover import DECIDERS
-from taskgraph.protocol.memory import Footprint, Room, TaskSize, Usage
-from taskgraph.protocol.placement import assign
-from taskgraph.protocol.snapshot_plan import FEW_SLOTS, ON_DISK, SLOTS
+from taskgraph.core.protocol.decision import initial_decision
+from taskgraph.core.protocol.failover import DECIDERS
+from taskgraph.core.protocol.memory import Footprint, Room, TaskSize, Usage
+from taskgraph.core.protocol.placement import assign
+from taskgraph.core.protocol.snapshot_plan import FEW_SLOTS, ON_DISK, SLOTS
 from tests.simulator.errors import Raising, with_errors
 from tests.simulator.replicas import with_replicas
 

@@ -1,17 +1,17 @@
-"""The simulated sidecars: they receive events, ask `taskgraph.protocol`, and execute its actions, each step later."""
+"""The simulated sidecars: they receive events, ask `core.protocol`, and execute its actions, each step later."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
-from taskgraph.engine.sidecar import job_end
-from taskgraph.protocol import etcd_keys, failover
-from taskgraph.protocol.ending import Ending
-from taskgraph.protocol.etcd_keys import JobEvent, Write, decode_deleted_key
-from taskgraph.protocol.failover import HostState
-from taskgraph.protocol.inventory import SnapshotRange
-from taskgraph.protocol.tombstone import Evidence
+from taskgraph.core.engine.sidecar import job_end
+from taskgraph.core.protocol import etcd_keys, failover
+from taskgraph.core.protocol.ending import Ending
+from taskgraph.core.protocol.etcd_keys import JobEvent, Write, decode_deleted_key
+from taskgraph.core.protocol.failover import HostState
+from taskgraph.core.protocol.inventory import SnapshotRange
+from taskgraph.core.protocol.tombstone import Evidence
 from tests.simulator.parts import Sidecar
 from tests.simulator.schedules import Moment
 

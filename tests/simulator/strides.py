@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from taskgraph.engine.worker.lookahead import Lookahead
-from taskgraph.protocol.decision import Decision
-from taskgraph.protocol.inventory import NO_END
-from taskgraph.protocol.messages import Topic
-from taskgraph.protocol.reasons import Reason
+from taskgraph.core.engine.worker.lookahead import Lookahead
+from taskgraph.core.protocol.decision import Decision
+from taskgraph.core.protocol.inventory import NO_END
+from taskgraph.core.protocol.messages import Topic
+from taskgraph.core.protocol.reasons import Reason
 from tests.simulator.parts import Rank
 
 if TYPE_CHECKING:

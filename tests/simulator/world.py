@@ -9,14 +9,14 @@ from collections.abc import Callable
 from typing import Any
 
 from taskgraph._native.fast_commit import FastCommit
-from taskgraph.engine.sidecar import job_end
+from taskgraph.core.engine.sidecar import job_end
+from taskgraph.core.program_needs import OF_RUN, OF_STEPS
+from taskgraph.core.protocol import etcd_keys
+from taskgraph.core.protocol.decision import Decision, initial_decision
+from taskgraph.core.protocol.failover import Failover
+from taskgraph.core.protocol.fast_member import FastMember
+from taskgraph.core.protocol.placement import assign
 from taskgraph.ids import SidecarId
-from taskgraph.program_needs import OF_RUN, OF_STEPS
-from taskgraph.protocol import etcd_keys
-from taskgraph.protocol.decision import Decision, initial_decision
-from taskgraph.protocol.failover import Failover
-from taskgraph.protocol.fast_member import FastMember
-from taskgraph.protocol.placement import assign
 from tests.simulator import rescues
 from tests.simulator.checkpoints import Checkpoints
 from tests.simulator.checks import Checks, Violation

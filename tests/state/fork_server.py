@@ -113,8 +113,8 @@ class PlainComm:
 
 def signal_after(boundaries: int) -> None:
     """Let a job without MPI get SIGUSR1 at a certain step. One from outside would come at any step, or too late."""
-    from taskgraph.protocol import loop_stride
-    from taskgraph.rank.alone import Alone
+    from taskgraph.core.rank.alone import Alone
+    from taskgraph.loops.steps import loop_stride
 
     begins, passed = Alone.begins, []
 
@@ -133,8 +133,8 @@ DIED = 9
 
 def repeat_a_step(folder: Path) -> None:
     """Let a job without a launcher keep its notes in a folder, and die when it has a checkpoint with a note."""
-    from taskgraph.steps_loop import loop, repeated_step, session
-    from taskgraph.system.supervised import SupervisedAttempt
+    from taskgraph.core.system.supervised import SupervisedAttempt
+    from taskgraph.loops.steps import loop, repeated_step, session
 
     def with_notes(meetings, verification, attempt, warn):
         repeated = repeated_step.RepeatedStep(meetings, verification, SupervisedAttempt(1, "0", folder), warn)
@@ -197,9 +197,9 @@ def run_script(
 
 
 def serve(libraries: Sequence[str]) -> None:
-    for name in [*libraries, "numpy.random", "fsspec.implementations.local", "taskgraph.run_loop.api"]:
+    for name in [*libraries, "numpy.random", "fsspec.implementations.local", "taskgraph.loops.run.api"]:
         importlib.import_module(name)
-    importlib.import_module("taskgraph.rank.alone")
+    importlib.import_module("taskgraph.core.rank.alone")
     gc.freeze()  # or the first collection in each fork would copy most of its memory
     for line in sys.stdin:
         if pid := os.fork():

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from fork_server import ForkServer
 
-from taskgraph.protocol.ending import STOPPED_EARLY
+from taskgraph.core.protocol.ending import STOPPED_EARLY
 
 CORPUS = Path(__file__).with_name("corpus")
 PROGRAMS = sorted(path for path in CORPUS.glob("*/*.py") if path.parent.name != "site-packages")

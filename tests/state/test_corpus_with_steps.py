@@ -8,7 +8,7 @@ import pytest
 from fork_server import DIED
 from test_corpus import PROGRAMS, servers, started  # noqa: F401
 
-from taskgraph.protocol.ending import STOPPED_EARLY
+from taskgraph.core.protocol.ending import STOPPED_EARLY
 
 _UNNOTICED = 0, r"goes on at step \d+\ntaskgraph: not verified: no step was repeated and compared [^\n]*\n\Z"
 """A step changes a variable or an option of a library. The result is wrong, and the job only says that it is unsure."""

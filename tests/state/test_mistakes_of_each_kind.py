@@ -9,7 +9,7 @@ import pytest
 from fork_server import ForkServer
 from mistakes import LOOK_ALIKES, MISTAKES, PLAIN, PROGRAMS, STEPS, Gap, Question
 
-from taskgraph.protocol.ending import STOPPED_EARLY
+from taskgraph.core.protocol.ending import STOPPED_EARLY
 
 ROWS = MISTAKES | LOOK_ALIKES
 ALWAYS = ("global", "nested module", "lru_cache", "timer")

@@ -4,7 +4,7 @@ import sys
 from pathlib import Path
 
 import taskgraph
-from taskgraph.system.origin import is_of_program
+from taskgraph.core.system.origin import is_of_program
 
 
 def test_no_module_of_ours_does_under_any_name():

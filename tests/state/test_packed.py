@@ -8,8 +8,8 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskgraph.run_loop.process.private import PrivateValues
-from taskgraph.run_loop.variables import TaskVariables
+from taskgraph.loops.run.process.private import PrivateValues
+from taskgraph.loops.run.variables import TaskVariables
 from taskgraph.state.packed import LARGE, Places
 from taskgraph.state.pickling import pack, unpack
 

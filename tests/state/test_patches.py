@@ -28,7 +28,7 @@ def output_of(code, directory):
 @pytest.mark.torch  # its adapter imports it
 def test_the_page_has_each_row_of_the_table_and_no_other():
     importlib.import_module("h5py")  # its adapter replaces only a function that exists
-    for package in ("taskgraph.adapters.libraries", "taskgraph.run_loop.adapters"):
+    for package in ("taskgraph.adapters.libraries", "taskgraph.loops.run.adapters"):
         for path in Path(importlib.import_module(package).__file__).parent.rglob("*.py"):
             if re.search(r"patches\.|replace_function\(", path.read_text(encoding="utf-8")):
                 importlib.import_module(f"{package}.{path.parent.name if path.stem == '__init__' else path.stem}")

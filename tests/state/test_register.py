@@ -283,7 +283,7 @@ def test_a_package_offers_an_adapter_that_is_loaded_with_its_library(tmp_path):
                 last = count.add()
             return last
         tg.run(plain)
-        folders = "taskgraph.adapters.libraries.", "taskgraph.run_loop.adapters."
+        folders = "taskgraph.adapters.libraries.", "taskgraph.loops.run.adapters."
         loaded = {name.rpartition(".")[2] for name in sys.modules if name.startswith(folders)}
         print("teach" in sys.modules, sorted(loaded - {"rich", "_compressed", *sys.stdlib_module_names}))
         print(tg.run(counts, tasks=2, rehearse=True))

@@ -13,7 +13,7 @@ import pytest
 
 from taskgraph.launch.preload import LIBRARY
 from taskgraph.testing.as_found import files_as_found
-from tests.scripts import LIMIT_S, write
+from tests.helpers.scripts import LIMIT_S, write
 
 pytestmark = pytest.mark.skipif(not LIBRARY.exists(), reason="libjournal.so is not built")
 

@@ -8,10 +8,10 @@ import sys
 
 import pytest
 
+from taskgraph.loops.steps.id_tables import without_addresses
 from taskgraph.state.entries import Slot, entries_of
-from taskgraph.steps_loop.id_tables import without_addresses
 from taskgraph.testing.differences import in_file
-from tests.scripts import LIMIT_S, write
+from tests.helpers.scripts import LIMIT_S, write
 
 
 @pytest.mark.torch

@@ -9,8 +9,8 @@ import re
 import numpy as np
 import pytest
 
+from taskgraph.core.tasks.canonical import leaves
 from taskgraph.errors import UsageError
-from taskgraph.tasks.canonical import leaves
 from taskgraph.testing.differences import Differences, in_file, in_printed, in_values
 from taskgraph.testing.outputs import Outputs
 

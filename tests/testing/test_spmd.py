@@ -11,16 +11,16 @@ from pathlib import Path
 
 import pytest
 
+from taskgraph.core.system.mpi_files import lone_sessions
+from taskgraph.core.system.mpi_version import Mpi
 from taskgraph.errors import UsageError
 from taskgraph.launch.mpirun import Launcher
 from taskgraph.launch.supervisor.attempt import Attempt
-from taskgraph.system.mpi_files import lone_sessions
-from taskgraph.system.mpi_version import Mpi
 from taskgraph.testing import spmd
 from taskgraph.testing.leftovers import MARKER, abandoned, end_all, leftovers, processes
 from taskgraph.testing.mpirun import command, environment
 
-# A job of taskgraph's sets the variable itself (taskgraph.system.mpi): it spares a start of MPI a second.
+# A job of taskgraph's sets the variable itself (taskgraph.core.system.mpi): it spares a start of MPI a second.
 HELLO = """
     import os, sys
     os.environ["OMPI_MCA_btl"] = "^ofi"

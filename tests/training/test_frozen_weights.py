@@ -7,9 +7,9 @@ import pytest
 import torch
 from click.testing import CliRunner
 
-from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.cli.checkpoint import checkpoint
-from tests.recipe_checks import files_of_torch
+from taskgraph.core.checkpoints.store import CheckpointStore
+from tests.helpers.recipe_checks import files_of_torch
 
 PROGRAM = Path(__file__).parents[1] / "programs" / "frozen_trainer.py"
 

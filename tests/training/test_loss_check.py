@@ -11,7 +11,7 @@ from torch.nn.functional import cross_entropy, mse_loss
 
 import taskgraph as tg
 from taskgraph.training import loss_check
-from tests.recipes import RECIPES, built, digest, trainer_of
+from tests.helpers.recipes import RECIPES, built, digest, trainer_of
 
 DATA = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
 WARNING = "do not add up to the whole batch"

@@ -13,11 +13,11 @@ from torch.utils.checkpoint import checkpoint
 
 import taskgraph as tg
 from examples.training import contrastive
-from taskgraph.protocol.reduction_tree import middle_of
+from taskgraph.core.protocol.reduction_tree import middle_of
 from taskgraph.training import gradients
 from taskgraph.training.parameters import ELEMENTWISE
-from tests.pages import ROOT, blocks
-from tests.selection import scaled
+from tests.helpers.pages import ROOT, blocks
+from tests.helpers.selection import scaled
 
 LAYERS = {
     "linear": lambda width: nn.Linear(width, width),

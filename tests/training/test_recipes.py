@@ -1,11 +1,11 @@
 """Each recipe gives the weights of its plain loop, and keeps its bits through a stop and through a kill."""
 
 import pytest
-import torch  # noqa: F401  # it tells tests/selection.py what this file needs
+import torch  # noqa: F401  # it tells tests/helpers/selection.py what this file needs
 
-from tests import recipes
-from tests.recipe_checks import check_against_loop, check_kill, check_resume, double_precision  # noqa: F401
-from tests.recipes import RECIPES
+from tests.helpers import recipes
+from tests.helpers.recipe_checks import check_against_loop, check_kill, check_resume, double_precision  # noqa: F401
+from tests.helpers.recipes import RECIPES
 
 pytestmark = pytest.mark.filterwarnings("ignore:Sparse invariant checks")  # PyTorch's own optimizers cause it
 

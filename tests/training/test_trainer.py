@@ -15,7 +15,7 @@ from taskgraph.graph.replay.file import TaskReplay
 from taskgraph.graph.replay.player import Player
 from taskgraph.training.batches import BatchPlan
 from taskgraph.training.parameters import ELEMENTWISE
-from tests.recipe_checks import files_of_torch
+from tests.helpers.recipe_checks import files_of_torch
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "training" / "digits.py"
 IN_A_ROW = Path(__file__).parents[1] / "programs" / "trainers_in_a_row.py"

@@ -11,8 +11,8 @@ from torch import nn
 from torch.optim import lr_scheduler
 
 import taskgraph as tg
-from taskgraph.checkpoints import same_name
-from taskgraph.protocol.ending import STOPPED_EARLY
+from taskgraph.core.checkpoints import same_name
+from taskgraph.core.protocol.ending import STOPPED_EARLY
 from taskgraph.training import definition, gradients, handover, tensors
 from taskgraph.training.loop_variables import digest_of_loop_variables
 

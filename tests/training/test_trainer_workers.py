@@ -13,8 +13,8 @@ import torch
 from torch import nn
 
 import taskgraph as tg
-from taskgraph.system.child_process import is_unharmed_by
-from taskgraph.system.processes import Process
+from taskgraph.core.system.child_process import is_unharmed_by
+from taskgraph.core.system.processes import Process
 
 
 class Augmented:

@@ -1,5 +1,5 @@
 /* Record how to undo each change to a file, before the change is made. This is mechanism only: Python decides what is
- * undone (taskgraph/outputs/), and records.py there describes the lines of a log.
+ * undone (taskgraph/loops/outputs/), and records.py there describes the lines of a log.
  *
  * Rule 1: the program does not notice the journal. Its calls succeed, errno stays, and it keeps its locks and its room.
  * Rule 2: but a relaunch must not destroy what the first launch has written. Such a call fails if it cannot be undone.

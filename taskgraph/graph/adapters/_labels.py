@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from taskgraph.tasks.leaves import listed
+from taskgraph.core.tasks.leaves import listed
 
 
 def compare_indexes(left: Any, right: Any, kind: str) -> tuple[str, str] | None:

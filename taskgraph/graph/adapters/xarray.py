@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 import xarray as xr
 
+from taskgraph.core.tasks.leaves import listed
 from taskgraph.graph.adapters._labels import compare_indexes
-from taskgraph.tasks.leaves import listed
 
 TYPES = (xr.DataArray, xr.Dataset)
 

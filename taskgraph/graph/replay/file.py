@@ -9,12 +9,12 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import IO
 
-from taskgraph.checkpoints.place import without_login
-from taskgraph.checkpoints.store import user_name
+from taskgraph.core.checkpoints.place import without_login
+from taskgraph.core.checkpoints.store import user_name
+from taskgraph.core.protocol import typed_json
+from taskgraph.core.protocol.numerics import Numerics
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, TaskId
-from taskgraph.protocol import typed_json
-from taskgraph.protocol.numerics import Numerics
 
 FORMAT = 2
 _INDEX = "replay.json"

@@ -10,21 +10,21 @@ from typing import Any
 import numpy as np
 
 from taskgraph._native.channel import put_observers
+from taskgraph.core.protocol.reasons import SET_EPOCH
+from taskgraph.core.rank.error_ending import describe_error
+from taskgraph.core.snapshots.replica import Replica
+from taskgraph.core.tasks.context import Context
+from taskgraph.core.tasks.processor import Compute, refuse_if_suspending
+from taskgraph.core.tasks.task import Task
 from taskgraph.errors import CannotPickle
 from taskgraph.graph.objects import ProtectedObjects
 from taskgraph.graph.replay.file import RecordedEpoch
 from taskgraph.graph.replicated import replicated_of
 from taskgraph.graph.values import GraphCodec
 from taskgraph.ids import ChannelId, CollectiveId, Epoch, Group
-from taskgraph.protocol.reasons import SET_EPOCH
-from taskgraph.rank.error_ending import describe_error
-from taskgraph.snapshots.replica import Replica
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.contents import ContentReader
 from taskgraph.state.digest import checksum
-from taskgraph.tasks.context import Context
-from taskgraph.tasks.processor import Compute, refuse_if_suspending
-from taskgraph.tasks.task import Task
 
 
 def name_of(channel: ChannelId | CollectiveId) -> str:

@@ -8,23 +8,23 @@ from typing import Any, NoReturn
 
 from taskgraph._native.channel import EpochRunner, InboundChannel, OutboundChannel, Port, Processor, Pump, own_copy
 from taskgraph._native.combining import read_only
+from taskgraph.core.definition import JobDefinition
+from taskgraph.core.protocol.messages import Restore
+from taskgraph.core.protocol.numerics import Numerics, differences
+from taskgraph.core.rank.threads.libraries import loaded_libraries
+from taskgraph.core.rank.threads.limit import thread_limit
+from taskgraph.core.record.words import counted
+from taskgraph.core.replicas import HandedOver, Replicas
+from taskgraph.core.snapshots.replica import Replica
+from taskgraph.core.snapshots.shutdowns import Shutdowns
+from taskgraph.core.snapshots.snapshot_interface import NoSnapshots
+from taskgraph.core.tasks.task import Task
 from taskgraph.errors import UsageError
 from taskgraph.graph.replay.file import RecordedEpoch, TaskReplay
 from taskgraph.graph.replay.observed import ObservedTask, layout_of, name_of
 from taskgraph.graph.values import GraphCodec
 from taskgraph.ids import ChannelId, CollectiveId, Epoch, TaskId, delay_of
-from taskgraph.protocol.messages import Restore
-from taskgraph.protocol.numerics import Numerics, differences
-from taskgraph.rank.threads.libraries import loaded_libraries
-from taskgraph.rank.threads.limit import thread_limit
-from taskgraph.record.words import counted
-from taskgraph.snapshots.definition import JobDefinition
-from taskgraph.snapshots.replica import Replica
-from taskgraph.snapshots.replicas import HandedOver, Replicas
-from taskgraph.snapshots.shutdowns import Shutdowns
-from taskgraph.snapshots.snapshot_interface import NoSnapshots
 from taskgraph.state.digest import checksum
-from taskgraph.tasks.task import Task
 
 
 def first_difference(real: RecordedEpoch, replayed: RecordedEpoch) -> str | None:

@@ -7,24 +7,24 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
-from taskgraph.checkpoints.store import CheckpointStore
 from taskgraph.config import Config
+from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.protocol.numerics import Numerics
+from taskgraph.core.protocol.reasons import ReplayRun
+from taskgraph.core.protocol.rollback import RecordingOver
+from taskgraph.core.rank.threads.libraries import loaded_libraries
+from taskgraph.core.rank.threads.limit import thread_limit
+from taskgraph.core.replicas import copy_of_part
+from taskgraph.core.snapshots.replica import Replica
+from taskgraph.core.tasks.context import Context
+from taskgraph.core.tasks.task import Task
 from taskgraph.errors import TaskgraphError
 from taskgraph.graph.replay.file import RecordedEpoch, ReplayIndex, TaskReplay
 from taskgraph.graph.replay.observed import ObservedTask, layout_of, name_of
 from taskgraph.ids import Epoch
 from taskgraph.notices import say
-from taskgraph.protocol.numerics import Numerics
-from taskgraph.protocol.reasons import ReplayRun
-from taskgraph.protocol.rollback import RecordingOver
-from taskgraph.rank.threads.libraries import loaded_libraries
-from taskgraph.rank.threads.limit import thread_limit
-from taskgraph.snapshots.replica import Replica
-from taskgraph.snapshots.replicas import copy_of_part
 from taskgraph.state.contents import VERSION
 from taskgraph.state.own_device import uses_devices
-from taskgraph.tasks.context import Context
-from taskgraph.tasks.task import Task
 
 DIRECTORY = "replays"
 """Where a job without checkpoints writes the replay that it was asked for."""

@@ -10,8 +10,8 @@ import threading
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from taskgraph.core.system.processes import Process, all_processes, name
 from taskgraph.errors import UsageError
-from taskgraph.system.processes import Process, all_processes, name
 
 DAEMON = "prted"
 _START_S = 0.5

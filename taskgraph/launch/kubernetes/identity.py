@@ -37,7 +37,7 @@ class Identity:
     first
         The name that resolves to the address of pod 0.
     uid, index, address, predecessors
-        As in `taskgraph.protocol.pods.Pod`.
+        As in `taskgraph.launch.pods.Pod`.
     port, secret
         The port of the agents, and the directory with their credentials.
     """

@@ -8,12 +8,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import field
 from typing import Any, TypeAlias
 
-from taskgraph.etcd.tls import sign_for_peers
+from taskgraph.core.etcd.tls import sign_for_peers
 from taskgraph.frozen import frozen
 from taskgraph.launch.kubernetes.identity import FIELDS, JOB_LABEL, SECRET
 from taskgraph.launch.kubernetes.link import CREDENTIALS
 from taskgraph.launch.kubernetes.spelling import literal
-from taskgraph.protocol.pods import FAILED, REPLACE
+from taskgraph.launch.pods import FAILED, REPLACE
 
 Object: TypeAlias = dict[str, Any]
 

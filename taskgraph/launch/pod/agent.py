@@ -20,7 +20,7 @@ from taskgraph.errors import UsageError
 from taskgraph.launch.kubernetes.daemon import daemon_arguments
 from taskgraph.launch.kubernetes.identity import Identity
 from taskgraph.launch.kubernetes.link import Link, check_credentials
-from taskgraph.protocol.pods import Pod
+from taskgraph.launch.pods import Pod
 
 log = logging.getLogger(__name__)
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from taskgraph.protocol.pods import Held, PodRun
-from taskgraph.rank.start.inheritance import directories
-from taskgraph.snapshots.notes import read_inventory
-from taskgraph.snapshots.slots import SlotDir
-from taskgraph.system.user_directory import shared_memory
+from taskgraph.core.rank.start.inheritance import directories
+from taskgraph.core.snapshots.notes import read_inventory
+from taskgraph.core.snapshots.slots import SlotDir
+from taskgraph.core.system.user_directory import shared_memory
+from taskgraph.launch.pods import Held, PodRun
 
 
 def holdings(run: PodRun | None, before: tuple[Held, ...]) -> tuple[Held, ...]:

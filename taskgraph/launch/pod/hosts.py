@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Mapping
 
 from taskgraph.launch.pod.agent import REPORT_S, Agent
 from taskgraph.launch.pod.plan import PodPlan
-from taskgraph.protocol.pods import Pod, PodRun, awaited
+from taskgraph.launch.pods import Pod, PodRun, awaited
 
 _REMIND_S = 60.0
 

@@ -17,6 +17,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NoReturn
 
+from taskgraph.core.protocol.attempts import ATTEMPTS
+from taskgraph.core.protocol.ending import STOPPED_EARLY
+from taskgraph.core.rank.start.inheritance import directories
+from taskgraph.core.system.user_directory import shared_memory
 from taskgraph.errors import TaskgraphError
 from taskgraph.launch.pod.agent import REPORT_S, Agent
 from taskgraph.launch.pod.holdings import holdings
@@ -25,14 +29,10 @@ from taskgraph.launch.pod.notice import PodNotice
 from taskgraph.launch.pod.plan import PodPlan
 from taskgraph.launch.pod.succession import noted, take_over
 from taskgraph.launch.pod.worker import LOOK_S
+from taskgraph.launch.pods import FAILED, REPLACE, Departures, Pod, PodRun, PodStop, may_have_begun, remembered
 from taskgraph.launch.supervisor.attempt import Attempt
 from taskgraph.launch.supervisor.launch import Launch
 from taskgraph.launch.supervisor.supervisor import Supervisor
-from taskgraph.protocol.attempts import ATTEMPTS
-from taskgraph.protocol.ending import STOPPED_EARLY
-from taskgraph.protocol.pods import FAILED, REPLACE, Departures, Pod, PodRun, PodStop, may_have_begun, remembered
-from taskgraph.rank.start.inheritance import directories
-from taskgraph.system.user_directory import shared_memory
 
 _FAREWELL_S = 10.0
 """How long the other pods may take to end after they were told to, in seconds."""

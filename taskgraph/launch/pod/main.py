@@ -9,7 +9,10 @@ from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
-from taskgraph.engine.keeper.relaunch_wait import AGENT
+from taskgraph.core.engine.keeper.relaunch_wait import AGENT
+from taskgraph.core.protocol.stopping import WARNINGS
+from taskgraph.core.system.mpi_version import built_with
+from taskgraph.core.system.processes import Process
 from taskgraph.errors import UsageError
 from taskgraph.launch.kubernetes.daemon import start_daemon
 from taskgraph.launch.kubernetes.identity import Identity
@@ -19,9 +22,6 @@ from taskgraph.launch.pod.leader import Leader
 from taskgraph.launch.pod.notice import PodNotice
 from taskgraph.launch.pod.plan import PodPlan
 from taskgraph.launch.pod.worker import work
-from taskgraph.protocol.stopping import WARNINGS
-from taskgraph.system.mpi_version import built_with
-from taskgraph.system.processes import Process
 
 _DRIVER = "/usr/local/nvidia/lib64"
 """Where GKE mounts the driver of the GPUs. Only images of NVIDIA look there by themselves."""

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from taskgraph.core.protocol.ending import STOPPED_EARLY
+from taskgraph.core.protocol.pulse import Pulse
+from taskgraph.launch.pods import Pod, PodRun
 from taskgraph.launch.supervisor.attempt import Attempt
 from taskgraph.launch.supervisor.running import Running
-from taskgraph.protocol.ending import STOPPED_EARLY
-from taskgraph.protocol.pods import Pod, PodRun
-from taskgraph.protocol.pulse import Pulse
 
 
 def noted(run: PodRun, running: Running, pods: Sequence[Pod]) -> PodRun:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+from taskgraph.core.system.processes import kill
 from taskgraph.launch.kubernetes.daemon import daemons
 from taskgraph.launch.pod.agent import Agent
 from taskgraph.launch.pod.holdings import holdings
 from taskgraph.launch.pod.notice import PodNotice
-from taskgraph.protocol.pods import QUIET_S, REPLACE, Pod
-from taskgraph.system.processes import kill
+from taskgraph.launch.pods import QUIET_S, REPLACE, Pod
 
 LOOK_S = 0.2
 _ALONE_S = 20.0

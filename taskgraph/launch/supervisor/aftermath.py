@@ -7,20 +7,20 @@ import shlex
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from taskgraph.checkpoints.place import locate
 from taskgraph.config import from_environment
+from taskgraph.core.checkpoints.place import locate
+from taskgraph.core.protocol.ending import STOPPED_EARLY
+from taskgraph.core.protocol.relaunch import EndedAttempt, HostFailure
+from taskgraph.core.protocol.strength import Plan, is_same_host
+from taskgraph.core.rank.start.inheritance import held_here
 from taskgraph.errors import TaskgraphError
 from taskgraph.ids import Epoch
+from taskgraph.launch.broken_hosts import RUNS, broken_hosts, first_failure, has_progressed
 from taskgraph.launch.hosts import is_this_machine
 from taskgraph.launch.lone_rank import MAYBE_MISLED, MISLED
 from taskgraph.launch.supervisor.errands import collect_failures, rescue_snapshots
 from taskgraph.launch.supervisor.launch import Launch
 from taskgraph.launch.supervisor.running import Running
-from taskgraph.protocol.broken_hosts import RUNS, broken_hosts, first_failure, has_progressed
-from taskgraph.protocol.ending import STOPPED_EARLY
-from taskgraph.protocol.relaunch import EndedAttempt, HostFailure
-from taskgraph.protocol.strength import Plan, is_same_host
-from taskgraph.rank.start.inheritance import held_here
 
 
 class LacksHosts(TaskgraphError):

@@ -10,15 +10,15 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 
+from taskgraph.core.protocol.ending import Ending
+from taskgraph.core.protocol.relaunch import EndedAttempt, HostFailure
+from taskgraph.core.system.files import read_process, write_atomically, write_process
+from taskgraph.core.system.host_directory import machine
+from taskgraph.core.system.mpi_files import LeftFile
+from taskgraph.core.system.processes import Process, alive
+from taskgraph.core.system.supervised import DIGITS, SupervisedAttempt, read_note
+from taskgraph.core.system.user_directory import make_in_user_directory
 from taskgraph.ids import Epoch, Host
-from taskgraph.protocol.ending import Ending
-from taskgraph.protocol.relaunch import EndedAttempt, HostFailure
-from taskgraph.system.files import read_process, write_atomically, write_process
-from taskgraph.system.host_directory import machine
-from taskgraph.system.mpi_files import LeftFile
-from taskgraph.system.processes import Process, alive
-from taskgraph.system.supervised import DIGITS, SupervisedAttempt, read_note
-from taskgraph.system.user_directory import make_in_user_directory
 
 _TOGETHER_S = 1.0
 """Deaths within so many seconds are one failure: a launcher ends the other ranks, or a host is lost."""

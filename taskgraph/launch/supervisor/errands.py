@@ -11,20 +11,20 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeAlias
 
-from taskgraph.engine.host.early_failures import take_failures
-from taskgraph.engine.host.left_snapshots import RescueOrder
+from taskgraph.core.engine.host.early_failures import take_failures
+from taskgraph.core.engine.host.left_snapshots import RescueOrder
+from taskgraph.core.program_needs import OF_STEPS
+from taskgraph.core.protocol.relaunch import HostFailure
+from taskgraph.core.protocol.stopping import WARNINGS
+from taskgraph.core.protocol.strength import Plan
+from taskgraph.core.rank.start.inheritance import held_here
+from taskgraph.core.system.host_directory import HostDir
+from taskgraph.core.system.processes import blocked, tied
+from taskgraph.core.system.supervised import SupervisedAttempt
 from taskgraph.errors import CheckpointError, TaskgraphError
 from taskgraph.ids import Epoch
 from taskgraph.launch.supervisor.launch import Launch
 from taskgraph.launch.supervisor.running import ignores_hangups
-from taskgraph.program_needs import OF_STEPS
-from taskgraph.protocol.relaunch import HostFailure
-from taskgraph.protocol.stopping import WARNINGS
-from taskgraph.protocol.strength import Plan
-from taskgraph.rank.start.inheritance import held_here
-from taskgraph.system.host_directory import HostDir
-from taskgraph.system.processes import blocked, tied
-from taskgraph.system.supervised import SupervisedAttempt
 
 Allgather: TypeAlias = Callable[[Any], list[Any]]
 
@@ -41,7 +41,7 @@ def _rescue(attempt: SupervisedAttempt, member: int, allgather: Allgather) -> Ep
 
     Raises CheckpointError in all processes if one of them has failed.
     """
-    from taskgraph.engine.host.rescue import Rescue  # it needs NumPy, and most jobs need no rescue
+    from taskgraph.core.engine.host.rescue import Rescue  # it needs NumPy, and most jobs need no rescue
 
     held = held_here(attempt)
     everywhere = allgather([order.host for _, order in held])

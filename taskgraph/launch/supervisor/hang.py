@@ -5,12 +5,12 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+from taskgraph.core.protocol import etcd_keys
+from taskgraph.core.protocol.ending import Ending
+from taskgraph.core.protocol.pulse import Pulse
+from taskgraph.core.protocol.stacks import describe
 from taskgraph.launch.supervisor import requests
 from taskgraph.launch.supervisor.running import Running
-from taskgraph.protocol import etcd_keys
-from taskgraph.protocol.ending import Ending
-from taskgraph.protocol.pulse import Pulse
-from taskgraph.protocol.stacks import describe
 
 _TICK_S = 2.0
 """A longer time between two looks does not count, in seconds: the whole job was suspended."""

@@ -10,6 +10,16 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 
 from taskgraph.config import variable_of
+from taskgraph.core.program_needs import OF_GRAPHS, ProgramNeeds
+from taskgraph.core.protocol.pulse import Pulse
+from taskgraph.core.protocol.strength import SUSPECT, Plan, place, same_hosts
+from taskgraph.core.system import slurm
+from taskgraph.core.system.cores import count_cores
+from taskgraph.core.system.driver_source import shows_default, shows_run, shows_steps
+from taskgraph.core.system.launcher import LONE_RANK
+from taskgraph.core.system.mpi_version import built_with
+from taskgraph.core.system.network import fast_devices, forced_transport, lost_to_ulfm
+from taskgraph.core.system.thread_variables import OPENMP, SUPPLIED, count_in, count_of_environment, count_of_slurm
 from taskgraph.errors import UsageError
 from taskgraph.frozen import frozen
 from taskgraph.launch.batch_hosts import hosts_of_environment
@@ -19,16 +29,6 @@ from taskgraph.launch.lone_rank import without_variables
 from taskgraph.launch.mpirun import Launcher, Where, find_launcher, keeps_children, launch_line, srun_line
 from taskgraph.launch.preload import preloading
 from taskgraph.launch.torchrun import as_under_torchrun
-from taskgraph.program_needs import OF_GRAPHS, ProgramNeeds
-from taskgraph.protocol.pulse import Pulse
-from taskgraph.protocol.strength import SUSPECT, Plan, place, same_hosts
-from taskgraph.system import slurm
-from taskgraph.system.cores import count_cores
-from taskgraph.system.driver_source import shows_default, shows_run, shows_steps
-from taskgraph.system.launcher import LONE_RANK
-from taskgraph.system.mpi_version import built_with
-from taskgraph.system.network import fast_devices, forced_transport, lost_to_ulfm
-from taskgraph.system.thread_variables import OPENMP, SUPPLIED, count_in, count_of_environment, count_of_slurm
 
 _SPREADS = re.compile(r"map-by (node|ppr)|bynode|pernode|npersocket|ppn|perhost|(^| )-N ", re.IGNORECASE)
 

@@ -11,16 +11,16 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 
+from taskgraph.core.protocol import etcd_keys
+from taskgraph.core.protocol.paths import listed
+from taskgraph.core.protocol.pulse import Pulse
+from taskgraph.core.protocol.strength import Plan, changes, gain_s, load_of
+from taskgraph.core.system.file_digests import digest_of_file, shown
+from taskgraph.core.system.launcher import has_lost_rank
+from taskgraph.core.system.memory import available_memory
 from taskgraph.launch.supervisor import requests
 from taskgraph.launch.supervisor.launch import Launch
 from taskgraph.launch.supervisor.running import Running
-from taskgraph.protocol import etcd_keys
-from taskgraph.protocol.paths import listed
-from taskgraph.protocol.pulse import Pulse
-from taskgraph.protocol.strength import Plan, changes, gain_s, load_of
-from taskgraph.system.file_digests import digest_of_file, shown
-from taskgraph.system.launcher import has_lost_rank
-from taskgraph.system.memory import available_memory
 
 ASK_S = 3.0
 """How often the hosts are asked while more of them would make the job faster, in seconds."""
@@ -172,7 +172,9 @@ def _differences(old: Running, new: Running) -> str:
     before, now = old.attempt.identity, new.attempt.identity
     if before == now:
         return ""
-    from taskgraph.checkpoints.inputs import differences  # it imports NumPy, which a supervisor does not need otherwise
+    from taskgraph.core.checkpoints.inputs import (
+        differences,
+    )  # it imports NumPy, which a supervisor does not need otherwise
 
     return "; ".join(differences(before, now)[:5])
 

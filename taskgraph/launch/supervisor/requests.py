@@ -11,20 +11,20 @@ import signal
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 
-from taskgraph.engine.host import stacks
-from taskgraph.engine.host.keeper_spec import KeeperSpec
+from taskgraph.core.engine.host import stacks
+from taskgraph.core.engine.host.keeper_spec import KeeperSpec
+from taskgraph.core.etcd.access import EtcdAccess
+from taskgraph.core.etcd.coordinator import Coordinator
+from taskgraph.core.protocol import etcd_keys
+from taskgraph.core.protocol.etcd_keys import StopRequested, Write
+from taskgraph.core.protocol.stopping import wait_after
+from taskgraph.core.rank.start.inheritance import directories
+from taskgraph.core.system import slurm
+from taskgraph.core.system.host_directory import HostDir
+from taskgraph.core.system.user_directory import shared_memory
 from taskgraph.errors import CoordinatorError, TaskgraphError
-from taskgraph.etcd.access import EtcdAccess
-from taskgraph.etcd.coordinator import Coordinator
 from taskgraph.ids import Rank
 from taskgraph.launch.supervisor.attempt import Attempt
-from taskgraph.protocol import etcd_keys
-from taskgraph.protocol.etcd_keys import StopRequested, Write
-from taskgraph.protocol.stopping import wait_after
-from taskgraph.rank.start.inheritance import directories
-from taskgraph.system import slurm
-from taskgraph.system.host_directory import HostDir
-from taskgraph.system.user_directory import shared_memory
 
 _OPERATION_S = 2.0
 
@@ -96,7 +96,7 @@ def _connected(attempt: Attempt) -> Iterator[Coordinator]:
 
 def connected(directory: HostDir) -> closing[Coordinator]:
     """Connect to the etcd of the job that has a directory on this machine. Raises OSError if that is gone."""
-    from taskgraph.etcd.client import EtcdCoordinator  # imports gRPC, which few supervisors need
+    from taskgraph.core.etcd.client import EtcdCoordinator  # imports gRPC, which few supervisors need
 
     spec = KeeperSpec.decode(directory.spec.read_text(encoding="utf-8"))
     access = EtcdAccess.decode(directory.etcd_access.read_text(encoding="utf-8")).within(_OPERATION_S)

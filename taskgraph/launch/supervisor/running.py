@@ -16,22 +16,22 @@ from collections.abc import Iterator, Mapping
 from contextlib import closing, suppress
 from dataclasses import replace
 
-from taskgraph.engine.host.roster import read_roster
-from taskgraph.engine.host.stale_runs import remove_left_by_launcher
+from taskgraph.core.engine.host.roster import read_roster
+from taskgraph.core.engine.host.stale_runs import remove_left_by_launcher
+from taskgraph.core.protocol.relaunch import EndedAttempt, from_hydra
+from taskgraph.core.protocol.strength import Plan
+from taskgraph.core.rank.start import inheritance
+from taskgraph.core.system.host_directory import HostDir
+from taskgraph.core.system.launcher import has_lost_rank
+from taskgraph.core.system.mpi_files import LeftFile
+from taskgraph.core.system.process_handle import killed_for_memory
+from taskgraph.core.system.processes import Process, Watch, alive, blocked, has_outlived_children, tied
+from taskgraph.core.system.rank_status import RankStatusTable
+from taskgraph.core.system.user_directory import shared_memory
 from taskgraph.ids import TaskId
 from taskgraph.launch.supervisor.attempt import Attempt
 from taskgraph.launch.supervisor.launch import Command
 from taskgraph.launch.supervisor.standard_input import standard_input
-from taskgraph.protocol.relaunch import EndedAttempt, from_hydra
-from taskgraph.protocol.strength import Plan
-from taskgraph.rank.start import inheritance
-from taskgraph.system.host_directory import HostDir
-from taskgraph.system.launcher import has_lost_rank
-from taskgraph.system.mpi_files import LeftFile
-from taskgraph.system.process_handle import killed_for_memory
-from taskgraph.system.processes import Process, Watch, alive, blocked, has_outlived_children, tied
-from taskgraph.system.rank_status import RankStatusTable
-from taskgraph.system.user_directory import shared_memory
 
 LEAVE_S = 5.0
 """How long processes may take to end by themselves, in seconds."""

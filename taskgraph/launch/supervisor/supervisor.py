@@ -1,7 +1,7 @@
 """The supervisor of a job: starts its launcher, and starts it again if it ends before the job is over.
 
-`taskgraph.protocol.relaunch` decides what to do when a launcher has ended. The job itself reports its state through
-`taskgraph.system.supervised`. Nothing of the job outlives the supervisor: if it dies, the kernel kills the
+`core.protocol.relaunch` decides what to do when a launcher has ended. The job itself reports its state through
+`taskgraph.core.system.supervised`. Nothing of the job outlives the supervisor: if it dies, the kernel kills the
 launcher, and the keepers clean up. Otherwise the supervisor removes at its end what is left.
 """
 
@@ -17,10 +17,21 @@ from dataclasses import replace
 from types import FrameType
 
 from taskgraph.config import from_environment
-from taskgraph.engine.host.early_failures import take_failures
-from taskgraph.engine.host.stale_runs import remove_stale_runs
-from taskgraph.engine.host.start_cleanup import killed_ranks, wait_for_orphans
-from taskgraph.engine.keeper.guard import find_keepers
+from taskgraph.core.engine.host.early_failures import take_failures
+from taskgraph.core.engine.host.stale_runs import remove_stale_runs
+from taskgraph.core.engine.host.start_cleanup import killed_ranks, wait_for_orphans
+from taskgraph.core.engine.keeper.guard import find_keepers
+from taskgraph.core.program_needs import OF_GRAPHS, OF_STEPS
+from taskgraph.core.protocol.ending import STOPPED_EARLY
+from taskgraph.core.protocol.relaunch import ENDING, STOPPING, Done, EndedAttempt, GiveUp, Outcome, Wish, after
+from taskgraph.core.protocol.strength import Plan, changes
+from taskgraph.core.rank.start import inheritance
+from taskgraph.core.rank.sweeper.step import SweeperSpec, sweeping
+from taskgraph.core.record.commands import STOPPED_BY_USER
+from taskgraph.core.system import slurm
+from taskgraph.core.system.driver_source import shows_job
+from taskgraph.core.system.processes import Process
+from taskgraph.core.system.user_directory import shared_memory
 from taskgraph.errors import TaskgraphError
 from taskgraph.launch.hosts import Orchestrator
 from taskgraph.launch.supervisor.aftermath import Aftermath, LacksHosts
@@ -30,17 +41,6 @@ from taskgraph.launch.supervisor.launch import Launch
 from taskgraph.launch.supervisor.replacement import Replacement
 from taskgraph.launch.supervisor.requests import StopRequest
 from taskgraph.launch.supervisor.running import LEAVE_S, Running, ignores_hangups
-from taskgraph.program_needs import OF_GRAPHS, OF_STEPS
-from taskgraph.protocol.ending import STOPPED_EARLY
-from taskgraph.protocol.relaunch import ENDING, STOPPING, Done, EndedAttempt, GiveUp, Outcome, Wish, after
-from taskgraph.protocol.strength import Plan, changes
-from taskgraph.rank.start import inheritance
-from taskgraph.rank.sweeper.step import SweeperSpec, sweeping
-from taskgraph.record.commands import STOPPED_BY_USER
-from taskgraph.system import slurm
-from taskgraph.system.driver_source import shows_job
-from taskgraph.system.processes import Process
-from taskgraph.system.user_directory import shared_memory
 
 _LOOK_S, _HURRY_S, _PAUSE_S = 0.25, 0.05, 0.01
 """How often the supervisor looks, in seconds: usually, while new ranks start, and while the old ones end."""

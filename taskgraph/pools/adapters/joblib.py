@@ -11,11 +11,11 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from joblib._parallel_backends import FallbackToBackend, ParallelBackendBase, ThreadingBackend
 
+from taskgraph.core.system.origin import is_of_program
 from taskgraph.pools.adapters.sklearn import is_same_wrapper, keeps_arguments, without_unused_context
 from taskgraph.pools.calls import CallSeries
 from taskgraph.pools.executor import PoolExecutor
 from taskgraph.pools.futures import CallFuture
-from taskgraph.system.origin import is_of_program
 
 
 def _caller_of_joblib() -> str | None:

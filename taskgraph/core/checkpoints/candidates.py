@@ -1,0 +1,244 @@
+"""Find the checkpoints from which a run may resume, the best first, and verify their files.
+
+A store may never answer, so each access has a time limit. A store that fails says nothing about its checkpoints: the
+access is repeated for a while, and then the run ends. Only damage lets a run pass over a checkpoint.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future
+from dataclasses import field, replace
+from typing import TypeVar
+
+from taskgraph.config import Config
+from taskgraph.core.checkpoints.comparison import compare_options, has_usable_tasks
+from taskgraph.core.checkpoints.reading import read_summary
+from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.protocol.attempts import are_of_one_run
+from taskgraph.core.protocol.checkpoints import Manifest, Name, in_order
+from taskgraph.core.protocol.stored_jobs import StartAction, StartVerdict, StoredJob, decide
+from taskgraph.errors import CheckpointDamaged, CheckpointError, CheckpointTooNew, CheckpointUnavailable, UsageError
+from taskgraph.frozen import frozen
+from taskgraph.ids import Epoch, TaskId
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+LIST_S = 60.0
+"""How long the store may take to list its contents, in seconds."""
+_SLOWEST = 1 << 20
+"""The lowest accepted read rate of a store, in bytes per second."""
+
+
+@frozen
+class Candidates:
+    """The checkpoints that a job may start from.
+
+    Attributes
+    ----------
+    manifests
+        Those to try, the best first.
+    damaged
+        Those whose manifests are damaged, each with the reason.
+    verdict
+        What the job does with the first one.
+    is_repeated
+        Whether an earlier attempt of this run has finished the job.
+    """
+
+    manifests: tuple[Manifest, ...] = ()
+    damaged: Mapping[Name, str] = field(default_factory=dict)
+    verdict: StartVerdict = field(default_factory=StartVerdict)
+    is_repeated: bool = False
+
+    @property
+    def otherwise(self) -> StartVerdict:
+        """The verdict if none of the checkpoints can be used."""
+        return StartVerdict(why="its checkpoints are damaged") if self.manifests else self.verdict
+
+    def lost_with(self, useless: Mapping[Name, str]) -> Mapping[Name, str]:
+        """Return the unfinished work that a fresh start would abandon, given the checkpoints with damaged files."""
+        return self.damaged if self.verdict.action is StartAction.RETURN else {**self.damaged, **useless}
+
+
+def allow_fresh_start(
+    store: CheckpointStore, config: Config, damaged: Mapping[Name, str], *, is_first: bool = True
+) -> None:
+    """Raise an error unless a job that has found no usable checkpoint may start from scratch.
+
+    Parameters
+    ----------
+    damaged
+        The checkpoints of unfinished work that were passed over, each with the reason.
+    is_first
+        Whether this is the first attempt of the run. A later one runs the jobs again that its program has finished.
+
+    Raises
+    ------
+    CheckpointDamaged
+        The job would abandon unfinished work, and was not told to.
+    UsageError
+        A checkpoint is required.
+    """
+    if damaged and config.resume != "never":
+        name = max(damaged)
+        raise CheckpointDamaged(
+            f"job {store.job!r} has unfinished work at {store.url}, but none of its checkpoints can be used, such as "
+            f"{name}: {damaged[name]}. They were left untouched. Restore their files, give this job another name=, or "
+            "start from scratch with resume='never', which abandons the old state"
+        )
+    if config.resume == "require" and is_first:
+        raise UsageError(
+            f"resume='require', but {store.url} has no complete checkpoint of an unfinished job {config.name!r}"
+        )
+
+
+def refuse_too_new(store: CheckpointStore, too_new: Mapping[Name, str], instead: str = "") -> None:
+    """Raise CheckpointTooNew if there are such checkpoints. They may be newer than all that can be read."""
+    if too_new:
+        name = max(too_new)
+        raise CheckpointTooNew(
+            f"checkpoint {name} of job {store.job!r} at {store.url} cannot be read: {too_new[name]}. Use the version "
+            f"of taskgraph that wrote it{instead}"
+        )
+
+
+def candidates(
+    store: CheckpointStore,
+    config: Config,
+    again: str | None = None,
+    compare: Callable[[StoredJob], StoredJob] = lambda job: job,
+) -> Candidates:
+    """Return the checkpoints to try. Warn of those that cannot be used.
+
+    Parameters
+    ----------
+    again
+        The attempt, if it is not the first of its run. It always resumes from the checkpoints of the earlier ones.
+    compare
+        Adds what the kind of program knows to the comparison with a stored job.
+
+    Raises
+    ------
+    UsageError
+        The job refuses its stored run.
+    CheckpointError
+        The store cannot be read, or has unfinished work in an unknown format.
+    """
+    if config.resume == "never" and again is None:
+        try:
+            found = within(LIST_S, store.survey, f"{store.url} did not respond")
+        except CheckpointError:  # such a job does not depend on the store
+            return Candidates()
+        found = replace(found, damaged={}, too_new={}, incomplete=())
+    else:
+        found = ask(store, store.survey)
+    own = [one for one in found.complete if again is not None and are_of_one_run(one.name.run, again)]
+    if not own and config.resume != "never":  # else other runs have written the rest, before or in the meantime
+        afresh = ", or start from scratch with resume='never', which abandons the old state"
+        refuse_too_new(store, found.unfinished(found.too_new), afresh)
+    complete, damaged = in_order(own or found.complete, frozenset()), found.unfinished(found.damaged)
+
+    verdict = StartVerdict(why="its last run has no complete checkpoint" if found.incomplete and again is None else "")
+    if complete:
+        job = compare_options(complete[0], config, is_finished=complete[0].origin in found.finished)
+        job = compare(replace(job, is_relaunched=bool(own) or (again is not None and config.resume != "never")))
+        if job.is_finished and job.is_of_use(config):
+            job = replace(job, can_reopen=can_reopen(store, job.manifest, config))
+        verdict = decide(job, config)
+    elif config.resume == "idempotent" and config.needs.calls_engine and found.finished and not damaged and not again:
+        raise UsageError(
+            f"job {config.name!r} has finished, but {store.url} has no readable checkpoint of it. resume='idempotent' "
+            "keeps its results: give this job another name=, or replace it with resume='auto'"
+        )
+    if verdict.action is StartAction.REFUSE:
+        raise UsageError(f"checkpoint {complete[0].name} of job {config.name!r} at {store.url} {verdict.why}")
+
+    usable = [one for one in complete if verdict.action is not StartAction.AFRESH and has_usable_tasks(one, config)]
+    newest = usable[0].name.boundary if usable else -1
+    incomplete = {name: "it was not completed" for name in found.incomplete if name.boundary > newest}
+    for name, why in sorted((damaged | incomplete).items(), reverse=True):
+        pass_over(store, name, why)
+    if usable and (former := ask(store, lambda: store.former_place(usable[0].name))):
+        log.warning("job %r found its checkpoints in %s, but writes new ones to %s", store.job, former, store.url)
+    return Candidates(tuple(usable), damaged, verdict, any(one.origin in found.finished for one in own))
+
+
+def can_reopen(store: CheckpointStore, manifest: Manifest, config: Config) -> bool:
+    """Return whether a checkpoint is a final state from which the program can produce its results again.
+
+    Each task of a loop must have run it to its end, and no message may pass from there into the code after it.
+    """
+    if not manifest.final or not config.needs.saves_process:
+        return manifest.final
+    if config.resume == "require":  # its ranks read the other summaries, and explain what is missing
+        return (first := read_summary(store, manifest, 0)) is not None and first.can_go_on
+    summaries = [read_summary(store, manifest, task) for task in range(manifest.num_tasks)]
+    in_flight = [one.origin.get("in_flight_at_end") if one and one.can_go_on else None for one in summaries]
+    return None not in in_flight and not sum(filter(None, in_flight))
+
+
+def verified(store: CheckpointStore, manifest: Manifest, tasks: tuple[TaskId, ...], with_sizes: bool) -> Epoch | str:
+    """Read and verify the files of tasks.
+
+    Returns the epoch up to which ``committed`` had been called for all of them, or a description of the damage.
+
+    Raises
+    ------
+    CheckpointError
+        The store cannot be read.
+    """
+
+    def read() -> Epoch:
+        if with_sizes:
+            store.check(manifest)
+        return min(_verify(store, manifest, tasks), default=manifest.name.boundary)
+
+    limit_s = LIST_S + sum(manifest.sizes[task] for task in tasks) / _SLOWEST
+    try:
+        return store.patiently(
+            lambda: within(limit_s, read, f"could not read the files of {manifest.name} from {store.url}")
+        )
+    except CheckpointDamaged as error:
+        return str(error)
+
+
+def _verify(store: CheckpointStore, manifest: Manifest, tasks: tuple[TaskId, ...]) -> Iterator[Epoch]:
+    for task in tasks:
+        with store.open_task(manifest, task) as reader:
+            reader.verify()
+            yield reader.head.delivered
+
+
+def pass_over(store: CheckpointStore, name: Name, why: str) -> None:
+    """Warn that a checkpoint is not used."""
+    log.warning("checkpoint %s of job %r at %s is not used: %s", name, store.job, store.url, why)
+
+
+def ask(store: CheckpointStore, access: Callable[[], T]) -> T:
+    """Do a short access to a store, with a time limit, and again for a while if it fails. Raises CheckpointError."""
+    return store.patiently(lambda: within(LIST_S, access, f"{store.url} did not respond"))
+
+
+def within(limit_s: float, function: Callable[[], T], complaint: str) -> T:
+    """Call a function that may never return. Raises CheckpointUnavailable if it has not returned in time."""
+    answer: Future[T] = Future()
+
+    def call() -> None:
+        try:
+            answer.set_result(function())
+        except BaseException as error:
+            answer.set_exception(error)
+
+    try:
+        threading.Thread(target=call, name="taskgraph-checkpoint-look", daemon=True).start()
+    except RuntimeError:  # Python 3.12 starts no thread in an exit handler
+        call()
+    try:
+        return answer.result(limit_s)
+    except TimeoutError:
+        raise CheckpointUnavailable(f"{complaint} within {limit_s:.0f} s") from None

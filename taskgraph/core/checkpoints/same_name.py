@@ -1,0 +1,355 @@
+"""Give each job checkpoints of its own, also if several jobs have the same name.
+
+This module collects the evidence, from the store and from what this process has started so far.
+`taskgraph.core.protocol.stored_jobs` has the rules.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import NamedTuple
+
+from taskgraph.config import Config
+from taskgraph.core.checkpoints.beginning import differences
+from taskgraph.core.checkpoints.candidates import ask
+from taskgraph.core.checkpoints.comparison import compare_facts, compare_options, declares_inputs, parameters_of
+from taskgraph.core.checkpoints.heartbeat import wait_for_rescue
+from taskgraph.core.checkpoints.place import anchored
+from taskgraph.core.checkpoints.series import why_requeued
+from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.definition import Conclude, FactSource
+from taskgraph.core.protocol.checkpoints import Manifest, Name, Survey, in_order, inputs_of
+from taskgraph.core.protocol.job_facts import JobFacts, JobNote
+from taskgraph.core.protocol.paths import differing
+from taskgraph.core.protocol.stored_jobs import StoredJob, choose_number, resembles_another
+from taskgraph.core.system import invocation
+from taskgraph.core.system.supervised import SupervisedAttempt
+from taskgraph.errors import CheckpointUnavailable, TaskgraphError
+from taskgraph.ids import TaskId
+
+_LONGEST = 50
+"""How much of a name is left if a number follows."""
+
+
+class _Started(NamedTuple):
+    """A job that this process has run, and the values of the driver that it has changed."""
+
+    number: int
+    position: int
+    epochs: int | None
+    is_finished: bool
+    changed: Collection[str]
+
+
+@dataclass(slots=True)
+class _Jobs:
+    """What this process knows of the jobs of one name.
+
+    Attributes
+    ----------
+    surveys, beginnings
+        The checkpoints of finished jobs by number, and how their first tasks began. Each trial of a sweep needs them.
+    """
+
+    started: list[_Started] = field(default_factory=list)
+    surveys: dict[int, Survey] = field(default_factory=dict)
+    beginnings: dict[tuple[int, Name], Mapping[str, int]] = field(default_factory=dict)
+
+
+_known: dict[tuple[str | None, str], _Jobs] = {}
+"""By place of the checkpoints and name."""
+
+
+def identity_of(config: Config) -> tuple[str | None, str]:
+    """Return the place and the name of a job, which are the same before and after a change of directory."""
+    return config.checkpoint and anchored(config.checkpoint, invocation.command_directory()), config.name
+
+
+def numbered(config: Config) -> Config:
+    """Return the options of a job that is about to start, with the name that the order of the program gives it."""
+    return config if config.checkpoint is None else JobNumber(config).config
+
+
+class JobNumber:
+    """The number of a job with checkpoints. Until `choose` or `take`, it follows the jobs that have finished.
+
+    Attributes
+    ----------
+    facts
+        What the manifests of the job will have. None: its kind of program supplies none.
+    why_new
+        Why the job leaves the stored job at its position alone, if it does. Only the root knows that.
+    """
+
+    def __init__(self, config: Config) -> None:
+        self._given = config
+        self._jobs = _known.setdefault(identity_of(config), _Jobs())
+        self._own = {one.number: one for one in self._jobs.started}
+        self._number = 1 + sum(one.is_finished for one in self._own.values())
+        self._position = 1 + max((one.position for one in self._jobs.started), default=0)
+        self._evidence: FactSource | None = None
+        self._other_tasks: dict[Name, tuple[str, ...]] = {}
+        self.facts: JobFacts | None = None
+        self.why_new = ""
+
+    @property
+    def config(self) -> Config:
+        """The options of the job, with the number in its name."""
+        name = self.name(self._number)
+        return self._given if name == self._given.name else replace(self._given, name=name)
+
+    def name(self, number: int) -> str:
+        """Return the name of the job with a number."""
+        return self._given.name if number == 1 else f"{self._given.name[:_LONGEST]}.job{number}"
+
+    def describe(self, evidence: FactSource, conclude: Conclude) -> None:
+        """Let the root collect the facts. All ranks call this together, before `choose` or `take`."""
+
+        def collect(_: object) -> JobFacts:
+            series = ""
+            if evidence.mark is not None:
+                with self._reading():
+                    series = ask(self._store(1), evidence.mark.read) or secrets.token_hex(8)
+            return replace(evidence.facts(), position=self._position, series=series)
+
+        self._evidence, self.facts = evidence, conclude(None, collect)
+
+    def choose(
+        self,
+        conclude: Conclude,
+        beginning_of: Callable[[TaskId], Mapping[str, int]] | None = None,
+        share: slice = slice(None),
+    ) -> Config:
+        """Find out which stored job this one is, and return `config`. All ranks call this together.
+
+        Parameters
+        ----------
+        beginning_of
+            Builds a task, and returns the checksum of each attribute. None: the program has no such tasks.
+        share
+            Selects the tasks that this rank compares. Those of the root include task 0.
+        """
+        jobs: dict[int, StoredJob] = {}
+
+        def to_compare(_: object) -> dict[int, Manifest]:
+            jobs.update(self.stored_jobs())
+            return {number: jobs[number].manifest for number in self._in_question(jobs)}
+
+        manifests, first, found = conclude(None, to_compare), dict[str, int](), dict[int, list[str]]()
+        for task in range(self._given.num_tasks)[share]:
+            if beginning_of is None or len(found) == len(manifests):
+                break
+            own = beginning_of(task)
+            first = first or dict(own)
+            for number in manifests.keys() - found.keys():
+                if (saved := self.beginning(number, manifests[number], task)) and (names := differences(own, saved)):
+                    found[number] = names
+
+        def choose(of_ranks: list[dict[int, list[str]]]) -> tuple[int, int]:
+            names = {number: some for one in reversed(of_ranks) for number, some in one.items()}
+            for number, manifest in manifests.items():
+                jobs[number] = replace(jobs[number], tasks=self.note_tasks(manifest, names.get(number, ())))
+            return self._choose_among(jobs, first)
+
+        number, self._position = conclude(found, choose)
+        self.facts = self.facts and replace(self.facts, position=self._position)
+        return self.take(number)
+
+    def note_tasks(self, manifest: Manifest, names: Collection[str]) -> tuple[str, ...]:
+        """Note what differs between the tasks of this job and those of a stored one. Return it as phrases."""
+        phrases = self._other_tasks[manifest.name] = tuple(f"{name} had another value" for name in names)
+        return phrases
+
+    def take(self, number: int) -> Config:
+        """Give the job a number, and return `config`."""
+        self._number = number
+        self._jobs.surveys.pop(number, None)
+        return self.config
+
+    def end(self, *, is_finished: bool, changed: Collection[str]) -> None:
+        """Note that the job has run, and which values of the driver it has changed."""
+        self._jobs.started.append(_Started(self._number, self._position, self._given.epochs, is_finished, changed))
+
+    def compare(self, job: StoredJob) -> StoredJob:
+        """Complete the comparison with the stored job that has this number. For the root."""
+        store, then, needs = self._store(self._number), job.manifest.facts, self._given.needs
+        if self.facts is None or self._evidence is None:
+            return job
+        job = replace(self._with_facts(self._number, job), tasks=self._other_tasks.get(job.manifest.name, ()))
+        if then is not None and then.batch_job == self.facts.batch_job and then.restarts < self.facts.restarts:
+            job = replace(job, is_requeued=bool(why_requeued(str(self._given.checkpoint))))
+        if job.is_finished and job.is_of_use(self._given):
+            job = self._evidence.check_results(job, ask(store, partial(store.notes, job.manifest.origin)))
+            if job.manifest.name not in self._other_tasks:  # another run has written it since `choose`
+                job = replace(job, changes=(*job.changes, "its tasks were not compared"))
+        elif then and not (needs.saves_process or needs.returns_from_exit or declares_inputs(self._given.inputs)):
+            changed = differing(then.files, self.facts.files, only_common=True)  # other kinds compare them on restoring
+            job = replace(job, files=tuple(f"{path} had other contents" for path in changed))
+        return job
+
+    # ---- the root's part of the choice ----
+
+    def stored_jobs(self) -> dict[int, StoredJob]:
+        """Return the jobs that this one might take, by number. Their tasks have not been compared."""
+        jobs = {}
+        for number in self._numbers():
+            if self._may_take(number) and (survey := self._survey(number)) is not None and survey.complete:
+                newest = in_order(survey.complete, frozenset())[0]
+                job = compare_options(newest, self._given, is_finished=newest.origin in survey.finished)
+                # A job that this process has finished can only be continued.
+                goes_on = job.is_shorter_than(self._given) or (newest.was_shut_down and self._given.resume == "require")
+                if number not in self._own or not job.is_finished or goes_on:
+                    jobs[number] = self._with_facts(number, replace(job, position=number))
+        return jobs
+
+    def _may_take(self, number: int) -> bool:
+        own = self._own.get(number)
+        is_longer = own is not None and own.epochs is not None and (self._given.epochs or 0) > own.epochs
+        return own is None or not own.is_finished or is_longer or self._given.resume == "require"
+
+    def _with_facts(self, number: int, job: StoredJob) -> StoredJob:
+        own = self._own.get(number)
+        job = compare_facts(job, self._given, self.facts or JobFacts(), own.changed if own else ())
+        return replace(job, position=self._position) if own and own is self._jobs.started[-1] else job
+
+    def _in_question(self, jobs: Mapping[int, StoredJob]) -> Collection[int]:
+        """Return the jobs whose tasks have to be compared. That costs a further call of each ``init``."""
+        if not any(job.is_of_use(self._given) for job in jobs.values()):
+            return ()
+        (number, job), *others = jobs.items()
+        is_plain_resume = not others and not job.is_finished and job.position == self._position
+        if is_plain_resume and not self._why_other(number, job):
+            saved = self._parameters_of(number, job)
+            if all(saved.items() <= one.items() for one in self._history()):
+                return ()
+        return jobs.keys()
+
+    def _choose_among(self, jobs: dict[int, StoredJob], first_task: Mapping[str, int]) -> tuple[int, int]:
+        """Return the number and the position of this job."""
+        for last in self._jobs.started[-1:]:
+            found = None if last.is_finished or last.number in jobs else self._survey(last.number)
+            if found is not None and (
+                found.damaged or found.too_new
+            ):  # this may be a retry, which must not ignore them
+                return last.number, last.position
+        taken = {number for number, one in self._own.items() if one.is_finished} | jobs.keys()
+        for number, job in list(jobs.items()):
+            if job.position != self._position and not self._has_parameters(number, job):
+                del jobs[number]
+            elif job.differences:
+                jobs[number] = replace(
+                    job, why_other=self._why_other(number, job) or self._rival(number, job, first_task)
+                )
+        choice = choose_number(self._given, self._position, jobs, taken)
+        if choice.kept is not None:
+            self.why_new = (
+                f"it differs from job {self.name(choice.kept)!r}, which is kept: {choice.why}. To continue that job "
+                f"instead, delete {self._store(choice.number).url}/{self.name(choice.number)} and pass resume='changed'"
+            )
+            if choice.kept in self._own and not jobs[choice.kept].is_finished:
+                with suppress(TaskgraphError):
+                    store = self._store(choice.kept)
+                    origin = jobs[choice.kept].manifest.origin
+                    ask(store, partial(store.put_note, origin, "passed", JobNote(is_passed=True)))
+        goes_on = choice.number in jobs and choice.number in self._own
+        return choice.number, self._own[choice.number].position if goes_on else self._position
+
+    def _has_parameters(self, number: int, job: StoredJob) -> bool:
+        """Return False for a job that only its position identifies, such as a pool or one of an early release."""
+        facts = job.manifest.facts
+        return bool(
+            (facts and facts.values) or declares_inputs(job.manifest.inputs) or self.beginning(number, job.manifest, 0)
+        )
+
+    def _why_other(self, number: int, job: StoredJob) -> str:
+        """Return why other parameters would make a stored job another job. Empty: they might be an edit."""
+        then, now = job.manifest.facts, self.facts
+        if number in self._own and (job.is_finished or not invocation.is_interactive()):
+            return "this program has started that one too"
+        if job.is_finished or then is None or now is None:
+            return ""
+        notes = []
+        with self._reading():
+            store = self._store(number)
+            notes = ask(store, partial(store.notes, job.manifest.origin))
+        batch_runs = {(then.batch_job, then.restarts), *(note.resumed_by for note in notes)}
+        if now.batch_job and (now.batch_job, now.restarts) in batch_runs and job.has_other_command:
+            return "another command of this batch job has started that one"
+        return "its program has gone on without that one" if any(note.is_passed for note in notes) else ""
+
+    def _rival(self, number: int, job: StoredJob, first_task: Mapping[str, int]) -> str:
+        """Return the evidence that an unfinished job is another one, if the history has a better match for this job."""
+        config = self._given
+        if job.is_finished or self.facts is None:
+            return ""
+        own = parameters_of(config.num_tasks, inputs_of(config), self.facts, first_task)
+        if config.epochs is not None and job.manifest.name.boundary > config.epochs:  # otherwise they may differ
+            own["epochs"] = config.epochs
+        has_rival = resembles_another(own, self._parameters_of(number, job), self._history())
+        return "this one matches an earlier job that has finished" if has_rival else ""
+
+    def _parameters_of(self, number: int, job: StoredJob) -> dict[str, int]:
+        last = job.manifest
+        found = parameters_of(last.num_tasks, last.inputs, last.facts or JobFacts(), self.beginning(number, last, 0))
+        return found | {"epochs": last.epochs or 0}
+
+    # ---- the store ----
+
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        """Ignore the errors that the job reports once it has its number. An outage could make that number wrong."""
+        try:
+            yield
+        except TaskgraphError as error:
+            if isinstance(error, CheckpointUnavailable) and self._given.resume != "never":
+                raise
+
+    def _numbers(self) -> list[int]:
+        pattern, names = re.compile(re.escape(self._given.name[:_LONGEST]) + r"\.job([1-9][0-9]*)"), []
+        with self._reading():
+            store = self._store(1)
+            names = ask(store, store.other_jobs)
+        return sorted({1, *(int(one[1]) for one in map(pattern.fullmatch, names) if one)})
+
+    def _survey(self, number: int) -> Survey | None:
+        if (survey := self._jobs.surveys.get(number)) is None:
+            with self._reading():
+                store = self._store(number)
+                attempt = SupervisedAttempt.of(self._given.supervised)
+                if attempt is None or not attempt.number:  # a later attempt inherits the snapshots instead
+                    wait_for_rescue(store)
+                survey = ask(store, store.survey)
+                if survey.complete and not in_order(survey.complete, survey.finished):
+                    self._jobs.surveys[number] = survey
+        return survey
+
+    def _history(self) -> list[Mapping[str, int]]:
+        found = []
+        with self._reading():
+            found += [one for store in map(self._store, self._numbers()) for one in ask(store, store.history)]
+        return found
+
+    def beginning(self, number: int, manifest: Manifest, task: TaskId) -> Mapping[str, int]:
+        """Return how a task of a stored job began. Empty: that is not known."""
+
+        def read(store: CheckpointStore) -> Mapping[str, int]:
+            with store.open_task(manifest, task) as reader:
+                return dict(reader.head.began)
+
+        known = self._jobs.beginnings if task == 0 else {}
+        if (number, manifest.name) not in known and task < manifest.num_tasks:
+            with suppress(TaskgraphError):
+                store = self._store(number)
+                known[number, manifest.name] = ask(store, partial(read, store))
+        return known.get((number, manifest.name), {})
+
+    def _store(self, number: int) -> CheckpointStore:
+        assert self._given.checkpoint is not None
+        trusting = self._given.resume == "require"
+        patience_s = 0 if self._given.resume == "never" else self._given.checkpoint_timeout_s
+        return CheckpointStore(self._given.checkpoint, self.name(number), trusting=trusting, patience_s=patience_s)

@@ -1,0 +1,76 @@
+"""Files beside the jobs of a store that say how their program has ended.
+
+A *series* is the runs of one command up to the first that ends in order. A killed program can write nothing, so it is
+the other way round: the first run creates a file, and the orderly end removes it. A finished job whose series still has
+its file belongs to an interrupted program.
+
+::
+
+    <url>/.unfinished.<command>     the id of the series
+    <url>/.requeued.<batch job>     the restart for which taskgraph has requeued a Slurm job, and why
+
+Sweepers use this module too, so it does not import NumPy.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from typing import NamedTuple
+
+from taskgraph.core.checkpoints.place import locate
+from taskgraph.core.system import slurm
+
+
+class StoreMark(NamedTuple):
+    """One such file. If the store fails, it reads as empty, and a finished job is computed again."""
+
+    url: str
+    name: str
+
+    def read(self) -> str:
+        """Return its text, which is empty if there is no such file."""
+        with suppress(Exception):  # each filesystem has errors of its own
+            place = locate(self.url, os.environ)
+            place.fs.invalidate_cache(place.path)
+            if place.is_local:  # NFS then forgets what it knew of the directory
+                os.close(os.open(place.path, os.O_RDONLY | os.O_DIRECTORY))
+            if place.fs.isfile(path := f"{place.path}/{self.name}"):
+                return str(place.fs.cat_file(path).decode())
+        return ""
+
+    def write(self, text: str) -> None:
+        """Replace its text."""
+        self.remove()  # in a shared directory, it might be another user's link
+        with suppress(Exception):
+            place = locate(self.url, os.environ)
+            with place.fs.open(f"{place.path}/{self.name}", "xb" if place.is_local else "wb") as file:
+                file.write(text.encode())
+
+    def remove(self) -> None:
+        """Remove the file."""
+        with suppress(Exception):
+            place = locate(self.url, os.environ)
+            place.fs.rm_file(f"{place.path}/{self.name}")
+
+
+def series_mark(url: str, command: str) -> StoreMark:
+    """Return the file of a command's series, given a digest of the command."""
+    return StoreMark(url, f".unfinished.{command}")
+
+
+def note_requeue(url: str, why: str) -> None:
+    """Leave the reason for a requeue to the next run of this batch job, whose output may replace that of this one."""
+    _requeue_mark(url).write(f"{slurm.restarts(os.environ) + 1} {why}")
+
+
+def why_requeued(url: str) -> str:
+    """Return why taskgraph has brought about this run of the batch job. Empty: it has not."""
+    if not slurm.in_batch_job(os.environ) or not (restarts := slurm.restarts(os.environ)):
+        return ""
+    restart, _, why = _requeue_mark(url).read().partition(" ")
+    return why if restart == str(restarts) else ""
+
+
+def _requeue_mark(url: str) -> StoreMark:
+    return StoreMark(url, f".requeued.{slurm.job_id(os.environ)}")

@@ -1,0 +1,31 @@
+"""What a rank leaves on its host if it fails before the job has started. Until then it has no way to its supervisor."""
+
+from __future__ import annotations
+
+import json
+import os
+from contextlib import suppress
+
+from taskgraph.core.protocol.relaunch import HostFailure
+from taskgraph.core.system.files import write_atomically
+from taskgraph.core.system.user_directory import make_in_user_directory, remove_if_empty, shared_memory, user_files
+from taskgraph.errors import UsageError
+
+
+def leave_failure(supervisor_id: str, failure: HostFailure) -> None:
+    """Leave a note of a failure in the shared memory of this machine."""
+    name = f"failure.{supervisor_id}.{os.getpid()}"
+    with suppress(OSError, UsageError):
+        make_in_user_directory(lambda user: write_atomically(user / name, json.dumps(failure)))
+
+
+def take_failures(supervisor_id: str) -> list[HostFailure]:
+    """Return the notes of a run on this machine, and remove them."""
+    found = []
+    for path in user_files(shared_memory()):
+        if path.name.startswith(f"failure.{supervisor_id}."):
+            with suppress(OSError, ValueError):
+                found.append(HostFailure(*json.loads(path.read_text(encoding="utf-8"))))
+            path.unlink(missing_ok=True)
+            remove_if_empty(path.parent)
+    return found

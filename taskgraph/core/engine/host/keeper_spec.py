@@ -1,0 +1,106 @@
+"""The configuration of a keeper. The rank that starts the keeper passes it in a file."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import sys
+from collections.abc import Mapping
+from typing import Literal
+
+from taskgraph.config import Placement
+from taskgraph.core.program_needs import OF_GRAPHS, ProgramNeeds
+from taskgraph.core.protocol import typed_json
+from taskgraph.core.system.processes import Process
+from taskgraph.core.system.supervised import SupervisedAttempt
+from taskgraph.frozen import frozen
+from taskgraph.ids import Host, Rank
+
+EtcdPart = Literal["none", "serve", "stand by", "elsewhere"]
+
+
+def program_id(job: str, variables: Mapping[str, str]) -> str:
+    """Return a digest that is the same whenever a batch script runs this job with these arguments and variables."""
+    words = [os.environ.get("SLURM_JOB_ID", ""), job, *map(str, sys.argv[1:])]  # programs put paths and numbers there
+    words += variables.values()
+    return hashlib.sha256(os.fsencode("\0".join(words))).hexdigest()[:16]
+
+
+@frozen(kw_only=True)
+class KeeperSpec:
+    """The configuration of one keeper.
+
+    Attributes
+    ----------
+    job, attempt_id
+        The name of the job, and the id of its attempt.
+    host
+        The host of the keeper.
+    ranks
+        The ranks of that host, in the order of their lines in the rank status.
+    job_ranks
+        The number of ranks on all hosts.
+    backups, placement, needs
+        The options of the job.
+    lease_s
+        Seconds without a heartbeat after which the host is declared dead.
+    abort_grace_s
+        Seconds between a failure of the job and the kill of ranks that have not noticed it.
+    etcd_lost_after_s
+        Seconds without an answer after which the job gives up on etcd, see `taskgraph.core.protocol.outage`.
+    launcher
+        The processes of the launcher on this machine. When one of them has ended, the job is over.
+    etcd
+        ``"serve"``: start the job's own etcd, and write to the host's directory how to connect to it. ``"stand by"``:
+        take over this etcd if its keeper dies; for other hosts on the same machine. ``"elsewhere"``: it runs on another
+        machine. ``"none"``: the job uses the user's etcd.
+    several_machines
+        Whether ranks on other machines have to connect to the job's etcd.
+    supervised
+        The option of the same name, see `taskgraph.core.system.supervised`.
+    supervisor
+        The process that launches the job again if its launcher ends early. None: it does not run on this machine.
+    writes_checkpoints
+        Whether the job writes checkpoints, so that it can stop early.
+    ends_launcher
+        Whether the keeper has to end the launcher if all ranks of this host have died, because it would return 0.
+    launch_id
+        The id that the jobs of one launch share, or those of one supervisor. Its sweepers know it.
+    program
+        The result of `program_id`.
+    """
+
+    job: str
+    attempt_id: str
+    host: Host
+    ranks: tuple[Rank, ...]
+    backups: int
+    placement: Placement
+    lease_s: float
+    abort_grace_s: float
+    job_ranks: int = 1
+    etcd_lost_after_s: float = 60.0
+    launcher: tuple[Process, ...] = ()
+    etcd: EtcdPart = "none"
+    several_machines: bool = False
+    supervised: str | None = None
+    supervisor: Process | None = None
+    needs: ProgramNeeds = OF_GRAPHS
+    writes_checkpoints: bool = False
+    ends_launcher: bool = False
+    launch_id: str = ""
+    program: str = ""
+
+    @property
+    def attempt(self) -> SupervisedAttempt | None:
+        """The attempt of a supervised run. None: no supervisor launches this job again."""
+        return SupervisedAttempt.of(self.supervised)
+
+    def encode(self) -> str:
+        """Return the configuration as JSON."""
+        return typed_json.dumps(self).decode()
+
+    @classmethod
+    def decode(cls, text: str) -> KeeperSpec:
+        """Decode the result of `encode`."""
+        return typed_json.loads(cls, text)

@@ -1,0 +1,90 @@
+"""Ends a job in which a rank has left a loop over `taskgraph.steps` without the others.
+
+The keeper does this, since all ranks may wait in a library that holds the GIL. While they make steps it only reads
+their counters. When they stand still, it compares them with the last departure on any host, which it finds in etcd.
+"""
+
+from __future__ import annotations
+
+import linecache
+from collections.abc import Mapping
+
+from taskgraph.core.engine.host.keeper_spec import KeeperSpec
+from taskgraph.core.engine.host.roster import read_roster
+from taskgraph.core.engine.host.stacks import dump_stacks
+from taskgraph.core.etcd.coordinator import Coordinator
+from taskgraph.core.protocol import etcd_keys
+from taskgraph.core.protocol.departures import Counters, Departure
+from taskgraph.core.protocol.ending import Ending
+from taskgraph.core.protocol.stacks import threads_of
+from taskgraph.core.system.host_directory import HostDir
+from taskgraph.core.system.processes import Process, print_for
+from taskgraph.core.system.rank_status import RankStatusTable
+from taskgraph.ids import Rank
+from taskgraph.notices import notice
+
+LOOK_S = 1.0
+PATIENCE_S = 4.0
+"""A mistake that has lasted so long ends the job. Until then the ranks may name it at a meeting."""
+
+
+class DepartureWatch:
+    """A periodic task of the keeper's sidecar."""
+
+    needs_etcd = True
+
+    def __init__(self, directory: HostDir, spec: KeeperSpec, status: RankStatusTable) -> None:
+        self._directory, self._spec, self._status = directory, spec, status
+        self._ranks: Mapping[Rank, Counters] = {}
+        self._departure: Departure | None = None
+        self._since, self._patience_s = 0.0, PATIENCE_S
+
+    def run(self, coordinator: Coordinator, now: float) -> float:
+        """Look at the ranks, and end the job if one of them cannot go on."""
+        ranks = self._counters()
+        has_begun = any(one.meetings for one in ranks.values())
+        departure = self._last_departure(coordinator) if ranks == self._ranks and has_begun else None
+        if departure is None or departure != self._departure:
+            self._ranks, self._departure, self._since, self._patience_s = ranks, departure, now, PATIENCE_S
+        elif now - self._since >= self._patience_s + self._spec.lease_s * departure.is_by_exception:
+            self._patience_s *= 2  # a slow rank gets few signals
+            self._judge(coordinator, departure)
+        return LOOK_S
+
+    def finish(self, coordinator: Coordinator) -> None:
+        """Do nothing."""
+
+    def _counters(self) -> dict[Rank, Counters]:
+        return {rank: Counters(*self._status.counters(at)) for at, rank in enumerate(self._spec.ranks)}
+
+    def _last_departure(self, coordinator: Coordinator) -> Departure | None:
+        own, value = Departure.last_of(self._ranks), coordinator.read(etcd_keys.DEPARTURE).get(etcd_keys.DEPARTURE)
+        known = None if value is None else Departure.decode(value)
+        if own.at.left <= (0 if known is None else known.at.left):
+            return known
+        coordinator.write({etcd_keys.DEPARTURE: own.encode()})
+        return own
+
+    def _judge(self, coordinator: Coordinator, departure: Departure) -> None:
+        ranks = self._spec.ranks
+        living = {entry.index: entry.process for entry in read_roster(self._directory) if not entry.left}
+        for index, process in living.items():
+            if departure.is_passed_by(self._ranks[ranks[index]]):
+                return _end_job(coordinator, departure.describe(ranks[index], "has continued the loop"), process)
+        in_step = {index: one for index, one in living.items() if departure.is_in_step_of(self._ranks[ranks[index]])}
+        dumps = dump_stacks(self._directory, in_step) if in_step else {}
+        if self._counters() != self._ranks:  # a stack may be of a later step
+            return None
+        for index, dump in dumps.items():
+            for stack in threads_of(dump):
+                if departure.is_missed_at(stack, linecache.getline):
+                    does = f"is still in the last of those steps, in line {stack[-1].line} of {stack[-1].file}"
+                    return _end_job(coordinator, departure.describe(ranks[index], does), living[index])
+        return None
+
+
+def _end_job(coordinator: Coordinator, why: str, waiting: Process) -> None:
+    """End the job, and print why for a rank that may not be able to."""
+    write = etcd_keys.end_job(Ending(status=1, message=why))
+    if coordinator.write({**write.entries, etcd_keys.PRINTED_BY: b""}, absent=write.absent):
+        print_for(waiting, notice(why))

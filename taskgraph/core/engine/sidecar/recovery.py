@@ -1,0 +1,245 @@
+"""Executes the failover protocol (`taskgraph.core.protocol.failover`) in the thread of a sidecar."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Protocol
+
+from taskgraph import trace
+from taskgraph.core.etcd.coordinator import Coordinator, Deleted, KeyEvent, Put, Resync
+from taskgraph.core.protocol import etcd_keys, failover
+from taskgraph.core.protocol.decision import Decision
+from taskgraph.core.protocol.etcd_keys import (
+    Checkpoints,
+    JobEvent,
+    JobRequest,
+    RankDead,
+    Write,
+    decode_deleted_key,
+    decode_key,
+)
+from taskgraph.core.protocol.failover import DelayedWork, Failover, FailoverActions, HostState
+from taskgraph.core.protocol.history import History
+from taskgraph.core.protocol.reasons import Reason
+from taskgraph.core.protocol.tombstone import Evidence, RunningCode, Tombstone
+from taskgraph.core.snapshots.commit_record import CommitRecords
+from taskgraph.core.snapshots.notes import read_inventory
+from taskgraph.core.snapshots.pieces import free_unrestorable
+from taskgraph.core.snapshots.slots import SlotDir
+from taskgraph.core.system.processes import clock_of_machine
+from taskgraph.core.system.rank_status import RankStatusTable
+from taskgraph.errors import CoordinatorUnreachable
+from taskgraph.ids import Generation, Rank
+
+log = logging.getLogger(__name__)
+
+RETRY_S = 0.2
+
+
+class RecoveryListener(Protocol):
+    """Receives what a sidecar learns about generations."""
+
+    def on_decision(self, decision: Decision, history: History) -> None:
+        """Receive the decision that starts a generation."""
+
+    def on_tombstone(self, tombstone: Tombstone) -> None:
+        """Receive the tombstone of ranks that are dead."""
+
+    def exit_as_dead(self, tombstone: Tombstone, status: int) -> None:
+        """Make the sidecar's own rank exit with this status: it has been declared dead."""
+
+    def on_checkpoint(self, record: Checkpoints) -> None:
+        """Receive a record about checkpoints."""
+
+    def on_request(self, request: JobRequest) -> None:
+        """Receive a request of the supervisor. etcd may repeat it."""
+
+
+class Recovery:
+    """The part of one sidecar in recovery.
+
+    Parameters
+    ----------
+    failover
+        The state machine whose actions are executed here.
+    slots, commits, rank_status
+        The snapshots, the commit records and the rank status of the host.
+    listener
+        Called in the thread of the sidecar.
+    all_stopped
+        In a keeper: returns True if all ranks of its host are stopped.
+    """
+
+    def __init__(
+        self,
+        failover: Failover,
+        slots: SlotDir,
+        commits: CommitRecords,
+        rank_status: RankStatusTable,
+        listener: RecoveryListener,
+        all_stopped: Callable[[], bool] = lambda: False,
+        clock: Callable[[], float] = clock_of_machine,
+    ) -> None:
+        self._failover = failover
+        self._slots = slots
+        self._commits = commits
+        self._rank_status = rank_status
+        self._listener = listener
+        self._all_stopped = all_stopped
+        self._clock = clock
+        self._writes: deque[Write] = deque()
+        self._timers: list[tuple[float, DelayedWork]] = []
+        self._reported: deque[tuple[tuple[Rank, ...], Evidence, str, float, RunningCode | None]] = deque()
+        self._moves: deque[tuple[Generation, Reason]] = deque()
+        self.has_reported = False
+        """Whether `report_dead` was called. A process that has ended stays dead, but a silent host may come back."""
+        self._retry_at = 0.0
+        self._told: Tombstone | None = None
+
+    @property
+    def tombstones(self) -> dict[Rank, Tombstone]:
+        """All tombstones read so far."""
+        return self._failover.tombstones
+
+    @property
+    def pending(self) -> bool:
+        """Whether a failure is known from which the job has not recovered."""
+        return self._failover.failure_known or bool(self._reported)
+
+    def must_write(self, generation: Generation) -> bool:
+        """Return True if no rank may exit before etcd has the end of the job in this generation; from any thread."""
+        return bool(self._reported or self._moves) or self._failover.must_write(generation)
+
+    def ask_move(self, generation: Generation, reason: Reason) -> None:
+        """Ask for a move that ends a generation. From any thread. The caller wakes the sidecar."""
+        self._moves.append((generation, reason))
+
+    def report_dead(
+        self,
+        ranks: Iterable[Rank],
+        evidence: Evidence,
+        detail: str = "",
+        died_at: float | None = None,
+        working: RunningCode | None = None,
+    ) -> None:
+        """Report ranks as dead, seen at `died_at` (seconds since 1970; None: now).
+
+        From any thread. The caller wakes the sidecar.
+        """
+        self.has_reported = True
+        self._reported.append((tuple(ranks), evidence, detail, time.time() if died_at is None else died_at, working))
+
+    def after_suspension(self) -> None:
+        """Tell the protocol that this process was suspended for a while."""
+        self._execute(self._failover.after_suspension())
+
+    def report_self(self, coordinator: Coordinator, rank: Rank, reporter: str, detail: str) -> bool:
+        """Write the tombstone of this sidecar's own rank.
+
+        Returns
+        -------
+        bool
+            False if no live rank would remain. Then the job cannot recover.
+        """
+        newest = self._failover.newest
+        if newest is None:
+            return False
+        write = etcd_keys.declare_dead(Tombstone((rank,), Evidence.SELF, reporter, detail, time.time()))
+        dead: set[int] = set()
+        while rank not in dead:  # if etcd loses the tombstone now, nobody else may know of it
+            coordinator.write(write.entries, absent=write.absent)
+            dead = {int(key.rpartition("/")[2]) for key in coordinator.read(etcd_keys.DEAD)}
+        return not dead.issuperset(newest.live)
+
+    def process(self, event: KeyEvent) -> None:
+        """Process a change in etcd."""
+        match event:
+            case Resync(entries):
+                records = [decode_key(key, value) for key, value in entries.items()]
+                self._notify(records)
+                self._execute(self._failover.resync(record for record in records if record is not None))
+            case Put(key, value):
+                record = decode_key(key, value)
+                self._notify([record])
+                if record is not None:
+                    self._execute(self._failover.process([record]))
+            case Deleted(key):
+                record = decode_deleted_key(key)
+                if record is not None:
+                    self._execute(self._failover.process([record]))
+
+    def _notify(self, events: Iterable[JobEvent | None]) -> None:
+        for record in events:
+            if isinstance(record, RankDead):
+                # The key of each rank of a lost host has the same tombstone.
+                if record.tombstone != self._told and not self._failover.has_tombstone(record.rank):
+                    self._told = record.tombstone
+                    self._listener.on_tombstone(record.tombstone)
+            elif isinstance(record, Checkpoints):
+                self._listener.on_checkpoint(record)
+            elif isinstance(record, JobRequest):
+                self._listener.on_request(record)
+
+    def run_once(self, coordinator: Coordinator) -> float:
+        """Do what is due in etcd. Return the seconds until the next action is due."""
+        if self._failover.decides:
+            coordinator.watch_inventories()
+        while self._reported:
+            self._execute(self._failover.report_dead(*self._reported.popleft()))
+        while self._moves:
+            self._execute(self._failover.ask_move(*self._moves[0]))
+            self._moves.popleft()  # only now, for `must_write`
+        self._execute(self._failover.ranks_stopped(self._all_stopped()))
+        now = self._clock()
+        for due in [timer for timer in self._timers if timer[0] <= now]:
+            self._timers.remove(due)
+            self._execute(self._failover.delay_passed(due[1]))
+        if now >= self._retry_at:
+            self._write(coordinator)
+        waits = [at - now for at, _ in self._timers]
+        waits += [RETRY_S] if self._writes else []
+        return min(waits, default=60.0)
+
+    def _write(self, coordinator: Coordinator) -> None:
+        while self._writes:
+            write = self._writes[0]
+            if not self._failover.stands(write):
+                self._writes.popleft()
+                continue
+            trace.reached("recovery.writing")
+            try:
+                done = coordinator.write(write.entries, absent=write.absent)
+            except CoordinatorUnreachable as error:
+                log.debug("recovery is waiting for etcd: %s", error)
+                self._retry_at = self._clock() + RETRY_S
+                return
+            trace.reached("recovery.written")
+            self._writes.popleft()
+            self._execute(self._failover.answered(write, done))
+
+    def _execute(self, actions: FailoverActions) -> None:
+        for action in actions:
+            match action:
+                case failover.FenceAndPublish(generation):
+                    self._slots.raise_floor(generation)
+                    trace.reached("recovery.floor")
+                    free_unrestorable(self._slots)
+                    commit_point, over = self._commits.read()
+                    entered = self._rank_status.newest_epoch()
+                    state = HostState(read_inventory(self._slots), commit_point, over, entered)
+                    self._execute(self._failover.publish(generation, state))
+                case failover.RaiseFloor(generation):
+                    self._slots.raise_floor(generation)
+                case failover.Abort(generation):
+                    self._rank_status.abort_all(generation)
+                case failover.Transact(write):
+                    self._writes.append(write)
+                case failover.Wait(delay_s, work):
+                    self._timers.append((self._clock() + delay_s, work))
+                case failover.Adopt(decision):
+                    self._listener.on_decision(decision, self._failover.history)
+                case failover.LeaveDead(tombstone, status):
+                    self._listener.exit_as_dead(tombstone, status)

@@ -1,0 +1,87 @@
+"""Reports a rank whose main thread makes no progress.
+
+Only a person can tell slow from stuck. So the job goes on.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+import threading
+import traceback
+
+from taskgraph._native.channel import EpochRunner
+from taskgraph.core.etcd.coordinator import Coordinator
+from taskgraph.core.tasks.task_messenger import RunsLoops
+from taskgraph.ids import Rank
+
+log = logging.getLogger(__name__)
+
+LOOK_S = 1.0
+
+
+class StallWatch:
+    """The periodic task of a rank's sidecar that checks the progress of the main thread.
+
+    Parameters
+    ----------
+    timeout_s
+        Seconds without progress after which a warning is logged, once. 0: never.
+    thread
+        The identity of the thread to watch. None: the calling thread.
+    """
+
+    needs_etcd = False
+
+    def __init__(self, rank: Rank, timeout_s: float, thread: int | None = None) -> None:
+        self._rank = rank
+        self._timeout_s = timeout_s
+        self._thread = threading.get_ident() if thread is None else thread
+        self._runner: EpochRunner | None = None
+        self._seen: object = None
+        self._since = 0.0
+        self._reported = False
+
+    def excuse(self) -> None:
+        """Count the time anew: the main thread waits for work that makes progress."""
+        self._seen = None
+
+    def watch(self, runner: EpochRunner) -> None:
+        """Watch this runner from now on."""
+        self._runner = runner
+
+    def run(self, coordinator: Coordinator, now: float) -> float:
+        """Check for progress."""
+        again_s = min(LOOK_S, self._timeout_s / 4 or LOOK_S)
+        if self._runner is None:
+            return again_s
+        running, awaited = self._runner.running, tuple(self._runner.awaited())
+        owner = None if running is None else getattr(running.compute, "__self__", None)
+        loops = owner if isinstance(owner, RunsLoops) else None
+        seen = (self._runner.number, id(running), awaited if running is None else (), loops and loops.steps_of_rank())
+        if seen != self._seen:
+            self._seen, self._since, self._reported = seen, now, False
+        elif 0 < self._timeout_s <= now - self._since and not self._reported:
+            self._reported = True
+            doing = self._describe(self._runner) if loops is None else loops.describe_rank(self._runner.caller)
+            log.warning("rank %d has made no progress for %.0f s: %s", self._rank, now - self._since, doing)
+        return again_s
+
+    def finish(self, coordinator: Coordinator) -> None:
+        """Do nothing."""
+
+    def _describe(self, runner: EpochRunner) -> str:
+        running, awaited, caller = runner.running, runner.awaited(), runner.caller
+        if running is not None:
+            name = getattr(running.compute, "__qualname__", type(running.compute).__name__)
+            doing = f"task {running.task} is computing in its processor {running.index} ({name})"
+        elif caller is not None:
+            doing = f"task {caller} is running code outside of its processors"
+        elif awaited:
+            doing = f"it is waiting for {' and '.join(f'channel {channel}' for channel in awaited[:3])}"
+            doing += f" and {len(awaited) - 3} more" if len(awaited) > 3 else ""
+        else:
+            doing = "it is between two epochs"
+        frame = sys._current_frames().get(self._thread)
+        stack = "" if frame is None else "\n" + "".join(traceback.format_stack(frame)).rstrip()
+        return f"epoch {runner.number}, {doing}{stack}"

@@ -1,0 +1,133 @@
+"""The interface between a rank's main thread and its sidecar."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from taskgraph.core.protocol.decision import Decision
+from taskgraph.core.protocol.ending import Ending, JobEnded
+from taskgraph.core.protocol.history import History
+from taskgraph.core.protocol.memory import Footprint
+from taskgraph.core.protocol.reasons import Disagreement, Reason
+from taskgraph.core.protocol.rollback import Verdict
+from taskgraph.core.system.memory import available_memory
+from taskgraph.errors import UsageError
+from taskgraph.ids import Epoch, Generation, Rank, TaskId
+
+NAP_S = 0.0002
+"""How long to sleep between two polls of MPI, which offers no event to wait for, in seconds."""
+
+
+class Control:
+    """How the worker receives decisions, and reports its progress.
+
+    This class serves ranks that share one process, and so have only one generation. `RankControl` is that of MPI.
+
+    Attributes
+    ----------
+    discards_epoch
+        Whether the current epoch must not be committed, because a signal may have damaged it. The job is stopping.
+    """
+
+    discards_epoch = False
+
+    def next_decision(self, after: Generation, serve: Callable[[], bool]) -> tuple[Decision, History]:
+        """Wait for the decision of a generation above `after`. Call `serve` repeatedly during the wait.
+
+        Raises
+        ------
+        JobEnded
+        """
+        raise JobEnded(Ending(status=1, message="another rank has failed"))
+
+    def restoring(self, decision: Decision) -> None:
+        """Note that this rank begins to build the tasks that it takes over. That may take long, or fail."""
+
+    def resumed(self, decision: Decision) -> None:
+        """Note that this rank has adopted a generation and restored its state."""
+
+    @property
+    def has_etcd(self) -> bool:
+        """Whether a request for a new generation can be answered."""
+        return False
+
+    def ending_of(self, error: BaseException, task: TaskId | None, epoch: Epoch | None) -> Ending | None:
+        """Return how an error would end the job, or None if it does not count. In one process, raise it unchanged."""
+        raise error
+
+    def carry_out(self, verdict: Verdict, generation: Generation) -> None:
+        """Act on the verdict on an error. Returns if the job goes back, or if another failure came first.
+
+        Raises
+        ------
+        JobEnded
+        """
+
+    def hold_epochs(self, seconds: float) -> None:
+        """Let no epoch begin for some time."""
+
+    def conclude(self, generation: Generation, status: int) -> None:
+        """Record that the job is over. Called on the root of the tree, before any rank leaves.
+
+        Raises
+        ------
+        EpochAborted
+            The job has ended in another way, or another generation has begun.
+        """
+
+    def begins(self, epoch: Epoch, committed: Epoch) -> bool:
+        """Return True if an epoch may begin, and note that it does. Otherwise the worker answers messages and retries.
+
+        With a lookahead this is asked only for the first epoch of a stride, and `committed` may be below it.
+
+        Raises
+        ------
+        EpochAborted
+            Another generation has begun, or the job has ended.
+        """
+        return True
+
+    def needs_boundary(self) -> bool:
+        """Return True if the next boundary shall come soon, for a checkpoint or the end of the job."""
+        return False
+
+    def wants_snapshot(self, boundary: Epoch) -> bool:
+        """Return True if a stop or a checkpoint needs a snapshot of a boundary. Asked in each epoch of a paced job."""
+        return False
+
+    def unwritten_checkpoint(self) -> Epoch | None:
+        """Return the boundary whose checkpoint files this rank has yet to write, or None."""
+        return None
+
+    def free_memory(self, *, is_shared: bool) -> int:
+        """Return how many more bytes this rank may use. `is_shared`: all ranks of its machine need as many."""
+        return available_memory()
+
+    def publish(self, footprint: Footprint, generation: Generation) -> None:
+        """Tell those who decide the next generation what fits where."""
+
+    def announce_disk(self, text: str) -> None:
+        """Tell the user why the job keeps its snapshots on disk, unless an earlier attempt has."""
+
+    def ask_move(self, generation: Generation, reason: Reason) -> None:
+        """Ask for a new generation. This one goes on until the request, or a failure, aborts it."""
+        if isinstance(reason, Disagreement):  # the job cannot go on without going back
+            raise UsageError(reason.why)
+
+    def beat(self) -> None:
+        """Note that some rank has finished an epoch, although this one may have run ahead and wait."""
+
+    def writing(self) -> None:
+        """Note that this rank waits for a snapshot on disk. That may take long, and has a limit of its own."""
+
+    def advise(self, text: str) -> None:
+        """Tell the user how the job could be faster."""
+
+    def finishing(self) -> None:
+        """Note that the last epoch is finished. The worker calls this before ``exit`` of the tasks."""
+
+    def fenced(self, by: Rank) -> None:
+        """Handle the refusal of our message by a rank of a newer generation."""
+
+    def lost(self, rank: Rank) -> None:
+        """Handle the death of a rank, which the transport has detected."""

@@ -1,0 +1,261 @@
+"""The snapshots of a rank: taking them, sending their copies to backups, and storing the copies of other ranks."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from taskgraph import trace
+from taskgraph._native.bundles import bundled, unbundled
+from taskgraph.core.engine.worker.inbox import Inbox
+from taskgraph.core.engine.worker.rank_messenger import RankMessenger
+from taskgraph.core.engine.worker.shared_copies import SharedCopies
+from taskgraph.core.protocol import messages as do
+from taskgraph.core.protocol.decision import Decision
+from taskgraph.core.protocol.fast_member import FastMember
+from taskgraph.core.protocol.member import RankPhase
+from taskgraph.core.protocol.messages import Copy, RankActions, Topic
+from taskgraph.core.protocol.snapshot_plan import FEW_SLOTS, ON_DISK
+from taskgraph.core.record.activity import counts_as
+from taskgraph.core.replicas import Replicas
+from taskgraph.core.snapshots.copies import ArrivedCopy, OutgoingCopy, are_pieces, decode_copy, decode_lead
+from taskgraph.core.snapshots.long_copies import LONG_BYTES, LongCopies, in_messages
+from taskgraph.core.snapshots.slot_delta import DeltaHead
+from taskgraph.core.snapshots.snapshot_interface import NoSnapshots, SnapshotStore
+from taskgraph.core.snapshots.snapshot_writer import Landing
+from taskgraph.core.system.transport import Transport
+from taskgraph.ids import Epoch, Rank, TaskId
+
+
+class Copying:
+    """Executes the member's actions for snapshots and their copies, and measures what they cost.
+
+    Attributes
+    ----------
+    committer
+        Does the same on the fast path. None: there is no fast path.
+    outbox
+        The copies that consecutive actions send. Those for one rank leave as one message.
+    shared
+        The copies of this generation that wait for pieces of shared state.
+    long
+        The long copies that are on their way to this rank.
+    """
+
+    def __init__(
+        self,
+        member: FastMember,
+        replicas: Replicas,
+        snapshots: SnapshotStore,
+        transport: Transport | None,
+        messenger: RankMessenger,
+        inbox: Inbox,
+    ) -> None:
+        self._member, self._replicas, self._snapshots = member, replicas, snapshots
+        self._transport, self._messenger, self._inbox = transport, messenger, inbox
+        self.committer = snapshots.committer(transport, inbox.queue)
+        self.outbox: dict[Rank, list[list[Any]]] = {}
+        self.shared = SharedCopies(member, snapshots, transport)
+        self.long = LongCopies(self._begin_copy)
+        self._awaits_copies = False
+        """Whether the copies in `outbox` have to arrive before this rank reports its epoch."""
+        self._arrived: ArrivedCopy | None = None
+        self._saving_s = 0.0
+        inbox.release_copies = self._release_copies
+
+    def adopt(self) -> None:
+        """Enter a generation."""
+        self.shared = SharedCopies(self._member, self._snapshots, self._transport)
+
+    def interrupted(self) -> None:
+        """Drop the copies that have not left or arrived, as the generation is over."""
+        self.long.give_up()
+        self.outbox.clear()
+        self._awaits_copies = False
+
+    def spent_s(self) -> float:
+        """Return how long this rank has spent on snapshots: its own, their copies, and the copies of others."""
+        writing_ns = 0 if self.committer is None else self.committer.saving_ns
+        storing_ns = 0 if self._transport is None else self._transport.copying_ns
+        return self._saving_s + (writing_ns + storing_ns) / 1e9
+
+    # ---- as a primary ----
+
+    def describe_tasks(self, decision: Decision) -> None:
+        """Leave the descriptions of this rank's tasks on each host that will have their snapshots."""
+        tasks = [replica.id for replica in self._replicas.primaries]
+        if not tasks or not (encoded := self._snapshots.describe(tasks)):
+            return
+        self._snapshots.keep_descriptions(encoded)
+        if self._transport is None:
+            return
+        by_backup: dict[Rank, list[TaskId]] = {}
+        for task in tasks:
+            for backup in decision.layout.replicas[task][1:]:
+                by_backup.setdefault(backup, []).append(task)
+        for backup, backed_up in by_backup.items():
+            self._transport.send_control(backup, Topic.DESCRIPTIONS, 0, self._snapshots.describe(backed_up))
+
+    @counts_as("saving")
+    def digest_replicas(self, action: do.DigestReplicas) -> RankActions:
+        """Compute the digests of replicated objects."""
+        began = time.monotonic()
+        table, saves = self._replicas.replicated, not isinstance(self._snapshots, NoSnapshots)
+        saves = saves and self._member.plan.slots != ON_DISK
+        digests = {one: table.digests(one) if saves else table[one].digests() for one in action.objects}
+        self._saving_s += time.monotonic() - began
+        return self._member.digested(digests)
+
+    @counts_as("saving")
+    def take_snapshots(self, action: do.TakeSnapshot) -> RankActions:
+        """Write the snapshots of a boundary."""
+        began = time.monotonic()
+        self._snapshots.take(action, self._replicas)
+        self._saving_s += time.monotonic() - began
+
+        # With `tg.run`, the progress thread cannot move copies during the steps, because the program's libraries may
+        # call MPI at the same time. So they are sent now, while all ranks wait for the commit. No value then has to
+        # queue after them, and the pacing sees their whole cost.
+        self._awaits_copies = self._messenger.is_connected and self._member.has_backups
+        trace.reached("snapshot.complete")
+        return self._member.snapshot_taken()
+
+    @counts_as("saving")
+    def send_copies(self, boundary: Epoch) -> None:
+        """Send the snapshots that compiled code has taken at a boundary to the backups."""
+        saving_s = self._saving_s
+        self._inbox.execute(self._member.copies(boundary))
+        self._saving_s = saving_s  # compiled code counts this time
+
+    @counts_as("saving")
+    def replicate(self, action: do.Replicate) -> None:
+        """Put the copy of a snapshot into the outbox. The blocks of a long one leave at once."""
+        trace.reached("replicate.begin")
+        began = time.monotonic()
+        copy = self._snapshots.copy_of(action)
+        if copy is not None:
+            if self._member.plan.slots == FEW_SLOTS and sum(map(len, copy.blocks)) > LONG_BYTES:
+                copy = self._send_blocks(action.to, copy)
+            self.outbox.setdefault(action.to, []).append(copy.frames())
+        self._saving_s += time.monotonic() - began
+
+    def _send_blocks(self, backup: Rank, copy: OutgoingCopy) -> OutgoingCopy:
+        """Send the first two parts of a long copy (`taskgraph.core.snapshots.long_copies`), and return the last."""
+        assert self._transport is not None
+        self._transport.send_control(backup, Topic.COPY_AHEAD, 0, copy.lead)
+        for frames in in_messages(copy.blocks):
+            self._transport.send_blocks(backup, frames)
+        return copy._replace(blocks=())
+
+    @counts_as("saving")
+    def empty_outbox(self) -> None:
+        """Send the copies in the outbox."""
+        assert self._transport is not None
+        began = time.monotonic()
+        outbox, self.outbox = self.outbox, {}
+        awaits, self._awaits_copies = self._awaits_copies, False
+        if self._messenger.is_connected:
+            self._transport.streams_copies = awaits
+        for rank, copies in outbox.items():
+            for frames in bundled(copies):
+                self._transport.send_copy(rank, frames)
+                trace.reached("replicate.sent")
+        if awaits:
+            self._transport.finish_copies()
+        self._saving_s += time.monotonic() - began
+
+    def send_pieces(self, backup: Rank, request: bytes) -> RankActions:
+        """Send the pieces of shared state that a backup has asked for."""
+        assert self._transport is not None
+        if self._messenger.is_connected:  # no stream: during its steps, a loop polls too rarely to move one
+            self._transport.streams_copies = False
+        self.shared.send(backup, request)
+        return ()
+
+    # ---- as a backup ----
+
+    def expect(self, source: Rank, lead: bytes) -> None:
+        """Handle the header of a long copy, whose blocks follow."""
+        commit_point, head = decode_lead(lead)
+        self.long.announce(source, head)
+        self._inbox.handle(self._member.copy_announced, commit_point)
+
+    def _begin_copy(self, head: DeltaHead) -> Landing | None:
+        # Until this rank has prepared its backups, it may still release their slots.
+        return None if self._member.phase is RankPhase.RESTORING else self._snapshots.begin_copy(head)
+
+    @counts_as("saving")
+    def receive(self, source: Rank, frames: list[Any]) -> None:
+        """Handle a message with copies, or with pieces of shared state. The transport calls this while it waits."""
+        if are_pieces(frames):
+            self._inbox.handle(self._store_pieces, frames)
+        else:
+            self._receive_copies(source, unbundled(frames))
+        if self._inbox.is_computing and self.shared.waiting.copies:
+            self._inbox.handle_all()
+
+    def _receive_copies(self, source: Rank, copies: list[list[Any]]) -> None:
+        if len(copies) > 1 and self.committer is not None:
+            del copies[: self.committer.receive_copies(source, copies)]
+        for copy in map(decode_copy, copies):
+            if (long := self.long.arrived(source, copy.head)) is not None:
+                copy = copy._replace(blocks=long[0], landing=long[1])
+            # Queuing the copy would make the committer leave the fast path. One that brings no newer commit changes
+            # nothing in the member, so it can be stored during the wait.
+            if self._inbox.is_committing and not self._inbox.queue and self._member.takes_at_once(copy.commit_point):
+                self._inbox.execute(self._copy(source, copy))
+            else:
+                self._inbox.handle(self._copy, source, copy)
+
+    def _copy(self, source: Rank, copy: ArrivedCopy) -> RankActions:
+        # A copy may be acknowledged only once this host has its shared pieces. While one is waiting, those without
+        # pieces pass through the same list, so that the copies of a task keep their order
+        # (`taskgraph.core.protocol.shared_pieces`).
+        if not (copy.pieces or self.shared.waiting.copies):
+            return self._accept_copy(source, copy)
+        self.shared.waiting.add(source, copy.snapshot, copy.pieces, copy)
+        return ()
+
+    def _store_pieces(self, frames: list[Any]) -> RankActions:
+        self.shared.store(frames)
+        return ()
+
+    def _release_copies(self) -> bool:
+        """Queue the copies that need not wait for pieces any more, before later messages. Return True if any is."""
+        if self.shared.waiting.copies:
+            self._inbox.queue.extendleft((self._accept_copy, ready) for ready in reversed(self.shared.review()))
+        return bool(self._inbox.queue)
+
+    def _accept_copy(self, source: Rank, copy: ArrivedCopy) -> RankActions:
+        actions = self._member.copy_arrived(
+            source, copy.snapshot, copy.base, copy.commit_point, self._snapshots.held_of(copy.snapshot.task)
+        )
+        if any(isinstance(action, do.Store) for action in actions):
+            self._arrived = copy
+        elif copy.landing is not None:
+            copy.landing.give_up()
+        return actions
+
+    @counts_as("saving")
+    def store(self, action: do.Store) -> None:
+        """Store the copy that has just arrived.
+
+        This is an action of its own because a commit that is executed before it may free the slot that it needs.
+        """
+        arrived, self._arrived = self._arrived, None
+        assert arrived is not None
+        trace.reached("replicate.arrived")
+        began = time.monotonic()
+        is_stored = self._snapshots.store(arrived)
+        if arrived.landing is not None:
+            arrived.landing.give_up()  # unless it is complete
+        self._replicas.note_copy(action.snapshot.task, sum(arrived.head.lengths))
+        if not (self._inbox.is_computing or self._inbox.is_committing):  # else the transport counts this time
+            self._saving_s += time.monotonic() - began
+        if is_stored:
+            trace.reached("replicate.stored")
+            self._inbox.execute(self._member.stored(action.source, action.snapshot))
+        else:  # the host lacks the snapshot that the change applies to, or the copy was damaged on the way
+            copy = Copy(action.snapshot.task, action.snapshot.boundary).encode()
+            assert self._transport is not None
+            self._transport.send_control(action.source, Topic.WANT_FULL_COPY, 0, copy)

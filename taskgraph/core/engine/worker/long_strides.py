@@ -1,0 +1,92 @@
+"""Keep the promises that are made in seconds, although a lookahead counts epochs.
+
+Ranks report and take snapshots only between strides, and a stride of slow epochs is long. A rank that has run ahead
+would seem to hang meanwhile, and a failure would cost more than ``max_lost_s``.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from time import monotonic
+
+from taskgraph.config import Config
+from taskgraph.core.engine.worker.control import Control
+from taskgraph.core.protocol.decision import Decision
+from taskgraph.core.protocol.messages import Topic
+from taskgraph.core.protocol.reasons import Shorten
+from taskgraph.core.protocol.strides import shortened, stride_length
+from taskgraph.core.protocol.tree import tree_place
+from taskgraph.core.system.transport import Transport
+from taskgraph.ids import Epoch, Rank
+
+_BEAT_S = 0.25
+"""A rank tells its neighbors of progress within a stride at most this often, in seconds."""
+_STRIDES_PER_SNAPSHOT = 4
+"""A snapshot may come one stride late, so several have to fit between two."""
+
+
+class LongStrides:
+    """Watches the time that the strides of one rank take.
+
+    Attributes
+    ----------
+    due
+        `took_long` has to be called after an epoch that ends later than this, by the monotonic clock.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        rank: Rank,
+        transport: Transport | None,
+        control: Control,
+        warn: Callable[[str, str], None],
+    ) -> None:
+        self._rank, self._transport, self._control, self._warn = rank, transport, control, warn
+        self._limit_s = config.max_lost_s or math.inf
+        self._longest_s = self._limit_s / (2 if config.backups else 1) / _STRIDES_PER_SNAPSHOT
+        self._first_look_s = min(self._longest_s, _BEAT_S)
+        self.due = self._beaten_at = -math.inf
+
+    def adopt(self, decision: Decision) -> None:
+        """Enter a generation."""
+        place = tree_place(decision.live, self._rank)
+        self._decision, self._has_asked = decision, False
+        self._neighbors = place.neighbors
+
+    def begin(self, epoch: Epoch) -> None:
+        """Begin a stride."""
+        self._since_s, self._since, self._fitted = monotonic(), epoch, 0
+        self.due = self._since_s + self._first_look_s
+
+    def took_long(self, boundary: Epoch) -> None:
+        """Tell the other ranks that this one has reached a boundary, and shorten the strides if they are too long."""
+        now = monotonic()
+        self.beat(None)
+        if now - self._since_s >= self._longest_s:
+            fitted = boundary - self._since
+            if self._fitted:  # the first time may have been a single slow epoch
+                self._shorten(max(fitted, self._fitted) - 1)
+            self._since_s, self._since, self._fitted = now, boundary, fitted
+        self.due = min(now + _BEAT_S, self._since_s + self._longest_s)
+
+    def beat(self, source: Rank | None) -> None:
+        """Note that some rank has made progress, and pass that on to all neighbors but the one that has told of it."""
+        assert self._transport is not None
+        self._control.beat()
+        if (now := monotonic()) - self._beaten_at >= _BEAT_S:
+            self._beaten_at = now
+            for rank in self._neighbors:
+                if rank != source:
+                    self._transport.send_control(rank, Topic.BEAT, 0, b"")
+
+    def _shorten(self, epochs: int) -> None:
+        decision = self._decision
+        lookahead = shortened(decision.lookahead, epochs)
+        if not self._has_asked and stride_length(lookahead) < stride_length(decision.lookahead):
+            self._has_asked = True
+            self._warn(
+                "lookahead", f"the lookahead was reduced to {lookahead} to stay within max_lost_s={self._limit_s:g}"
+            )
+            self._control.ask_move(decision.generation, Shorten(lookahead))

@@ -1,0 +1,158 @@
+"""The vote of a graph's rank on the next snapshot: it reads the clock and the tasks, and asks `protocol.pacing`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+from time import monotonic
+
+from taskgraph.config import Config
+from taskgraph.core.engine.worker.job_warnings import report_pace
+from taskgraph.core.protocol.member import Member
+from taskgraph.core.protocol.pacing import CALLS_BYTES, CALLS_WAIT_S, SMALL_BACKUP_BYTES, GraphPace, LossLimit, is_small
+from taskgraph.core.protocol.snapshot_plan import FEW_SLOTS, Vote
+from taskgraph.core.replicas import Replicas
+from taskgraph.core.snapshots.replica import Replica
+from taskgraph.ids import Epoch
+
+# Looking up a member of an enumeration takes as long as the rest of a vote.
+_PAYS, _LATER, _WANTED, _TOO_SOON, _NEEDED = map(int, Vote)
+
+
+def saves_each_epoch(config: Config, primaries: Iterable[Replica]) -> bool:
+    """Return True if some tasks need a snapshot after each epoch, because they override ``committed``."""
+    is_pace_given = config.protect_every is not None or config.max_lost_s is not None or config.lookahead
+    return not is_pace_given and any(replica.overrides_committed for replica in primaries)
+
+
+class Pacer:
+    """Votes after each epoch of one rank.
+
+    Parameters
+    ----------
+    spent_s
+        Returns how long this rank has spent on snapshots and their copies, since it began.
+    is_wanted
+        Returns True if a checkpoint or a stop needs a snapshot of a boundary.
+    unwritten
+        Returns the boundary whose checkpoint files this rank has yet to write, or None.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        member: Member,
+        replicas: Replicas,
+        spent_s: Callable[[], float],
+        is_wanted: Callable[[Epoch], bool],
+        unwritten: Callable[[], Epoch | None] = lambda: None,
+    ) -> None:
+        self._unwritten, self._held_since = unwritten, math.inf
+        self._config = config
+        self._member, self._replicas = member, replicas
+        self._spent_s, self._is_wanted = spent_s, is_wanted
+        self._limit: LossLimit | None = None
+        self._pace: GraphPace | None = None
+        self._always: int | None = None
+        """The vote in each epoch without a new call of ``on_commit``; None: it depends on the clock."""
+        self._is_small = self._delays_calls = False
+        self._voted_at = self._pays_at = self._allows_calls_at = self._needed_at = 0.0
+        self._wanted_at = math.inf
+        self._saved_bytes = self._seen_bytes = 0
+
+    def adopted(self) -> None:
+        """Begin anew with the tasks of a generation."""
+        if self._limit is None:
+            self._limit = LossLimit(self._config.max_lost_s, has_backups=self._member.has_backups, unit="epochs")
+        self._pace = None
+        self._voted_at, self._wanted_at = monotonic(), math.inf
+        self._saved_bytes = self._seen_bytes = self._replicas.call_bytes
+        self._weigh()
+
+    def _weigh(self) -> None:
+        """Decide whether the state is so cheap to save that no clock is needed."""
+        config, primaries = self._config, self._replicas.primaries
+        # Copying an array costs little more than its bytes. What pickling an object costs, only a measurement shows.
+        has_only_arrays = all(replica.has_only_arrays for replica in primaries)
+        self._is_small = has_only_arrays and is_small(len(primaries), (replica.nbytes for replica in primaries))
+        # The time of a copy on the network is measured where it arrives, so a backup of much state has to vote too.
+        backed_up = sum(replica.nbytes for replica in self._replicas if replica.context is None)
+        backed_up += self._replicas.unbuilt_bytes
+        self._is_small = self._is_small and backed_up <= SMALL_BACKUP_BYTES and not self._replicas.has_delays
+        # With little state, the calls themselves make the cost of a snapshot, and waiting would only raise it.
+        self._delays_calls, self._allows_calls_at = not self._is_small, 0.0
+        self._is_small = self._is_small and not (config.lookahead or config.log)
+        if saves_each_epoch(config, primaries):
+            self._always = _NEEDED
+        else:
+            self._always = _PAYS if self._is_small and config.max_lost_s is None else None
+
+    def vote(self, boundary: Epoch) -> int:
+        """Return the `Vote` of this rank on the boundary after its next epoch or stride."""
+        # Values in flight, and the copies of a backup that is not built, appear only in the course of a generation.
+        if not self._delays_calls and (self._replicas.has_delays or self._replicas.unbuilt_bytes > SMALL_BACKUP_BYTES):
+            self._weigh()
+        if self._is_wanted(boundary):
+            self._vote_by_clock()
+            return _NEEDED
+        always = self._always
+        if always == _NEEDED or (always == _PAYS and self._replicas.call_bytes == self._saved_bytes):
+            self._pace = None
+            return always
+        return self._vote_by_clock()
+
+    def _vote_by_clock(self) -> int:
+        now, call_bytes, pace = monotonic(), self._replicas.call_bytes, self._pace
+        has_calls = call_bytes != self._saved_bytes
+        began = self._voted_at if pace is not None or self._always is None else now
+        self._voted_at = now
+        if pace is None:
+            pace = self._begin_pace(now)
+        saves = self._member.saves_next
+        if saves:
+            self._note_snapshot(pace, now)
+        elif self._seen_bytes == self._saved_bytes != call_bytes:
+            self._seen_bytes, self._wanted_at = call_bytes, began + CALLS_WAIT_S
+        boundary_at = now + (now - began)  # the next epoch may take as long as this one
+        if boundary_at >= self._needed_at or call_bytes - self._saved_bytes >= CALLS_BYTES:
+            return _NEEDED
+        if self._is_small and not has_calls:
+            return _PAYS
+        if saves and not pace.knows_cost and not self._is_small:
+            return _LATER
+        if boundary_at >= self._pays_at:  # copies may have arrived since this was computed
+            self._pays_at = pace.pays_at(self._spent_s())
+            if self._delays_calls:
+                self._allows_calls_at = pace.allows_calls_at(self._pays_at)
+        pays = boundary_at >= self._pays_at
+        if saves:  # the snapshot that follows may be cheaper than those before
+            self._pays_at = -math.inf
+        if boundary_at < self._allows_calls_at:
+            return _TOO_SOON
+        vote = _WANTED if boundary_at >= self._wanted_at else _PAYS if pays else _LATER
+        return _TOO_SOON if self._waits_for_checkpoint(now) else vote
+
+    def _waits_for_checkpoint(self, now: float) -> bool:
+        """Return True while a checkpoint holds the slot that the next snapshot needs, for a limited time."""
+        unwritten = self._unwritten()
+        plan = None if unwritten is None else self._member.plan
+        if unwritten is None or plan is None or plan.slots != FEW_SLOTS or plan.chosen[-1] <= unwritten:
+            self._held_since = math.inf
+            return False
+        self._held_since = min(self._held_since, now)
+        return now - self._held_since < self._config.checkpoint_timeout_s
+
+    def _begin_pace(self, now: float) -> GraphPace:
+        assert self._limit is not None
+        pace = self._pace = GraphPace(self._limit, now, self._spent_s())
+        self._pays_at, self._needed_at = -math.inf, pace.needed_at
+        return pace
+
+    def _note_snapshot(self, pace: GraphPace, now: float) -> None:
+        """Note that a snapshot follows this vote. It covers all calls so far."""
+        news = pace.saving(now, self._spent_s())
+        if news is not None and self._replicas.primaries and self._replicas.primaries[0].id == 0:
+            report_pace(news)
+        self._wanted_at = math.inf
+        self._saved_bytes = self._seen_bytes = self._replicas.call_bytes
+        self._pays_at, self._needed_at = -math.inf, pace.needed_at

@@ -1,0 +1,62 @@
+"""The copies of snapshots that wait on a backup for their pieces of shared state, and the messages with such pieces.
+
+`taskgraph.core.protocol.shared_pieces` has the rules.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from taskgraph.core.protocol.member import Member, RankPhase
+from taskgraph.core.protocol.messages import Topic
+from taskgraph.core.protocol.shared_pieces import PieceList, WaitingCopies
+from taskgraph.core.record.activity import counts_as
+from taskgraph.core.snapshots.copies import ArrivedCopy, decode_pieces, encode_pieces
+from taskgraph.core.snapshots.snapshot_interface import SnapshotStore
+from taskgraph.core.system.transport import Transport
+from taskgraph.ids import Rank
+
+
+class SharedCopies:
+    """The part of one rank, as a backup and as a primary, in one generation.
+
+    Attributes
+    ----------
+    waiting
+        The copies that wait.
+    """
+
+    def __init__(self, member: Member, snapshots: SnapshotStore, transport: Transport | None) -> None:
+        self._member, self._snapshots, self._transport = member, snapshots, transport
+        self.waiting: WaitingCopies[ArrivedCopy] = WaitingCopies()
+
+    @property
+    def _is_over(self) -> bool:
+        return self._member.phase in (RankPhase.AWAY, RankPhase.LEFT)
+
+    def review(self) -> list[tuple[Rank, ArrivedCopy]]:
+        """Ask for the pieces that will not come otherwise. Return the copies to store now, each with its source."""
+        assert self._transport is not None
+        if self._is_over:
+            return []
+        ready, requests = self.waiting.review(self._member.saved, self._member.safe, self._snapshots.pieces_at)
+        for source, wanted in requests:
+            self._transport.send_control(source, Topic.WANT_PIECES, 0, wanted.encode())
+        return ready
+
+    @counts_as("saving")
+    def send(self, backup: Rank, request: bytes) -> None:
+        """Send the pieces that a backup has asked for. It does not need those that have been freed."""
+        assert self._transport is not None
+        wanted = PieceList.decode(request)
+        held = {} if self._is_over else self._snapshots.pieces_at(wanted.boundary)
+        for frames in encode_pieces(wanted.boundary, {one: held[one].memory for one in wanted.digests if one in held}):
+            self._transport.send_copy(backup, frames)
+
+    @counts_as("saving")
+    def store(self, frames: list[Any]) -> None:
+        """Store the pieces that a primary has sent."""
+        listed, pieces = decode_pieces(frames)
+        if not self._is_over and listed.boundary >= self._member.safe:
+            self._snapshots.add_pieces(listed.boundary, pieces)
+            self.waiting.received(listed)

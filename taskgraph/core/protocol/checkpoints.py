@@ -1,0 +1,435 @@
+"""Which checkpoints are complete, which one to resume from, and when to write the next.
+
+1. A checkpoint without a valid manifest does not exist. The manifest is written last.
+2. Only the last run that started from scratch and the runs that continued it count. Of these, the last one comes first.
+   Runs are ordered by numbers that they take in the store, never by a clock.
+3. `taskgraph.core.protocol.stored_jobs` says whether a run uses them, and what it does with those of a finished job.
+4. Checkpoints of an abandoned history do not count (`taskgraph.core.protocol.history`).
+5. A checkpoint is removed only once two newer ones are complete that do not build on it, only by the run that wrote the
+   newest, and never while another run that wrote it may be alive. One that is written after an error does not count
+   as a newer one: it may hold the cause. The last one of a finished run stays until another run has finished.
+6. A checkpoint that cannot be read may hold unfinished work, unless its run is known to have finished. Only
+   ``resume="never"`` starts from scratch over it.
+
+Every format that a release has written stays readable. A later format keeps the checksum and the field ``format`` of
+the manifest, so that this version can tell it from damage.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import math
+import re
+from collections.abc import Collection, Iterable, Mapping, Set
+from dataclasses import asdict, replace
+from typing import Any, NamedTuple
+
+from taskgraph.config import Config, Inputs
+from taskgraph.core.protocol import typed_json
+from taskgraph.core.protocol.attempts import are_of_one_run
+from taskgraph.core.protocol.history import History, in_current_history
+from taskgraph.core.protocol.inventory import NO_END
+from taskgraph.core.protocol.job_facts import JobFacts
+from taskgraph.core.protocol.numerics import Numerics
+from taskgraph.core.protocol.paths import listed
+from taskgraph.errors import CheckpointTooNew
+from taskgraph.frozen import frozen
+from taskgraph.ids import Epoch, Generation, TaskId
+
+_FORMAT = 3
+REVISION = 1
+_HEX = 32
+_LINE = _HEX + 2
+_NAME = re.compile(r"(0|[1-9][0-9]{0,17})\.([0-9a-f]{16})\.(0|[1-9][0-9]{0,17})")
+_RUN = re.compile(r"[0-9a-f]{16}")
+
+
+class Name(NamedTuple):
+    """The name of a checkpoint and of its directory: ``<boundary>.<run>.<generation>``.
+
+    `run` is the id of the attempt that wrote it (`taskgraph.core.protocol.attempts`).
+    """
+
+    boundary: Epoch
+    run: str
+    generation: Generation
+
+    def __str__(self) -> str:
+        return f"{self.boundary}.{self.run}.{self.generation}"
+
+    @classmethod
+    def parse(cls, text: str) -> Name | None:
+        """Read a name, or return None if the text is no name. Other files are never opened or removed."""
+        found = _NAME.fullmatch(text)
+        return None if found is None else cls(int(found[1]), found[2], int(found[3]))
+
+    @classmethod
+    def read(cls, text: str) -> Name:
+        """Read a name. Raises ValueError if the text is no name."""
+        found = cls.parse(text)
+        if found is None:
+            raise ValueError(f"{text!r} is not the name of a checkpoint")
+        return found
+
+
+@frozen(kw_only=True)
+class Manifest:
+    """The description of a complete checkpoint.
+
+    Attributes
+    ----------
+    job, num_tasks
+        The name of the job, and its number of tasks.
+    name
+        The name of the checkpoint.
+    origin
+        The run that started from scratch, and that later runs continued.
+    number
+        The number of the run that wrote the checkpoint, among all runs that completed one in this store. Later runs
+        have higher numbers. It is 0 in format 1.
+    inputs, epochs
+        The inputs and number of epochs of the job, as in `taskgraph.config.Config`. Format 1 has neither.
+    final
+        Whether this is the state in which the job ended.
+    history
+        The resume boundaries of all generations of its run.
+    written
+        The time of completion in seconds since 1970, by the clock of some host. It orders nothing.
+    sizes
+        The size of each task's file in bytes.
+    base
+        The checkpoint that has the parts of the state that did not change since; None: this one has all of it.
+    started
+        Orders the runs of format 1: when their origin began, and how many runs have continued it.
+    revision
+        Counts the changes of a format that earlier readers can ignore. From 1 on, a checkpoint lies at the place that
+        ``checkpoint=`` names (`taskgraph.core.checkpoints.place`).
+    was_shut_down
+        Whether a task may have ended the job in this final state, so that more epochs would not continue it.
+    after_error
+        Whether it was written because an error has ended the job.
+    arguments
+        The command line of a job without inputs, after the name of its program. None: it was not recorded.
+    numerics
+        The threads and numeric libraries of rank 0. None: they were not recorded.
+    exit_status
+        The status with which a task has ended the job in this state, if ``exit`` has yet to be called; else `NO_END`.
+    facts
+        What tells this job from others. None: they were not recorded.
+    """
+
+    job: str
+    num_tasks: int
+    name: Name
+    origin: str
+    number: int
+    inputs: Inputs
+    epochs: int | None
+    final: bool
+    history: History
+    written: float
+    sizes: tuple[int, ...]
+    base: Name | None = None
+    started: tuple[float, int] = (0.0, 0)
+    revision: int = REVISION
+    was_shut_down: bool = False
+    after_error: bool = False
+    arguments: tuple[str, ...] | None = None
+    numerics: Numerics | None = None
+    exit_status: int = NO_END
+    facts: JobFacts | None = None
+
+    def encode(self) -> bytes:
+        """Return the content of the manifest file."""
+        body = json.dumps(
+            {
+                "format": _FORMAT,
+                "revision": self.revision,
+                "job": self.job,
+                "num_tasks": self.num_tasks,
+                "name": str(self.name),
+                "origin": self.origin,
+                "number": self.number,
+                "inputs": self.inputs,
+                "epochs": self.epochs,
+                "final": self.final,
+                "history": sorted(self.history.items()),
+                "written": self.written,
+                "sizes": self.sizes,
+                "base": None if self.base is None else str(self.base),
+                "shut_down": self.was_shut_down,
+                "after_error": self.after_error,
+                "arguments": self.arguments,
+                "numerics": self.numerics and asdict(self.numerics),
+                "exit_status": self.exit_status,
+                "facts": self.facts and typed_json.fields_of(self.facts),
+            },
+            separators=(",", ":"),
+        ).encode()
+        return body + _line(body)
+
+    @classmethod
+    def decode(cls, value: bytes) -> Manifest:
+        """Read the content of a manifest file.
+
+        Raises
+        ------
+        ValueError
+            It is invalid or damaged.
+        CheckpointTooNew
+            It is intact, but of an unknown format.
+        """
+        body = value[:-_LINE]
+        if len(value) <= _LINE or value[-_LINE:] != _line(body):
+            raise ValueError("the manifest is damaged: it does not match its checksum")
+        try:
+            return _read(json.loads(body))
+        except (KeyError, TypeError, AttributeError, RecursionError) as error:
+            raise ValueError(f"the manifest cannot be read: {error!r}") from error
+
+
+def _line(body: bytes) -> bytes:
+    return b"\n" + hashlib.blake2b(body, digest_size=_HEX // 2).hexdigest().encode() + b"\n"
+
+
+def _read(fields: dict[str, Any]) -> Manifest:
+    started = (0.0, 0)
+    if fields["format"] == 1:
+        started = (float(fields["started"]), int(fields["attempt"]))
+        fields = {"number": 0, "inputs": (), "epochs": None, "final": False, "base": None, **fields}
+    elif fields["format"] not in (2, _FORMAT):
+        raise CheckpointTooNew(f"it has format {fields['format']!r}, and this version reads formats 1 to {_FORMAT}")
+    name, sizes = Name.read(fields["name"]), tuple(map(int, fields["sizes"]))
+    if not _RUN.fullmatch(fields["origin"]):
+        raise ValueError(f"the manifest has an invalid run: {fields['origin']!r}")
+    if len(sizes) != fields["num_tasks"] or min(sizes, default=0) < 0:
+        raise ValueError(f"the manifest lists {len(sizes)} files for {fields['num_tasks']!r} tasks")
+    return Manifest(
+        job=str(fields["job"]),
+        num_tasks=len(sizes),
+        name=name,
+        origin=fields["origin"],
+        number=int(fields["number"]),
+        inputs=tuple((str(path), str(text)) for path, text in fields["inputs"]),
+        epochs=None if fields["epochs"] is None else int(fields["epochs"]),
+        final=bool(fields["final"]),
+        history={int(generation): int(boundary) for generation, boundary in fields["history"]},
+        written=float(fields["written"]),
+        sizes=sizes,
+        base=None if fields["base"] is None else Name.read(fields["base"]),
+        started=started,
+        revision=int(fields.get("revision", 0)),
+        was_shut_down=bool(fields.get("shut_down")),
+        after_error=bool(fields.get("after_error")),
+        arguments=None if fields.get("arguments") is None else tuple(map(str, fields["arguments"])),
+        numerics=None if fields.get("numerics") is None else typed_json.convert(Numerics, fields["numerics"]),
+        exit_status=int(fields.get("exit_status", NO_END)),
+        facts=None if fields.get("facts") is None else typed_json.convert(JobFacts, fields["facts"]),
+    )
+
+
+@frozen(kw_only=True)
+class Survey:
+    """What a store has of one job.
+
+    Attributes
+    ----------
+    complete
+        The manifests that can be read.
+    damaged, too_new
+        The checkpoints whose manifests cannot, each with the reason.
+    incomplete
+        The checkpoints without a manifest.
+    finished
+        The origins of jobs that have finished.
+    """
+
+    complete: tuple[Manifest, ...]
+    damaged: Mapping[Name, str]
+    too_new: Mapping[Name, str]
+    incomplete: tuple[Name, ...]
+    finished: Set[str]
+
+    def unfinished(self, unreadable: Mapping[Name, str]) -> dict[Name, str]:
+        """Return those of some checkpoints without a readable manifest that may hold unfinished work."""
+        over = {*self.finished, *(one.name.run for one in self.complete if one.origin in self.finished)}
+        return {name: why for name, why in unreadable.items() if not any(are_of_one_run(name.run, run) for run in over)}
+
+
+KEEP = 2
+"""The number of complete checkpoints to keep."""
+
+MAX_BASE_AGE_S = 86400.0
+"""No checkpoint builds on an older one. Scratch filesystems purge files by age, and would take the base of them all."""
+
+MARGIN_S = 10.0
+"""How long before a time limit the last checkpoint should be complete, in seconds."""
+_UNMEASURED_LEAD_S = 600.0
+
+LARGE_BASE = 16 << 20
+"""Up to this size of the base, in bytes, the first and the final checkpoint of a run contain the whole state."""
+
+
+def in_order(manifests: Iterable[Manifest], finished: Set[str]) -> list[Manifest]:
+    """Return the checkpoints that a job may resume from, the best first.
+
+    Parameters
+    ----------
+    manifests
+        All manifests of one job.
+    finished
+        The origins of jobs that have finished.
+    """
+    ordered = _by_age(manifests)
+    own = [one for one in ordered if one.origin == ordered[0].origin]
+    return [] if own and own[0].origin in finished else own
+
+
+def _by_age(manifests: Iterable[Manifest]) -> list[Manifest]:
+    """Return the checkpoints in the current history of their run, the newest first."""
+    runs: dict[tuple[int, tuple[float, int], str], list[Manifest]] = {}
+    for one in manifests:
+        runs.setdefault((one.number, one.started, one.name.run), []).append(one)
+    ordered = []
+    for _, of_run in sorted(runs.items(), reverse=True):
+        history = max(of_run, key=lambda one: one.name.generation).history
+        current = [one for one in of_run if in_current_history(one.name.boundary, one.name.generation, history)]
+        ordered += sorted(current, key=lambda one: (one.name.boundary, one.name.generation), reverse=True)
+    return ordered
+
+
+def template_of(task: TaskId, saved: int) -> TaskId:
+    """Return the file that a task is restored from, if a checkpoint has so many. A new rank takes the last one."""
+    return min(task, saved - 1)
+
+
+def share_of(task: TaskId, saved: int, tasks: int) -> range:
+    """Return the files that one of `tasks` reads whole, of a checkpoint that has `saved` ones. A new rank has none."""
+    return range(task, saved, tasks)
+
+
+def number_of(run: str, manifests: Iterable[Manifest]) -> int:
+    """Return the number of a run. A run takes the next number when it completes its first checkpoint."""
+    known = {one.name.run: one.number for one in sorted(manifests, key=lambda one: one.number)}
+    return known.get(run, 1 + max(known.values(), default=0))
+
+
+def rewound(chosen: Manifest, manifests: Iterable[Manifest]) -> Manifest:
+    """Return the manifest that makes an earlier checkpoint the one to resume from."""
+    return replace(chosen, number=number_of("", manifests))
+
+
+def inputs_of(config: Config) -> Inputs:
+    """Return the settings that the results of a job depend on, as a manifest stores them."""
+    return (("seed", str(config.seed)), *config.inputs)
+
+
+def base_for_next(newest: Manifest, known: Mapping[Name, Manifest], now: float) -> Name | None:
+    """Return the checkpoint that the next one may build on, or None if it has to contain the whole state.
+
+    It does once the changes since the base are half as large as the base, or the base is older than `MAX_BASE_AGE_S`.
+    `now` is in seconds since 1970. A wrong clock can only cost a whole checkpoint, or delay one.
+    """
+    base = newest if newest.base is None else known.get(newest.base)
+    if base is None or now - base.written > MAX_BASE_AGE_S:
+        return None
+    return base.name if base is newest or 2 * sum(newest.sizes) <= sum(base.sizes) else None
+
+
+def to_remove(
+    there: Iterable[Name],
+    complete: Iterable[Manifest],
+    run: str,
+    busy: Name | None,
+    others: Set[str] = frozenset(),
+    keep: int = KEEP,
+    finished: Set[str] = frozenset(),
+) -> list[Name]:
+    """Return the checkpoints, complete or not, that `run` may remove.
+
+    Parameters
+    ----------
+    there
+        All checkpoints of the job in the store, complete or not.
+    complete
+        The manifests of the complete ones.
+    busy
+        The checkpoint that is being written.
+    others
+        Other runs that may still be alive.
+    keep
+        How many to keep, apart from their bases and the last one of a finished run.
+    finished
+        The origins of jobs that have finished.
+    """
+    ordered = _by_age(complete)
+    regular = [at for at, one in enumerate(ordered) if not one.after_error]
+    if len(regular) < KEEP or ordered[0].name.run != run or ordered[0].after_error:
+        return []
+    recent, older = ordered[: regular[KEEP - 1] + 1], [ordered[at] for at in regular[KEEP:]]
+    of_finished_runs = [manifest for manifest in ordered if manifest.origin in finished]
+    chosen = [*recent, *_spread(older, recent[-1], keep - KEEP), *of_finished_runs[:1]]
+    kept = {name for one in chosen for name in (one.name, one.base) if name is not None}
+    newest = ordered[0].name
+
+    def is_coming(name: Name) -> bool:
+        """Return True if ranks may already be writing it, unknown to this one: the final state of the job."""
+        return name.run == run and name.boundary > newest.boundary and name.generation >= newest.generation
+
+    return [
+        name for name in there if name not in kept and name != busy and name.run not in others and not is_coming(name)
+    ]
+
+
+def _spread(older: list[Manifest], after: Manifest, count: int) -> list[Manifest]:
+    """Return at most so many of the checkpoints that lead to one, as evenly spread over the run as they allow."""
+    line = [after]
+    for one in older:  # a run that was rewound has left some behind
+        line += [one] * (one.origin == after.origin and one.name.boundary < line[-1].name.boundary)
+    while len(line) > count + 1:
+        boundaries = [*(one.name.boundary for one in line), 0]
+        del line[min(range(1, len(line)), key=lambda at: boundaries[at - 1] - boundaries[at + 1])]
+    return line[1:]
+
+
+def next_boundary(boundary: Epoch, ahead: int, every: int) -> Epoch:
+    """Return the first multiple of `every` that lies more than `ahead` epochs after `boundary`."""
+    return (boundary + ahead) // every * every + every
+
+
+def interval_s(cost_s: float, mtbf_s: float) -> float:
+    """Return the time between two checkpoints that loses the least time (Daly 2006, after Young), in seconds.
+
+    Parameters
+    ----------
+    cost_s
+        The time that writing a checkpoint takes.
+    mtbf_s
+        The expected time between failures.
+    """
+    if cost_s >= 2 * mtbf_s:
+        return mtbf_s
+    share = cost_s / (2 * mtbf_s)
+    return max(math.sqrt(2 * cost_s * mtbf_s) * (1 + math.sqrt(share) / 3 + share / 9) - cost_s, cost_s)
+
+
+def lead_s(cost_s: float | None, epoch_s: float, length_s: float) -> float:
+    """Return how long before a time limit a job asks for its last checkpoint, in seconds.
+
+    Parameters
+    ----------
+    cost_s
+        The longest time that a checkpoint has taken. None: there was none, so this one is early and measures it.
+    epoch_s
+        The duration of an epoch. The current one has to end, and two more may until its snapshot is safe.
+    length_s
+        The time that the job had when it started.
+    """
+    writing_s = min(length_s / 4, _UNMEASURED_LEAD_S) if cost_s is None else 2 * cost_s
+    return max(writing_s, 0.0) + 3 * epoch_s + MARGIN_S
+
+
+def few(numbers: Collection[int] | Collection[str]) -> str:
+    """Return the first five numbers as text, and how many more there are."""
+    return listed(map(str, sorted(numbers)))

@@ -1,0 +1,525 @@
+"""When an epoch is finished on all ranks, and when a boundary is safe.
+
+Each rank reports a finished epoch up a tree of ranks (`Contribution`). The root answers down the tree: the epoch is
+committed (`Commit`). Both carry two watermarks: the newest safe boundary, and how far ``committed`` has been called. If
+a rank may be waiting for a watermark, it is also sent between two commits (`Watermarks`). Both also carry the vote on
+the next snapshot (`taskgraph.core.protocol.snapshot_plan`).
+
+The commit also checks the graph. An epoch that all ranks have finished has no cycle, and no in channel without its out
+channel: such an epoch blocks. An out channel without its in channel is found by `Contribution.balance`. Then the epoch
+is not committed, and the root looks for the channel (`ExplainMismatch`).
+
+With a lookahead, a contribution and a commit cover a stride of several epochs (`taskgraph.core.protocol.strides`).
+
+Contributions and commits are tuples, not dataclasses: every rank makes some in every epoch.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import reduce
+from operator import and_
+from typing import NamedTuple
+
+from taskgraph.core.protocol import replication
+from taskgraph.core.protocol.decision import Decision
+from taskgraph.core.protocol.inventory import NO_END, CommitPoint
+from taskgraph.core.protocol.messages import ExplainMismatch, RankAction, RecordCommit, Send, Topic
+from taskgraph.core.protocol.replication import OwnSnapshots
+from taskgraph.core.protocol.snapshot_plan import ON_DISK, SnapshotPlan, Vote
+from taskgraph.core.protocol.strides import UNBOUNDED, Strides
+from taskgraph.core.protocol.tree import tree_place
+from taskgraph.errors import GraphError
+from taskgraph.ids import Epoch, Rank
+
+# `taskgraph._native.fast_commit` has the first two layouts as C structs. A rank on the fast path exchanges messages
+# with ranks that are not, so change both together.
+_CONTRIBUTION = struct.Struct("<qQ?BQqqBB?")
+_COMMIT = struct.Struct("<q?BqqBB?")
+_WATERMARKS = struct.Struct("<qq")
+
+
+class Contribution(NamedTuple):
+    """The report that a rank, or a subtree of ranks, has finished an epoch.
+
+    Attributes
+    ----------
+    epoch
+        The finished epoch, or the first one of the finished stride.
+    idle
+        A bit for each epoch of the stride, from the lowest: whether none of its tasks composed anything in it.
+    last
+        Whether one of its tasks has asked for the end of the job.
+    status
+        The highest status that a task has asked the job to end with.
+    balance
+        The sum of the keys of its in channels, minus that of its out channels, modulo 2**64. For all ranks together it
+        is 0 if every channel has both ends.
+    safe
+        The newest boundary that is safe for its tasks.
+    committed_called
+        ``committed`` has returned for all epochs below, on all of its tasks.
+    vote
+        The highest `Vote` on a snapshot at the end of the next stride.
+    length
+        The number of epochs of the stride. If the job ends within it, only a rank without tasks reports all of them.
+    needs_lockstep
+        Whether one of the ranks has found state that is not protected.
+    """
+
+    epoch: Epoch
+    idle: int
+    last: bool
+    status: int
+    balance: int = 0
+    safe: Epoch = UNBOUNDED
+    committed_called: Epoch = UNBOUNDED
+    vote: int = Vote.LATER
+    length: int = 1
+    needs_lockstep: bool = False
+
+    def encode(self) -> bytes:
+        """Encode the message to the parent."""
+        return _CONTRIBUTION.pack(*self)
+
+    @classmethod
+    def decode(cls, data: bytes) -> Contribution:
+        """Decode the message of a child. Raises struct.error if it is malformed."""
+        return cls(*_CONTRIBUTION.unpack(data))
+
+    def merged(self, others: Collection[Contribution]) -> Contribution:
+        """Return the contribution of this rank and `others` together.
+
+        Every field is combined by an associative and commutative operation. So the commit depends neither on the order
+        in which messages arrive nor on the shape of the tree, which changes when a rank dies.
+        """
+        _, idle, last, status, balance, safe, called, vote, length, lockstep = zip(self, *others, strict=True)
+        return Contribution(
+            epoch=self.epoch,
+            idle=reduce(and_, idle),
+            last=any(last),
+            status=max(status),
+            balance=sum(balance) % 2**64,
+            safe=min(safe),
+            committed_called=min(called),
+            vote=max(vote),
+            length=min(length),
+            needs_lockstep=any(lockstep),
+        )
+
+
+class Commit(NamedTuple):
+    """The commit of an epoch: the root has received the contributions of all ranks.
+
+    Attributes
+    ----------
+    epoch
+        The committed epoch, or the first one of the committed stride.
+    last
+        Whether the job ends after it.
+    status
+        The status of the job if `last`, else 0.
+    safe, committed_called
+        The lowest watermarks of all ranks.
+    vote
+        The highest `Vote` of all ranks.
+    length, needs_lockstep
+        As in `Contribution`.
+    """
+
+    epoch: Epoch
+    last: bool
+    status: int
+    safe: Epoch = -1
+    committed_called: Epoch = -1
+    vote: int = Vote.LATER
+    length: int = 1
+    needs_lockstep: bool = False
+
+    def encode(self) -> bytes:
+        """Encode the message to the children."""
+        return _COMMIT.pack(*self)
+
+    @classmethod
+    def decode(cls, data: bytes) -> Commit:
+        """Decode the message of the parent. Raises struct.error if it is malformed."""
+        return cls(*_COMMIT.unpack(data))
+
+
+class Watermarks(NamedTuple):
+    """The watermarks of a rank, a subtree or the whole job, as in a `Contribution`. Also sent between two commits."""
+
+    safe: Epoch
+    committed_called: Epoch
+
+    def encode(self) -> bytes:
+        """Encode the message."""
+        return _WATERMARKS.pack(*self)
+
+    @classmethod
+    def decode(cls, data: bytes) -> Watermarks:
+        """Decode the message. Raises struct.error if it is malformed."""
+        return cls(*_WATERMARKS.unpack(data))
+
+
+NONE_SENT = Watermarks(-1, -1)
+
+
+class Reduction:
+    """Combines the contributions of this rank and its children, epoch by epoch.
+
+    A child may be one epoch ahead of a rank that has not received the commit yet, never two.
+    """
+
+    def __init__(self, children: Iterable[Rank]) -> None:
+        self._children = frozenset(children)
+        self._contributions: dict[Epoch, dict[Rank, Contribution]] = {}
+        self._watermarks: dict[Rank, Watermarks] = dict.fromkeys(self._children, NONE_SENT)
+        self._own: Contribution | None = None
+
+    @property
+    def is_partial(self) -> bool:
+        """Whether a child has contributed to an epoch that other ranks of the subtree have not finished."""
+        return bool(self._contributions)
+
+    def own(self, contribution: Contribution) -> Contribution | None:
+        """Add the contribution of this rank. Return that of the subtree if it is complete."""
+        if not self._children:
+            return contribution
+        self._own = contribution
+        return self._complete(contribution.epoch)
+
+    def child(self, rank: Rank, contribution: Contribution) -> Contribution | None:
+        """Add the contribution of a child. Return that of the subtree if it is complete."""
+        self.update(rank, Watermarks(contribution.safe, contribution.committed_called))
+        self._contributions.setdefault(contribution.epoch, {})[rank] = contribution
+        return self._complete(contribution.epoch)
+
+    def update(self, rank: Rank, watermarks: Watermarks) -> None:
+        """Store the watermarks of a child's subtree."""
+        if rank not in self._children:
+            raise ValueError(f"message from rank {rank}, which is not a child of this rank in the commit tree")
+        self._watermarks[rank] = watermarks
+
+    def lowest(self, own: Watermarks) -> Watermarks:
+        """Return the lowest watermarks of the subtree."""
+        safe, committed_called = zip(own, *self._watermarks.values(), strict=True)
+        return Watermarks(min(safe), min(committed_called))
+
+    def _complete(self, epoch: Epoch) -> Contribution | None:
+        own, contributions = self._own, self._contributions.get(epoch, {})
+        if own is None or own.epoch != epoch or len(contributions) < len(self._children):
+            return None
+        self._own = None
+        self._contributions.pop(epoch, None)
+        return own.merged(contributions.values())
+
+
+def commit_of(merged: Contribution, epochs: int | None) -> Commit | None:
+    """Return the commit of an epoch, given the contribution of all ranks. Called on the root.
+
+    Returns None if the epoch must not be committed, because a channel has only one end.
+
+    Raises
+    ------
+    GraphError
+        No task composed anything in the epoch, and it is not the last.
+    """
+    if merged.balance:
+        return None
+    last = merged.last or (epochs is not None and merged.epoch + merged.length >= epochs)
+
+    # A program that has run out of work and forgotten to call `shutdown` would commit empty epochs forever. Only the
+    # last epoch may be empty, since a task may do nothing in it but ask for the end.
+    must_compose = merged.length - 1 if last else merged.length
+    for offset in range(must_compose):
+        if merged.idle & (1 << offset):
+            epoch = merged.epoch + offset
+            raise GraphError(
+                f"no task composed anything in epoch {epoch}: compose a processor, or call ctx.shutdown()", epoch=epoch
+            )
+
+    return Commit(
+        epoch=merged.epoch,
+        last=last,
+        status=merged.status if last else 0,
+        safe=merged.safe,
+        committed_called=merged.committed_called,
+        vote=merged.vote,
+        length=merged.length,
+        needs_lockstep=merged.needs_lockstep,
+    )
+
+
+class CommitTree:
+    """The messages of a rank to its parent and its children in the commit tree.
+
+    Attributes
+    ----------
+    place
+        Its neighbors.
+    is_root, is_leaf
+        Whether it has no parent, or no children.
+    """
+
+    def __init__(self, decision: Decision, rank: Rank) -> None:
+        place = self.place = tree_place(decision.live, rank)
+        self.is_root = place.parent is None
+        self._parent = place.parent
+        self._children = place.children
+        self.is_leaf = not place.children
+        self._reduction = Reduction(place.children)
+        self._sent = NONE_SENT
+        self._acknowledged: set[Rank] = set()
+
+    @property
+    def is_partial(self) -> bool:
+        """See `Reduction.is_partial`."""
+        return self._reduction.is_partial
+
+    def catch_up(self, sent: Watermarks, children: Mapping[Rank, tuple[Epoch, Epoch]]) -> None:
+        """Take over from the fast path the watermarks that it sent last, and the newest ones of the children."""
+        self._sent = sent
+        for child, watermarks in children.items():
+            self._reduction.update(child, Watermarks(*watermarks))
+
+    def has_sent(self, watermarks: Watermarks) -> None:
+        """Note that the fast path has sent these watermarks to the parent."""
+        self._sent = watermarks
+
+    def up(self, topic: Topic, data: bytes, actions: list[RankAction]) -> None:
+        """Send a message to the parent."""
+        assert self._parent is not None
+        actions.append(Send(self._parent, topic, data))
+
+    def down(self, topic: Topic, data: bytes, actions: list[RankAction]) -> None:
+        """Send a message to all children."""
+        for child in self._children:
+            actions.append(Send(child, topic, data))
+
+    def around(self, topic: Topic, data: bytes, actions: list[RankAction]) -> None:
+        """Send a message to the parent and all children."""
+        if self._parent is not None:
+            self.up(topic, data, actions)
+        self.down(topic, data, actions)
+
+    def contribute(self, own: Contribution, actions: list[RankAction]) -> Contribution | None:
+        """Add the contribution of this rank. Return that of all ranks if this is the root and it is complete."""
+        merged = self._reduction.own(own)
+        return None if merged is None else self._pass_up(merged, actions)
+
+    def contributed(
+        self, source: Rank, contribution: Contribution, own: Callable[[], Watermarks], actions: list[RankAction]
+    ) -> Contribution | None:
+        """Add the contribution of a child. Return that of all ranks if this is the root and it is complete."""
+        merged = self._reduction.child(source, contribution)
+        if merged is None:
+            return None
+        watermarks = self._reduction.lowest(own())  # they may have risen since the ranks contributed
+        return self._pass_up(
+            merged._replace(safe=watermarks.safe, committed_called=watermarks.committed_called), actions
+        )
+
+    def _pass_up(self, merged: Contribution, actions: list[RankAction]) -> Contribution | None:
+        if self.is_root:
+            return merged
+        self._sent = Watermarks(merged.safe, merged.committed_called)
+        self.up(Topic.CONTRIBUTION, merged.encode(), actions)
+        return None
+
+    def update_child(self, source: Rank, watermarks: Watermarks) -> None:
+        """Store the watermarks of a child's subtree."""
+        self._reduction.update(source, watermarks)
+
+    def send_watermarks(self, own: Callable[[], Watermarks], actions: list[RankAction]) -> Watermarks:
+        """Return the watermarks of the subtree. Send them to the parent if they have risen."""
+        watermarks = self._reduction.lowest(own())
+        has_risen = watermarks.safe > self._sent.safe or watermarks.committed_called > self._sent.committed_called
+        if has_risen and not self.is_root:
+            self._sent = watermarks
+            self.up(Topic.WATERMARKS_UP, watermarks.encode(), actions)
+        return watermarks
+
+    def acknowledged(self, source: Rank) -> None:
+        """Note that all ranks in the subtree of a child know that the job is over."""
+        self._acknowledged.add(source)
+
+    @property
+    def all_acknowledged(self) -> bool:
+        """Whether all ranks below this one know that the job is over."""
+        return len(self._acknowledged) == len(self._children)
+
+
+class CommitProgress:
+    """What a rank knows about the commits of one generation.
+
+    Attributes
+    ----------
+    committed
+        All epochs below are committed.
+    safe, committed_called
+        The newest watermarks of the job that this rank has received.
+    end_boundary, exit_status
+        The boundary at which the job ends, and its status. -1 and `NO_END` until that is decided.
+    ran_out
+        Whether this rank knows that the job ends only because it has no more epochs. The root finds that out.
+    acted
+        Whether this rank has acted on a commit of this generation.
+    plan
+        The boundaries with a snapshot.
+    strides
+        The epochs that are committed together.
+    """
+
+    def __init__(
+        self,
+        decision: Decision,
+        rank: Rank,
+        snapshots: OwnSnapshots,
+        epochs: int | None,
+        plan: SnapshotPlan,
+        strides: Strides,
+    ) -> None:
+        self.tree = CommitTree(decision, rank)
+        self._snapshots = snapshots
+        self._generation = decision.generation
+        self._epochs = epochs
+        self.plan = plan.resumed(decision.safe, decision.boundary)
+        self.strides = strides
+        self.committed = decision.boundary
+        self.safe, self.committed_called = decision.safe, decision.committed_called
+        self.exit_status = replication.ends_with(decision, epochs, NO_END)
+        self.end_boundary = decision.boundary if self.exit_status != NO_END else -1
+        self.ran_out = self.exit_status != decision.exit_status
+        self.acted = False
+
+        # After a failover, the resume boundary may not be safe until new backups have their copies. The ranks report
+        # that as soon as it happens, and do not wait for the first commit, which is a whole epoch away.
+        self._awaits_first = decision.generation > 0
+
+    @property
+    def commit_point(self) -> CommitPoint:
+        """What the host records of the newest commit."""
+        return CommitPoint(
+            self._generation, self.safe, min(self.committed_called, self.safe), self.end_boundary, self.exit_status
+        )
+
+    @property
+    def final(self) -> Epoch:
+        """All epochs below are committed and cannot be undone: ``committed`` may be called.
+
+        A rank takes its snapshot before the commit, so it may learn that a boundary is safe while the epoch before it
+        is not committed. That epoch may still turn out to have a wrong graph.
+        """
+        return min(self.safe, self.committed)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether all ranks have reached the end: epochs, snapshots, ``committed`` and ``exit``."""
+        return self.end_boundary >= 0 and self.safe >= self.end_boundary and self.committed_called > self.end_boundary
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether no end is known, and no rank waits for watermarks between two commits."""
+        has_received_all = self.acted and not self._awaits_first and not self.tree.is_partial
+        return self.end_boundary < 0 and has_received_all and not self._may_lack_slot
+
+    @property
+    def _may_lack_slot(self) -> bool:
+        """Whether a rank may lack a free slot at the next boundary, which is as far as any rank can be."""
+        return self.plan.may_lack_slot(self.safe, self.committed)
+
+    def catch_up(self, committed: Epoch, safe: Epoch, committed_called: Epoch) -> None:
+        """Take over the state of the fast path, which has acted on all commits up to this one."""
+        self.committed, self.safe, self.committed_called = committed, safe, committed_called
+        self.acted, self._awaits_first = True, False
+
+    def go_on_disk(self, snapshots: OwnSnapshots) -> None:
+        """Keep the snapshots of this generation on disk. Call this before its first epoch."""
+        self._snapshots = snapshots
+        self.plan = SnapshotPlan(None, (self.committed,), self.plan.choices, ON_DISK)
+        self.strides = Strides()
+
+    # ---- commits ----
+
+    def contribute(self, own: Contribution, actions: list[RankAction]) -> None:
+        """Report that this rank has finished an epoch."""
+        merged = self.tree.contribute(own, actions)
+        if merged is not None:
+            self._decide(merged, actions)
+
+    def contributed(
+        self, source: Rank, contribution: Contribution, own: Callable[[], Watermarks], actions: list[RankAction]
+    ) -> bool:
+        """Handle the contribution of a child. Return True if that completed the subtree."""
+        before = len(actions)
+        merged = self.tree.contributed(source, contribution, own, actions)
+        if merged is not None:
+            self._decide(merged, actions)
+
+        # A complete subtree shows as a message to the parent, or, at the root, as the merged contribution.
+        return len(actions) > before or merged is not None
+
+    def _decide(self, merged: Contribution, actions: list[RankAction]) -> None:
+        commit = commit_of(merged, self._epochs)
+        if commit is None:
+            actions.append(ExplainMismatch(merged.epoch))
+        else:
+            self.ran_out = commit.last and not merged.last
+            self.decided(commit, actions)
+
+    def decided(self, commit: Commit, actions: list[RankAction]) -> None:
+        """Act on a commit, and pass it on to the children."""
+        # The children come first, because their whole subtrees are waiting.
+        if not self.tree.is_leaf:
+            self.tree.down(Topic.COMMIT, commit.encode(), actions)
+        self.committed = commit.epoch + commit.length
+        is_on_disk = self.plan.slots == ON_DISK
+        self.plan = self.plan.after(self.committed if is_on_disk else self.strides.after(self.committed), commit.vote)
+        if commit.needs_lockstep:
+            self.strides = self.strides.stopped_after(self.committed)
+        self._awaits_first = False
+        if commit.last:
+            self.end_boundary, self.exit_status = self.committed, commit.status
+        self.advance(commit.safe, commit.committed_called, actions)
+
+        # `exit` waits until the last boundary is safe, so that boundary needs a snapshot whatever the plan says.
+        if commit.last or (is_on_disk and self.plan.is_due(self.committed)):
+            self._snapshots.must_have(self.committed)
+
+    def advance(self, safe: Epoch, committed_called: Epoch, actions: list[RankAction]) -> None:
+        """Raise the watermarks of the job. Only this frees snapshots."""
+        self.acted = True
+
+        # Watermarks arrive both down the tree and with copies of snapshots, so an older one may come after a newer one.
+        self.safe = max(self.safe, safe)
+        self.committed_called = max(self.committed_called, committed_called)
+        actions.append(RecordCommit(self.commit_point))
+        self._snapshots.free_below(self.safe)
+
+    # ---- between two commits ----
+
+    def send_watermarks(self, own: Callable[[], Watermarks], actions: list[RankAction]) -> None:
+        """Send the watermarks of the subtree if a rank may be waiting for them.
+
+        Parameters
+        ----------
+        own
+            Returns the watermarks of this rank. Called only if a rank may be waiting, which is rare.
+        """
+        # Normally watermarks travel with the next commit and cost no message. That is not enough at the end of the job,
+        # where no further commit comes, or when a rank lacks a slot: it cannot begin the next epoch until a newer
+        # boundary is safe, so the job would hang.
+        if self._awaits_first or self.end_boundary >= 0 or self._may_lack_slot:
+            lowest = self.tree.send_watermarks(own, actions)
+            has_risen = lowest.safe > self.safe or lowest.committed_called > self.committed_called
+            if self.tree.is_root and lowest.safe >= 0 and (has_risen or self._awaits_first):
+                self.reached(lowest, actions)
+
+    def reached(self, reached: Watermarks, actions: list[RankAction]) -> None:
+        """Act on the watermarks of the job, and pass them on to the children."""
+        if not self.tree.is_leaf:
+            self.tree.down(Topic.WATERMARKS_DOWN, reached.encode(), actions)
+        self._awaits_first = False
+        self.advance(reached.safe, reached.committed_called, actions)

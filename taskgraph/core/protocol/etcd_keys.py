@@ -1,0 +1,470 @@
+"""The keys of a job in etcd: their names, and how they are written and read.
+
+Every write is a transaction that creates keys only if certain other keys are absent. The coordinator adds the condition
+that the key ``run`` still names this run (`belongs`).
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterable, Mapping
+from enum import Enum
+from typing import TypeAlias
+
+from taskgraph.core.protocol.checkpoints import Name
+from taskgraph.core.protocol.decision import Decision
+from taskgraph.core.protocol.ending import Ending
+from taskgraph.core.protocol.inventory import NO_END, HostInventory
+from taskgraph.core.protocol.memory import Footprint
+from taskgraph.core.protocol.reasons import Reason, decode_reason, encode_reason
+from taskgraph.core.protocol.tombstone import Evidence, Tombstone
+from taskgraph.frozen import frozen
+from taskgraph.ids import Epoch, Generation, Host, Rank
+
+
+@frozen
+class RankDead:
+    """A rank has got a tombstone."""
+
+    rank: Rank
+    tombstone: Tombstone
+
+
+@frozen
+class HostKnown:
+    """A host holds its lease."""
+
+    host: Host
+
+
+@frozen
+class HostSilent:
+    """The lease of a host has expired."""
+
+    host: Host
+
+
+@frozen
+class InventoryPublished:
+    """A host has published its inventory."""
+
+    generation: Generation
+    inventory: HostInventory
+
+
+@frozen
+class Decided:
+    """A generation has begun."""
+
+    decision: Decision
+
+
+@frozen
+class MoveRequested:
+    """The root wants this generation to begin, with tasks on other ranks."""
+
+    generation: Generation
+    reason: Reason
+
+
+@frozen
+class Ended:
+    """The job is over."""
+
+    ending: Ending
+
+
+@frozen
+class CheckpointWanted:
+    """The snapshots of this boundary are to be written to a checkpoint.
+
+    Attributes
+    ----------
+    at_once
+        Write as soon as the snapshots are complete, because the job is about to end. Otherwise wait until the boundary
+        is safe, which may take one more epoch.
+    base
+        See `protocol.checkpoints.Manifest.base`.
+    """
+
+    boundary: Epoch
+    generation: Generation
+    at_once: bool = False
+    base: Name | None = None
+
+
+@frozen
+class StopRequested:
+    """A rank was asked to stop the job early, with a checkpoint to resume from.
+
+    Attributes
+    ----------
+    count
+        How often this rank was asked.
+    wait_s
+        How long the job may wait for its next boundary, in seconds.
+    is_damaged
+        Whether the rank will not finish its epoch, because the signal may have killed its subprocesses too.
+    """
+
+    rank: Rank
+    why: str
+    count: int = 1
+    wait_s: float = math.inf
+    is_damaged: bool = False
+
+
+@frozen
+class SaveRequested:
+    """A rank has met an error. It ends the job when there is a checkpoint of its last boundary."""
+
+    boundary: Epoch
+    generation: Generation
+
+
+@frozen
+class CheckpointFailed:
+    """A rank cannot write its part of a checkpoint.
+
+    Attributes
+    ----------
+    why
+        Empty if the rank received the request too late.
+    """
+
+    boundary: Epoch
+    generation: Generation
+    rank: Rank
+    why: str
+
+
+@frozen
+class CheckpointComplete:
+    """A checkpoint is complete. `exit_status` is that of its `Manifest`."""
+
+    name: Name
+    exit_status: int = NO_END
+
+
+class JobRequest(Enum):
+    """What a supervisor or a user asks of the job."""
+
+    PAUSE = "pause"
+    """End this attempt at the next boundary."""
+    SAVE = "save"
+    """Write a checkpoint now."""
+    STACKS = "stacks"
+    """Let each keeper tell where the ranks of its host are."""
+
+
+Checkpoints: TypeAlias = CheckpointWanted | CheckpointFailed | CheckpointComplete | StopRequested | SaveRequested
+JobEvent: TypeAlias = (
+    RankDead
+    | HostKnown
+    | HostSilent
+    | InventoryPublished
+    | MoveRequested
+    | Decided
+    | Ended
+    | Checkpoints
+    | JobRequest
+    | Footprint
+)
+
+
+def decode_key(key: str, value: bytes) -> JobEvent | None:
+    """Return the event that a new value of a key stands for, or None. Raises ValueError if the value is invalid."""
+    match key.split("/"):
+        case ["dead", rank]:
+            return RankDead(int(rank), Tombstone.decode(value))
+        case ["hosts", host]:
+            return HostKnown(host)
+        case ["|holds", generation, _]:
+            return InventoryPublished(int(generation), HostInventory.decode(value))
+        case ["gen", _, "decision"]:
+            return Decided(Decision.decode(value))
+        case ["gen", generation, "move"]:
+            return MoveRequested(int(generation), decode_reason(value))
+        case ["status"]:
+            return Ended(Ending.decode(value))
+        case ["checkpoint", what, *_]:
+            return _read_checkpoint(what, value)
+        case ["footprint"]:
+            return Footprint.decode(value)
+        case ["request", what]:
+            return JobRequest(what)
+    return None
+
+
+def _read_checkpoint(what: str, value: bytes) -> JobEvent | None:
+    try:
+        match what:
+            case "wanted":
+                boundary, generation, at_once, base = json.loads(value)
+                return CheckpointWanted(
+                    int(boundary), int(generation), bool(at_once), Name.read(base) if base else None
+                )
+            case "pause":
+                rank, why, count, wait_s, is_damaged = json.loads(value)
+                return StopRequested(int(rank), str(why), int(count), float(wait_s), bool(is_damaged))
+            case "save":
+                boundary, generation = json.loads(value)
+                return SaveRequested(int(boundary), int(generation))
+            case "failed":
+                boundary, generation, rank, why = json.loads(value)
+                return CheckpointFailed(int(boundary), int(generation), int(rank), str(why))
+            case "newest":
+                name, _, exit_status = value.decode().partition(" ")
+                return CheckpointComplete(Name.read(name), int(exit_status or NO_END))
+    except TypeError as error:
+        raise ValueError(f"not a checkpoint record: {value[:80]!r}") from error
+    return None
+
+
+def decode_deleted_key(key: str) -> JobEvent | None:
+    """Return the event that the deletion of a key stands for, or None."""
+    match key.split("/"):
+        case ["hosts", host]:
+            return HostSilent(host)
+    return None
+
+
+RUN = "run"
+"""Names the run that the keys belong to."""
+STARTED = "started"
+"""Comes with the first decision, and has the keys before it. Like `RUN` and `STATUS` it sorts behind the leases."""
+STATUS = "status"
+PRINTED_BY = "printed-by"
+"""Names the rank that prints an ending which no rank has printed yet."""
+WANTED = "checkpoint/wanted"
+NEWEST = "checkpoint/newest"
+STOP = "checkpoint/pause"
+INVENTORIES = "|holds/"
+"""The prefix of all inventories. It sorts behind the keys that all sidecars watch: only those that decide read on."""
+UNWATCHED = "~"
+"""The prefix of the keys that no sidecar watches. Each host writes some of them, and only one process reads them."""
+STACKS = f"{UNWATCHED}stacks/"
+"""The prefix of the answers to `JobRequest.STACKS`, one for each host."""
+STATUS_WANTED = f"{UNWATCHED}status-wanted"
+"""When its value changes, each keeper writes the status of its host below `STATUSES`."""
+STATUSES = f"{UNWATCHED}statuses/"
+RECORD = f"{UNWATCHED}record"
+NOTES = f"{UNWATCHED}notes/"
+"""The prefix of what ranks compare with each other in the background, by subject and rank."""
+WARNINGS = f"{UNWATCHED}warnings/"
+"""The prefix of the warnings that a rank has logged for all, by a digest of their subject."""
+CLOSED = f"{UNWATCHED}closed"
+"""Exists once the last record of a job that was stopped is at its places."""
+DEPARTURE = "departure"
+"""The last rank that has left a loop early, as far as the keepers have told (`protocol.departures`)."""
+DEAD = "dead/"
+"""The prefix of all tombstones."""
+HOSTS = "hosts/"
+"""The prefix of all leases."""
+
+
+def failed_key(boundary: Epoch, generation: Generation) -> str:
+    """Return the key that records why a boundary has no checkpoint. The first rank that fails writes it."""
+    return f"checkpoint/failed/{generation}.{boundary}"
+
+
+def dead_key(rank: Rank) -> str:
+    """Return the key of a rank's tombstone."""
+    return f"{DEAD}{rank}"
+
+
+def host_key(host: Host) -> str:
+    """Return the key that exists as long as a host holds its lease."""
+    return f"{HOSTS}{host}"
+
+
+def host_of(key: str) -> Host | None:
+    """Return the host whose lease this key belongs to, or None if it is another key."""
+    host = key.removeprefix(HOSTS)
+    return host if key.startswith(HOSTS) and "/" not in host else None
+
+
+def stopped_key(host: Host) -> str:
+    """Return the key that a host holds instead of `host_key` while all its ranks are stopped.
+
+    Other hosts then see its lease as expired and may continue without it, but the name of the job stays taken.
+    """
+    return f"{HOSTS}{host}/stopped"
+
+
+def inventory_key(generation: Generation, host: Host) -> str:
+    """Return the key of the inventory that a host publishes for a generation."""
+    return f"{INVENTORIES}{generation}/{host}"
+
+
+def decision_key(generation: Generation) -> str:
+    """Return the key of a generation's decision."""
+    return f"gen/{generation}/decision"
+
+
+@frozen
+class Write:
+    """Create `entries` if every key of `absent` is absent."""
+
+    entries: Mapping[str, bytes]
+    absent: tuple[str, ...]
+
+
+def is_put_back(key: str, watches_inventories: bool = True) -> bool:
+    """Return True if etcd may lose this key: the sidecars that know its value write it again.
+
+    This holds for tombstones and for the inventories of hosts (`taskgraph.core.protocol.failover.Failover.resync`). So
+    nobody has to wait until etcd can no longer lose them, except a sidecar that would not notice the loss.
+    """
+    return key.startswith(DEAD) or (watches_inventories and key.startswith(INVENTORIES))
+
+
+def put_back(rank: Rank, tombstone: Tombstone) -> Write:
+    """Return the transaction that writes the tombstone of a rank again, after etcd has lost it."""
+    key = dead_key(rank)
+    return Write({key: tombstone.encode()}, (key,))
+
+
+def belongs(found: str | None, ours: str) -> bool:
+    """Return True if attempt `ours` may write, where `found` is the value of the key ``run``."""
+    return found == ours
+
+
+def declare_dead(tombstone: Tombstone, hosts: tuple[Host, ...] = ()) -> Write:
+    """Return the transaction that writes tombstones.
+
+    If the evidence is an expired lease, the lease key of each of `hosts` must still be absent.
+    """
+    keys = tuple(map(dead_key, tombstone.ranks))
+    return Write(dict.fromkeys(keys, tombstone.encode()), (*keys, *must_lack(tombstone.evidence, hosts)))
+
+
+def must_lack(evidence: Evidence, hosts: tuple[Host, ...]) -> tuple[str, ...]:
+    """Return the lease keys that must be absent for a tombstone to count.
+
+    A restarted keeper may have renewed the lease.
+    """
+    return tuple(map(host_key, hosts)) if evidence is Evidence.LEASE else ()
+
+
+def reports_silent_host(write: Write) -> bool:
+    """Return True if a write declares a host dead because its lease expired."""
+    return any(key.startswith(HOSTS) for key in write.absent)
+
+
+def publish_inventory(generation: Generation, inventory: HostInventory) -> Write:
+    """Return the transaction that publishes the inventory of a host for a generation."""
+    key = inventory_key(generation, inventory.host)
+    return Write({key: inventory.encode()}, (key,))
+
+
+def begin_generation(decision: Decision, newest: Name | None = None) -> Write:
+    """Return the transaction that starts a generation, unless the job is over.
+
+    Parameters
+    ----------
+    newest
+        For the first generation: the newest checkpoint of earlier runs.
+    """
+    key = decision_key(decision.generation)
+    entries = {key: decision.encode()}
+    if newest is not None:
+        entries[NEWEST] = str(newest).encode()
+    return Write(entries, (key, *excluded_by_status()))
+
+
+def request_move(asked: MoveRequested) -> Write:
+    """Return the transaction that asks for a move, unless its generation has begun or the job is over."""
+    key = f"gen/{asked.generation}/move"
+    return Write({key: encode_reason(asked.reason)}, (key, decision_key(asked.generation), STATUS))
+
+
+def request_checkpoint(wanted: CheckpointWanted) -> Write:
+    """Return the transaction that requests a checkpoint."""
+    base = "" if wanted.base is None else str(wanted.base)
+    value = json.dumps([wanted.boundary, wanted.generation, wanted.at_once, base]).encode()
+    return Write({WANTED: value}, excluded_by_decision(wanted.generation))
+
+
+def request_stop(asked: StopRequested) -> Write:
+    """Return the transaction that asks the job to stop early, with a checkpoint to resume from.
+
+    Of equal requests the first counts: a batch system signals all ranks, and each key wakes all of them.
+    """
+    key = f"{STOP}/{asked.count} {asked.wait_s} {asked.why}"
+    return Write(
+        {key: json.dumps([asked.rank, asked.why, asked.count, asked.wait_s, asked.is_damaged]).encode()}, (key,)
+    )
+
+
+def request_key(request: JobRequest) -> str:
+    """Return the key of a request."""
+    return f"request/{request.value}"
+
+
+def ask_for(request: JobRequest, token: str = "") -> Write:
+    """Return the transaction that passes a request on to the job. Answers repeat its token."""
+    return Write({request_key(request): token.encode()}, ())
+
+
+def request_save(asked: SaveRequested) -> Write:
+    """Return the transaction that asks for a checkpoint before an error ends the job. The first request counts."""
+    key = f"checkpoint/save/{asked.generation}"
+    value = json.dumps([asked.boundary, asked.generation]).encode()
+    return Write({key: value}, (key, *excluded_by_decision(asked.generation)))
+
+
+def fail_checkpoint(failed: CheckpointFailed) -> Write:
+    """Return the transaction that records that a rank cannot write its part of a checkpoint."""
+    value = json.dumps([failed.boundary, failed.generation, failed.rank, failed.why]).encode()
+    key = failed_key(failed.boundary, failed.generation)
+    return Write({key: value}, (key, *excluded_by_decision(failed.generation)))
+
+
+def publish_footprint(footprint: Footprint, generation: Generation) -> Write:
+    """Return the transaction that tells those who decide the next generation what fits where."""
+    return Write({"footprint": footprint.encode()}, excluded_by_decision(generation))
+
+
+def complete_checkpoint(name: Name, exit_status: int = NO_END) -> Write:
+    """Return the transaction that records that a checkpoint is complete, if its generation is still the newest.
+
+    Otherwise the next generation, which did not know of the checkpoint, may have resumed below it. The checkpoint then
+    belongs to an abandoned history.
+    """
+    value = str(name) if exit_status == NO_END else f"{name} {exit_status}"
+    return Write({NEWEST: value.encode()}, excluded_by_decision(name.generation))
+
+
+def excluded_by_status() -> tuple[str, ...]:
+    """Return the keys that must be absent for a generation to start: the status of the job."""
+    return (STATUS,)
+
+
+def end_job(ending: Ending, absent: Iterable[str] = ()) -> Write:
+    """Return the transaction that ends the job, unless it has ended already or a key of `absent` exists.
+
+    Parameters
+    ----------
+    absent
+        `excluded_by_decision`, or, for an error of user code, `must_be_current`.
+    """
+    return Write({STATUS: ending.encode()}, (STATUS, *absent))
+
+
+def excluded_by_decision(generation: Generation) -> tuple[str, ...]:
+    """Return the keys that must be absent for `generation` to end the job or to write about checkpoints.
+
+    This is the decision of the next generation.
+    """
+    return (decision_key(generation + 1),)
+
+
+def must_be_current(rank: Rank, generation: Generation) -> tuple[str, ...]:
+    """Return the keys that must be absent for an error of user code on `rank` to end the job.
+
+    If one exists, the rank is dead or `generation` is not the newest, and the error is dropped: the rank may have
+    computed with invalid memory, and a real error occurs again.
+    """
+    return (dead_key(rank), decision_key(generation + 1))

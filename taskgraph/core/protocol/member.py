@@ -1,0 +1,672 @@
+"""The state machine of one rank: events in, actions out.
+
+`Member` decides what the main thread of a rank does about generations, commits and snapshots. The worker
+(`taskgraph.core.engine.worker.worker`) reports events and executes the actions.
+
+Rule 1: between two generations a rank only waits, for the next decision or for the end.
+Rule 2: an epoch begins when the one before is committed and its snapshot, if one is due, is complete. With a
+lookahead the same holds for strides of epochs, but one stride earlier (`taskgraph.core.protocol.strides`).
+Rule 3: ``init``, ``committed`` and ``exit`` are never called while an epoch runs.
+
+Nothing here does I/O or reads a clock, so the simulator can run this very code through random schedules of failures.
+The order of the returned actions matters: the worker may die, or find its generation over, between any two of them.
+
+Jobs use a subclass with a fast path for the usual epoch (`taskgraph.core.protocol.fast_member`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from enum import Enum, auto
+
+from taskgraph.core.protocol import on_disk, replication
+from taskgraph.core.protocol.agreement import ReplicaAgreement
+from taskgraph.core.protocol.commit import Commit, CommitProgress, Contribution, Watermarks
+from taskgraph.core.protocol.contacts import group_contacts, layout_contacts
+from taskgraph.core.protocol.decision import Decision
+from taskgraph.core.protocol.ending import Ending
+from taskgraph.core.protocol.history import History
+from taskgraph.core.protocol.inventory import NO_END, CommitPoint, SnapshotId
+from taskgraph.core.protocol.messages import (
+    AwaitNewerDecision,
+    CallCommitted,
+    CallExit,
+    Conclude,
+    Copy,
+    DigestReplicas,
+    DiskOutcome,
+    Leave,
+    MarkOver,
+    Purge,
+    RankAction,
+    RankActions,
+    Replicate,
+    RunEpoch,
+    Send,
+    TakeSnapshot,
+    Topic,
+    WriteCheckpoint,
+)
+from taskgraph.core.protocol.replication import OwnSnapshots, Sending, arrived
+from taskgraph.core.protocol.snapshot_plan import ON_DISK, SLOTS, SnapshotPlan, Vote
+from taskgraph.core.protocol.strides import UNBOUNDED, Strides, may_finish
+from taskgraph.ids import Epoch, Host, Rank, ReplicatedId, TaskId
+
+
+class RankPhase(Enum):
+    """What the main thread of a rank is doing."""
+
+    AWAY = auto()
+    """Waiting between two generations."""
+    RESTORING = auto()
+    RUNNING = auto()
+    """Running an epoch."""
+    SAVING = auto()
+    """Taking a snapshot."""
+    WAITING = auto()
+    """Waiting for a commit or for a free slot."""
+    ENDING = auto()
+    """The last epoch is committed, but its snapshot is not safe or not all ranks have called ``exit``."""
+    OVER = auto()
+    """This rank knows that the job is over; other ranks may not know it yet."""
+    LEFT = auto()
+
+
+class CommitCallbacks:
+    """For which epochs ``committed`` has been called on this rank, in one generation.
+
+    Attributes
+    ----------
+    lowest
+        ``committed`` has returned for all epochs below, on all tasks of this rank. It is cached, because most
+        messages need it and a rank may have thousands of tasks.
+    """
+
+    def __init__(self) -> None:
+        self._next: dict[TaskId, Epoch] = {}
+        self.lowest: Epoch = UNBOUNDED
+
+    def next_of(self, task: TaskId) -> Epoch:
+        """Return the first epoch for which ``committed`` of a task has not been called."""
+        return self._next[task]
+
+    def restored(self, task: TaskId, recorded: Epoch, known_safe: Epoch) -> None:
+        """Continue from what a snapshot records."""
+        self._next[task] = resumes_at(recorded, known_safe)
+        self.lowest = min(self.lowest, self._next[task])
+
+    def due(self, safe: Epoch) -> list[CallCommitted]:
+        """Return the calls for all epochs below `safe`, and count them as made."""
+        if self.lowest >= safe:
+            return []
+        calls = []
+        for task, first in self._next.items():
+            if first < safe:
+                calls.append(CallCommitted(task, first, safe))
+                self._next[task] = safe
+        self.lowest = min(self._next.values())
+        return calls
+
+    def level(self, safe: Epoch) -> Epoch | None:
+        """Return the boundary, at most `safe`, up to which all tasks have had their calls; None if they differ."""
+        if self.lowest >= safe:
+            return safe
+        return self.lowest if max(self._next.values()) == self.lowest else None
+
+    def catch_up(self, called: Epoch) -> None:
+        """Take over from the fast path that all calls below `called` have been made."""
+        self._next = dict.fromkeys(self._next, called)
+        self.lowest = min(self._next.values(), default=UNBOUNDED)
+
+    def exited(self, tasks: Iterable[TaskId], end: Epoch) -> None:
+        """Count ``exit`` as one more call after the last ``committed``.
+
+        The same watermark then tells the root when all tasks have exited (`CommitProgress.is_over`).
+        """
+        for task in tasks:
+            self._next[task] = end + 1
+        self.lowest = min(self._next.values(), default=UNBOUNDED)
+
+
+def resumes_at(recorded: Epoch, known_safe: Epoch) -> Epoch:
+    """Return the first epoch for which ``committed`` is called after a restore.
+
+    The snapshot records which calls were made. Continuing from the safe boundary would skip calls: a boundary is safe
+    before ``committed`` is called for the epochs below it, and the rank may have died in between.
+    """
+    return recorded
+
+
+NOTHING: RankActions = ()
+
+
+class Member:
+    """The state machine of one rank, through all generations.
+
+    Parameters
+    ----------
+    epochs
+        The number of epochs of the job; None: it ends when a task asks for it.
+    every
+        Epochs between two snapshots; None: the ranks vote (`taskgraph.core.protocol.snapshot_plan`).
+    checkpoint_every
+        Epochs between two checkpoints, if that is a number. No stride passes such a boundary.
+
+    Attributes
+    ----------
+    generation
+        The newest generation that this rank has adopted; -1 if none.
+    boundary
+        The newest boundary that this rank has reached at the end of a stride.
+    contacts
+        The ranks that the worker must listen to, after `adopt` and after `restored` (`core.protocol.contacts`).
+    """
+
+    def __init__(
+        self, rank: Rank, host: Host, *, epochs: int | None, every: int | None, checkpoint_every: int | None = None
+    ) -> None:
+        self._rank = rank
+        self._host = host
+        self._epochs = self._job_epochs = epochs
+        self._grid = every or checkpoint_every
+        self._first_plan = SnapshotPlan(every)
+        self._exited: set[TaskId] = set()
+        self.phase = RankPhase.AWAY
+        self.generation = -1
+        self.boundary: Epoch = -1
+        self.decision: Decision | None = None
+        self.contacts: set[Rank] = set()
+
+    @property
+    def has_backups(self) -> bool:
+        """Whether snapshots of this rank are copied to other hosts."""
+        return self._snapshots.have_backups
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether a backup has not acknowledged the newest snapshot yet."""
+        return self._snapshots.is_behind
+
+    @property
+    def plan(self) -> SnapshotPlan:
+        """The boundaries with a snapshot. Any thread may read it."""
+        return self._first_plan if self.decision is None else self._progress.plan
+
+    @property
+    def saves_next(self) -> bool:
+        """Whether the boundary at the end of the running stride has a snapshot."""
+        return self._progress.plan.is_due(self.strides.after(self.boundary))
+
+    @property
+    def strides(self) -> Strides:
+        """The epochs that are committed together."""
+        return self._progress.strides
+
+    @property
+    def committed(self) -> Epoch:
+        """The boundary up to which this rank knows all epochs to be committed."""
+        return self._progress.committed
+
+    @property
+    def exit_status(self) -> int:
+        """The status of the job, or `NO_END` while its end is not decided."""
+        return self._progress.exit_status
+
+    @property
+    def ran_out(self) -> bool:
+        """See `CommitProgress.ran_out`."""
+        return self._progress.ran_out
+
+    @property
+    def may_finish(self) -> bool:
+        """Whether `finished` may be called for the running stride."""
+        return may_finish(self.boundary, self._progress.committed) or self._progress.end_boundary >= 0
+
+    @property
+    def lacks_slot(self) -> bool:
+        """Whether this rank waits for nothing but a free slot, which comes once the backups have their copies."""
+        return self.phase is RankPhase.WAITING and self._snapshots.are_pending and self.committed >= self.boundary
+
+    @property
+    def safe(self) -> Epoch:
+        """The newest boundary that this rank knows to be safe."""
+        return self._progress.safe
+
+    @property
+    def saved(self) -> Epoch:
+        """The newest committed boundary up to which this rank has taken all snapshots that were due.
+
+        The other ranks have taken theirs too, unless they are waiting for a free slot.
+        """
+        newest = self.boundary - 1 if self._snapshots.are_pending else self.boundary
+        return min(self._progress.committed, newest)
+
+    # ---- from one generation to the next ----
+
+    def interrupted(self) -> None:
+        """Leave the generation: its epoch was aborted, and its messages no longer count."""
+        if self.phase is not RankPhase.LEFT:
+            self.phase = RankPhase.AWAY
+
+    def adopt(self, decision: Decision, history: History, held: Iterable[SnapshotId]) -> RankActions:
+        """Enter a generation.
+
+        Parameters
+        ----------
+        history
+            The resume boundaries of all generations. Those later than the decision are ignored.
+        held
+            The complete snapshots on this host.
+        """
+        self.boundary = decision.boundary
+        self.phase = RankPhase.RESTORING
+        history = {generation: at for generation, at in history.items() if generation <= decision.generation}
+        self._snapshots = OwnSnapshots(decision, self._rank, self._host, held, history)
+        self._tasks = self._snapshots.tasks
+
+        # If the previous generation ran past a `shutdown`, this one repeats the epochs up to it. The decision then
+        # fixes where the job ends and with which status.
+        repeat = decision.repeat
+        self._fixed_status = NO_END if repeat is None else repeat.status
+        self._epochs = self._job_epochs if repeat is None or repeat.status == NO_END else repeat.until
+        strides = Strides.of_generation(decision.lookahead, self._grid, decision.boundary, repeat, self._epochs)
+        ran_out = self.decision is not None and self.ran_out
+        plan = self._first_plan._replace(choices=self.plan.choices)
+        self._progress = CommitProgress(decision, self._rank, self._snapshots, self._epochs, plan, strides)
+        self._progress.ran_out |= ran_out
+
+        self.decision, self.generation = decision, decision.generation
+        self._tree = self._progress.tree
+        self._callbacks, self._agreement = CommitCallbacks(), ReplicaAgreement(decision, self._rank)
+        self._asked = NO_END
+        self._contributed = True  # there is no finished epoch to report yet
+        self._finishing = False
+
+        restore = self._snapshots.restore
+        if isinstance(restore, AwaitNewerDecision):
+            return (restore,)
+
+        # A rank that was declared dead may be alive and cut off from etcd. Unless it is told over MPI, it waits forever
+        # for a decision. `Purge` frees the snapshots of abandoned histories, whose slots the new generation needs.
+        fenced = replication.to_fence(decision, self._rank, self.contacts)
+        self.contacts = layout_contacts(decision, self._rank)
+        return (*(Send(rank, Topic.FENCED) for rank in fenced), Purge(history), restore)
+
+    def restored(
+        self, committed_called: Mapping[TaskId, Epoch], replicated: Collection[ReplicatedId] = (), slots: int = SLOTS
+    ) -> RankActions:
+        """Continue after `Restore`.
+
+        Parameters
+        ----------
+        committed_called
+            By task, the first epoch for which ``committed`` was not called, as the restored snapshots record it.
+        replicated
+            The replicated objects of these tasks.
+        slots
+            See `SnapshotPlan`.
+        """
+        assert self.decision is not None
+        if slots == ON_DISK:
+            self._snapshots = on_disk.SnapshotsOnDisk(self.decision, self._rank, self._host)
+            self._progress.go_on_disk(self._snapshots)
+        else:
+            self._snapshots.slots = slots
+            self._progress.plan = self._progress.plan._replace(slots=slots)
+        for task in self._tasks:
+            self._callbacks.restored(
+                task, committed_called.get(task, self.decision.committed_called), self._progress.safe
+            )
+        self._agreement = ReplicaAgreement(self.decision, self._rank, replicated)
+        self.contacts |= group_contacts(self.decision, self._rank, replicated)
+        actions = self._agreement.announce() + self._replicate(self._snapshots.restored())
+
+        # A task that was rebuilt has no snapshot of this boundary yet. In that case `snapshot_taken` sends the report.
+        if not self._snapshots.are_pending:
+            self._send_watermarks(actions)
+        return self._advance(actions)
+
+    # ---- from one epoch to the next ----
+
+    def finished(
+        self,
+        idle: int,
+        asked: int,
+        balance: int = 0,
+        vote: int = Vote.LATER,
+        reached: Epoch | None = None,
+        needs_lockstep: bool = False,
+    ) -> RankActions:
+        """Continue after `RunEpoch`.
+
+        Parameters
+        ----------
+        asked
+            The highest status that one of the tasks of this rank has asked the job to end with, or `NO_END`.
+        reached
+            The boundary at which the tasks have stopped, if that is not the end of their stride.
+        idle, balance, vote, needs_lockstep
+            See `Contribution`.
+        """
+        # This rank ran ahead, and the previous stride has turned out to be the last. The current one ran no task, so
+        # there is nothing to report.
+        if self._progress.end_boundary >= 0:
+            return self._advance([]) if self.phase is RankPhase.RUNNING else NOTHING
+
+        start = self.boundary
+        self.boundary = self.strides.after(start) if reached is None else reached
+        if self._fixed_status != NO_END:
+            asked = self._fixed_status if self.boundary == self._epochs else NO_END
+        self._asked, self._contributed = asked, False
+        self._report = Contribution(
+            epoch=start,
+            idle=idle,
+            last=asked != NO_END,
+            status=max(asked, 0),
+            balance=balance,
+            vote=vote,
+            length=self.boundary - start,
+            needs_lockstep=needs_lockstep,
+        )
+        self._snapshots.reached(self.boundary, self._progress.plan)
+        return self._advance([])
+
+    def digested(self, digests: Mapping[ReplicatedId, Mapping[str, int]]) -> RankActions:
+        """Continue after `DigestReplicas`."""
+        return self._advance(self._agreement.report(self.boundary, digests))
+
+    def snapshot_taken(self) -> RankActions:
+        """Continue after `TakeSnapshot`."""
+        actions = self._replicate(self._snapshots.taken())
+
+        # Usually the contribution follows and carries the new watermarks. If it has already left, they need a message
+        # of their own.
+        if self._contributed:
+            self._send_watermarks(actions)
+        return self._advance(actions)
+
+    def written(self, *, is_complete: bool) -> RankActions:
+        """Continue after `WriteCheckpoint`. Only the root knows whether the checkpoint is complete."""
+        self._snapshots.taken()
+        actions: list[RankAction] = []
+        if self._tree.is_root:
+            is_safe = on_disk.is_safe(is_complete=is_complete, is_last=self.boundary == self._progress.end_boundary)
+            self._on_written(self._rank, DiskOutcome(self.boundary, is_safe).encode(), actions)
+        return self._advance(actions)
+
+    def _advance(self, actions: list[RankAction]) -> RankActions:
+        """Add the next actions between two epochs, as far as they are possible now."""
+        snapshots, progress = self._snapshots, self._progress
+
+        # A snapshot that is due comes before the contribution, so that the commit of this epoch can already make it
+        # safe. But a rank without a free slot contributes first: it may take that very commit to free one.
+        can_save = snapshots.can_begin and not self._agreement.awaited(self.boundary)
+        if not can_save and not self._contributed:
+            self._contribute(actions)
+            can_save = snapshots.can_begin  # at the root, the contribution may commit the epoch and free a slot
+        if self._awaits_agreement(actions):
+            return tuple(actions)
+
+        # A rank without tasks does not stop within a stride, so it may have counted past the end of the job.
+        if progress.end_boundary >= 0 and self.boundary > progress.end_boundary:
+            self.boundary = progress.end_boundary
+
+        runs_ahead = self._asked == NO_END and progress.strides.runs_ahead(self.boundary)
+        awaits_commit = progress.committed < self.boundary and not runs_ahead
+        if can_save:
+            actions.append(self._take_snapshot())
+            self.phase = RankPhase.SAVING
+        elif awaits_commit or snapshots.are_pending:
+            self.phase = RankPhase.WAITING
+            if not snapshots.are_pending:  # that snapshot would count a call as made, but lack its `shutdown`
+                actions += self._callbacks.due(progress.final)
+        elif self.boundary == progress.end_boundary:
+            self.phase = RankPhase.ENDING
+            self._end_epochs(actions)
+        else:
+            self.phase = RankPhase.RUNNING
+            actions += self._callbacks.due(progress.final)
+            actions.append(RunEpoch(self.boundary))
+        return tuple(actions)
+
+    def _awaits_agreement(self, actions: list[RankAction]) -> bool:
+        """Return True if a snapshot that is due has to wait until its replicas agree. Begin to compare them."""
+        if not self._snapshots.are_pending or not (objects := self._agreement.awaited(self.boundary)):
+            return False
+        if self._agreement.reported == self.boundary or self._progress.committed < self.boundary:
+            self.phase = RankPhase.WAITING
+        else:
+            self.phase = RankPhase.SAVING
+            actions.append(DigestReplicas(tuple(objects)))
+        return True
+
+    def _take_snapshot(self) -> TakeSnapshot | WriteCheckpoint:
+        progress = self._progress
+        if progress.plan.slots == ON_DISK:
+            status = on_disk.recorded_status(progress.exit_status, ran_out=progress.ran_out)
+            return WriteCheckpoint(self.boundary, self._tasks, tuple(map(self._callbacks.next_of, self._tasks)), status)
+
+        # The snapshot records a request to end the job. The task will not repeat that request after a restore from this
+        # boundary, and the job would run on.
+        exit_status = progress.exit_status if self.boundary == progress.end_boundary else self._asked
+        snapshots = self._snapshots.begin(self.generation, exit_status)
+        committed_called = tuple(self._callbacks.next_of(snapshot.task) for snapshot in snapshots)
+        return TakeSnapshot(self.boundary, snapshots, committed_called)
+
+    def _watermarks(self) -> Watermarks:
+        # The watermarks of the job are minima over all ranks, and a spare rank must not hold them back.
+        if not self._tasks:
+            return Watermarks(UNBOUNDED, UNBOUNDED)
+        return Watermarks(self._snapshots.safe, self._callbacks.lowest)
+
+    def _contribute(self, actions: list[RankAction]) -> None:
+        self._contributed = True
+        safe, called = self._watermarks()
+        self._progress.contribute(self._report._replace(safe=safe, committed_called=called), actions)
+
+    def _send_watermarks(self, actions: list[RankAction]) -> None:
+        self._progress.send_watermarks(self._watermarks, actions)
+
+    # ---- the end ----
+    #
+    # The job ends in three passes through the tree. OVER goes down and is recorded on every host, OVER_ACK comes back
+    # up, and only then does the root conclude and send LEAVE. To the others, a rank that has left looks like a dead
+    # one. If it could leave earlier, they might start a recovery of a finished job. As it is, every host knows the
+    # status and answers a tombstone with it (`taskgraph.core.protocol.failover.answers_with_status`).
+
+    def _end_epochs(self, actions: list[RankAction]) -> None:
+        """Call ``committed`` and ``exit`` after the last epoch, once it is safe, and report it."""
+        progress = self._progress
+        actions += self._callbacks.due(progress.final)
+
+        # `exit` may write results, so it has to wait until no failure can undo the last epoch. A recovery can still
+        # come after it, which is why `_exited` lasts through all generations.
+        if progress.final >= progress.end_boundary and not self._finishing:
+            self._finishing = True
+            tasks = tuple(task for task in self._tasks if task not in self._exited)
+            if tasks:
+                actions.append(CallExit(tasks))
+                return
+            self._callbacks.exited(self._tasks, progress.end_boundary)
+        self._send_watermarks(actions)
+        if progress.is_over and self._tree.is_root:
+            self._end_job(actions)
+
+    def exited(self) -> RankActions:
+        """Continue after `CallExit`. ``exit`` is not called again in this process."""
+        self._exited.update(self._tasks)
+        self._callbacks.exited(self._tasks, self._progress.end_boundary)
+        return self._continue([])
+
+    def _end_job(self, actions: list[RankAction]) -> None:
+        """Record on the host that the job is over, then inform the children."""
+        self.phase = RankPhase.OVER
+        status = self._progress.exit_status
+        actions.append(MarkOver(status))
+        self._tree.down(Topic.OVER, bytes([status]), actions)
+        self._acknowledge_end(actions)
+
+    def _acknowledge_end(self, actions: list[RankAction]) -> None:
+        if not self._tree.all_acknowledged:
+            return
+        if self._tree.is_root:
+            actions.append(Conclude(self._progress.exit_status))
+        else:
+            self._tree.up(Topic.OVER_ACK, b"", actions)
+
+    def concluded(self) -> RankActions:
+        """Continue after `Conclude`: leave the job."""
+        return self.ended(Ending(status=self._progress.exit_status))
+
+    def ended(self, ending: Ending, *, everywhere: bool = True) -> RankActions:
+        """Leave because the job has ended.
+
+        Parameters
+        ----------
+        everywhere
+            True: the whole job has ended. The neighbors in the tree are informed, because they may not reach etcd.
+            False: only this rank gives up, because it does not reach etcd. Ranks that do may have begun a generation
+            without it.
+        """
+        self.phase = RankPhase.LEFT
+        actions: list[RankAction] = []
+        if everywhere and self.generation >= 0:
+            self._tree.around(Topic.LEAVE, ending.encode(), actions)
+        return (*actions, Leave(ending))
+
+    # ---- messages ----
+
+    def receive(self, source: Rank, topic: Topic, data: bytes) -> RankActions:
+        """Handle a control message of this rank's generation, or one of `messages.ALWAYS` of any generation."""
+        if self.phase is RankPhase.LEFT:
+            return NOTHING
+
+        # The job has gone on without this rank. It must not tell its neighbors, since the job has not ended.
+        if topic is Topic.FENCED:
+            self.phase = RankPhase.LEFT
+            return (Leave(Ending(status=1)),)
+        if topic is Topic.LEAVE:
+            return self.ended(Ending.decode(data))
+        if self.phase is RankPhase.AWAY:
+            return NOTHING
+        actions: list[RankAction] = []
+        if topic in _HANDLERS:
+            _HANDLERS[topic](self, source, data, actions)
+        else:
+            actions += self._agreement.receive(topic, data)
+        return self._continue(actions)
+
+    def _continue(self, actions: list[RankAction]) -> RankActions:
+        """Add what has become possible after an event, if this rank was waiting for one."""
+        if self.phase is RankPhase.WAITING:
+            return self._advance(actions)
+        if self.phase is RankPhase.ENDING:
+            self._end_epochs(actions)
+        return tuple(actions)
+
+    def _on_contribution(self, source: Rank, data: bytes, actions: list[RankAction]) -> None:
+        if not self._progress.contributed(source, Contribution.decode(data), self._watermarks, actions):
+            self._send_watermarks(actions)
+
+    def _on_commit(self, source: Rank, data: bytes, actions: list[RankAction]) -> None:
+        self._progress.decided(Commit.decode(data), actions)
+
+    def _on_watermarks_up(self, source: Rank, data: bytes, actions: list[RankAction]) -> None:
+        self._tree.update_child(source, Watermarks.decode(data))
+        self._send_watermarks(actions)
+
+    def _on_watermarks_down(self, source: Rank, data: bytes, actions: list[RankAction]) -> None:
+        self._progress.reached(Watermarks.decode(data), actions)
+
+    def _on_written(self, source: Rank, data: bytes, actions: list[RankAction]) -> None:
+        assert isinstance(self._snapshots, on_disk.SnapshotsOnDisk)
+        boundary, is_safe = DiskOutcome.decode(data)
+        self._tree.down(Topic.WRITTEN, data, actions)
+        self._snapshots.settle(boundary, is_safe=is_safe)
+        if is_safe:
+            self._progress.advance(boundary, self._progress.committed_called, actions)
+
+    def _on_ack(self, source: Rank, data: bytes, actions: list[RankAction]) -> None:
+        for copy in Copy.decode_all(data):
+            self._acked(source, *copy)
+        self._send_watermarks(actions)
+
+    def _acked(self, backup: Rank, task: TaskId, boundary: Epoch) -> None:
+        assert self.decision is not None
+        self._snapshots.acked(task, self.decision.host_of[backup], boundary)
+
+    def _on_want_full_copy(self, source: Rank, data: bytes, actions: list[RankAction]) -> None:
+        # If the snapshot has been freed meanwhile, a later boundary is safe and the backup does not need this one.
+        snapshot = self._snapshots.find(*Copy.decode(data))
+        if snapshot is not None:
+            actions.append(Replicate(source, snapshot, None, self._progress.commit_point))
+
+    def _on_over(self, source: Rank, data: bytes, actions: list[RankAction]) -> None:
+        self._end_job(actions)
+
+    def _on_over_ack(self, source: Rank, data: bytes, actions: list[RankAction]) -> None:
+        self._tree.acknowledged(source)
+        self._acknowledge_end(actions)
+
+    # ---- copies of snapshots ----
+
+    def copy_arrived(
+        self,
+        source: Rank,
+        snapshot: SnapshotId,
+        base: SnapshotId | None,
+        commit_point: CommitPoint,
+        held: Collection[SnapshotId],
+    ) -> RankActions:
+        """Handle a copy of a snapshot that a primary has sent to this backup.
+
+        Parameters
+        ----------
+        base
+            The copy contains only the changes since this snapshot; None: it is complete.
+        commit_point
+            The newest commit that the primary had received. This rank acts on it first, which may free a slot.
+        held
+            The complete snapshots of that task on this host. Their `end` is ignored.
+        """
+        if self.phase in (RankPhase.AWAY, RankPhase.LEFT):
+            return NOTHING
+        actions = self._act_on(commit_point)
+        actions.append(arrived(source, snapshot, base, held))
+        return self._continue(actions)
+
+    def copy_announced(self, commit_point: CommitPoint) -> RankActions:
+        """Handle the commit that goes ahead of a long copy, so that the copy finds its slot free."""
+        if self.phase in (RankPhase.AWAY, RankPhase.LEFT):
+            return NOTHING
+        return self._continue(self._act_on(commit_point))
+
+    def _act_on(self, commit_point: CommitPoint) -> list[RankAction]:
+        actions: list[RankAction] = []
+
+        # The copy comes straight from the primary and may overtake the commit, which travels down the tree. Without
+        # that commit, this host might still hold the old snapshot whose slot the copy needs.
+        if commit_point.safe > self._progress.safe or not self._progress.acted:
+            self._progress.advance(commit_point.safe, commit_point.committed_called, actions)
+        return actions
+
+    def stored(self, source: Rank, snapshot: SnapshotId) -> RankActions:
+        """Continue after `Store`: acknowledge the copy. Only now may it count toward a safe boundary."""
+        return (Send(source, Topic.ACK, Copy(snapshot.task, snapshot.boundary).encode()),)
+
+    def _replicate(self, sendings: Iterable[Sending]) -> list[RankAction]:
+        commit_point = self._progress.commit_point
+        return [Replicate(to, snapshot, base, commit_point) for to, snapshot, base in sendings]
+
+
+_HANDLERS = {
+    Topic.CONTRIBUTION: Member._on_contribution,
+    Topic.COMMIT: Member._on_commit,
+    Topic.WATERMARKS_UP: Member._on_watermarks_up,
+    Topic.WATERMARKS_DOWN: Member._on_watermarks_down,
+    Topic.WRITTEN: Member._on_written,
+    Topic.ACK: Member._on_ack,
+    Topic.WANT_FULL_COPY: Member._on_want_full_copy,
+    Topic.OVER: Member._on_over,
+    Topic.OVER_ACK: Member._on_over_ack,
+}

@@ -1,0 +1,297 @@
+"""How much memory the hosts of a graph need, and how the job keeps its snapshots so that they fit.
+
+At the start of a generation, each rank reports the sizes of its tasks and the room of its host. The root chooses a
+`Level` for all of them: three slots for a small state, two for a large one, and the disk if even those do not fit. It
+also publishes the `Footprint`, by which a recovery places the tasks (`taskgraph.core.protocol.fitting`).
+"""
+
+from __future__ import annotations
+
+import json
+import zlib
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import field, replace
+from typing import NamedTuple
+
+from taskgraph.config import SnapshotPlace
+from taskgraph.core.protocol.decision import Decision
+from taskgraph.core.protocol.snapshot_plan import FEW_SLOTS, ON_DISK, SLOTS
+from taskgraph.core.protocol.task_ranges import counted, runs, spread
+from taskgraph.frozen import frozen
+from taskgraph.ids import Host, Rank
+from taskgraph.spelling import size
+
+LARGE_STATE = 16 << 20
+"""The state of a rank is large if it has more bytes. Getting memory for its snapshots then takes time, and may fail."""
+
+
+class TaskSize(NamedTuple):
+    """The bytes that a task takes in the process that runs it, and in each snapshot, without shared state."""
+
+    live: int
+    snapshot: int
+
+
+class Room(NamedTuple):
+    """The bytes that a host has for tasks and their snapshots.
+
+    Attributes
+    ----------
+    memory
+        The memory that was free before any task was built, within the limit of the job.
+    directory
+        The space in the directory of the slots.
+    shares_memory
+        Whether that directory lies in memory, so that the slots count against both.
+    """
+
+    memory: int
+    directory: int
+    shares_memory: bool = True
+
+    def needed_memory(self, live: int, slots: int) -> int:
+        """Return the memory that so many bytes of tasks and of slots take."""
+        return live + slots * self.shares_memory
+
+    def left(self, live: int, slots: int) -> int:
+        """Return the bytes that remain of the scarcer resource. Negative: so many are missing."""
+        memory = self.memory - self.needed_memory(live, slots)
+        return min(memory, self.directory - slots) if slots else memory
+
+
+class RankSizes(NamedTuple):
+    """What a rank reports once it has built its tasks.
+
+    Attributes
+    ----------
+    tasks
+        The sizes of the tasks that it runs, as `task_ranges.counted` returns them.
+    shared, replicated
+        The bytes of the state that its host stores once for all tasks, and of the part that it keeps once itself.
+    builds_backups
+        Whether its backups run ``init`` even if the state is large.
+    is_forced
+        Whether the program decides when snapshots are taken, so that they cannot wait for a checkpoint.
+    is_on_disk
+        Whether an earlier generation has chosen the disk.
+    """
+
+    rank: Rank
+    room: Room
+    tasks: Sequence[tuple[int, TaskSize]]
+    shared: int = 0
+    replicated: int = 0
+    builds_backups: bool = False
+    is_forced: bool = False
+    is_on_disk: bool = False
+
+    @property
+    def nbytes(self) -> int:
+        """The size of one snapshot of all its tasks."""
+        return self.shared + sum(count * one.snapshot for count, one in self.tasks)
+
+
+class Level(NamedTuple):
+    """How a generation keeps its snapshots.
+
+    Attributes
+    ----------
+    slots
+        See `SnapshotPlan`.
+    has_spare
+        Whether the hosts have room for one more slot, which a checkpoint may hold while it is written.
+    """
+
+    slots: int = SLOTS
+    has_spare: bool = True
+
+
+@frozen(kw_only=True)
+class Footprint:
+    """The sizes of all tasks of a job, and the room of its hosts.
+
+    Attributes
+    ----------
+    sizes, rooms
+        By task, and by host. Empty: they are not known.
+    slots, own_slots
+        The number of snapshots of a task on the host of a backup, and on that of its primary.
+    shared, replicated, builds_backups
+        The largest values of all `RankSizes`.
+    """
+
+    sizes: tuple[TaskSize, ...] = ()
+    rooms: Mapping[Host, Room] = field(default_factory=dict)
+    slots: int = ON_DISK
+    own_slots: int = ON_DISK
+    shared: int = 0
+    replicated: int = 0
+    builds_backups: bool = False
+
+    @classmethod
+    def of(cls, decision: Decision, reports: Sequence[RankSizes]) -> Footprint:
+        """Put the reports of all ranks together, for a job with two slots."""
+        sizes = [TaskSize(0, 0)] * len(decision.layout.replicas)
+        rooms: dict[Host, Room] = {}
+        for report in reports:
+            for task, one in zip(decision.layout.primaries_of(report.rank), spread(report.tasks), strict=True):
+                sizes[task] = one
+            host = decision.host_of[report.rank]
+            rooms[host] = min(rooms.get(host, report.room), report.room)
+        return cls(
+            sizes=tuple(sizes),
+            rooms=rooms,
+            slots=FEW_SLOTS,
+            own_slots=FEW_SLOTS,
+            shared=max(report.shared for report in reports),
+            replicated=max(report.replicated for report in reports),
+            builds_backups=any(report.builds_backups for report in reports),
+        )
+
+    def encode(self) -> bytes:
+        """Return the value of the key ``footprint``. Each sidecar gets it, so it is compressed."""
+        fields = {name: getattr(self, name) for name in self.__dataclass_fields__} | {"sizes": counted(self.sizes)}
+        return zlib.compress(json.dumps(fields, separators=(",", ":")).encode())
+
+    @classmethod
+    def decode(cls, value: bytes) -> Footprint:
+        """Read the value of that key. Raises ValueError if it is invalid."""
+        try:
+            fields = json.loads(zlib.decompress(value))
+            fields["sizes"] = spread((count, TaskSize(*one)) for count, one in fields["sizes"])
+            fields["rooms"] = {host: Room(*room) for host, room in fields["rooms"].items()}
+            return cls(**fields)
+        except (KeyError, TypeError, AttributeError, zlib.error) as error:
+            raise ValueError(f"not a footprint: {value[:80]!r}") from error
+
+
+class Usage:
+    """The bytes that each host needs for some replicas.
+
+    Attributes
+    ----------
+    live, slots
+        By host: the bytes in its processes, and in its slots.
+    """
+
+    def __init__(self, footprint: Footprint, host_of: Mapping[Rank, Host]) -> None:
+        self._footprint = footprint
+        ranks = Counter(host_of.values())
+        self.live = {host: count * footprint.replicated for host, count in ranks.items()}
+        self.slots = dict.fromkeys(ranks, footprint.own_slots * footprint.shared)
+
+    @classmethod
+    def of(cls, footprint: Footprint, decision: Decision) -> Usage:
+        """Return the usage of the layout of a generation."""
+        usage = cls(footprint, decision.host_of)
+        for tasks, (ranks, one) in runs(zip(decision.layout.replicas, footprint.sizes, strict=True)):
+            home, *others = (decision.host_of[rank] for rank in ranks)
+            usage.add(home, len(tasks) * one.live, len(tasks) * one.snapshot * footprint.own_slots)
+            for host in others:
+                usage.add(host, len(tasks) * one.live * footprint.builds_backups, 0)
+            for host in set(others) - {home}:
+                usage.add(host, 0, len(tasks) * one.snapshot * footprint.slots)
+        return usage
+
+    def add(self, host: Host, live: int, slots: int) -> None:
+        """Count more bytes on a host."""
+        self.live[host] += live
+        self.slots[host] += slots
+
+    def left(self, host: Host, live: int = 0, slots: int = 0) -> int:
+        """Return the room that a host would have left with so many more bytes. Negative: they do not fit."""
+        return self._footprint.rooms[host].left(self.live[host] + live, self.slots[host] + slots)
+
+    @property
+    def tightest(self) -> Host:
+        """The host with the least room left."""
+        return min(self.live, key=self.left)
+
+    @property
+    def fits(self) -> bool:
+        """Whether every host has room."""
+        return self.left(self.tightest) >= 0
+
+    def proven(self) -> Footprint:
+        """Return the footprint with at least the room that each host uses. A job that runs has refuted the estimate."""
+        rooms = {
+            host: room._replace(
+                memory=max(room.memory, room.needed_memory(self.live[host], self.slots[host])),
+                directory=max(room.directory, self.slots[host]),
+            )
+            for host, room in self._footprint.rooms.items()
+        }
+        return replace(self._footprint, rooms=rooms)
+
+    def shortage(self) -> tuple[str, str]:
+        """Say what the tightest host needs and has, and how it gets more."""
+        host = self.tightest
+        room, live, slots = self._footprint.rooms[host], self.live[host], self.slots[host]
+        if (needed := room.needed_memory(live, slots)) <= room.memory:
+            return (
+                f"host {host} needs {size(slots)} of shared memory for snapshots, and has {size(room.directory)}",
+                "enlarge /dev/shm (docker run --shm-size, mount -o remount,size=)",
+            )
+        parts = f" ({size(live)} for its tasks and {size(slots)} for snapshots)" * (needed > live)
+        return (
+            f"host {host} needs {size(needed)} of memory{parts}, and has {size(max(room.memory, 0))}",
+            "ask for more memory (sbatch --mem, the limit of the container)",
+        )
+
+
+class LevelChoice(NamedTuple):
+    """The outcome of `choose`.
+
+    Attributes
+    ----------
+    footprint
+        None: the state is so small that it fits anywhere.
+    news, warning
+        Why the job has chosen the disk, and why it may not fit. Usually empty.
+    """
+
+    level: Level
+    footprint: Footprint | None = None
+    news: str = ""
+    warning: str = ""
+
+
+def choose(decision: Decision, reports: Sequence[RankSizes], place: SnapshotPlace, *, has_store: bool) -> LevelChoice:
+    """Choose the level of a generation, given the reports of all its ranks and the option ``snapshots``."""
+    is_on_disk = place == "disk" or any(report.is_on_disk for report in reports)
+    if not is_on_disk and sum(report.nbytes for report in reports) <= LARGE_STATE:
+        return LevelChoice(Level())
+
+    few = Footprint.of(decision, reports)
+
+    def usage(slots: int, own_slots: int) -> Usage:
+        return Usage.of(replace(few, slots=slots, own_slots=own_slots), decision)
+
+    if is_on_disk:
+        return LevelChoice(Level(ON_DISK), usage(ON_DISK, ON_DISK).proven())
+    if max(report.nbytes for report in reports) <= LARGE_STATE:
+        small = replace(few, slots=SLOTS + has_store, own_slots=SLOTS + has_store, builds_backups=True)
+        if Usage.of(small, decision).fits:
+            return LevelChoice(Level(), small)
+
+    with_spare = usage(FEW_SLOTS, FEW_SLOTS + 1)
+    level = Level(FEW_SLOTS, has_spare=with_spare.fits)
+    needed = with_spare if has_store and any(report.is_forced for report in reports) else Usage.of(few, decision)
+    if needed.fits:
+        return LevelChoice(level, needed.proven())
+
+    lack, remedy = needed.shortage()
+    if has_store and place == "auto":
+        news = (
+            f"snapshots do not fit into memory, so the job writes them to disk as its checkpoints: {lack}. A failure "
+            f"costs the work since the last one. To keep them in memory, {remedy} or use more hosts"
+        )
+        return LevelChoice(Level(ON_DISK), usage(ON_DISK, ON_DISK).proven(), news=news)
+    option = (
+        "snapshots='disk'" if has_store else "checkpoint=" if place == "auto" else "checkpoint= and snapshots='disk'"
+    )
+    warning = (
+        f"the job may run out of memory: {lack}. Set {option} to keep snapshots on disk, {remedy}, or use more hosts"
+    )
+    return LevelChoice(level, needed.proven(), warning=warning)

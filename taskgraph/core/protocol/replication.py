@@ -1,0 +1,361 @@
+"""Which snapshots a rank takes, keeps, and sends to backups.
+
+Snapshots belong to hosts. One backup on each other host receives a copy.
+
+Rule 1: all tasks take snapshots at the same boundaries; otherwise some failures would leave no common boundary.
+Rule 2: an acknowledgement counts only in its own generation. Exception: a host that the decision lists as a holder of
+the resume boundary has acknowledged that boundary.
+Rule 3: a new backup receives every snapshot from the safe boundary to the resume boundary, oldest first.
+Rule 4: a change names the snapshot that it was computed from.
+Rule 5: a complete snapshot is never written again.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+from taskgraph.core.protocol.decision import Decision
+from taskgraph.core.protocol.history import History, current_of
+from taskgraph.core.protocol.inventory import SnapshotId
+from taskgraph.core.protocol.messages import AwaitNewerDecision, Copy, RankAction, Restore, Send, Store, Topic
+from taskgraph.core.protocol.snapshot_plan import SLOTS, SnapshotPlan
+from taskgraph.ids import Epoch, Generation, Host, Rank, TaskId
+
+
+def due(boundary: Epoch, plan: SnapshotPlan, tasks: tuple[TaskId, ...]) -> tuple[TaskId, ...]:
+    """Return the tasks that take a snapshot at `boundary`: all of `tasks` or none."""
+    return tasks if plan.is_due(boundary) else ()
+
+
+def has_room(kept: int, slots: int) -> bool:
+    """Return True if a primary that keeps `kept` snapshots may take another. If not, it waits for a commit."""
+    return kept < slots
+
+
+KeptSnapshots = Mapping[tuple[TaskId, Epoch], SnapshotId]
+"""The valid snapshots of a rank's own tasks on its host. For each task and boundary, that of the highest generation."""
+
+
+def valid_of(
+    tasks: Sequence[TaskId], held: Iterable[SnapshotId], history: History
+) -> dict[tuple[TaskId, Epoch], SnapshotId]:
+    """Return the complete snapshots of `tasks` on this host that belong to the current history."""
+    wanted = frozenset(tasks)
+    own = current_of((snapshot for snapshot in held if snapshot.task in wanted), history)
+    return {
+        (snapshot.task, snapshot.boundary): snapshot
+        for snapshot in sorted(own, key=lambda snapshot: snapshot.generation)
+    }
+
+
+def to_restore(decision: Decision, rank: Rank, kept: KeptSnapshots) -> Restore | AwaitNewerDecision:
+    """Return how a rank enters the generation: what it restores or builds, and the tasks that it is a backup of."""
+    snapshots = []
+    rebuild = []
+    rebuilt = frozenset(decision.rebuild)
+    for task in decision.layout.primaries_of(rank):
+        if task in rebuilt:
+            rebuild.append(task)
+            continue
+        snapshot = kept.get((task, decision.boundary))
+        if snapshot is None:
+            return AwaitNewerDecision(SnapshotId(task, decision.boundary, -1))
+        snapshots.append(snapshot)
+    backups = decision.layout.backups_of(rank)
+    return Restore(decision.boundary, tuple(snapshots), tuple(rebuild), backups, decision.checkpoint)
+
+
+def ends_with(decision: Decision, epochs: int | None, no_end: int) -> int:
+    """Return the status of the job if it ends at the resume boundary, else `no_end`."""
+    if decision.exit_status == no_end and epochs is not None and decision.boundary >= epochs:
+        return 0
+    return decision.exit_status
+
+
+def to_fence(decision: Decision, rank: Rank, contacts: Collection[Rank]) -> tuple[Rank, ...]:
+    """Return the ranks to which a rank sends `Topic.FENCED`, given its contacts in its previous generation.
+
+    A rank that this generation does not include may be alive, cut off from etcd, and waiting for a decision. It is sure
+    to hear only its former contacts. They may all be gone, so the root tries too: they may have shared a channel.
+    """
+    return tuple(gone for gone in decision.gone if gone in contacts or rank == decision.live[0])
+
+
+class Sending(NamedTuple):
+    """A snapshot to send to a backup.
+
+    Attributes
+    ----------
+    to
+        The backup.
+    snapshot
+        The snapshot.
+    base
+        A snapshot that the backup already has: send only the changes since then. None: send the complete snapshot.
+    """
+
+    to: Rank
+    snapshot: SnapshotId
+    base: SnapshotId | None
+
+
+class Replication:
+    """Which hosts have which snapshots of the tasks that a rank runs, in one generation.
+
+    Attributes
+    ----------
+    remote
+        Whether any task has a backup on another host.
+    newest
+        The newest boundary of which this host has a snapshot of every task.
+    """
+
+    def __init__(self, decision: Decision, host: Host, tasks: Sequence[TaskId]) -> None:
+        self._decision = decision
+        self._backups = {task: other_hosts(decision, host, task) for task in tasks}
+        self.remote = any(self._backups.values())
+        self.newest = -1
+        self._acked = {
+            (task, other): decision.boundary if counts_as_held(decision, task, other) else -1
+            for task, others in self._backups.items()
+            for other in others
+        }
+        self._num_acked = Counter(self._acked.values())  # most messages ask for the lowest boundary
+        self._base: dict[tuple[TaskId, Host], SnapshotId] = {}
+
+    @property
+    def safe(self) -> Epoch:
+        """The newest boundary that is safe for the tasks of this rank."""
+        lowest = min([self.newest, *self._num_acked])
+        return lowest if lowest >= self._decision.boundary else self._decision.safe
+
+    @property
+    def backups(self) -> tuple[tuple[TaskId, Rank, Epoch], ...]:
+        """Each backup that receives copies: the task, the rank, and the newest boundary that it has acknowledged."""
+        return tuple(
+            (task, to, self._acked[task, host]) for task, others in self._backups.items() for host, to in others.items()
+        )
+
+    def all_have(self, boundary: Epoch) -> bool:
+        """Return True if all hosts have acknowledged `boundary` or a later one, in this generation."""
+        return self._decision.boundary <= boundary <= self.newest and not self.is_behind(boundary)
+
+    def is_behind(self, boundary: Epoch) -> bool:
+        """Return True if a backup has not acknowledged `boundary` or a later one."""
+        return any(acked < boundary for acked in self._num_acked)
+
+    def saved(self, snapshots: Iterable[SnapshotId], boundary: Epoch) -> list[Sending]:
+        """Note that this host has all snapshots of `boundary`. Return the copies of the new `snapshots` to send."""
+        self.newest = boundary
+        if not self.remote:
+            return []
+        return [
+            self._send(snapshot, host, to)
+            for snapshot in snapshots
+            for host, to in self._backups[snapshot.task].items()
+            if boundary != self._decision.boundary or not counts_as_held(self._decision, snapshot.task, host)
+        ]
+
+    def refill(self, held: Iterable[SnapshotId]) -> list[Sending]:
+        """Return the copies of existing snapshots that backups lack. Called once, after a restore."""
+        snapshots: dict[TaskId, list[SnapshotId]] = {task: [] for task in self._backups}
+        for snapshot in sorted(held, key=lambda snapshot: snapshot.boundary):
+            snapshots[snapshot.task].append(snapshot)
+        sendings = []
+        for task, others in self._backups.items():
+            own = snapshots[task]
+            for host, to in others.items():
+                if self._acked[task, host] < 0:
+                    chosen = to_refill(own, self._decision.safe, self._decision.boundary)
+                    sendings += [self._send(snapshot, host, to) for snapshot in chosen]
+                elif own:
+                    self._base[task, host] = own[-1]
+        return sendings
+
+    def acked(self, task: TaskId, by: Host, boundary: Epoch) -> None:
+        """Record an acknowledgement of this generation."""
+        before = self._acked[task, by]
+        if boundary >= self._decision.boundary and boundary > before:
+            self._acked[task, by] = boundary
+            self._num_acked[boundary] += 1
+            self._num_acked[before] -= 1
+            if not self._num_acked[before]:
+                del self._num_acked[before]
+
+    def _send(self, snapshot: SnapshotId, host: Host, to: Rank) -> Sending:
+        base = self._base.get((snapshot.task, host))
+        self._base[snapshot.task, host] = snapshot
+        return Sending(to, snapshot, base)
+
+
+def other_hosts(decision: Decision, host: Host, task: TaskId) -> dict[Host, Rank]:
+    """Return the backups that receive copies: the first one on each host except the primary's."""
+    others: dict[Host, Rank] = {}
+    for rank in decision.layout.replicas[task][1:]:
+        if decision.host_of[rank] != host:
+            others.setdefault(decision.host_of[rank], rank)
+    return others
+
+
+def counts_as_held(decision: Decision, task: TaskId, host: Host) -> bool:
+    """Return True if a host counts as having acknowledged the resume boundary of the decision."""
+    return host in decision.holders[task]
+
+
+def to_refill(own: Iterable[SnapshotId], safe: Epoch, boundary: Epoch) -> list[SnapshotId]:
+    """Return the snapshots of a task that a new backup receives, in the order of `own`."""
+    return [snapshot for snapshot in own if safe <= snapshot.boundary <= boundary]
+
+
+def arrived(source: Rank, snapshot: SnapshotId, base: SnapshotId | None, held: Collection[SnapshotId]) -> RankAction:
+    """Return the action for a copy that a backup has received. `held`: the complete snapshots on its host."""
+    copy = Copy(snapshot.task, snapshot.boundary).encode()
+    if is_duplicate(any(other[:3] == snapshot[:3] for other in held)):
+        return Send(source, Topic.ACK, copy)
+    if base is not None and not has_base(base, held):
+        return Send(source, Topic.WANT_FULL_COPY, copy)
+    return Store(source, snapshot, base)
+
+
+def is_duplicate(already_complete: bool) -> bool:
+    """Return True if a received snapshot is only acknowledged and not written again."""
+    return already_complete
+
+
+def has_base(base: SnapshotId, held: Iterable[SnapshotId]) -> bool:
+    """Return True if a host with these complete snapshots can apply changes since `base`."""
+    return any(snapshot[:3] == base[:3] for snapshot in held)
+
+
+class OwnSnapshots:
+    """The snapshots of the tasks that a rank runs: which are kept, which are due, and which backups have a copy.
+
+    Attributes
+    ----------
+    restore
+        The action that enters the generation.
+    slots
+        See `SnapshotPlan`.
+    """
+
+    def __init__(
+        self, decision: Decision, rank: Rank, host: Host, held: Iterable[SnapshotId], history: History
+    ) -> None:
+        self.tasks = decision.layout.primaries_of(rank)
+        self._replication = Replication(decision, host, self.tasks)
+        self._boundary = decision.boundary
+        self.slots = SLOTS
+        valid = valid_of(self.tasks, held, history)
+        self.restore = to_restore(decision, rank, valid)
+        self._kept: dict[Epoch, dict[TaskId, SnapshotId]] = {}
+        for snapshot in valid.values():
+            self._keep(snapshot)
+        self._pending = self.restore.rebuild if isinstance(self.restore, Restore) else ()
+
+    @property
+    def safe(self) -> Epoch:
+        """The newest boundary that is safe for the tasks of this rank."""
+        return self._replication.safe
+
+    @property
+    def are_pending(self) -> bool:
+        """Whether a snapshot is due and not yet taken."""
+        return bool(self._pending)
+
+    @property
+    def can_begin(self) -> bool:
+        """Whether a snapshot is due and has a free slot."""
+        return bool(self._pending) and has_room(len(self._kept), self.slots)
+
+    @property
+    def saved(self) -> Epoch:
+        """The newest boundary whose snapshots are kept."""
+        return max(self._kept)
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether a backup has not acknowledged the newest snapshot yet."""
+        return self._replication.is_behind(self.saved)
+
+    @property
+    def have_backups(self) -> bool:
+        """Whether any of the tasks has a backup on another host."""
+        return self._replication.remote
+
+    @property
+    def backups(self) -> tuple[tuple[TaskId, Rank, Epoch], ...]:
+        """See `Replication.backups`."""
+        return self._replication.backups
+
+    def are_settled(self, safe: Epoch, plan: SnapshotPlan) -> bool:
+        """Return True if exactly the snapshots since `safe` are kept, and every backup has that of `safe`."""
+        if not self.tasks:
+            return True
+        return self._kept.keys() == plan.kept(safe, self._boundary) and self._replication.all_have(safe)
+
+    def copies_of(self, boundary: Epoch, generation: Generation, plan: SnapshotPlan) -> list[Sending]:
+        """Return the copies to send of the snapshots of `boundary`, which the fast path has taken."""
+        before = plan.newest(boundary - 1)
+        if before > self._replication.newest:  # compiled code has sent its copies without asking for them here
+            self._replication.saved([SnapshotId(task, before, generation) for task in self.tasks], before)
+        snapshots = [SnapshotId(task, boundary, generation) for task in self.tasks]
+        return self._replication.saved(snapshots, boundary)
+
+    def catch_up(self, boundary: Epoch, safe: Epoch, generation: Generation, plan: SnapshotPlan) -> None:
+        """Catch up with the fast path, which has reached `boundary` and keeps the snapshots since `safe`."""
+        self._boundary = boundary
+        if self.tasks:
+            for at in plan.kept(safe, boundary) - self._kept.keys():
+                self._kept[at] = {task: SnapshotId(task, at, generation) for task in self.tasks}
+            self.free_below(safe)
+            # The fast path has sent these copies, so the returned ones are not sent again.
+            self._replication.saved(self._kept[self.saved].values(), self.saved)
+
+    def reached(self, boundary: Epoch, plan: SnapshotPlan) -> None:
+        """Note that the rank has reached a boundary, where a snapshot may be due."""
+        self._boundary = boundary
+        self._pending = due(boundary, plan, self.tasks)
+
+    def must_have(self, boundary: Epoch) -> None:
+        """Make a snapshot of `boundary` due unless it exists. The job ends there, whatever the plan is."""
+        if any(self.find(task, boundary) is None for task in self.tasks):
+            self._pending = self.tasks
+
+    def begin(self, generation: Generation, exit_status: int) -> tuple[SnapshotId, ...]:
+        """Begin the snapshots that are due. Return their ids."""
+        snapshots = tuple([SnapshotId(task, self._boundary, generation, exit_status) for task in self._pending])
+        for snapshot in snapshots:
+            self._keep(snapshot)
+        return snapshots
+
+    def _keep(self, snapshot: SnapshotId) -> None:
+        self._kept.setdefault(snapshot.boundary, {})[snapshot.task] = snapshot
+
+    def taken(self) -> list[Sending]:
+        """Note that the snapshots that were due are complete. Return the copies to send."""
+        kept = self._kept[self._boundary]
+        snapshots = [kept[task] for task in self._pending]
+        self._pending = ()
+        return self._replication.saved(snapshots, self._boundary)
+
+    def restored(self) -> list[Sending]:
+        """Note that the state is restored. Return the copies that backups lack."""
+        sendings = self._replication.refill(snapshot for kept in self._kept.values() for snapshot in kept.values())
+        if not self._pending:
+            self._replication.saved((), self._boundary)
+        return sendings
+
+    def acked(self, task: TaskId, by: Host, boundary: Epoch) -> None:
+        """Record the acknowledgement of a backup."""
+        self._replication.acked(task, by, boundary)
+
+    def free_below(self, safe: Epoch) -> None:
+        """Forget the snapshots below the safe boundary, which the host frees."""
+        for boundary in [boundary for boundary in self._kept if boundary < safe]:
+            del self._kept[boundary]
+
+    def find(self, task: TaskId, boundary: Epoch) -> SnapshotId | None:
+        """Return the id of a snapshot if it is still kept."""
+        return self._kept.get(boundary, {}).get(task)

@@ -1,0 +1,99 @@
+"""Which snapshots a rescue writes as a checkpoint, once the ranks of a job are gone, and which host writes each.
+
+1. A rescue writes the boundary at which a relaunch on the same hosts would resume. So the rules of `protocol.resume`
+   hold: the boundary is committed, and belongs to the current history.
+2. If the job ends at that boundary, the checkpoint says so, or the next run would compute further epochs. A program
+   that could not end from there gets the boundary before.
+3. The checkpoint counts as one of the run that took the snapshots. The checkpoints of a run are ordered by their
+   boundaries, so it cannot outrank a later one.
+4. It has a generation of its own, so it shares no directory with a checkpoint that the ranks have left half written.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+
+from taskgraph.core.protocol.attempts import GENERATIONS, first_generation, generations_before
+from taskgraph.core.protocol.decision import Decision
+from taskgraph.core.protocol.inventory import NO_END
+from taskgraph.core.protocol.placement import assign
+from taskgraph.core.protocol.resume_after_relaunch import InheritedSnapshots, Pairs, first_decision_after_relaunch
+from taskgraph.frozen import frozen
+from taskgraph.ids import Epoch, Generation, Host, TaskId
+
+
+@frozen
+class RescuePlan:
+    """What a rescue writes. One host makes the plan, and all others follow it.
+
+    Attributes
+    ----------
+    boundary, generation, history
+        Those of the checkpoint.
+    writers
+        The host that writes each task.
+    exit_status
+        The status with which the job ends at the boundary, or `NO_END`.
+    """
+
+    boundary: Epoch
+    generation: Generation
+    history: Pairs
+    writers: tuple[Host, ...]
+    exit_status: int = NO_END
+
+    def tasks_of(self, host: Host) -> list[TaskId]:
+        """Return the tasks that a host writes."""
+        return [task for task, writer in enumerate(self.writers) if writer == host]
+
+
+def plan_rescue(
+    held: Mapping[Host, InheritedSnapshots], num_tasks: int, lookahead: int, *, saves_end: bool = False
+) -> RescuePlan | None:
+    """Return how to save the snapshots that some hosts hold, or None if they have no boundary of all tasks."""
+    attempt = max(max(snapshots.generation for snapshots in held.values()), 0) // GENERATIONS
+    hosts = sorted(held)
+    layout = assign(num_tasks, hosts, 0, "buddy")
+
+    def decide(below: Epoch | None) -> Decision | None:
+        found = first_decision_after_relaunch(
+            attempt + 1, dict(enumerate(hosts)), layout, held, had_begun=True, lookahead=lookahead, below=below
+        )
+        return found if isinstance(found, Decision) else None
+
+    decision = decide(None)
+    if decision is not None and ends_job(decision) and not saves_end:
+        decision = decide(decision.boundary)
+    if decision is None or decision.rebuild:
+        return None
+    unused_generation = first_generation(attempt + 1) - 1
+    writers = _writers(decision, held)
+    return RescuePlan(decision.boundary, unused_generation, decision.earlier, writers, decision.exit_status)
+
+
+def is_of_rescue(generation: Generation) -> bool:
+    """Return whether a checkpoint of this generation was written by a rescue."""
+    return generations_before(generation) == GENERATIONS - 1
+
+
+def ends_job(decision: Decision) -> bool:
+    """Return whether the job ends at the boundary of a decision."""
+    return decision.exit_status != NO_END
+
+
+def _writers(decision: Decision, held: Mapping[Host, InheritedSnapshots]) -> tuple[Host, ...]:
+    """Spread the tasks over their holders. A host that knows of more `on_commit` calls goes first, so none repeats."""
+    calls_done = {
+        (host, task): snapshots.calls_done
+        for host, of_host in held.items()
+        for snapshots in of_host.snapshots
+        if snapshots.boundary == decision.boundary
+        for task in snapshots.tasks
+    }
+    load, writers = Counter[Host](), []
+    for task, holders in enumerate(decision.holders):
+        *_, writer = min((-calls_done[host, task], load[host], host) for host in holders)
+        load[writer] += 1
+        writers.append(writer)
+    return tuple(writers)

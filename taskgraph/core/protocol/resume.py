@@ -1,0 +1,439 @@
+"""Where a job resumes after a failure, and the decision that follows.
+
+The job resumes at the newest boundary for which every task has a snapshot on a live host. The rules:
+
+1. Only snapshots of the current history count.
+2. Until a later boundary is safe, the first boundary counts as held by every task: `init`, or the checkpoint that the
+   job started from, can build it again.
+3. A task is lost when no host of its layout is alive, even if another host has an older snapshot. The hosts that knew
+   of later commits may be dead. Resuming may then undo commits, and the decision says so.
+4. A task without protected state is held everywhere, up to the newest boundary whose commit is known.
+5. A complete checkpoint holds its boundary for every task.
+6. An epoch counts only once it is committed, because its graph is checked with the commit. Before that, all tasks may
+   already have a snapshot of the boundary behind it.
+
+Neighboring tasks with the same replicas and snapshots are handled as one, a group.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Mapping, Set
+from dataclasses import field, replace
+from functools import partial
+from itertools import pairwise
+
+from taskgraph.config import Placement
+from taskgraph.core.protocol.checkpoints import Name, few
+from taskgraph.core.protocol.decision import Decision
+from taskgraph.core.protocol.ending import STOPPED_EARLY, Ending
+from taskgraph.core.protocol.fitting import Fitted, NoRoom, fitted
+from taskgraph.core.protocol.history import History, current_of, in_current_history, still_true
+from taskgraph.core.protocol.inventory import NO_END, CommitPoint, HostInventory, SnapshotRange
+from taskgraph.core.protocol.memory import Footprint
+from taskgraph.core.protocol.moves import is_ready, may_move, moved, oldest_for_move
+from taskgraph.core.protocol.placement import Layout, relocate
+from taskgraph.core.protocol.reasons import Disagreement, Reason, Rebalance, ReplayRun, Retry, Shorten
+from taskgraph.core.protocol.snapshot_plan import ON_DISK
+from taskgraph.core.protocol.strides import Repeat, known_committed
+from taskgraph.core.protocol.task_ranges import spread, tasks_of, to_ranges
+from taskgraph.frozen import frozen
+from taskgraph.ids import Epoch, Host, Rank, TaskId
+
+
+@frozen(kw_only=True)
+class Resume:
+    """The boundary to resume from, and what follows from it.
+
+    Attributes
+    ----------
+    boundary
+        None: no boundary is held by every task.
+    holders, rebuild, checkpoint, safe, committed_called, calls_done, exit_status, undoes
+        As in `Decision`.
+    lost
+        Tasks whose holders may all be gone.
+    missing
+        If `boundary` is None: the tasks that prevent it.
+    why
+        For the log, the command line and test failures.
+    """
+
+    boundary: Epoch | None
+    holders: tuple[frozenset[Host], ...] = ()
+    rebuild: tuple[TaskId, ...] = ()
+    checkpoint: Name | None = None
+    safe: Epoch
+    committed_called: Epoch
+    calls_done: tuple[tuple[TaskId, int], ...] = ()
+    exit_status: int = NO_END
+    undoes: bool = False
+    lost: tuple[TaskId, ...] = ()
+    missing: tuple[TaskId, ...] = ()
+    why: str
+
+
+def is_lost(layout_hosts: Set[Host], live: Set[Host]) -> bool:
+    """Return True if all hosts of a task's layout are gone."""
+    return not layout_hosts & live
+
+
+def first_is_held(safe: Epoch, first: Epoch) -> bool:
+    """Return True if the boundary that the job started from counts as held by every task."""
+    return safe <= first
+
+
+def newest_committed(before: Decision, inventories: Iterable[HostInventory], safe: Epoch) -> Epoch:
+    """Return the boundary behind the last epoch that is known to be committed."""
+    known = (
+        max(known_committed(inventory.entered, before.lookahead), inventory.commit_point.end_boundary)
+        for inventory in inventories
+    )
+    return max(before.boundary, safe, *known)
+
+
+def resume(
+    before: Decision,
+    inventories: Mapping[Host, HostInventory],
+    history: History,
+    checkpoint: Name | None = None,
+    below: Epoch | None = None,
+    *,
+    is_on_disk: bool = False,
+) -> Resume:
+    """Choose the boundary to resume from, given the inventories of all live hosts.
+
+    Parameters
+    ----------
+    checkpoint
+        The newest complete checkpoint.
+    below
+        Leave out the snapshots from this boundary on.
+    is_on_disk
+        Whether the snapshots are on disk, so that no task is lost with its hosts.
+    """
+    if checkpoint is not None and not counts(checkpoint, history):
+        checkpoint = None
+    safe, committed_called = _newest_commit(before, inventories, history)
+    if checkpoint is not None:
+        safe = max(safe, checkpoint.boundary)
+    held = _held(before, inventories, history)
+    lost = tasks_of(group.tasks for group in held if is_lost(before.hosts_of(group.tasks[0]), inventories.keys()))
+    lost = () if is_on_disk else lost
+    committed = newest_committed(before, inventories.values(), safe)
+    cuts = _Cuts(before, held, safe, committed if below is None else min(committed, below - 1))
+    boundary = newer(cuts.newest(safe), checkpoint)
+    if boundary is None:
+        return _no_cut(held, cuts.candidates, lost, safe, committed_called)
+    rebuild = tasks_of(group.tasks for group in held if boundary not in group.snapshots)
+    # Tasks without protected state may have committed epochs beyond `boundary`.
+    beyond = not is_on_disk and cuts.newest(max(cuts.candidates)) != boundary
+    undoes = beyond or may_undo(boundary, safe, before, [task for task in lost if task not in before.stateless])
+    source = checkpoint if checkpoint is not None and checkpoint.boundary == boundary else None
+    num_tasks = len(before.layout.replicas)
+    why = f"boundary {boundary} is available for all {num_tasks} tasks" + _exceptions(rebuild, source, lost, undoes)
+    return Resume(
+        boundary=boundary,
+        holders=spread((len(group.tasks), frozenset(group.snapshots.get(boundary, {}))) for group in held),
+        rebuild=rebuild,
+        checkpoint=source,
+        safe=min(safe, boundary),
+        committed_called=min(committed_called, boundary),
+        calls_done=_calls_done(boundary, held),
+        exit_status=_exit_status(boundary, held, inventories, history),
+        undoes=undoes,
+        lost=lost,
+        why=why,
+    )
+
+
+@frozen
+class _Group:
+    """Neighboring tasks with the same replicas and the same snapshots.
+
+    Attributes
+    ----------
+    is_stateless
+        Whether the tasks have no protected state.
+    snapshots
+        The valid snapshots by boundary and host.
+    """
+
+    tasks: range
+    is_stateless: bool
+    snapshots: dict[Epoch, dict[Host, SnapshotRange]] = field(default_factory=dict)
+
+
+class _Cuts:
+    """The boundaries that every task may have a snapshot of, up to `committed`."""
+
+    def __init__(self, before: Decision, held: list[_Group], safe: Epoch, committed: Epoch) -> None:
+        found = {boundary for group in held for boundary in group.snapshots} | {before.first, safe}
+        self.candidates = {boundary for boundary in found if boundary <= committed}
+        self._first = before.first
+        self._held = held
+        self._from_start = first_is_held(safe, before.first)
+
+    def has(self, group: _Group, boundary: Epoch, limit: Epoch) -> bool:
+        """Return True if tasks are held at a boundary. Tasks without protected state are, up to `limit`."""
+        return (
+            boundary in group.snapshots
+            or (self._from_start and boundary == self._first)
+            or (group.is_stateless and boundary <= limit)
+        )
+
+    def newest(self, limit: Epoch) -> Epoch | None:
+        """Return the newest boundary at which all tasks are held, or None."""
+        return max((b for b in self.candidates if all(self.has(group, b, limit) for group in self._held)), default=None)
+
+
+def counts(checkpoint: Name, history: History) -> bool:
+    """Return True if a checkpoint belongs to the current history."""
+    return in_current_history(checkpoint.boundary, checkpoint.generation, history)
+
+
+def newer(cut: Epoch | None, checkpoint: Name | None) -> Epoch | None:
+    """Return the newer boundary: the newest that memory holds for every task, or that of the checkpoint."""
+    if checkpoint is None or (cut is not None and cut >= checkpoint.boundary):
+        return cut
+    return checkpoint.boundary
+
+
+def may_undo(boundary: Epoch, safe: Epoch, before: Decision, lost: Iterable[TaskId]) -> bool:
+    """Return True if resuming from `boundary` may undo committed epochs."""
+    return any(True for _ in lost) or boundary < safe or boundary < before.boundary
+
+
+def _newest_commit(
+    before: Decision, inventories: Mapping[Host, HostInventory], history: History
+) -> tuple[Epoch, Epoch]:
+    """Return the newest boundary known to be safe, and the one up to which ``committed`` has been called."""
+    safe, committed_called = before.safe, before.committed_called
+    for inventory in inventories.values():
+        commit_point = inventory.commit_point
+        safe = max(safe, still_true(commit_point.safe, commit_point.generation, history))
+        committed_called = max(
+            committed_called, still_true(commit_point.committed_called, commit_point.generation, history)
+        )
+    return safe, committed_called
+
+
+def _held(before: Decision, inventories: Mapping[Host, HostInventory], history: History) -> list[_Group]:
+    """Return all tasks in groups, ascending, with their valid snapshots."""
+    current = {host: current_of(inventory.snapshots, history) for host, inventory in inventories.items()}
+    alike = [tasks for tasks, _ in before.layout.runs]
+    alike += to_ranges(sorted(before.stateless))
+    alike += [snapshots.tasks for found in current.values() for snapshots in found]
+    starts = sorted({end for tasks in alike for end in (tasks.start, tasks.stop)})
+    held = [_Group(range(start, stop), start in before.stateless) for start, stop in pairwise(starts)]
+    for host, found in current.items():
+        for snapshots in found:
+            first, last = bisect_left(starts, snapshots.tasks.start), bisect_left(starts, snapshots.tasks.stop)
+            for group in held[first:last]:
+                group.snapshots.setdefault(snapshots.boundary, {})[host] = snapshots
+    return held
+
+
+def _calls_done(boundary: Epoch, held: list[_Group]) -> tuple[tuple[TaskId, int], ...]:
+    """Return by task how many of the calls that wait in its snapshot of `boundary` have been made.
+
+    Another host than the one that made them may run the task next.
+    """
+    made: list[tuple[TaskId, int]] = []
+    for group in held:
+        calls_done = max((snapshots.calls_done for snapshots in group.snapshots.get(boundary, {}).values()), default=0)
+        if calls_done:
+            made += [(task, calls_done) for task in group.tasks]
+    return tuple(made)
+
+
+def _exit_status(
+    boundary: Epoch, held: list[_Group], inventories: Mapping[Host, HostInventory], history: History
+) -> int:
+    """Return the status of the job if it ends at `boundary`, because a task requested it or a commit recorded it."""
+    requested = [snapshots.exit_status for group in held for snapshots in group.snapshots.get(boundary, {}).values()]
+    return max(
+        [
+            NO_END,
+            *requested,
+            *(_recorded_exit_status(inventory.commit_point, boundary, history) for inventory in inventories.values()),
+        ]
+    )
+
+
+def _recorded_exit_status(commit_point: CommitPoint, boundary: Epoch, history: History) -> int:
+    is_recorded = commit_point.end_boundary == boundary and in_current_history(
+        boundary, commit_point.generation, history
+    )
+    return commit_point.exit_status if is_recorded else NO_END
+
+
+def _exceptions(rebuild: tuple[TaskId, ...], source: Name | None, lost: tuple[TaskId, ...], undoes: bool) -> str:
+    parts = []
+    if rebuild:
+        parts.append(f"tasks {few(rebuild)} rebuilt" + (f" from checkpoint {source}" if source else ""))
+    if lost:
+        parts.append(f"every host that held tasks {few(lost)} is gone")
+    if undoes:
+        parts.append("committed epochs may be undone")
+    return "".join(f"; {part}" for part in parts)
+
+
+def _no_cut(
+    held: list[_Group],
+    candidates: set[Epoch],
+    lost: tuple[TaskId, ...],
+    safe: Epoch,
+    committed_called: Epoch,
+) -> Resume:
+    """Return a result without a boundary.
+
+    It names the tasks without any snapshot. If there are none, it names those without the boundary that most tasks
+    have.
+    """
+    nothing = tasks_of(group.tasks for group in held if not group.snapshots)
+    best = max(candidates, key=lambda b: sum(len(group.tasks) for group in held if b in group.snapshots))
+    lacking = nothing or tasks_of(group.tasks for group in held if best not in group.snapshots)
+    why = f"no boundary is available for every task; snapshots of tasks {few(lacking)} are missing"
+    return Resume(
+        boundary=None, safe=safe, committed_called=committed_called, undoes=True, lost=lost, missing=lacking, why=why
+    )
+
+
+def decide(
+    before: Decision,
+    dead: Set[Rank],
+    inventories: Mapping[Host, HostInventory],
+    history: History,
+    *,
+    backups: int,
+    placement: Placement,
+    by: str,
+    checkpoint: Name | None = None,
+    checkpoint_status: int = NO_END,
+    reason: Reason | None = None,
+    footprint: Footprint | None = None,
+    has_store: bool = False,
+) -> Decision | Ending:
+    """Propose the generation after `before`.
+
+    Parameters
+    ----------
+    dead
+        Every rank that has a tombstone.
+    inventories
+        The inventory of every live host.
+    history
+        The resume boundaries of all generations up to `before`.
+    by
+        The sidecar that decides.
+    checkpoint
+        The newest complete checkpoint that the sidecar knows, or None.
+    checkpoint_status
+        The `Manifest.exit_status` of that checkpoint.
+    reason
+        Why a rank has asked for this generation, or None.
+    footprint
+        The sizes of the tasks and the room of the hosts. None: they fit anywhere.
+    has_store
+        Whether the job has a place for checkpoints, even if it has not written one yet.
+
+    Returns
+    -------
+    Decision or Ending
+        The ending if no boundary is held by every task and there is no checkpoint, or if the tasks do not fit.
+    """
+    host_of = {rank: host for rank, host in before.host_of.items() if rank not in dead}
+    live = {host: inventories[host] for host in dict.fromkeys(host_of.values())}
+    if checkpoint is None or not counts(checkpoint, history):  # `before` was decided in ignorance of it
+        checkpoint, checkpoint_status = before.checkpoint, NO_END
+    is_on_disk = footprint is not None and footprint.slots == ON_DISK
+    find = partial(resume, before, live, history, checkpoint, is_on_disk=is_on_disk)
+    found = find()
+    if found.boundary is None:
+        return _lost(before, found, backups)
+    newly_dead = tuple(rank for rank in before.live if rank in dead)
+    weights = reason.weights if isinstance(reason, Rebalance) else before.weights
+    if found.checkpoint is not None:  # no slot says that the job ends there
+        known = before.exit_status if found.boundary == before.boundary else NO_END
+        found = replace(found, exit_status=max(found.exit_status, checkpoint_status, known))
+
+    def fit(layout: Layout, resumed: Resume) -> Fitted | NoRoom:
+        return fitted(layout, before.layout, host_of, resumed.holders, live, footprint)
+
+    placed = fit(relocate(before.layout, host_of, found.holders, backups, placement, weights), found)
+    if isinstance(reason, Rebalance) and not newly_dead and may_move(found.exit_status):
+        for_move = _for_move(reason, found, before, find)
+        wanted = moved(before.layout, reason, host_of, for_move.holders, backups, placement)
+        after = fit(wanted, for_move)
+        if isinstance(after, Fitted) and not after.warning and after.layout.primaries == wanted.primaries:
+            placed, found = after, for_move
+        elif isinstance(placed, Fitted):
+            placed = placed._replace(warning="balance=True moves no task, because the hosts have no room for that")
+    if isinstance(placed, NoRoom):
+        return _without_room(before, placed, can_resume=has_store or checkpoint is not None)
+    assert found.boundary is not None
+    return Decision(
+        generation=before.generation + 1,
+        host_of=host_of,
+        layout=placed.layout,
+        weights=weights,
+        is_move=not newly_dead,
+        reason=reason,
+        lookahead=reason.lookahead if isinstance(reason, Shorten) else before.lookahead,
+        repeat=reason if isinstance(reason, Repeat) else before.repeat,
+        disputed=max(before.disputed, reason.boundary) if isinstance(reason, Disagreement) else before.disputed,
+        retry=reason._replace(boundary=found.boundary) if isinstance(reason, Retry) else before.retry,
+        recording=reason if isinstance(reason, ReplayRun) else before.recording,
+        boundary=found.boundary,
+        holders=found.holders,
+        rebuild=found.rebuild,
+        checkpoint=found.checkpoint if found.rebuild else None,
+        safe=found.safe,
+        committed_called=found.committed_called,
+        calls_done=found.calls_done,
+        first=before.first,
+        stateless=before.stateless,
+        exit_status=found.exit_status,
+        undoes=found.undoes,
+        dead=newly_dead,
+        gone=(*before.gone, *newly_dead),
+        why=found.why,
+        warning=placed.warning,
+        by=by,
+    )
+
+
+def _for_move(move: Rebalance, newest: Resume, before: Decision, below: Callable[[Epoch], Resume]) -> Resume:
+    """Return the newest boundary at which all tasks can go to their ranks, or else the newest of all."""
+    found, oldest = newest, oldest_for_move(newest.safe, before.boundary)
+    while found.boundary is not None and found.boundary >= oldest:
+        if is_ready(move, before.host_of, found.holders):
+            return replace(found, why=move.why)
+        if found.boundary == oldest or (older := below(found.boundary)).boundary == found.boundary:  # a checkpoint
+            break
+        found = older
+    return newest
+
+
+def _without_room(before: Decision, lack: NoRoom, *, can_resume: bool) -> Ending:
+    """Return the ending of a job whose tasks do not fit on the remaining hosts. A supervisor may find others.
+
+    These hosts still have a snapshot of every task, unless the job has a checkpoint. The rescue writes it to the store.
+    """
+    hosts = len(before.ranks_of)
+    message = f"{lack}. The job needs {hosts} hosts{' to resume' if can_resume else ''}"
+    return Ending(status=STOPPED_EARLY if can_resume else 1, message=message, lost=True, hosts_needed=hosts)
+
+
+def _lost(before: Decision, found: Resume, backups: int) -> Ending:
+    """Return the ending of the job. It names a lost task, its ranks, and the option that would have saved it."""
+    task = (found.lost or found.missing)[0]
+    ranks = before.layout.replicas[task]
+    copies = f"backups={backups}" if len(ranks) > backups else f"backups={backups} (room for only {len(ranks) - 1})"
+    message = (
+        f"all copies of task {task} are lost: rank{'s' if len(ranks) > 1 else ''} {', '.join(map(str, ranks))} held it "
+        f"with {copies}, and there is no complete checkpoint ({found.why}); "
+        f"to survive this, use backups={backups + 1} on at least {backups + 2} hosts, or checkpoint=..."
+    )
+    return Ending(status=1, message=message, task=task, lost=True)

@@ -1,0 +1,288 @@
+"""What a job does with the stored runs of its name. These rules serve every kind of program and every launcher.
+
+The store keeps the jobs of one name apart by numbers. `choose_number` says which of them a job is, and `decide` what it
+does with that one's newest checkpoint. Their evidence is a `StoredJob`, which compares the stored job with the new one.
+
+A job's *parameters* are its seed, its number of tasks, its ``inputs=``, and how its tasks begin. Without ``inputs=``
+they include the plain values that the code of its tasks reads. What we infer in this way may keep jobs apart, or be
+named in a warning, but never makes a job fail. In doubt a job computes again: a stale result is worse than that.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable, Mapping, Set
+from enum import Enum, auto
+from typing import NamedTuple
+
+from taskgraph.config import Config
+from taskgraph.core.protocol.checkpoints import Manifest
+from taskgraph.core.protocol.paths import differing, listed
+from taskgraph.frozen import frozen
+
+_INSISTING = ("require", "changed")
+_AFRESH = "start from scratch with resume='never'"
+
+
+@frozen(kw_only=True)
+class StoredJob:
+    """A stored job, compared with the one that is about to start. Each text is a phrase for the user.
+
+    Attributes
+    ----------
+    manifest
+        Its newest checkpoint.
+    position
+        Its position among the jobs of its name in its program.
+    misfit
+        A difference that no option can accept, such as another number of tasks.
+    inputs, tasks, values
+        The parameters that differ: declared ones, attributes of tasks, and values that their code reads.
+    numbers
+        Those of `values` that are numbers.
+    command_line
+        How the command line differs, if the job has no ``inputs=``.
+    has_other_command, has_other_data
+        Whether anything at all differs in the command, or in what the code of the tasks can reach.
+    why_other
+        The evidence that it is another job and not an earlier version of this one, if its parameters differ.
+    is_interrupted
+        Whether its program has not ended in order since.
+    is_relaunched, is_requeued
+        Whether taskgraph itself has started the program again since: by its supervisor, or through Slurm.
+    can_reopen
+        Whether the program can run from its final state without computing beyond its end.
+    files, changes
+        The input files that have changed, and all else that may make the results of a finished job stale.
+    effects
+        What its epochs have changed in the driver. A resume does not repeat that.
+    status
+        The status with which it has finished.
+    """
+
+    manifest: Manifest
+    is_finished: bool
+    position: int = 1
+    misfit: str = ""
+    inputs: tuple[str, ...] = ()
+    tasks: tuple[str, ...] = ()
+    values: tuple[str, ...] = ()
+    numbers: tuple[str, ...] = ()
+    command_line: str = ""
+    has_other_command: bool = False
+    has_other_data: bool = False
+    why_other: str = ""
+    is_interrupted: bool = False
+    is_relaunched: bool = False
+    is_requeued: bool = False
+    can_reopen: bool = False
+    files: tuple[str, ...] = ()
+    changes: tuple[str, ...] = ()
+    effects: tuple[str, ...] = ()
+    status: int = 0
+
+    @property
+    def differences(self) -> tuple[str, ...]:
+        """All parameters that differ."""
+        return *filter(None, [self.misfit]), *self.inputs, *self.values, *self.tasks
+
+    def is_shorter_than(self, config: Config) -> bool:
+        """Return whether it has finished by its number of epochs, and the new job has more."""
+        last = self.manifest
+        ran_out = last.final and not last.was_shut_down and last.epochs == last.name.boundary
+        return ran_out and (config.epochs or 0) > last.name.boundary
+
+    def is_of_use(self, config: Config) -> bool:
+        """Return whether the new job would do anything but replace it, if the two are the same job."""
+        may_return = self.is_interrupted or config.resume in ("idempotent", "require")
+        return not self.is_finished or may_return or self.is_shorter_than(config)
+
+
+# ---- Which stored job is this one? ----
+
+
+class NumberChoice(NamedTuple):
+    """The number of a job, and that of a job at its position which it leaves alone, with the reason."""
+
+    number: int
+    kept: int | None = None
+    why: str = ""
+
+
+def choose_number(config: Config, position: int, jobs: Mapping[int, StoredJob], taken: Set[int]) -> NumberChoice:
+    """Choose among the stored jobs that a job may take, by number. `taken` has the numbers that it may not.
+
+    1. A job with the same parameters wins. Among several the position decides, and at one position unfinished work.
+    2. Otherwise the program may have been edited, and the job takes the one at its position.
+    3. If there is none, or that one has to be kept, the job gets a number without checkpoints.
+    """
+    kept = {number: why for number, job in jobs.items() if (why := _why_kept(job, config))}
+    free = {number: job for number, job in jobs.items() if number not in kept}
+    here = [number for number, job in free.items() if job.position == position]
+
+    def preference(number: int) -> tuple[object, ...]:
+        job = jobs[number]
+        age = number if job.is_finished else -job.manifest.written
+        return job.has_other_data, job.position < position, job.position, job.is_finished, job.has_other_command, age
+
+    matches: list[int] = []
+    if any(job.is_of_use(config) for job in jobs.values()):  # otherwise all names stay in the program's order
+        matches = [number for number, job in free.items() if not job.differences]
+        if not matches and here and all(jobs[number].inputs or jobs[number].tasks for number in here):
+            # The tasks tell these jobs apart, so a value that differs too may be one that differs in each run.
+            matches = [number for number, job in free.items() if job.differences == job.values]
+    unused = next(one for one in itertools.count(position) if one not in jobs and one not in taken)
+    number = min(matches or here, key=preference, default=unused)
+    passed = [one for one in kept if jobs[one].position == position]
+    if passed and not (number in matches and jobs[number].is_of_use(config)):
+        return NumberChoice(number, max(passed), kept[max(passed)])
+    return NumberChoice(number)
+
+
+def _why_kept(job: StoredJob, config: Config) -> str:
+    """Return why a job may neither continue nor replace a stored one. Empty: it may."""
+    if config.resume in _INSISTING:
+        return ""
+    if job.why_other and job.differences:
+        return f"{job.why_other}, and {_listed(job.differences)}"
+    if job.is_shorter_than(config) and config.resume != "never":
+        return _listed(job.differences if config.resume == "idempotent" else job.inputs + job.numbers)
+    if job.is_finished and config.resume == "idempotent":
+        return _listed(job.differences) or ("the command differs" if job.has_other_command else "")
+    return ""
+
+
+def resembles_another(own: Mapping[str, int], stored: Mapping[str, int], others: Iterable[Mapping[str, int]]) -> bool:
+    """Return whether a job's parameters match those of another job better than those of a stored one.
+
+    A parameter that differs in each run differs from both, so it does not matter.
+    """
+    from_stored = set(differing(own, stored, only_common=True))
+    return any(from_stored <= one.keys() and set(differing(own, one, only_common=True)) < from_stored for one in others)
+
+
+# ---- What does the job do with it? ----
+
+
+class StartAction(Enum):
+    """What a job does with its stored run."""
+
+    AFRESH = auto()
+    RESUME = auto()
+    CONTINUE = auto()
+    """Go on beyond the end of a finished run."""
+    RETURN = auto()
+    """Restore the final state of a finished run, and end there."""
+    REFUSE = auto()
+
+
+class StartVerdict(NamedTuple):
+    """An action and its reason, a warning that goes with it, and the status of a job that returns its results."""
+
+    action: StartAction = StartAction.AFRESH
+    why: str = ""
+    warning: str = ""
+    status: int = 0
+
+
+def decide(job: StoredJob, config: Config) -> StartVerdict:
+    """Return what a job does with its stored run."""
+    if config.resume == "never" and not (job.is_relaunched or job.is_requeued):
+        return StartVerdict(StartAction.AFRESH, "it has resume='never'")
+    if job.is_shorter_than(config):
+        obstacle = job.misfit or ("" if config.resume in _INSISTING else _listed(job.inputs + job.numbers))
+        if not obstacle:
+            return _go_on(job, config, StartAction.CONTINUE, "now has more epochs")
+        if config.resume != "require":
+            return StartVerdict(StartAction.AFRESH, f"it differs from its finished run: {obstacle}")
+        return _refuse(job)
+    if not job.is_finished:
+        is_refused = job.misfit or (job.inputs and config.resume != "changed")
+        return _refuse(job) if is_refused else _go_on(job, config, StartAction.RESUME, "is unfinished")
+    if config.resume == "require":
+        verdict = _reopen(job, config)
+        if verdict.action is not StartAction.REFUSE or not job.is_relaunched:
+            return verdict
+    return _return_or_repeat(job, config)
+
+
+def _go_on(job: StoredJob, config: Config, action: StartAction, why: str) -> StartVerdict:
+    """Take the state of a stored job, and name the differences that may or may not be edits."""
+    edits = () if config.needs.saves_process else job.values  # a loop lists them by itself
+    doubts = *filter(None, [job.command_line]), *edits, *(() if job.is_finished else job.files)
+    if not doubts or job.is_relaunched or config.resume == "changed":
+        return StartVerdict(action, why)
+    message = (
+        f"{_listed(doubts)} when checkpoint {job.manifest.name} of job {config.name!r} was written. If this is a "
+        f"different computation, give it another name=, or {_AFRESH}. If it is the same, confirm that with "
+        "resume='changed', or set inputs= to the values that must stay the same"
+    )
+    if job.command_line and config.strict:
+        return StartVerdict(StartAction.REFUSE, f"is not used. The job is strict, so it will not resume: {message}")
+    return StartVerdict(action, why, f"the job resumes, although {message}")
+
+
+def _refuse(job: StoredJob) -> StartVerdict:
+    remedies = ["Use the same options to resume from it", "give this job another name="]
+    if not job.misfit:
+        remedies += ["set inputs= to only what must stay the same", "accept the new inputs with resume='changed'"]
+    return StartVerdict(
+        StartAction.REFUSE,
+        f"was written by a job with different options: {job.misfit or _listed(job.inputs)}. {', '.join(remedies)}, "
+        f"or {_AFRESH}, which abandons the old state",
+    )
+
+
+def _reopen(job: StoredJob, config: Config) -> StartVerdict:
+    """Decide for ``resume="require"``, which asks for a finished run: to go on from it, or to get its results."""
+    has_epochs = config.needs.returns_from_exit
+    has_epochs_left = has_epochs and job.manifest.final and config.epochs != job.manifest.name.boundary
+    if has_epochs_left and not job.misfit and (reasons := job.differences + job.files):
+        return StartVerdict(StartAction.CONTINUE, f"continues beyond its shutdown, since {_listed(reasons)}")
+    if job.misfit or job.inputs:
+        return _refuse(job)
+    if not job.can_reopen:
+        return StartVerdict(
+            StartAction.REFUSE, f"is of a finished run, which resume='require' cannot continue: {_AFRESH}"
+        )
+    if has_epochs_left and job.changes:  # the edit may be a tighter tolerance, or a fix to the code after the job
+        return StartVerdict(
+            StartAction.REFUSE,
+            f"is of a run that has ended by shutdown. Its parameters are the same, but {_listed(job.changes)}. To go "
+            f"on from it, pass the new end in inputs=. To get its results, pass epochs={job.manifest.name.boundary}",
+        )
+    action = StartAction.RETURN if has_epochs else StartAction.CONTINUE
+    return _go_on(job, config, action, "has resume='require'")._replace(status=job.status)
+
+
+def _return_or_repeat(job: StoredJob, config: Config) -> StartVerdict:
+    is_idempotent = config.resume == "idempotent"
+    if config.needs.calls_engine and is_idempotent and not job.is_relaunched:
+        # Such a job ends with its program, which would have exited by now if it had been able to read the final state.
+        why = "is of a finished run, which resume='idempotent' keeps"
+        return StartVerdict(StartAction.REFUSE, f"{why}: give this job another name=, or replace it with resume='auto'")
+    if config.needs.calls_engine or not (job.is_interrupted or is_idempotent):
+        way = "To keep finished runs, pass resume='idempotent'"
+        way = "To continue that run, pass resume='require'" if config.needs.saves_process else way
+        other = ", and had another command" if job.has_other_command and not config.needs.calls_engine else ""
+        return StartVerdict(StartAction.AFRESH, f"its last run has finished{other}. {way}")
+
+    if changes := job.differences or job.files + job.changes:
+        way = "To get its results all the same, pass resume='require'"
+        return StartVerdict(StartAction.AFRESH, f"its finished run may be out of date: {_listed(changes)}. {way}")
+    if not job.can_reopen:
+        return StartVerdict(
+            StartAction.AFRESH, "its results cannot be restored from the last checkpoint of its finished run"
+        )
+    effects = f"its epochs change {listed(job.effects)}, which a resume does not restore" if job.effects else ""
+    if effects and not is_idempotent:
+        return StartVerdict(
+            StartAction.AFRESH, f"{effects}. If the driver does not need that, pass resume='idempotent'"
+        )
+    why = "has resume='idempotent'" if is_idempotent else "had finished when its program was interrupted"
+    warning = effects and f"job {config.name!r} runs no epoch, although {effects}"
+    return StartVerdict(StartAction.RETURN, why, warning, job.status)
+
+
+def _listed(phrases: Iterable[str]) -> str:
+    return listed(phrases, "; ")

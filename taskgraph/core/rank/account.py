@@ -1,0 +1,160 @@
+"""Keep the ledger of a run on this rank, and tell the supervisor how the job is."""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from taskgraph.config import Config
+from taskgraph.core.engine.sidecar.periodic import TICK_S
+from taskgraph.core.engine.site import Site, from_all
+from taskgraph.core.etcd.coordinator import Coordinator
+from taskgraph.core.protocol.decision import Decision
+from taskgraph.core.protocol.lost_time import Ledger
+from taskgraph.core.protocol.placement import workers_among
+from taskgraph.core.protocol.pulse import JobPosition, OwnProgress, Pulse
+from taskgraph.core.system.launcher import survives
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+PULSE_S = 0.25
+_END_S = 10.0
+"""How long a launcher without ULFM may take to end a job after a death, in seconds."""
+
+
+def load_in(decision: Decision, config: Config) -> int:
+    """Return the number of tasks on the busiest rank. Tasks with weights count as equal ones that are spread evenly."""
+    if not decision.weights:
+        return decision.layout.load
+    return -(-config.num_tasks // workers_among(len(decision.live), config.backups, config.placement))
+
+
+def open_ledger(communicator: Intracomm, config: Config, site: Site, decision: Decision) -> tuple[Ledger, int]:
+    """Return the ledger that earlier attempts have left, and how many ranks share a slot. All ranks call this."""
+    attempt = site.attempt
+    is_beside = attempt is not None and site.index == 0 and attempt.supervisor() is not None
+    own = (attempt.ledger_so_far(), attempt.crowding) if attempt is not None and is_beside else None
+    ledger, crowding = next(filter(None, from_all(communicator, own)), (None, 1)) if attempt else (None, 1)
+    load = load_in(decision, config) * crowding
+    if ledger is None:
+        return Ledger(load, load, at=time.time()), crowding
+    ledger.relaunch(time.time(), load)
+    return ledger, crowding
+
+
+class Account:
+    """The periodic task of a rank that notes the steps of the job. Each rank does, since any may be left at the end.
+
+    Parameters
+    ----------
+    crowding
+        How many ranks share a slot.
+    position
+        Returns how far the tasks of this rank are.
+    own_progress
+        `Observer.own_progress`.
+    """
+
+    needs_etcd = False
+
+    def __init__(
+        self,
+        config: Config,
+        site: Site,
+        decision: Decision,
+        ledger: Ledger,
+        crowding: int,
+        position: Callable[[], JobPosition],
+        own_progress: Callable[[int], OwnProgress | None],
+    ) -> None:
+        self._config, self._site, self._crowding, self._position = config, site, crowding, position
+        self._own_progress = own_progress
+        self.ledger = ledger
+        self._lock = threading.Lock()
+        self._began_at: float | None = None
+        self._recovered_at = -math.inf
+        self._last_seen = JobPosition("step", 0, is_in_loop=False)
+        self._is_beside = site.attempt is not None and site.attempt.supervisor() is not None
+        self._beats = 0
+        self._adopt(decision)
+
+    def _adopt(self, decision: Decision) -> None:
+        self._decision, layout, machines = decision, decision.layout, self._site.machines
+        here = [rank for rank in decision.live if machines[rank] == machines[self._site.rank]]
+        self._tells = self._is_beside and self._site.rank == next(filter(layout.primaries_of, here), here[0])
+        self._has_copies = self._tells and all(len(decision.hosts_of(tasks[0])) > 1 for tasks, _ in layout.runs)
+
+    def resumed(self, decision: Decision, since: float) -> None:
+        """Record a recovery or a move. `since` is when the epoch began that it has ended."""
+        with self._lock:
+            if decision.is_move:
+                self._adopt(decision)
+                return
+            self._recovered_at = time.monotonic()
+            self.ledger.failures += 1
+            self.ledger.lost_ranks += [rank for rank in self._decision.live if rank not in decision.host_of]
+            self.ledger.interrupt(time.time(), load_in(decision, self._config) * self._crowding, since)
+            self._adopt(decision)
+            if self._tells:  # at once: the job is slower until the supervisor knows
+                self._tell(self._last_seen)
+
+    def beat(self) -> None:
+        """Record progress that the position of this rank does not show."""
+        self._beats += 1
+
+    def paused(self, seconds: float) -> None:
+        """Record how long the job has stood still for that recovery."""
+        with self._lock:
+            self.ledger.pause(seconds)
+
+    def run(self, coordinator: Coordinator, now: float) -> float:
+        """Note the steps, and give a pulse."""
+        with self._lock:
+            position = self._position()
+            if position.is_in_loop:
+                self._note(position)
+            self._last_seen = position
+            if self._tells:
+                self._tell(position)
+        return PULSE_S if self._tells or self._decision.layout.primary(0) == self._site.rank else TICK_S
+
+    def close(self, position: JobPosition) -> Ledger:
+        """Return the ledger. Other code has followed the last steps, so they count only right after a failure."""
+        with self._lock:
+            if position.done and self.ledger.interrupted_at is not None:
+                self.ledger.note(time.time(), position.earlier + position.done, self.ledger.loop)
+            return self.ledger
+
+    def finish(self, coordinator: Coordinator) -> None:
+        """Do nothing."""
+
+    def _note(self, position: JobPosition) -> None:
+        now = time.time()
+        self._began_at = self._began_at or now
+        self.ledger.note(now, position.earlier + position.done, position.earlier)
+
+    def _tell(self, position: JobPosition) -> None:
+        config, decision, attempt = self._config, self._decision, self._site.attempt
+        assert attempt is not None
+        self.ledger.alive_at = time.time()
+        pulse = Pulse(
+            attempt=attempt.number,
+            position=replace(position, beats=position.beats + self._beats),
+            own_progress=self._own_progress(position.done),
+            began_at=self._began_at,
+            tasks=config.num_tasks,
+            ranks=len(decision.live),
+            hosts=list(decision.ranks_of),
+            ledger=self.ledger,
+            ranks_per_worker=1 + config.backups if config.placement == "dedicated" else 1,
+            needs=config.needs,
+            has_copies=self._has_copies,
+            expects_end=not survives(os.environ) and time.monotonic() < self._recovered_at + _END_S,
+        )
+        attempt.tell(pulse)

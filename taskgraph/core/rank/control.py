@@ -1,0 +1,215 @@
+"""Connects the main thread of a rank with its sidecar: decisions and endings one way, errors and progress the other."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from dataclasses import replace
+
+from taskgraph.config import Config
+from taskgraph.core.engine.worker.control import Control
+from taskgraph.core.protocol.decision import Decision
+from taskgraph.core.protocol.ending import Ending
+from taskgraph.core.protocol.history import History
+from taskgraph.core.protocol.memory import Footprint
+from taskgraph.core.protocol.pulse import JobPosition
+from taskgraph.core.protocol.reasons import Reason, ReplayRun
+from taskgraph.core.protocol.rollback import End, GoBack, SaveAndRecord, Verdict, first_error
+from taskgraph.core.protocol.tombstone import Evidence
+from taskgraph.core.rank.admission import Admission
+from taskgraph.core.rank.background import BackgroundThreads
+from taskgraph.core.rank.end_requests import EndRequests
+from taskgraph.core.rank.exit import exit_now
+from taskgraph.core.rank.observer import Observer
+from taskgraph.core.rank.triage import Triage
+from taskgraph.core.record.activity import counts_as
+from taskgraph.errors import GraphError
+from taskgraph.ids import Epoch, Generation, Rank, TaskId
+
+log = logging.getLogger(__name__)
+
+SERVE_EVERY_S = 0.002
+"""How often a rank receives messages while it waits for a decision, in seconds. The others may need its processor."""
+
+
+class RankControl(Control):
+    """The `Control` of a rank under MPI.
+
+    Parameters
+    ----------
+    on_resumed
+        Called when this rank has restored its state in a generation.
+    """
+
+    def __init__(
+        self,
+        rank: Rank,
+        config: Config,
+        background: BackgroundThreads,
+        observer: Observer,
+        *,
+        admission: Admission,
+        triage: Triage,
+        end: EndRequests,
+        on_resumed: Callable[[Decision], None],
+    ) -> None:
+        self._rank = rank
+        self._config = config
+        self._background = background
+        self._observer = observer
+        self._admission = admission
+        self._triage = triage
+        self.end_requests = end
+        self._on_resumed = on_resumed
+        self._interrupted_at: JobPosition | None = None
+        self.discards_epoch = False
+
+        # These are called in each epoch, where a further call would count.
+        self.begins = admission.begins  # type: ignore[method-assign]
+        self.needs_boundary = admission.needs_boundary  # type: ignore[method-assign]
+        self.unwritten_checkpoint = background.unwritten_checkpoint  # type: ignore[method-assign]
+        self.wants_snapshot = admission.gate.wants  # type: ignore[method-assign]
+
+    @property
+    def _speaks(self) -> bool:
+        """Whether this rank tells the user of the job. It runs task 0: the root may be a spare, which knows no step."""
+        return self._admission.decision.layout.primary(0) == self._rank
+
+    @counts_as("recovering")
+    def next_decision(self, after: Generation, serve: Callable[[], bool]) -> tuple[Decision, History]:
+        """Wait for the decision of a generation above `after`. Call `serve` repeatedly meanwhile."""
+        self._interrupted_at = self._interrupted_at or self._observer.position(max(self._epochs - 1, 0))
+        while True:
+            decided = self._background.listener.ending_or_decision(after, 0.0 if serve() else SERVE_EVERY_S)
+            if isinstance(decided, Ending):
+                raise self.end_requests.ended(decided)
+            if decided is not None:
+                return decided
+
+    def restoring(self, decision: Decision) -> None:
+        """Record that this rank begins to build the tasks that it takes over."""
+        if decision.recording is None:  # a death or another move may have come before this rank's request
+            self.end_requests.cancel_deadline()
+        elif decision.layout.primary(decision.recording.task) == self._rank:
+            self._limit(decision.recording)
+        self._background.restoring(decision)
+
+    def resumed(self, decision: Decision) -> None:
+        """Record that this rank has restored its state. One rank shows what was lost and where the job goes on."""
+        self._admission.decision = decision
+        self._background.adopted(decision)
+        self._on_resumed(decision)
+        if not decision.is_first:
+            recovered = self._background.timeline.resumed(decision, self._background.listener.decided_at, time.time())
+            was, now = self._interrupted_at, self._observer.position(decision.boundary)
+            repeated = 0 if was is None else was.earlier + was.done - now.earlier - now.done
+            recovered, self._interrupted_at = replace(recovered, repeated=max(repeated, 0)), None
+            if self._speaks:
+                self._observer.recovered(recovered)
+            self._background.recovered(recovered)
+
+    @property
+    def has_etcd(self) -> bool:
+        """Whether a request for a new generation can be answered."""
+        return self._background.sidecar.has_etcd
+
+    def ending_of(self, error: BaseException, task: TaskId | None, epoch: Epoch | None) -> Ending | None:
+        """Return how an error would end the job, or None if it does not count."""
+        ending = self._triage.ending_of(error, task, epoch)
+        if ending is not None and ending.task is not None and isinstance(error, GraphError):  # it may name any task
+            return replace(ending, rank=self._admission.decision.layout.primary(ending.task))
+        return ending
+
+    def carry_out(self, verdict: Verdict, generation: Generation) -> None:
+        """Act on the verdict on an error."""
+        match verdict:
+            case GoBack(reason):
+                self.ask_move(generation, reason)
+            case SaveAndRecord():
+                recording = verdict.reason(self._background.save_before_error(verdict.ending, generation))
+                self.ask_move(generation, recording)
+                self._limit(recording)
+            case End(ending, saves):
+                saved = self._background.save_before_error(ending, generation) if saves else ""
+                self.end_requests.fail(ending.with_note(saved), generation)
+
+    def _limit(self, recording: ReplayRun) -> None:
+        timeout_s = self._config.replay_timeout_s
+        late = first_error(recording, f"the replay was not finished within replay_timeout_s={timeout_s:g}")
+        self.end_requests.set_deadline(timeout_s, late)
+
+    def discard_epoch(self) -> None:
+        """Keep the current epoch from being committed. Called in a signal handler."""
+        self.discards_epoch = True
+
+    def hold_epochs(self, seconds: float) -> None:
+        """Let no epoch begin for some time."""
+        self._admission.hold(seconds)
+
+    def conclude(self, generation: Generation, status: int) -> None:
+        """Write the status of a finished job."""
+        self.end_requests.conclude(generation, status)
+
+    @property
+    def _epochs(self) -> Epoch:
+        """The number of epochs that the job has finished, once this rank has finished the last."""
+        reached = self._background.reached()
+        return 0 if reached is None else reached[0] + 1
+
+    @property
+    def last_position(self) -> JobPosition:
+        """How far the job has come, once this rank has finished the last epoch."""
+        return self._observer.position(self._epochs)
+
+    def ask_move(self, generation: Generation, reason: Reason) -> None:
+        """Ask for a move that ends a generation."""
+        self._background.sidecar.ask_move(generation, reason)
+
+    def free_memory(self, *, is_shared: bool) -> int:
+        """Return how many more bytes this rank may use. `is_shared`: all ranks of its machine need as many."""
+        return super().free_memory(is_shared=is_shared) // (self._background.ranks_here if is_shared else 1)
+
+    def publish(self, footprint: Footprint, generation: Generation) -> None:
+        """Tell those who decide the next generation what fits where."""
+        self._background.publish(footprint, generation)
+
+    def announce_disk(self, text: str) -> None:
+        """Tell the user why the job keeps its snapshots on disk, unless an earlier attempt has."""
+        self._background.announce_disk(text)
+
+    def beat(self) -> None:
+        """Note that some rank has finished an epoch."""
+        self._background.account.beat()
+
+    def writing(self) -> None:
+        """Keep a long write from being taken for a hang."""
+        self._background.account.beat()
+        self._background.stall.excuse()
+
+    def advise(self, text: str) -> None:
+        """Tell the user how the job could be faster."""
+        self._observer.advise(text)
+
+    def finishing(self) -> None:
+        """Show the final progress and release the terminal, so that the tasks can use it."""
+        if self._speaks:
+            self._observer.progress(self._epochs)
+        self._observer.close()
+        self._background.finishing()
+
+    def fenced(self, by: Rank) -> None:
+        """Exit at once. If etcd is away, this message is how a rank learns that it was declared dead."""
+        log.warning("this rank is exiting: rank %d reports that the job has moved on without it", by)
+        exit_now(0)
+
+    def left(self) -> None:
+        """Show, on one rank, a summary of the failures that the job has survived."""
+        if self._speaks:
+            position = self.last_position
+            if (ledger := self._background.account.close(position)).failures:
+                self._observer.survived(ledger, position)
+
+    def lost(self, rank: Rank) -> None:
+        """Report a rank as dead, because MPI says so."""
+        self._background.sidecar.report_dead([rank], Evidence.PEER)

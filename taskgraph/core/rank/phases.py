@@ -1,0 +1,207 @@
+"""The phases in which a rank starts its job. `taskgraph.core.rank.rank.run_rank` lists them.
+
+They are a sequence of collectives, and nothing recovers from a failure until they are over. A rank that raised an error
+on its own would leave the others waiting in the next collective. So the steps that can fail run inside `together`,
+which raises `StartFailed` on all ranks if they fail on any.
+"""
+
+from __future__ import annotations
+
+import gc
+import logging
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from taskgraph.config import Config
+from taskgraph.core.checkpoints.heartbeat import open_heartbeat
+from taskgraph.core.definition import JobDefinition, JoinedRanks
+from taskgraph.core.engine.host.left_snapshots import RescueOrder
+from taskgraph.core.engine.host.roster import leave
+from taskgraph.core.engine.site import ROOT, Site, StartFailed, conclude, from_all, meet, together
+from taskgraph.core.etcd.access import EtcdAccess
+from taskgraph.core.etcd.board import EtcdBoard
+from taskgraph.core.etcd.client import EtcdCoordinator
+from taskgraph.core.protocol.paths import differing
+from taskgraph.core.rank.account import open_ledger
+from taskgraph.core.rank.main_rank import MainRank
+from taskgraph.core.rank.observer import Observer
+from taskgraph.core.rank.start.etcd import find_etcd
+from taskgraph.core.rank.start.handover import hand_over
+from taskgraph.core.rank.start.prepare import begin, lay_out, placed_by_user, prepare_host
+from taskgraph.core.rank.start.rescue_order import explain_restart, permit_rescue
+from taskgraph.core.rank.start.resume_point import find_resume_point
+from taskgraph.core.rank.sweeper.of_ranks import SWEEPERS
+from taskgraph.core.rank.threads.agreement import JobThreads
+from taskgraph.core.rank.warning_claims import WarningClaims
+from taskgraph.core.snapshots.slot_space import room_of_host
+from taskgraph.core.system.file_digests import list_changes
+from taskgraph.core.system.launcher import (
+    survives,
+    warn_of_lost_daemons,
+    warn_of_mortality,
+)
+from taskgraph.core.system.mpi import require_threads
+from taskgraph.core.system.network import fast_devices, lost_to_ulfm
+from taskgraph.core.system.once import share_among_hosts
+from taskgraph.core.system.supervised import SupervisedAttempt
+from taskgraph.core.system.waiter import fork as waiter
+from taskgraph.core.watch.record_place import RecordPlace
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+    from taskgraph.core.rank.stored_run import StoredRun
+
+log = logging.getLogger(__name__)
+
+
+class RankStart:
+    """What a rank learns while it starts. Each phase adds attributes for the later ones, and for the running job."""
+
+    def __init__(
+        self, definition: JobDefinition, observer: Observer, stored: StoredRun | None, communicator: Intracomm
+    ) -> None:
+        self.definition, self.observer, self.communicator, self._stored = definition, observer, communicator, stored
+
+    def meet_ranks(self, attempt: SupervisedAttempt | None, job: int) -> None:
+        """Find out where the ranks are, and warn of what this launch cannot survive."""
+        communicator, config = self.communicator, self.definition.config
+        needs_threads = self.definition.calls_mpi == "from their own threads"
+        site = self.site = meet(communicator, config, attempt, job)
+        obstacle = None if attempt is not None else waiter.agree(from_all(communicator, waiter.report()))
+        if site.rank == ROOT:
+            warn_of_mortality(communicator.size, os.environ, sys.orig_argv, config.needs, obstacle)
+            if config.needs.recovers_in_place:  # the others have just been sent to `taskgraph run`
+                has_option = not waiter.is_plain_launch()
+                warn_of_lost_daemons(
+                    communicator.size, site.machine_count, os.environ, sys.orig_argv, has_ft_option=has_option
+                )
+            _warn_of_slow_network(site, needs_threads=needs_threads)
+        if needs_threads and communicator.size > 1:
+            together(communicator, require_threads)
+
+    def agree_on_job(self, until_end: ExitStack) -> None:
+        """Tell the supervisor what runs, and settle the job's threads and which stored job it is."""
+        definition, site = self.definition, self.site
+        if site.attempt is not None and site.rank == site.machines.index(site.home):
+            site.attempt.defined(definition.identity())
+            files = definition.files()
+            list_changes(differing(site.attempt.last_files(), files, only_common=True), "its previous launch")
+            site.attempt.runs_files(files)
+        self._threads = until_end.enter_context(closing(JobThreads(definition, self.communicator, site)))
+        if self._stored is not None:
+            self._stored.describe(partial(conclude, self.communicator))
+        definition.agree(self.communicator)
+
+    @contextmanager
+    def enter_host(self, until_keeper: ExitStack) -> Iterator[None]:
+        """Join the directory of the host, with its keeper and the snapshots of an earlier attempt."""
+        config, site = self.definition.config, self.site
+        series = None if self._stored is None else self._stored.evidence.mark
+        launch_id = SWEEPERS.agree(self.communicator, config, site, series)
+        self.directory, self._inherited = prepare_host(self.communicator, config, site, launch_id)
+        until_keeper.close()  # from now on the keeper cleans up
+        if site.job:  # while the keeper starts. Even a small job leaves descriptors in reference cycles
+            gc.collect()
+        try:
+            yield
+        except StartFailed:
+            self.directory.mark_over()
+            raise
+        finally:
+            leave(self.directory, site.index)
+
+    def prepare_for_failures(self) -> None:
+        """Install injected faults, and do what cannot wait until the end of the job."""
+        config = self.definition.config
+        if config.faults or config.proof is not None:
+            from taskgraph.core.rank.probes.install import probe
+
+            together(self.communicator, partial(probe, config, self.site, self.directory))
+        if config.record is not None:  # report a bad path now, not when the job has finished
+            together(self.communicator, partial(RecordPlace.at, config.record, config.name))
+        # This duplicates the communicator. That is a collective, so it has to happen while all ranks are still alive.
+        self.main = MainRank(self.communicator, self.site) if config.needs.recovers_in_place else None
+
+    def claim_name(self, on_host: ExitStack) -> None:
+        """Keep other runs of this name out, before any checkpoint is read.
+
+        Another run may have its own etcd, so a job with checkpoints also has a heartbeat file in their store.
+        """
+        communicator, config, site = self.communicator, self.definition.config, self.site
+        access = find_etcd(communicator, config, site, self.directory)
+        self.coordinator = together(communicator, lambda: _join(config, site, access))
+        if len(set(site.hosts)) > 1:
+            share_among_hosts(WarningClaims(self.coordinator, site.rank).claim)
+        heartbeat = together(communicator, lambda: open_heartbeat(config, site.attempt_id, site.attempt, alone=False))
+        self.heartbeat = None if heartbeat is None else on_host.enter_context(closing(heartbeat))
+
+    def choose_resume_point(self) -> None:
+        """Decide where the tasks run, and from which state: an earlier attempt, a checkpoint, or the beginning.
+
+        A checkpoint that does not match this program is refused here, before the job could write a newer one.
+        """
+        communicator, config, site = self.communicator, self.definition.config, self.site
+        self._placed = placed_by_user(communicator, self.definition)
+        layout = lay_out(config, site, self._placed.primaries)
+        point = find_resume_point(communicator, config, site, layout, self._inherited, self.heartbeat, self._stored)
+        point = self.resume_point = self._threads.settle(point, self.observer.advise)
+        if self.heartbeat is not None and (name := point.decision.checkpoint) is not None:
+            own = point.decision.layout.primaries_of(site.rank)
+            compare = together(communicator, partial(self.definition.resumes, self.heartbeat.store, name, own))
+            together(communicator, partial(compare, partial(conclude, communicator)))
+            if site.rank == ROOT:
+                self.observer.resumes(name, point.where(config))
+
+    def publish_first_decision(self) -> None:
+        """Write the first decision to etcd. Every failover starts from one, so no sidecar acts on an earlier death."""
+        communicator, config, site, directory = self.communicator, self.definition.config, self.site, self.directory
+        # No rank builds a task before the collectives that follow, so all measure the same room.
+        self.room = room_of_host(directory.slots, len(site.local), site.ranks_here)
+
+        # After a relaunch, a task may be placed on another host than the one that holds its snapshot.
+        first, self.handed_over = hand_over(communicator, self.resume_point.decision, directory)
+        first = replace(first, weights=self._placed.weights) if self._placed.weights else first
+
+        self.board = EtcdBoard(self.coordinator, site.rank, site.attempt, config.name)
+        self.ledger, self.crowding = open_ledger(communicator, config, site, first)
+        self.definition.joined(JoinedRanks(communicator, site.local, directory.path, directory.rank_status, self.board))
+
+        self.decision = begin(communicator, config, site, directory, self.coordinator, first, self.resume_point.newest)
+        if site.attempt is not None and site.attempt.number and site.rank == ROOT:
+            self.observer.relaunched(site.attempt.number, self.decision)
+
+    def arrange_rescue(self) -> None:
+        """Let sweepers or keepers save the snapshots if the launch ends early, and explain an earlier requeue."""
+        config, site, earlier = self.definition.config, self.site, RescueOrder.found_in(self.directory)
+        self.has_lost_host = earlier is not None and len(self._inherited) < earlier.hosts
+        SWEEPERS.start()
+        if site.attempt is None and site.rank == ROOT and site.job == 0:
+            explain_restart(config)
+        if self.heartbeat is not None and config.check is None:
+            permit_rescue(config, site, self.directory, self.heartbeat, self.resume_point)
+
+
+def _join(config: Config, site: Site, access: EtcdAccess) -> EtcdCoordinator:
+    """Claim the name of the job in etcd, and return the client for this rank's sidecar."""
+    # The claim has a client of its own, with the user's time limit. A sidecar gives a call up sooner, and retries.
+    if site.rank == ROOT:
+        with closing(EtcdCoordinator(access, config.name)) as patient:
+            patient.claim(site.attempt_id)
+    return EtcdCoordinator(access.for_sidecar(len(site.hosts), config.lease_s), config.name, site.attempt_id)
+
+
+def _warn_of_slow_network(site: Site, *, needs_threads: bool) -> None:
+    """Warn if ULFM costs a fast network. Under ``taskgraph run`` the user has asked for that."""
+    is_unasked = survives(os.environ) and site.attempt is None and site.machine_count > 1
+    if is_unasked and (device := lost_to_ulfm(fast_devices(), None, needs_threads=needs_threads)) is not None:
+        log.warning(
+            "with --with-ft ulfm messages take TCP in place of %s. 'taskgraph run' keeps that network, and relaunches "
+            "the job if a rank dies",
+            device,
+        )

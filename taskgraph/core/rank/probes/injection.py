@@ -1,0 +1,175 @@
+"""Inject failures: the hook of `taskgraph.trace` in the ranks of a job with faults.
+
+Before a fault hits, a file in the directory of its host records it. So it hits only once, however often its epoch runs.
+A fault belongs to one host, so no other host needs this record.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+from collections.abc import Callable, Iterable, Mapping
+
+from taskgraph.core.engine.host.roster import read_roster
+from taskgraph.core.protocol.ending import Ending
+from taskgraph.core.protocol.faults import Action, Fault, parse
+from taskgraph.core.system.files import read_process
+from taskgraph.core.system.host_directory import HostDir
+from taskgraph.core.system.processes import Process, kill
+from taskgraph.core.system.rank_status import RankStatusTable
+from taskgraph.errors import UsageError
+from taskgraph.ids import Epoch
+
+log = logging.getLogger(__name__)
+
+Report = Callable[[Fault, str, Epoch], None]
+"""Called with the fault, the point and the epoch immediately before a fault hits."""
+
+EXIT_STATUS = 3
+
+
+class InjectedError(RuntimeError):
+    """The error that the fault ``raise`` raises in place of user code."""
+
+
+class Injector:
+    """Triggers faults when this rank reaches their points.
+
+    Parameters
+    ----------
+    faults
+        The faults that this rank may trigger, by number.
+    index
+        Position of this rank among the ranks of its host.
+    """
+
+    def __init__(self, faults: Mapping[int, Fault], directory: HostDir, index: int, report: Report) -> None:
+        self._faults = dict(faults)
+        self._seen = dict.fromkeys(faults, 0)
+        self._directory = directory
+        self._earlier = {number for number in faults if (directory.path / "faults" / str(number)).exists()}
+        self._index = index
+        self._report = report
+        self._epoch: Epoch = 0
+        self._steps_before = 0
+        self._has_steps = False
+        self._counted: set[tuple[int, int]] = set()
+
+    def __call__(self, point: str, subject: object) -> None:
+        """Trigger the faults that are due at a point. Called each time this rank reaches one."""
+        match point, subject:
+            case "step", (int(step), int(before)):
+                if not self._has_steps:  # what was reached before the first step does not count
+                    self._has_steps, self._seen = True, dict.fromkeys(self._faults, 0)
+                self._epoch, self._steps_before = step, before
+            case "epoch", int(epoch) if not self._has_steps:
+                self._enter(epoch)
+            case "end", Ending(status=0):
+                self._report_missed()
+        for number, fault in list(self._faults.items()):
+            if self._is_met(number, fault, point, subject):
+                self._seen[number] += 1
+                if self._seen[number] == fault.nth:
+                    del self._faults[number]
+                    self._hit(number, fault, point)
+
+    def _enter(self, epoch: Epoch) -> None:
+        self._epoch = epoch
+        for number, fault in self._faults.items():
+            if not fault.or_later:
+                self._seen[number] = 0
+
+    def _is_met(self, number: int, fault: Fault, point: str, subject: object) -> bool:
+        """Return whether a fault counts this point. In a loop program, a later loop has later steps."""
+        is_later = self._has_steps and (fault.or_later or point.startswith("recovery"))
+        if not fault.meets(point, max(self._epoch, self._steps_before) if is_later else self._epoch):
+            return False
+        if not self._has_steps or not point.startswith("compute") or fault.phase == "compute.end":
+            return True
+        if subject != "step":  # the epochs of a loop program begin and end at any step
+            return False
+        step = number, self._steps_before  # a step that runs again, or as another task of the rank, counts once
+        is_new = step not in self._counted
+        self._counted.add(step)
+        return is_new
+
+    def _hit(self, number: int, fault: Fault, point: str) -> None:
+        if not claim(self._directory, number):
+            return
+        self._report(fault, point, self._epoch)
+        log.warning("fault injected: %s (at %s)", self._described(fault), point)
+        self._clear_running_task()
+        act(fault, point, self._epoch, self._directory)
+
+    def _described(self, fault: Fault) -> str:
+        return str(fault).replace(" epoch=", " step=") if self._has_steps else str(fault)
+
+    def _report_missed(self) -> None:
+        """Name the faults that this rank alone could have triggered, and has not."""
+        for number, fault in self._faults.items():
+            if fault.rank is not None and number not in self._earlier:
+                log.warning("fault not injected: %s: the rank never reached this point", self._described(fault))
+
+    def _clear_running_task(self) -> None:
+        """Record that no task runs here, so that none is blamed for this death: the third one would end the job."""
+        rank_status = RankStatusTable.open(self._directory.rank_status)
+        rank_status.clear_working(self._index)
+        rank_status.close()
+
+
+def of_rank(faults: Iterable[Fault], rank: int, host: int) -> dict[int, Fault]:
+    """Return the faults that a rank may trigger, by number."""
+    return {number: fault for number, fault in enumerate(faults) if fault.rank == rank or fault.host == host}
+
+
+def claim(directory: HostDir, number: int) -> bool:
+    """Claim a fault for this process. Return False if another process has claimed it, or if the job is over."""
+    place = directory.path / "faults"
+    try:
+        place.mkdir(mode=0o700, exist_ok=True)
+        os.close(os.open(place / str(number), os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600))
+    except OSError:
+        return False
+    return True
+
+
+def act(fault: Fault, point: str, epoch: Epoch, directory: HostDir) -> None:
+    """Carry out a fault on this process or its host."""
+    me = Process.current()
+    actions: dict[Action, Callable[[], object]] = {
+        "kill": lambda: kill(me, signal.SIGKILL),
+        "stop": lambda: kill(me, signal.SIGSTOP),
+        "exit": lambda: os._exit(EXIT_STATUS),
+        "kill-keeper": lambda: _kill_all(_keeper(directory)),
+        "kill-host": lambda: _kill_all([*_others(directory, me), *_keeper(directory), me]),
+    }
+    if fault.action == "raise":
+        raise InjectedError(f"injected at {point} in epoch {epoch} ({fault})")
+    actions[fault.action]()
+
+
+def _keeper(directory: HostDir) -> list[Process]:
+    keeper = read_process(directory.keeper)
+    return [] if keeper is None else [keeper]
+
+
+def _others(directory: HostDir, me: Process) -> list[Process]:
+    return [entry.process for entry in read_roster(directory) if not entry.left and entry.process != me]
+
+
+def _kill_all(processes: list[Process]) -> None:
+    """Kill processes at the same time: stop all of them first, so that none sees another die.
+
+    The last one may be the calling process.
+    """
+    for process in processes[:-1]:
+        kill(process, signal.SIGSTOP)
+    for process in processes:
+        kill(process, signal.SIGKILL)
+
+
+def refuse_in_one_process(faults: str) -> None:
+    """Raise UsageError if a job in one process has faults."""
+    if parse(faults):
+        raise UsageError(f"faults={faults!r} cannot be injected into a job in one process: start it with mpirun")

@@ -1,0 +1,184 @@
+"""Run one rank of a job under MPI: the phases of its start, and what happens if they fail."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import time
+from collections.abc import Collection, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from taskgraph._native.exit_guard import exit_on_demand
+from taskgraph.config import Config
+from taskgraph.core.definition import JobDefinition
+from taskgraph.core.engine.host.start_cleanup import starting
+from taskgraph.core.engine.site import StartFailed, is_cut_off, lost_ranks
+from taskgraph.core.protocol.ending import Ending
+from taskgraph.core.rank.error_ending import ending_of_error
+from taskgraph.core.rank.exit import (
+    done_with_job,
+    end_all_ranks,
+    exit_without_mpi,
+    note_job,
+)
+from taskgraph.core.rank.observer import Observer
+from taskgraph.core.rank.phases import RankStart
+from taskgraph.core.rank.running import run_job
+from taskgraph.core.system.launcher import (
+    launchers,
+    rank_in,
+    survives,
+)
+from taskgraph.core.system.mpi import open_communicator
+from taskgraph.core.system.mpi_files import remove_own_segments
+from taskgraph.core.system.network import forced_transport
+from taskgraph.core.system.once import sharing_warnings
+from taskgraph.core.system.processes import Process, alive
+from taskgraph.core.system.supervised import SupervisedAttempt
+from taskgraph.core.system.waiter import fork as waiter
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+    from taskgraph.core.rank.stored_run import StoredRun
+
+
+_TELL_S = 10.0
+"""How long the other ranks wait at most for the one that prints why the job cannot start, in seconds."""
+
+_jobs = itertools.count()
+"""The number of the next job that this process starts."""
+
+
+def run_rank(definition: JobDefinition, observer: Observer, stored: StoredRun | None) -> int:
+    """Run this process's rank, and return the status of the job.
+
+    An exception in user code ends the job on every rank. The rank whose ending was the first reports it to the
+    observer.
+    """
+    job = next(_jobs)
+    attempt = _prepare_process(definition.config, job)
+    if (refusal := _refusal_of_transport()) is not None:
+        if attempt is not None:
+            attempt.ended(refusal)
+        return _give_up(refusal, observer, is_speaker=rank_in(os.environ) == 0)
+
+    with _abort_all_on_error(observer, attempt) as waiting, ExitStack() as until_end, ExitStack() as until_keeper:
+        until_end.enter_context(sharing_warnings(job))
+        until_keeper.enter_context(starting(os.environ))
+        communicator = _start_mpi(definition, job)
+        waiting.append(communicator)
+        start = RankStart(definition, observer, stored, communicator)
+        try:
+            start.meet_ranks(attempt, job)
+            start.agree_on_job(until_end)
+            with start.enter_host(until_keeper), ExitStack() as on_host:
+                start.prepare_for_failures()
+                start.claim_name(on_host)
+                start.choose_resume_point()
+                start.publish_first_decision()
+                start.arrange_rescue()
+                return run_job(start)
+        except StartFailed as error:
+            return _report_failed_start(error, start, attempt)
+        except Exception as error:
+            if not (lost := lost_ranks(error, communicator)):
+                raise
+            until_keeper.close()
+            return _report_lost_ranks(lost, start)
+        finally:
+            observer.close()
+
+
+def _prepare_process(config: Config, job: int) -> SupervisedAttempt | None:
+    """Do what has to precede the start of MPI. Return the attempt, if there is a supervisor."""
+    exit_on_demand()
+    done_with_job()
+    if config.needs.recovers_in_place:
+        waiter.need_ulfm()
+    if config.supervised is None:
+        return None
+    attempt = replace(SupervisedAttempt.decode(config.supervised), job=job)
+    attempt.reached()
+    return attempt
+
+
+def _start_mpi(definition: JobDefinition, job: int) -> Intracomm:
+    needs_threads = definition.calls_mpi == "from their own threads"
+    with definition.while_meeting():
+        communicator = open_communicator(is_first=job == 0, needs_threads=needs_threads)
+    note_job()
+    return communicator
+
+
+def _report_failed_start(error: StartFailed, start: RankStart, attempt: SupervisedAttempt | None) -> int:
+    ending = Ending(status=1, message=f"the job could not start: {error}", rank=error.rank)
+    # A rank that has outlived a failed launch starts alone, and the next launch has the same number.
+    if attempt is not None and not (attempt.number and is_cut_off()):
+        attempt.ended(ending)
+    if start.communicator.rank == error.rank:
+        start.observer.failed(ending)
+
+    # Under the launcher of another MPI, every process believes that it is the only rank. That launcher may kill them
+    # all when the first one exits, before they have cleaned up.
+    if start.communicator.size == 1:
+        remove_own_segments(os.environ)
+    return ending.status
+
+
+def _report_lost_ranks(lost: Collection[int], start: RankStart) -> int:
+    remove_own_segments(os.environ)  # now: the launcher may kill all ranks as soon as one exits
+    first_survivor = min(set(range(start.communicator.size)) - set(lost))
+    why = f"the job could not start: MPI reports the loss of rank {', '.join(map(str, lost))}"
+    return _give_up(Ending(status=1, message=why), start.observer, is_speaker=start.communicator.rank == first_survivor)
+
+
+def _refusal_of_transport() -> Ending | None:
+    """Return the ending of a job that has ULFM together with a transport that cannot have it, or None.
+
+    With ULFM over UCX, Open MPI may crash as early as ``MPI_Comm_dup`` and leave the other ranks waiting. So this has
+    to precede the first MPI call. https://github.com/open-mpi/ompi/blob/v5.0.10/docs/features/ulfm.rst
+    """
+    setting = forced_transport((), os.environ) if survives(os.environ) else None
+    why = (
+        f"--with-ft ulfm does not work with {setting}: use 'taskgraph run' without it, which relaunches the job if a "
+        "rank dies"
+    )
+    return None if setting is None else Ending(status=1, message=why)
+
+
+def _give_up(ending: Ending, observer: Observer, *, is_speaker: bool) -> int:
+    """End a job whose ranks cannot communicate. One says why, and the others wait until the launcher ends.
+
+    It may kill all ranks as soon as one exits. If another exited first, the reason might never be printed.
+    """
+    if is_speaker:
+        observer.failed(ending)
+    else:
+        launched_by, until = launchers(Process.current()), time.monotonic() + _TELL_S
+        while all(map(alive, launched_by)) and time.monotonic() < until:
+            time.sleep(0.02)
+    return exit_without_mpi(ending.status)
+
+
+@contextmanager
+def _abort_all_on_error(observer: Observer, attempt: SupervisedAttempt | None) -> Iterator[list[Intracomm]]:
+    """End the other ranks if this one exits because of an interrupt or a bug in taskgraph: they would wait for it.
+
+    The caller appends the communicator to the yielded list once there is one. The loss of another rank during the
+    start is not handled here: it does not end a job that is launched again.
+    """
+    waiting: list[Intracomm] = []
+    try:
+        yield waiting
+    except BaseException as error:
+        if not waiting:
+            raise
+        ending = ending_of_error(error, waiting[0].rank, None, None)
+        if attempt is not None:
+            attempt.ended(ending)
+        observer.failed(ending)
+        end_all_ranks(waiting[0], ending.status)
+        raise

@@ -1,0 +1,231 @@
+"""Connect the parts of the engine on a rank that has started, run its job, and leave it."""
+
+from __future__ import annotations
+
+import os
+from contextlib import closing
+from functools import partial
+from typing import TYPE_CHECKING
+
+from taskgraph import trace
+from taskgraph._native.channel import EpochRunner
+from taskgraph.core.checkpoints.catalog import CheckpointCatalog
+from taskgraph.core.checkpoints.gate import Gate
+from taskgraph.core.definition import JobDefinition
+from taskgraph.core.engine.host_snapshots import HostSnapshots
+from taskgraph.core.engine.site import ROOT
+from taskgraph.core.engine.worker.worker import Worker
+from taskgraph.core.protocol.decision import Decision
+from taskgraph.core.protocol.ending import Ending, JobEnded
+from taskgraph.core.protocol.strides import stride_length
+from taskgraph.core.rank.admission import Admission
+from taskgraph.core.rank.after_job import PROGRAM_END
+from taskgraph.core.rank.background import BackgroundThreads, Shared
+from taskgraph.core.rank.control import RankControl
+from taskgraph.core.rank.end_requests import EndRequests
+from taskgraph.core.rank.exit import (
+    end_all_ranks,
+    exit_through_mpi,
+    exit_without_mpi,
+    final_barrier,
+    note_finished,
+    tell_at_exit,
+)
+from taskgraph.core.rank.phases import RankStart
+from taskgraph.core.rank.start.skipped_jobs import note_beginning
+from taskgraph.core.rank.triage import Triage
+from taskgraph.core.system.launcher import (
+    launchers,
+    survives,
+)
+from taskgraph.core.system.mpi import open_transport
+from taskgraph.core.system.processes import Process, alive
+from taskgraph.core.system.transport import Handlers, Transport
+from taskgraph.core.system.waiter import fork as waiter
+from taskgraph.core.tasks.codec import Codec
+from taskgraph.garbage import while_importing
+
+if TYPE_CHECKING:
+    from taskgraph.core.checkpoints.task_files import TaskFiles
+    from taskgraph.core.checkpoints.writer import CheckpointThread
+
+
+def run_job(start: RankStart) -> int:
+    """Run the job, and return its status."""
+    definition, config, heartbeat = start.definition, start.definition.config, start.heartbeat
+    shared = Shared.open(start.directory)
+    has_grid = heartbeat is not None and config.checkpoint_every != "auto"
+    checkpoint_grid = int(config.checkpoint_every) if has_grid else None
+    gate = Gate(config.snapshot_grid, checkpoint_grid, stride_length(start.decision.lookahead))
+    files, checkpointing = _checkpointing(start, shared, gate)
+    if checkpointing is not None:
+        definition.use_checkpoints(checkpointing)
+        if start.site.rank == ROOT and start.has_lost_host:
+            checkpointing.save_soon()
+
+    # The background threads stay up until `_leave` has returned, because choosing the main rank relies on what the
+    # sidecar knows of deaths and leases.
+    background = BackgroundThreads(start, shared, gate, checkpointing)
+    with background, closing(start.board):
+        worker, control = _worker(start, background, shared, files, gate)
+        gate.plan = worker.plan
+        background.watching.start(worker)
+        if checkpointing is not None:
+            checkpointing.on_damage(control.discard_epoch)
+        ending = _work(worker, control, background, definition)
+        if heartbeat is not None and not ending.is_cut_short:
+            heartbeat.forbid_rescue()
+        return _leave(start, ending, worker, background)
+
+
+def _checkpointing(start: RankStart, shared: Shared, gate: Gate) -> tuple[TaskFiles | None, CheckpointThread | None]:
+    definition, site, coordinator, heartbeat = start.definition, start.site, start.coordinator, start.heartbeat
+    if heartbeat is None:
+        return None, None
+    with while_importing():
+        from taskgraph.core.checkpoints.rounds import CheckpointRounds
+        from taskgraph.core.checkpoints.task_files import TaskFiles
+        from taskgraph.core.checkpoints.writer import CheckpointThread
+
+    config, store = definition.config, heartbeat.store
+    shared.slots.room += 1  # for the snapshot that is held back while a checkpoint is written from it
+    files = TaskFiles(store, shared.slots, config.num_tasks)
+    progress = partial(shared.rank_status.progress, site.index)
+    catalog = CheckpointCatalog(store, config, site.attempt_id, start.resume_point)
+    checkpoints = CheckpointRounds(
+        config, site.attempt_id, catalog, coordinator, progress, gate, locate=definition.locate
+    )
+    slots, commits = shared.slots, shared.commits
+    return files, CheckpointThread(
+        config, site.attempt_id, site.rank, slots, commits, coordinator, files, checkpoints, heartbeat
+    )
+
+
+def _worker(
+    start: RankStart, background: BackgroundThreads, shared: Shared, files: TaskFiles | None, gate: Gate
+) -> tuple[Worker, RankControl]:
+    definition, observer, communicator = start.definition, start.observer, start.communicator
+    site, decision, handed_over = start.site, start.decision, start.handed_over
+    status_line = shared.rank_status.buffer(site.index).cast("q")
+
+    def connect(runner: EpochRunner, codec: Codec, handlers: Handlers) -> Transport:
+        background.stall.watch(runner)
+        runner.mark_in(shared.rank_status.progress_fields(site.index))
+        return open_transport(
+            communicator, status_line, definition.config.waiting, site.ranks_here, runner, codec, handlers
+        )
+
+    def tell_supervisor(decision: Decision) -> None:
+        if site.attempt is not None and decision.is_first:
+            note_beginning(site.attempt, site.rank, definition.config, worker.primaries)
+        if site.attempt is not None and definition.user_tasks is not None and definition.user_tasks.uses_devices():
+            site.attempt.uses_devices()
+
+    def can_be_replaced() -> bool:
+        """Return whether the others should take over if the device of this rank fails.
+
+        If it has never worked in this attempt, each replacement would fail too. The supervisor has to know of that.
+        """
+        has_worked = shared.rank_status.progress(site.index) > decision.boundary
+        has_others = any(rank != site.rank and not background.has_died(rank) for rank in background.decision.live)
+        has_snapshots = definition.config.backups or len(background.decision.ranks_of.get(site.host, ())) > 1
+        survive = definition.config.needs.recovers_in_place and survives(os.environ) and has_others and has_snapshots
+        return bool(survive) and (has_worked or site.attempt is None)
+
+    launched_by = launchers(Process.current())
+    triage = Triage(
+        rank=site.rank,
+        pid=os.getpid(),
+        launcher_gone=lambda: not all(map(alive, launched_by)),
+        loss_of_files=background.directory_watch.ending,
+        can_be_replaced=can_be_replaced,
+    )
+    end = EndRequests(
+        site.rank,
+        background.sidecar,
+        background.listener,
+        observer,
+        abort=partial(end_all_ranks, communicator),
+        must_write=background.must_write,
+    )
+    control = RankControl(
+        site.rank,
+        definition.config,
+        background,
+        observer,
+        admission=Admission(site.rank, decision, gate, background),
+        triage=triage,
+        end=end,
+        on_resumed=tell_supervisor,
+    )
+    if files is not None:
+        files.handed_over = handed_over
+    snapshots = HostSnapshots(
+        shared.slots, shared.commits, site.index, files, start.room, is_on_disk=definition.config.snapshots == "disk"
+    )
+    worker = Worker(
+        definition, site.rank, site.host, decision, connect, snapshots, control, handed_over, background.live_writer
+    )
+    return worker, control
+
+
+def _work(worker: Worker, control: RankControl, background: BackgroundThreads, definition: JobDefinition) -> Ending:
+    """Run the worker, write the last checkpoint and the record, and return how the job has ended."""
+    needs = definition.config.needs
+
+    # Not earlier: nothing recovers from a death during the start, so the launcher has to see it and end the job.
+    if needs.recovers_in_place:
+        waiter.enter_job()
+    try:
+        with definition.while_running():
+            ending = Ending(status=worker.run())
+    except JobEnded as ended:
+        ending = ended.ending
+    control.end_requests.cancel_deadline()  # its timer would keep the job's state alive for minutes
+
+    has_one_result = definition.user_tasks is None and needs.recovers_in_place and not ending.status
+    if has_one_result and background.has_died(background.decision.layout.primary(0)):
+        ending = background.lose_result()  # now, so that the checkpoints remain those of an unfinished job
+
+    if ending.hosts_needed:
+        background.lacks_room(ending)
+    if not ending.message:
+        control.left()
+        background.end_checkpoints(finished=True, was_shut_down=not worker.ran_out)
+    background.watching.close(ending, None if ending.message else control.last_position)
+    return ending
+
+
+def _leave(start: RankStart, ending: Ending, worker: Worker, background: BackgroundThreads) -> int:
+    """Choose the main rank, and return the status. After a loss or a failure, the process exits without MPI."""
+    main, site, directory, communicator = start.main, start.site, start.directory, start.communicator
+    survived = background.has_lost
+    worker.close(has_failed=bool(ending.message) or survived)
+    if not ending.message and not survived:
+        # A rank may have died so late that no tombstone was written. Under ULFM the launcher lets the others run on,
+        # and they would hang in MPI_Finalize. The barrier fails instead.
+        survived = survives(os.environ) and not final_barrier(communicator)
+
+    if main is not None and not ending.message:
+        main.choose(background.decision, background, has_results=worker.has_results)
+        survived |= main.has_moved
+        if main.is_lost:
+            ending = background.lose_result()
+        else:
+            if main.is_main and worker.has_values and background.has_died(ROOT):
+                PROGRAM_END.unread = True
+            worker.hand_results_over(is_main=main.is_main)
+            note_finished(ending.status, communicator, is_main=main.is_main)
+
+    PROGRAM_END.end_job(ending, is_main=main is not None and main.is_main)
+    trace.reached("end", ending)
+    waiter.leave_job()
+    if site.attempt is not None and not ending.lost:  # the job must not be launched again
+        tell_at_exit(site.attempt, survived=survived, has_result=main is not None and main.answers_for_results)
+        site.attempt.ended(ending)
+    if not ending.is_cut_short:
+        directory.mark_over()
+
+    if ending.message or survived:
+        return exit_without_mpi(ending.status)
+    return exit_through_mpi(ending.status, directory)

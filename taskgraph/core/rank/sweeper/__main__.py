@@ -1,0 +1,32 @@
+"""Run a sweeper, or the process that starts its step: ``python -P .../core/rank/sweeper/__main__.py ROLE SPEC``.
+
+Like a keeper, this does not import the package's own ``__init__``, because the ranks are starting on the same cores.
+"""
+
+from __future__ import annotations
+
+import signal
+import sys
+from pathlib import Path
+from types import ModuleType
+
+
+def main(role: str, spec: str) -> None:
+    """Run the step's ``srun`` if `role` is ``"start"``, and otherwise one of its tasks."""
+    for ignored in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU):
+        signal.signal(ignored, signal.SIG_IGN)
+    package = ModuleType("taskgraph")
+    package.__path__ = [str(Path(__file__).resolve().parents[3])]
+    sys.modules["taskgraph"] = package
+    from taskgraph.core.rank.sweeper.step import SweeperSpec, run_step
+
+    if role == "start":
+        run_step(SweeperSpec.decode(spec))
+    else:
+        from taskgraph.core.rank.sweeper.sweeper import Sweeper
+
+        Sweeper(SweeperSpec.decode(spec)).run()
+
+
+if __name__ == "__main__":
+    main(sys.argv[1], "".join(sys.argv[2:]))

@@ -1,0 +1,195 @@
+"""What one sweeper does when a batch job ends without its program's result: requeue the job, or say so."""
+
+from __future__ import annotations
+
+import glob
+import os
+import time
+from collections.abc import Iterator, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from taskgraph.core.checkpoints.series import note_requeue
+from taskgraph.core.protocol.requeue import (
+    EndedBatchJob,
+    is_of_requeue,
+    shows_cancellation,
+    shows_lost_daemon,
+    why_not_requeue,
+)
+from taskgraph.core.rank.sweeper.step import SweeperSpec
+from taskgraph.core.system import slurm
+from taskgraph.errors import TaskgraphError
+from taskgraph.notices import line_start, notice
+
+if TYPE_CHECKING:
+    from taskgraph.core.engine.host.rescue import Rescue
+    from taskgraph.core.protocol.checkpoints import Manifest
+
+_NOTICE_S = 0.5
+"""Slurm signals the steps one by one. Its notice of a cancellation may follow our SIGTERM by so many seconds."""
+_ANSWER_S = 3.0
+_TAIL = 16 << 20
+"""How many bytes at the end of an output file are searched."""
+
+
+class _Output:
+    """The part of a file that is written from now on. The earlier part may be that of another run."""
+
+    def __init__(self, path: str, *, is_whole: bool = False) -> None:
+        self.path, self.is_whole = path, is_whole
+        self._start = (0 if is_whole else os.path.getsize(path)) if os.path.isfile(path) else None
+
+    def lines(self) -> Iterator[str]:
+        """Yield the lines. Raises OSError if they cannot be read."""
+        if self._start is None:
+            raise FileNotFoundError(self.path)
+        with open(self.path, "rb") as file:
+            size = os.fstat(file.fileno()).st_size
+            file.seek(max(self._start if self._start <= size else 0, size - _TAIL))
+            yield from (line.decode(errors="replace") for line in file)
+
+    def append(self, message: str) -> bool:
+        """Add a message. Return False if that fails."""
+        with suppress(OSError):
+            if self._start is not None:
+                with open(self.path, "a", encoding="utf-8") as file:
+                    start = line_start(f"/proc/self/fd/{file.fileno()}") or ""
+                    return bool(file.write(f"{start}{notice(message)}\n"))
+        return False
+
+
+class MissingResult:
+    """Collects evidence on one host. The sweeper of the first host acts on it, or the next one if that host is lost.
+
+    Attributes
+    ----------
+    problem
+        Why the rescue has failed on this host, if it has.
+    has_lost_first_host
+        Whether this sweeper stands in for that of the first host.
+    """
+
+    def __init__(self, spec: SweeperSpec, environ: Mapping[str, str]) -> None:
+        self._spec, self._environ = spec, environ
+        self._position = int(environ.get("SLURM_PROCID", "0"))
+        self._outputs: list[_Output] = []
+        self._is_batch_job = bool(spec.script_output) or environ.get("ENVIRONMENT") == "BATCH"
+        self._lost: Future[list[str]] | None = None
+        self.problem = ""
+        self.has_lost_first_host = False
+
+    def begin(self) -> None:
+        """Note how long the output files are."""
+        if self.is_leader:
+            self._outputs = [_Output(self._spec.script_output), _Output(self._spec.launcher_output)]
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this is one of the two sweepers that talk to Slurm. Sites limit the rate of a user's requests."""
+        return self._position <= 1
+
+    def look_for_lost_hosts(self) -> None:
+        """Begin to ask which hosts are gone. A silent one takes seconds, which a rescue cannot spare."""
+        if self._lost is None and self.is_leader and self._is_batch_job:
+            limit_s = min(_ANSWER_S, 0.3 * self._spec.kill_wait_s)
+            self._lost = ThreadPoolExecutor(1).submit(slurm.lost_hosts, self._spec.hosts, self._environ, limit_s)
+
+    def has_lost_program(self) -> bool:
+        """Return whether the launch has ended before its program, although no job may have been running."""
+        if not (self.is_leader and self._is_batch_job and self._spec.launchers):
+            return False
+        return bool(self._lost_daemon() if self._spec.series is None else self._spec.series.read())
+
+    def is_responsible(self) -> bool:
+        """Return whether this sweeper has to stay until the batch job ends."""
+        self.look_for_lost_hosts()
+        if self._lost is not None and self._position == 1:
+            self.has_lost_first_host = self._spec.hosts[0] in self._lost.result()
+        return self._lost is not None and (self._position == 0 or self.has_lost_first_host)
+
+    def report(self, name: str | None, rescue: Rescue | None, ended_at: float) -> None:
+        """Requeue the job if that is right, and end its output with what has become of it.
+
+        Parameters
+        ----------
+        name
+            The name of the job that was cut short. None: the program was between its jobs, or after them.
+        ended_at
+            When this step got SIGTERM, by `time.monotonic`.
+        """
+        saved = ""
+        if rescue is not None and name is not None:
+            try:
+                if rescue.has_finished():
+                    name = None
+                else:
+                    saved = _what_is_saved(rescue.outcome(), self.problem)
+            except TaskgraphError as error:
+                saved = f". Its checkpoints cannot be read: {error}"
+        if name is None and not self.has_lost_program():
+            return
+        time.sleep(max(ended_at + _NOTICE_S - time.monotonic(), 0.0))
+        loss, number = self._lost_hosts(), slurm.job_id(self._environ)
+        try:
+            left_s = ended_at + 0.5 * self._spec.kill_wait_s - time.monotonic()  # Slurm may drain a slow node
+            state = slurm.requeue_state(self._environ, max(left_s, 3))
+            was_cut_off = self._was_cut_off(state.error_file)
+            loss = loss or ("" if was_cut_off or state.is_queued else self._lost_daemon())  # SIGTERM kills daemons too
+            sequel = self._requeue(loss, state, was_cut_off, rescue)
+        except TaskgraphError as error:
+            sequel = f"taskgraph has not requeued job {number}: {error}. If Slurm does not either, submit it again"
+        what, cause = "the program" if name is None else f"job {name!r}", f", because {loss}" if loss else ""
+        message = f"THE RESULT IS MISSING: {what} did not finish{cause}{saved}. {sequel}"
+        any(output.append(message) for output in self._outputs)
+
+    def _requeue(self, loss: str, state: slurm.RequeueState, was_cut_off: bool | None, rescue: Rescue | None) -> str:
+        """Requeue the job if that is right. Return what happens next, or what the user has to do."""
+        number, again = slurm.job_id(self._environ), "Submit it again"
+        job = EndedBatchJob(
+            loss=loss,
+            restarts=slurm.restarts(self._environ),
+            is_queued=state.is_queued,
+            allows_requeue=state.is_allowed,
+            was_cut_off=was_cut_off,
+        )
+        if (why_not := why_not_requeue(job)) is None:
+            slurm.requeue(number, self._environ)
+            for url in {one.url for one in (self._spec.series, rescue) if one is not None}:
+                note_requeue(url, loss)
+        if why_not is None or state.is_queued:
+            return f"Slurm job {number} has been requeued"
+        return f"Slurm job {number} was not requeued, because {why_not}. {again}" if why_not else again
+
+    def _was_cut_off(self, pattern: str) -> bool | None:
+        """Look for Slurm's notice in its error file. That is the script's too, unless the script has redirected it."""
+        paths = [os.path.realpath(path) for path in glob.glob(pattern)]
+        if self._outputs[0].path not in paths:
+            if len(paths) != 1:
+                return None
+            self._outputs.insert(0, _Output(paths[0], is_whole=True))
+        with suppress(OSError):
+            output = self._outputs[0]
+            notices = (line for line in output.lines() if shows_cancellation(line, self._environ["SLURM_JOB_ID"]))
+            return any(not (output.is_whole and is_of_requeue(line)) for line in notices)
+        return None
+
+    def _lost_hosts(self) -> str:
+        if self._lost is not None and (lost := self._lost.result()):
+            return f"host {lost[0]} was lost" if len(lost) == 1 else f"hosts {', '.join(lost)} were lost"
+        return ""
+
+    def _lost_daemon(self) -> str:
+        for output in self._outputs:
+            with suppress(OSError):
+                if not output.is_whole and any(map(shows_lost_daemon, output.lines())):
+                    return "mpirun lost its daemon on another host"
+        return ""
+
+
+def _what_is_saved(checkpoint: Manifest | None, problem: str) -> str:
+    newest = "It has no checkpoint"
+    if checkpoint is not None:
+        newest = f"Its newest checkpoint was written at {time.strftime('%F %T', time.localtime(checkpoint.written))}"
+    return f". Its last snapshots could not be saved: {problem}. {newest}" if problem else f". {newest}"

@@ -1,0 +1,126 @@
+"""Choose one number of threads for all ranks of a job, and warn of what could still change its bits."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from typing import TYPE_CHECKING, TypeVar
+
+from taskgraph.core.checkpoints.catalog import ResumePoint
+from taskgraph.core.definition import JobDefinition
+from taskgraph.core.engine.site import HERE, ROOT, Site, conclude
+from taskgraph.core.protocol.numerics import Numerics, differences
+from taskgraph.core.rank.threads.libraries import loaded_libraries, loaded_pools
+from taskgraph.core.rank.threads.limit import thread_limit
+from taskgraph.core.rank.threads.script_calls import count_of_script
+from taskgraph.core.record.words import counted, several
+from taskgraph.core.system.cores import count_cores
+from taskgraph.core.system.launcher import usable_cpus
+from taskgraph.core.system.thread_variables import OPENMP, count_of_environment
+from taskgraph.ids import Host
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_said: set[str] = set()
+"""The messages of the earlier jobs of this program."""
+
+
+class JobThreads:
+    """Sets the number of threads until `close`. All ranks create it and call `settle` together.
+
+    Tasks may be built before the checkpoint is known, so the number is provisional until `settle`. A program that calls
+    the engine owns its process, and keeps its threads unless it has the option.
+
+    Parameters
+    ----------
+    communicator, site
+        None for a job in one process.
+    """
+
+    def __init__(self, definition: JobDefinition, communicator: Intracomm | None, site: Site | None) -> None:
+        self._needs, self._communicator, self._site = definition.config.needs, communicator, site
+        self._attempt = None if site is None else site.attempt
+        self._sets_count = not self._needs.calls_engine or definition.config.threads is not None
+        self._setting = "threads" if self._sets_count else OPENMP
+        self._asked = definition.config.threads or self._first(count_of_script())
+        self._of_last_launch = self._first(None if self._attempt is None else self._attempt.last_numerics())
+        self._of_environment = self._first(count_of_environment(os.environ, 1 if site is None else site.ranks_here))
+        self._limit, self._count = ExitStack(), 0
+        self._choose(self._of_last_launch)
+
+    def settle(self, resume_point: ResumePoint, advise: Callable[[str], None]) -> ResumePoint:
+        """Set the final number, and compare the hosts. Return the resume point with what checkpoints shall store."""
+        stored = self._of_last_launch or resume_point.numerics
+        self._choose(stored)
+        count = self._count or max((pool.get_num_threads() for pool in loaded_pools().values()), default=1)
+        own = Numerics(count, loaded_libraries())
+        of_root, warning = conclude(self._communicator, own, lambda ranks: (ranks[ROOT], self._warning(ranks, stored)))
+        is_repeated = self._first(self._attempt is not None and self._attempt.has_warned(warning))
+        if self._attempt is not None:
+            self._attempt.computes_with(of_root, warning)
+        if self._site is None or self._site.rank == ROOT:
+            if not is_repeated:
+                _once(log.warning, warning)
+            if stored is None:  # another number would change the bits of a run that has begun
+                _once(advise, self._advice(count))
+        return replace(resume_point, numerics=of_root)
+
+    def close(self) -> None:
+        """Give the script its own numbers of threads back."""
+        self._limit.close()
+
+    def _first(self, value: T | None) -> T | None:
+        """Return the value of the lowest rank that has one."""
+        return conclude(self._communicator, value, lambda values: next(filter(None, values), None))
+
+    def _choose(self, stored: Numerics | None) -> None:
+        count = self._asked or (stored.threads if stored else self._of_environment) or 1
+        if self._sets_count and count != self._count:
+            self._limit.close()
+            self._limit.enter_context(thread_limit.applied(count))
+            self._count = count
+
+    def _warning(self, ranks: Sequence[Numerics], stored: Numerics | None) -> str:
+        """Describe how the hosts differ from each other or from the earlier part of the run. Empty: they do not."""
+        of_hosts: dict[Host, Numerics] = {}
+        for host, numerics in zip([HERE] if self._site is None else self._site.hosts, ranks, strict=True):
+            of_hosts.setdefault(host, numerics)
+        alike: dict[Numerics, list[Host]] = {}
+        for host, numerics in of_hosts.items():
+            alike.setdefault(numerics, []).append(host)
+        places = {f"on {several('host', hosts)}": numerics for numerics, hosts in alike.items()}
+        found = differences(places, thread_setting=self._setting)
+        if stored is not None and (stored not in alike or not found):
+            before = "in the previous launch" if self._of_last_launch else "in the checkpoint"
+            # A loop compares the versions of all its libraries with its checkpoint by itself.
+            versions = bool(found or self._of_last_launch) or not self._needs.saves_process
+            found = differences({before: stored, **places}, thread_setting=self._setting, with_versions=versions)
+        return f"rounding may change the result: {'; '.join(found)}" if found else ""
+
+    def _advice(self, count: int) -> str:
+        """Describe how the threads could fit the cores of this machine better. Empty: they fit, or were chosen so."""
+        ranks, cpus = 1 if self._site is None else self._site.ranks_here, usable_cpus()
+        cores = count_cores(cpus)
+        fitting = f"{self._setting}={max(cores // ranks, 1)}"
+        if self._sets_count and count > 1 and ranks * count > len(cpus):
+            return f"{ranks * count} threads share {counted(len(cpus), 'CPU')}, which can be very slow: set {fitting}"
+        if count == 1 and cores >= 2 * ranks and not (self._asked or self._of_environment):
+            return (
+                f"the job uses {ranks} of {cores} cores, with one thread in each process: start more ranks, or set "
+                f"{fitting}, which may change the last bits of the result"
+            )
+        return ""
+
+
+def _once(say: Callable[[str], None], text: str) -> None:
+    if text and text not in _said:
+        _said.add(text)
+        say(text)

@@ -1,0 +1,123 @@
+"""The numeric libraries of this process: their pools of threads, versions and kernels."""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+from importlib import import_module
+from pathlib import Path
+from typing import Any, Protocol
+
+import numpy as np
+from threadpoolctl import ThreadpoolController
+
+from taskgraph.core.protocol.numerics import Library
+
+MODULES_WITH_POOLS = ("torch",)
+"""Modules that are a `Pool` themselves. They override OpenMP, and link a BLAS that threadpoolctl cannot see."""
+
+_KERNEL_VARIABLES = {"openblas": "OPENBLAS_CORETYPE", "blis": "BLIS_ARCH_TYPE"}
+_ONEDNN_KERNELS = {"AVX512_SKX": "AVX512_CORE", "AVX2": "AVX2", "AVX": "AVX", "SSE41": "SSE41"}
+"""By NumPy's name of the CPU feature that they need, newest first."""
+
+_NEWEST_FIRST = (
+    "sapphirerapids", "cooperlake", "skylakex", "skx", "avx512_core", "avx512",
+    "zen3", "zen2", "zen", "haswell", "avx2",
+    "sandybridge", "avx", "nehalem", "sse4_2", "sse41",
+    "neoversev2", "neoversen2", "neoversev1", "sve256", "neoversen1",
+)  # fmt: skip
+
+
+class Pool(Protocol):
+    """The threads of one library."""
+
+    def get_num_threads(self) -> int:
+        """Return their number."""
+
+    def set_num_threads(self, count: int, /) -> object:
+        """Set their number."""
+
+
+def loaded_pools() -> dict[str, Pool]:
+    """Return the pools of this process, by the path of a library or the name of a module."""
+    pools = {one.filepath: one for one in ThreadpoolController().lib_controllers if one.get_num_threads()}
+    modules: dict[str, Any] = {name: sys.modules.get(name) for name in MODULES_WITH_POOLS}
+    return pools | {name: module for name, module in modules.items() if hasattr(module, "set_num_threads")}
+
+
+def resize(pool: Pool, count: int) -> None:
+    """Set the number of threads of a pool, and leave every thread free to set another."""
+    # Recent versions of threadpoolctl let only the first thread that limits OpenBLAS change that limit.
+    release = getattr(pool, "clear_controlling_thread", lambda force: None)
+    release(force=True)
+    pool.set_num_threads(count)
+    release(force=True)
+
+
+def is_per_thread(pool: Pool) -> bool:
+    """Return whether a new thread does not inherit the size of a pool."""
+    return getattr(pool, "internal_api", "") in ("openmp", "mkl")
+
+
+def loaded_libraries() -> tuple[Library, ...]:
+    """Describe NumPy, each BLAS, and PyTorch if it is imported."""
+    umath = import_module("numpy._core._multiarray_umath")
+    features = tuple(name for name in umath.__cpu_dispatch__ if umath.__cpu_features__.get(name))
+    found = [Library("numpy", np.__version__, features, "NPY_DISABLE_CPU_FEATURES", "disables")]
+    found += [_blas(info, umath.__cpu_features__) for info in ThreadpoolController().select(user_api="blas").info()]
+    torch: Any = sys.modules.get("torch")
+    if cpu := sys.modules.get("torch.backends.cpu"):
+        found.append(_selecting("torch", torch.__version__, cpu.get_cpu_capability().lower(), "ATEN_CPU_CAPABILITY"))
+        found += _within_torch(torch, umath.__cpu_features__)
+    return tuple(sorted(found, key=lambda library: (library.name, library.version)))
+
+
+def _within_torch(torch: Any, cpu: dict[str, bool]) -> list[Library]:
+    """Describe the libraries that PyTorch links on x86. They ignore its choice of kernels, and share its version."""
+    found = []
+    if torch.backends.mkl.is_available():
+        kernels = _kernels_of_mkl(cpu)
+        if not kernels.startswith("COMPATIBLE") and not _is_intel():
+            # MKL has other code for other vendors, and only this one setting makes it the same.
+            found.append(_selecting("torch's mkl", "", f"{kernels} for CPUs of other vendors than Intel", ""))
+        else:
+            found.append(_selecting("torch's mkl", "", kernels, "MKL_CBWR"))
+    if torch.backends.mkldnn.is_available() and cpu.get("SSE41"):
+        newest = next(kernels for feature, kernels in _ONEDNN_KERNELS.items() if cpu.get(feature))
+        limit = os.environ.get("ONEDNN_MAX_CPU_ISA") or os.environ.get("DNNL_MAX_CPU_ISA", "")
+        found.append(_selecting("torch's onednn", "", _limited(newest, limit), "ONEDNN_MAX_CPU_ISA"))
+    return found
+
+
+def _is_intel() -> bool:
+    with suppress(OSError), open("/proc/cpuinfo", "rb") as described:
+        return b"GenuineIntel" in described.read(256)
+    return True
+
+
+def _kernels_of_mkl(cpu: dict[str, bool]) -> str:
+    """Return the kernels that MKL chooses. It does not report them."""
+    newest = "AVX512" if cpu.get("AVX512F") else "AVX2" if cpu.get("AVX2") else "COMPATIBLE"
+    return os.environ.get("MKL_CBWR") or _limited(newest, os.environ.get("MKL_ENABLE_INSTRUCTIONS", ""))
+
+
+def _limited(newest: str, limit: str) -> str:
+    """Return the kernels of a CPU under a variable that can only select older ones."""
+    return max(newest, limit.upper(), key=_age) if limit.lower() in _NEWEST_FIRST else newest
+
+
+def _age(kernel: str) -> int:
+    return (*_NEWEST_FIRST, kernel.lower()).index(kernel.lower())
+
+
+def _blas(info: dict[str, Any], cpu: dict[str, bool]) -> Library:
+    api, folder = info["internal_api"], Path(info["filepath"]).parent
+    name = f"{folder.stem}'s {api}" if folder.suffix == ".libs" else api  # each wheel has its own copy
+    if api == "mkl":
+        return _selecting(name, info["version"], _kernels_of_mkl(cpu), "MKL_CBWR")
+    return _selecting(name, info["version"], info.get("architecture") or "", _KERNEL_VARIABLES.get(api, ""))
+
+
+def _selecting(name: str, version: object, kernel: str, variable: str) -> Library:
+    return Library(name, str(version), (kernel,), variable, "selects", _age(kernel))

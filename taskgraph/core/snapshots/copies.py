@@ -1,0 +1,116 @@
+"""The message that carries a copy of a snapshot to a backup: the newest commit, the header, the data.
+
+A copy leaves out the pieces of shared state, and has their digests in a last frame. Pieces that a backup asks for
+travel in messages of their own: a list of them, and then one frame for each.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from taskgraph._native.slotwriter import MAX_FRAMES
+from taskgraph.core.protocol.inventory import NO_END, CommitPoint, SnapshotId
+from taskgraph.core.protocol.shared_pieces import Digest, PieceList
+from taskgraph.core.snapshots.notes import exit_status_of, has_references
+from taskgraph.core.snapshots.slot_delta import Delta, DeltaHead
+from taskgraph.core.snapshots.snapshot_writer import Landing
+from taskgraph.ids import Epoch
+
+_COMMIT_POINT = struct.Struct("<5q")
+_PIECES = b"tgpieces"
+"""A copy begins with a generation, and none is so high."""
+_MOST_PIECES = 250
+"""A message has at most 256 frames."""
+
+
+class ArrivedCopy(NamedTuple):
+    """A copy that has arrived and is not stored yet.
+
+    Attributes
+    ----------
+    snapshot
+        The snapshot.
+    base
+        The snapshot that the changes in the copy apply to; None if the copy is complete.
+    commit_point
+        The newest commit that the sender had received.
+    head, blocks
+        The data to write.
+    pieces
+        The pieces of shared state that the snapshot refers to.
+    landing
+        The slot in which the blocks lie already, or None.
+    """
+
+    snapshot: SnapshotId
+    base: SnapshotId | None
+    commit_point: CommitPoint
+    head: DeltaHead
+    blocks: Sequence[Any]
+    pieces: tuple[Digest, ...] = ()
+    landing: Landing | None = None
+
+
+class OutgoingCopy(NamedTuple):
+    """A copy to send: the commit and the header, a frame for each run of blocks, and any list of pieces."""
+
+    lead: bytes
+    blocks: Sequence[memoryview]
+    pieces: Sequence[bytes]
+
+    def frames(self) -> list[Any]:
+        """Return the frames of one message with all of it."""
+        blocks = [b"".join(self.blocks)] if len(self.blocks) > MAX_FRAMES else self.blocks
+        return [self.lead, *blocks, *self.pieces]
+
+
+def encode_copy(delta: Delta, commit_point: CommitPoint, pieces: tuple[Digest, ...] = ()) -> OutgoingCopy:
+    """Return the copy of a snapshot."""
+    listed = [PieceList(delta.head.boundary, pieces).encode()] if pieces else []
+    return OutgoingCopy(_COMMIT_POINT.pack(*commit_point) + delta.head.encode(), delta.frames, listed)
+
+
+def decode_lead(lead: bytes) -> tuple[CommitPoint, DeltaHead]:
+    """Read the first frame of a copy. Raises ValueError if it is something else."""
+    head = DeltaHead.decode(lead[_COMMIT_POINT.size :])
+    return CommitPoint(*_COMMIT_POINT.unpack_from(lead)), head
+
+
+def decode_copy(frames: Sequence[Any]) -> ArrivedCopy:
+    """Read the frames of a message.
+
+    Raises
+    ------
+    ValueError
+        The frames are not a copy.
+    """
+    commit_point, head = decode_lead(bytes(frames[0]))
+    pieces = PieceList.decode(bytes(frames[-1])).digests if has_references(head.note) else ()
+    return ArrivedCopy(
+        SnapshotId(head.task, head.boundary, head.generation, exit_status_of(head.note)),
+        None if head.base is None else SnapshotId(head.task, head.base.boundary, head.base.generation, NO_END),
+        commit_point,
+        head,
+        frames[1 : -1 if pieces else None],
+        pieces,
+    )
+
+
+def encode_pieces(boundary: Epoch, pieces: Mapping[Digest, memoryview]) -> Iterator[list[Any]]:
+    """Yield the frames of each message that these pieces need."""
+    digests = tuple(pieces)
+    for first in range(0, len(digests), _MOST_PIECES):
+        some = digests[first : first + _MOST_PIECES]
+        yield [_PIECES + PieceList(boundary, some).encode(), *(pieces[digest] for digest in some)]
+
+
+def are_pieces(frames: Sequence[Any]) -> bool:
+    """Return True if a message has pieces, and no copy."""
+    return bool(frames) and bytes(frames[0][: len(_PIECES)]) == _PIECES
+
+
+def decode_pieces(frames: Sequence[Any]) -> tuple[PieceList, Sequence[Any]]:
+    """Return which pieces a message has, and their bytes."""
+    return PieceList.decode(bytes(frames[0])[len(_PIECES) :]), frames[1:]

@@ -1,0 +1,45 @@
+"""Let the comparison of replicas reuse the digests of a snapshot's pieces, so that large arrays are read only once.
+
+For more than 240 bytes, XXH3 of 64 bits is the lower half of XXH3 of 128 bits. A checksum is therefore the same whether
+or not its array is a piece.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, NamedTuple
+
+import numpy as np
+import xxhash
+from numpy.typing import NDArray
+
+from taskgraph.core.protocol.shared_pieces import Digest
+
+_known: ContextVar[Mapping[tuple[int, int], Digest]] = ContextVar("known")
+
+
+class Hashed(NamedTuple):
+    """A contiguous array of at least `SHORTEST_PIECE` bytes, and its digest."""
+
+    array: NDArray[Any]
+    digest: Digest
+
+
+@contextmanager
+def reusing(hashed: Iterable[Hashed]) -> Iterator[None]:
+    """Let `hash_of` skip the memory of these arrays. The caller keeps them alive and unchanged meanwhile."""
+    token = _known.set({(array.ctypes.data, array.nbytes): digest for array, digest in hashed})
+    try:
+        yield
+    finally:
+        _known.reset(token)
+
+
+def hash_of(data: NDArray[np.uint8]) -> int:
+    """Return XXH3 of 64 bits of contiguous bytes."""
+    known = _known.get(None)
+    if known and (digest := known.get((data.ctypes.data, data.nbytes))):
+        return int.from_bytes(digest[8:], "big")
+    return xxhash.xxh3_64_intdigest(data.data)

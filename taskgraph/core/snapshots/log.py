@@ -1,0 +1,255 @@
+"""The numbers that tasks record with `Context.log`.
+
+Each value goes into a curve at once, for display. With the option ``log`` it also becomes a row of a file
+(`taskgraph.core.snapshots.log_file`), and is part of its task's snapshots until it is on disk.
+"""
+
+from __future__ import annotations
+
+import pickle
+import zlib
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import replace
+from functools import lru_cache
+from time import monotonic
+
+from taskgraph._native.logged import RankLogBase, Series, TaskLogBase, rows_as_text
+from taskgraph.config import Config
+from taskgraph.core.protocol.pacing import WORK_PER_COST
+from taskgraph.core.record import bounds
+from taskgraph.core.record.curves import curve_of
+from taskgraph.core.record.model import Curve
+from taskgraph.core.snapshots.log_file import CsvLog, Written, unique_name
+from taskgraph.core.snapshots.log_table import LogTable, UnreadableLog, field_of
+from taskgraph.core.system.once import shared_logger
+from taskgraph.core.tasks.on_commit import CommitCalls
+from taskgraph.errors import UsageError
+from taskgraph.ids import Epoch, TaskId, tasks_as_text
+
+log = shared_logger(__name__)
+
+WRITE_S, LONGEST_WRITE_S = 1.0, 60.0
+"""The bounds of the time between two writes, which depends on their cost."""
+RANK_ROWS, TASK_ROWS = 16_384, 1024
+"""A rank writes earlier once it has so many new rows, plus so many for each of its tasks."""
+MOST_UNWRITTEN_BYTES = 64 << 20
+"""While the file system fails, a rank keeps so much before it drops rows."""
+
+
+class RankLog(RankLogBase):
+    """The log of one rank, through all generations.
+
+    Attributes
+    ----------
+    file
+        None: the job keeps only curves.
+    series
+        Those that have received a value in this generation, by name.
+    room, write_at
+        The number of rows that may be added before a write is due, and the time at which it is due anyway.
+    sorts_names
+        Whether the rows of an epoch are sorted by name, because processors run in no fixed order.
+    """
+
+    file: CsvLog | None
+
+    def __init__(self, config: Config, *, sorts_names: bool = False) -> None:
+        self.file = CsvLog.of_job(config)
+        self.series: dict[str, Series] = {}
+        self.room = RANK_ROWS
+        self.sorts_names = sorts_names
+        self._num_tasks = config.num_tasks
+        self._all_series: dict[str, Series] = {}
+        self._tasks: list[TaskLog] = []
+        self.write_at = monotonic() + WRITE_S
+        self._is_open = False
+        self._warned: set[str] = set()
+
+    def adopt(self, tasks: Iterable[TaskLog]) -> None:
+        """Continue with tasks that were just built or restored. Raise `UsageError` if the file cannot be used."""
+        self._tasks, self.series = list(tasks), {}
+        for task in self._tasks:
+            task.rank = self
+        if self.file is None:
+            if any(self._tasks):
+                self._warn_once("the job was resumed without log=, so its log file will stay incomplete")
+        elif not self._is_open:
+            _prepare(self.file)
+            self._is_open = True
+
+    def begin_series(self, name: str, epoch: Epoch) -> Series | None:
+        """Return the series for the first value of a name in this generation; None if there are too many names."""
+        _as_field(name)
+        if name not in self._all_series and len(self._all_series) >= bounds.CURVES:
+            return None
+        series = self.series[name] = self._all_series.setdefault(name, Series())
+        series.rewind(epoch)
+        return series
+
+    def curves(self, *, only_newest: bool = False) -> tuple[Curve, ...]:
+        """Return the curves of this rank. Any thread may call this."""
+        curves = []
+        for name, series in self._all_series.copy().items():
+            if (newest := series.newest) is not None:
+                curves.append(curve_of(name, [newest] if only_newest else [*series.sums.copy().values(), newest]))
+        return tuple(curves)
+
+    def write(self) -> None:
+        """Write the new rows of all tasks. If that fails, keep them for the next time."""
+        unwritten_bytes = sum(task.encode() for task in self._tasks)
+        began = monotonic()
+        try:
+            for task in self._tasks:
+                task.write()
+        except OSError as error:
+            if unwritten_bytes > MOST_UNWRITTEN_BYTES:
+                self._warn_once("the log still cannot be written: %s; rows are dropped until it can", error)
+                for task in self._tasks:
+                    task.drop()
+            else:
+                self._warn_once("the log cannot be written: %s; its rows are kept, and written later", error)
+        now = monotonic()
+        self.write_at = now + min(max(WRITE_S, WORK_PER_COST * (now - began)), LONGEST_WRITE_S)
+        self.room = RANK_ROWS + TASK_ROWS * len(self._tasks)
+
+    def abandon(self) -> None:
+        """Write the rows that are left if the job has ended early, as far as that is possible."""
+        with suppress(OSError):
+            for task in self._tasks:
+                task.write()
+
+    def close(self) -> None:
+        """Write all rows after the last epoch. A failure is only a warning, since the job has its results."""
+        for task in self._tasks:
+            try:
+                task.write(is_final=True)
+            except OSError as error:
+                self._warn_once("the log cannot be written: %s; its last rows are lost", error)
+
+    def finish(self) -> None:
+        """Merge the rows of all tasks into the file. One rank calls this, after all have called `close`."""
+        if self.file is None:
+            return
+        path = self.file.path
+        try:
+            merged = self.file.finish(self._num_tasks)
+        except OSError as error:
+            log.warning("the log cannot be written: %s; 'taskgraph log %s' prints the rows on disk", error, path)
+            return
+        except UnreadableLog as error:
+            log.warning(
+                "the log %s cannot be continued, and is left as it is: %s. Once that is corrected, 'taskgraph log' "
+                "prints it with the new rows",
+                path,
+                error,
+            )
+            return
+        kept = "" if merged.copy is None else f". The previous file is kept as {merged.copy}"
+        if merged.incomplete:
+            log.warning(
+                "the log %s is incomplete for %s: all hosts must share %s, and no other job may use or remove it%s",
+                path,
+                tasks_as_text(merged.incomplete),
+                self.file.parts,
+                kept,
+            )
+        if merged.edited:
+            log.warning(
+                "the log %s continues a file that was edited, or saved by another program or run: the earlier rows of "
+                "%s are kept as they are, and may be incomplete%s",
+                path,
+                tasks_as_text(merged.edited),
+                kept,
+            )
+
+    def _warn_once(self, message: str, *arguments: object) -> None:
+        if message not in self._warned:
+            self._warned.add(message)
+            log.warning(message, *arguments)
+
+
+class TaskLog(TaskLogBase):
+    """The rows of one task. It is true if it has anything for a snapshot.
+
+    Parameters
+    ----------
+    calls
+        Those of the same task, which know whether an epoch is running.
+    """
+
+    rank: RankLog
+
+    def __init__(self, task: TaskId, calls: CommitCalls) -> None:
+        super().__init__(calls)
+        self._task = task
+        self._unwritten = bytearray()
+        self._written = Written()
+        self._segment: str | None = None
+
+    def __bool__(self) -> bool:
+        return bool(self.rows or self._unwritten or self._written.segments or self._written.checksum)
+
+    def encode(self) -> int:
+        """Turn the new rows into text. Return the size of all text that is not written yet."""
+        if self.rows:
+            self._unwritten += rows_as_text(self.rows, self._task, _as_field)
+            self.rows = []
+        return len(self._unwritten)
+
+    def write(self, *, is_final: bool = False) -> None:
+        """Write the new rows, if the job has a file. Raises OSError."""
+        file = self.rank.file
+        if file is None or not (self.encode() or is_final):
+            return
+        if self._segment is None or not (file.parts / self._segment).exists():  # someone may have removed it
+            file.parts.mkdir(parents=True, exist_ok=True)
+            self._segment = unique_name(self._task)
+        if self._unwritten:
+            self._written = file.append(self._written, self._segment, self._unwritten)
+            self._unwritten.clear()
+        file.write_index(self._task, replace(self._written, is_final=is_final))
+
+    def drop(self) -> None:
+        """Give up the rows that are encoded but not written. The checksum will show that they are missing."""
+        self._written = replace(self._written, checksum=zlib.crc32(self._unwritten, self._written.checksum))
+        self._unwritten.clear()
+
+    def save(self) -> bytes:
+        """Return the state for a snapshot. It is empty if there are no rows."""
+        if not self:
+            return b""
+        unwritten = self.encode()
+        if self.rank is not None:  # a restored task is saved to measure it, before its rank has adopted the log
+            self.rank.room -= unwritten >> 10  # or frequent snapshots would copy the same rows over and over
+        return pickle.dumps((self._written.segments, self._written.checksum, self._unwritten), protocol=5)
+
+    def load(self, saved: bytes) -> None:
+        """Go back to the rows of a snapshot."""
+        segments, checksum, unwritten = pickle.loads(saved) if saved else ({}, 0, b"")
+        self._unwritten = bytearray(unwritten)
+        self.rows, self._written, self._segment = [], Written(segments, checksum), None
+
+
+def _prepare(file: CsvLog) -> None:
+    try:
+        if file.has_content and LogTable(file.path).has_additions:
+            raise UsageError(
+                f"log='{file.path}' has a title or added columns, which the job would overwrite: remove them, or "
+                "choose another name"
+            )
+        file.parts.mkdir(parents=True, exist_ok=True)
+    except UnreadableLog as error:
+        raise UsageError(
+            f"log='{file.path}' would replace a file that is not a log ({error}): choose another name"
+        ) from None
+    except OSError as error:
+        raise UsageError(f"log='{file.path}' cannot be written ({error.strerror}): choose another location") from None
+
+
+@lru_cache(maxsize=4096)
+def _as_field(name: str) -> str:
+    """Return a name as a field of a CSV file, on one line."""
+    if not (0 < len(name) <= bounds.TEXT and name.isprintable()):
+        raise UsageError(f"log was given the name {name!r:.60}: use 1 to {bounds.TEXT} printable characters")
+    return field_of(name)

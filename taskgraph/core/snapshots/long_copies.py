@@ -1,0 +1,89 @@
+"""Copies of a large state, which a backup receives straight into a slot.
+
+An ordinary copy lands in private memory, since its header arrives together with its blocks. A long copy travels in
+three parts instead: the header (`Topic.COPY_AHEAD`), the blocks (`Transport.send_blocks`), and an ordinary copy without
+blocks. The transport delivers the last part once the blocks are in place, and all rules treat it as the copy.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+import numpy as np
+
+from taskgraph.core.snapshots.slot_delta import DeltaHead
+from taskgraph.core.snapshots.snapshot_writer import Landing
+from taskgraph.ids import Rank
+
+LONG_BYTES = 32 << 10
+"""A copy with no more bytes of blocks is sent as one message, even if the state is large."""
+_MOST_FRAMES = 250
+"""A message has at most 256 frames."""
+
+_Frame = TypeVar("_Frame")
+
+
+def in_messages(frames: Sequence[_Frame]) -> list[list[_Frame]]:
+    """Divide the frames of a long copy among messages. Both sides do this alike."""
+    return [list(frames[first : first + _MOST_FRAMES]) for first in range(0, len(frames), _MOST_FRAMES)]
+
+
+@dataclass(slots=True)
+class _Announced:
+    """A long copy on its way. `messages` has the memory for those of its blocks that have not begun to arrive."""
+
+    head: DeltaHead
+    landing: Landing | None = None
+    frames: Sequence[Any] = ()
+    messages: deque[list[Any]] = field(default_factory=deque)
+
+
+class LongCopies:
+    """The long copies that are on their way to one rank.
+
+    Parameters
+    ----------
+    begin
+        Begins the slot for a copy, or returns None if none is free.
+    """
+
+    def __init__(self, begin: Callable[[DeltaHead], Landing | None]) -> None:
+        self._begin = begin
+        self._coming: dict[Rank, deque[_Announced]] = {}
+        self._landings: list[Landing] = []
+
+    def announce(self, source: Rank, head: DeltaHead) -> None:
+        """Note that the blocks of a copy follow."""
+        self._coming.setdefault(source, deque()).append(_Announced(head))
+
+    def next_blocks(self, source: Rank) -> list[Any] | None:
+        """Return the memory for the next message with blocks, or None if its copy has been given up."""
+        if not self._coming.get(source):
+            return None
+        copy = self._coming[source][-1]
+        if not copy.frames:
+            copy.landing = self._begin(copy.head)
+            if copy.landing is None:
+                copy.frames = [np.empty(length, np.uint8) for length in copy.head.lengths_of_runs()]
+            else:
+                copy.frames = [np.frombuffer(frame, np.uint8) for frame in copy.landing.frames]
+                self._landings = [*(one for one in self._landings if one.is_open), copy.landing]
+            copy.messages.extend(in_messages(copy.frames))
+        return copy.messages.popleft()
+
+    def arrived(self, source: Rank, head: DeltaHead) -> tuple[Sequence[Any], Landing | None] | None:
+        """Return the blocks of a copy whose last part has arrived, and their slot. None: it is no long copy."""
+        coming = self._coming.get(source)
+        if not coming or coming[0].head != head:
+            return None
+        copy = coming.popleft()
+        return copy.frames, copy.landing
+
+    def give_up(self) -> None:
+        """Give back the slots of all copies that have not been stored, as their generation is over."""
+        for landing in self._landings:
+            landing.give_up()
+        self._coming, self._landings = {}, []

@@ -1,0 +1,174 @@
+"""Refuse a large state whose snapshots would not fit into a host. The kernel would kill a rank for them instead."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+
+from taskgraph.core.protocol.memory import Room
+from taskgraph.core.snapshots.slot_file import free_bytes
+from taskgraph.core.system.files import write_atomically
+from taskgraph.core.system.memory import available_memory
+from taskgraph.core.tasks.framework import LARGE_STATE, NoSnapshotMemory
+from taskgraph.errors import UsageError
+from taskgraph.ids import TaskId
+from taskgraph.spelling import size
+
+_ELSE = (
+    "set TASKGRAPH_DIRECTORY to a local disk, pass checkpoint= and snapshots='disk', run fewer tasks on each host, or "
+    "exclude data that the program can recompute (tg.scratch)"
+)
+
+_PER_RANK, _USABLE = 24 << 20, 0.97
+"""What a rank allocates for itself once it runs, in bytes, and the share of the memory that the kernel leaves."""
+
+
+def room_of_host(directory: Path, ranks: int, ranks_of_machine: int) -> Room:
+    """Return the room that a host with so many ranks has for its tasks. Call this before any of them is built.
+
+    Slots that an earlier attempt has left count as room. Hosts on one machine get shares by their numbers of ranks.
+    """
+    used, shares_memory, share = _used(directory), _is_in_memory(directory), ranks / ranks_of_machine
+    memory = int(_USABLE * share * available_memory()) + used * shares_memory - ranks * _PER_RANK
+    return Room(memory, int(share * free_bytes(directory)) + used, shares_memory)
+
+
+def claim_space(directory: Path, task: TaskId, nbytes: int, copies: int, *, is_certain: bool = True) -> None:
+    """Note what a task will need in the directory of the slots. Raises UsageError if all together do not fit.
+
+    Claims that are not certain have a sum of their own, so that they take no room from the certain ones.
+    """
+    used = _used(directory)
+    claims = _share(directory, "claim" if is_certain else "guess", task, nbytes * copies)
+    if lack := _lack(directory, sum(claims), used, used + available_memory()):
+        raise _refusal(task, nbytes, copies, claims, lack)
+
+
+def claim_space_to_resume(directory: Path, task: TaskId, nbytes: int, unmade: int) -> None:
+    """Do the same for two snapshots, before a checkpoint is read. The variables will need `unmade` more bytes.
+
+    Other tasks may be reading theirs already, so the most memory that any of them has found counts.
+    """
+    used = _used(directory)
+    memory = _memory_to_resume(directory, task, used, unmade)
+    claims = _share(directory, "claim", task, 2 * nbytes)
+    if lack := _lack(directory, sum(claims), used, memory):
+        raise _refusal(task, nbytes, 2, claims, lack)
+
+
+def _memory_to_resume(directory: Path, who: TaskId | str, used: int, unmade: int) -> int:
+    memory = max(_share(directory, "found", who, used + available_memory()))
+    return memory - sum(_share(directory, "unmade", who, unmade))
+
+
+def claim_shared_space(directory: Path, nbytes: int, copies: int) -> None:
+    """Do the same as `claim_space` for the state that all tasks share. It counts once."""
+    used = _used(directory)
+    _claim_shared(directory, nbytes, copies, used, used + available_memory())
+
+
+def claim_shared_space_to_resume(directory: Path, task: TaskId, nbytes: int) -> None:
+    """Do the same as `claim_space_to_resume` for shared state. Each task reads it into its own memory first."""
+    used = _used(directory)
+    _claim_shared(directory, nbytes, 2, used, _memory_to_resume(directory, f"shared-{task}", used, nbytes))
+
+
+def _claim_shared(directory: Path, nbytes: int, copies: int, used: int, memory: int) -> None:
+    claims = _share(directory, "claim", "shared", nbytes * copies)
+    if lack := _lack(directory, sum(claims), used, memory):
+        others = f", and {size(sum(claims))} with the rest of their state" * (len(claims) > 1)
+        raise UsageError(
+            f"the state that all tasks share takes {size(nbytes)}. This host needs {size(nbytes * copies)} for "
+            f"{copies} snapshots of it{others}, but {lack}"
+        )
+
+
+class MemoryBesideDisk(NoSnapshotMemory):
+    """The `SnapshotMemory` of a loop whose snapshots are on disk.
+
+    It has no slots, but it copies its state once at a restore and at its end, which may be days after its start.
+    """
+
+    def __init__(self, directory: Path, task: TaskId) -> None:
+        self._directory, self._task = directory, task
+        self._most_free = 0
+
+    def claim(self, nbytes: int, copies: int, *, is_certain: bool) -> None:
+        """Raise `UsageError` unless the host has room for one copy, beside those of its other tasks."""
+        # A task that has made its copy already would count twice, so the most memory that this task has found counts.
+        self._most_free = max(self._most_free, available_memory())
+        self._claim("claim" if is_certain else "guess", nbytes, self._most_free)
+
+    def claim_to_resume(self, nbytes: int, *, has_variables: bool) -> None:
+        """Do the same before a checkpoint is read."""
+        if nbytes > LARGE_STATE:
+            self._most_free = _memory_to_resume(self._directory, self._task, 0, 0 if has_variables else nbytes)
+            self._claim("claim", nbytes, self._most_free)
+
+    def _claim(self, name: str, nbytes: int, memory: int) -> None:
+        if (needed := sum(_share(self._directory, name, self._task, nbytes))) > memory:
+            raise UsageError(
+                f"the state of task {self._task} takes {size(nbytes)}. This host needs {size(needed)} more, since a "
+                f"loop on disk copies its state when it ends or resumes, but {_left(memory)}, run fewer tasks on each "
+                "host, or exclude data that the program can recompute (tg.scratch)"
+            )
+
+
+def check_shared_space(directory: Path, nbytes: int) -> None:
+    """Raise `UsageError` unless a slot for shared state fits."""
+    if lack := _lack(directory, nbytes, 0, available_memory()):
+        raise UsageError(f"each of the two or three snapshots of shared state needs {size(nbytes)}, but {lack}")
+
+
+def check_space(directory: Path, task: TaskId, nbytes: int, used: int) -> None:
+    """Raise `UsageError` unless a slot fits. `used` of its bytes are there already."""
+    if lack := _lack(directory, nbytes, used, used + available_memory()):
+        raise UsageError(f"each of the two or three snapshots of task {task} needs {size(nbytes)}, but {lack}")
+
+
+def _refusal(task: TaskId, nbytes: int, copies: int, claims: list[int], lack: str) -> UsageError:
+    others = f", and {size(sum(claims))} with those of its other tasks" * (len(claims) > 1)
+    return UsageError(
+        f"the state of task {task} takes {size(nbytes)}. This host needs {size(nbytes * copies)} for {copies} "
+        f"snapshots of it{others}, but {lack}"
+    )
+
+
+def _share(directory: Path, name: str, task: TaskId | str, number: int) -> list[int]:
+    """Give the other tasks of the host a number. Return those of all that have done so."""
+    write_atomically(directory / f"{name}-{task}", str(number))
+    return [int(path.read_text(encoding="utf-8")) for path in directory.glob(f"{name}-*")]
+
+
+def _used(directory: Path) -> int:
+    return sum(512 * path.stat().st_blocks for path in directory.glob("slots-*"))
+
+
+def _lack(directory: Path, nbytes: int, used: int, memory: int) -> str:
+    """Say what is too small, and what to do. Empty: it fits. `memory` includes the `used` bytes."""
+    if nbytes > (room := used + free_bytes(directory)):
+        total = shutil.disk_usage(directory).total
+        return (
+            f"{_mount_of(directory)} has room for {size(max(room, 0))} of its {size(total)}: "
+            f"enlarge it (docker run --shm-size, mount -o remount,size=), {_ELSE}"
+        )
+    if _is_in_memory(directory) and nbytes > memory:
+        return f"{_left(memory)}, {_ELSE}"
+    return ""
+
+
+def _left(memory: int) -> str:
+    return (
+        f"only {size(max(memory, 0))} of the job's memory are left: ask for more (sbatch --mem, the limit of the "
+        "container)"
+    )
+
+
+def _mount_of(directory: Path) -> Path:
+    return next(path for path in (directory, *directory.parents) if os.path.ismount(path))
+
+
+def _is_in_memory(directory: Path) -> bool:
+    mounts = (line.split() for line in Path("/proc/self/mounts").read_text(errors="replace").splitlines())
+    return {place: kind for _, place, kind, *_ in mounts}.get(str(_mount_of(directory.resolve()))) in ("tmpfs", "ramfs")

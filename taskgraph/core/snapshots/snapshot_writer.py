@@ -1,0 +1,353 @@
+"""Write the snapshots of one task: a primary from arrays, a backup from the copies that it receives."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, NamedTuple, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+from taskgraph import trace
+from taskgraph._native import slots as native
+from taskgraph._native.blocks import Blocks
+from taskgraph._native.slotwriter import SlotWriter
+from taskgraph.core.snapshots.slot_delta import DeltaHead, WrittenSnapshot
+from taskgraph.core.snapshots.slot_file import BLOCK, Form, Part, StoredSnapshot
+from taskgraph.core.snapshots.slot_pool import SlotPool
+from taskgraph.core.snapshots.slots import Refusal, SlotDir
+from taskgraph.core.tasks.device_memory import DeviceMemory
+from taskgraph.ids import Epoch, Generation, TaskId
+
+_Fill: TypeAlias = Callable[[Blocks, Blocks | None], bool]
+
+
+_REFUSALS = {native.FENCED: Refusal.FENCED, native.HELD: Refusal.HELD, native.FULL: Refusal.FULL}
+
+
+class Draft(NamedTuple):
+    """The description of a snapshot to write. The fields are those of `StoredSnapshot`."""
+
+    boundary: Epoch
+    generation: Generation
+    note: int
+    lengths: tuple[int, ...]
+
+
+class Landing:
+    """A slot into which a copy is being received.
+
+    Attributes
+    ----------
+    frames
+        The memory for each run of blocks.
+    is_open
+        Whether the slot is neither complete nor given up.
+    """
+
+    def __init__(self, pool: SlotPool, index: int, cycle: int, frames: list[memoryview]) -> None:
+        self._pool, self.index, self.cycle, self.frames = pool, index, cycle, frames
+        self.is_open = True
+
+    def give_up(self) -> None:
+        """Give the slot back, unless it is complete. It cannot be used again, because MPI may still write to it."""
+        if self.is_open:
+            self.is_open = False
+            self._pool.abandon(self.index)
+
+
+class SnapshotWriter:
+    """Writes the snapshots of one task on this host. Only one thread may use it.
+
+    Parameters
+    ----------
+    slots
+        The slots of this host.
+    task
+        The id of the task.
+    form
+        The form of its protected state.
+    block
+        Bytes of a block: a multiple of 1024, and the same on all hosts.
+    reserves
+        Allocate all slots now. Otherwise `SlotPool.reserve` does, or they are allocated when they are first written.
+
+    Raises
+    ------
+    UsageError
+        The host's shared memory has no room for all slots of the task.
+    """
+
+    def __init__(self, slots: SlotDir, task: TaskId, form: Form, *, block: int = BLOCK, reserves: bool = True) -> None:
+        self._slots = slots
+        self._table = slots.table
+        self.task = task
+        self.form = form
+        self._block = block
+        self.pool = SlotPool(slots, task, form, block)
+        if reserves:
+            self.pool.reserve(slots.room)
+        self._version = 0
+        self.writer = SlotWriter(self._table, task, form.digest, slots.room)
+        self._newest: StoredSnapshot | None = None
+        self._before: StoredSnapshot | None = None  # the base of the newest, if `repeat` wrote that
+
+    # ---- writing ----
+
+    def write(
+        self,
+        boundary: Epoch,
+        generation: Generation,
+        parts: Sequence[Part | DeviceMemory],
+        *,
+        note: int = -1,
+        base: StoredSnapshot | None = None,
+    ) -> WrittenSnapshot | Refusal:
+        """Copy the task's state into a slot, and find the blocks that have changed.
+
+        Parameters
+        ----------
+        boundary, generation
+            The boundary of the state, and the generation that computed it.
+        parts
+            The arrays of the form, contiguous, then the byte strings.
+        note
+            64 bits that are stored with the snapshot.
+        base
+            The snapshot to compare with, by any writer on this host. After a generation change it is the one that the
+            task resumed from. None: the newest that this object has completed, if it has not been freed.
+
+        Returns
+        -------
+        WrittenSnapshot or Refusal
+            FENCED, FULL or HELD if nothing was written; FENCED also if the generation ended meanwhile.
+
+        Raises
+        ------
+        UsageError
+            Byte strings have grown, and there is not enough space.
+        """
+        lengths = tuple([len(part) if isinstance(part, bytes | bytearray) else part.nbytes for part in parts])
+        if not self.form.accepts(lengths):
+            raise ValueError(
+                f"task {self.task} protects arrays of {self.form.sizes} bytes, but the parts have {lengths}"
+            )
+        draft = Draft(boundary, generation, note, lengths)
+        self._catch_up()
+
+        def fill(blocks: Blocks, old: Blocks | None) -> bool:
+            blocks.write(_fetched(parts, blocks, lengths), old, self._version)
+            trace.reached("snapshot.middle")
+            return True
+
+        base = base or self._newest
+        done = self._put(draft, generation, base, self._base(base), fill)
+        if done is Refusal.NO_BASE:  # the base was freed during the comparison
+            done = self._put(draft, generation, None, None, fill)
+        if self.form.is_open and not isinstance(done, Refusal):
+            self.pool.note_parts(done.held.slot, parts)
+        return done
+
+    def prepare(self, arrays: Sequence[NDArray[Any]] | None) -> None:
+        """Prepare `repeat` for snapshots like the one that was just written, of these arrays and empty byte strings.
+
+        With None, prepare `writer` to store the copies that follow the one that was just applied.
+        """
+        last = self._newest
+        if last is None:
+            return
+        lengths = self.pool.own[last.slot].blocks.lengths
+        is_opaque = self.form.is_open and not self.form.variable  # then only the last part is known to be no array
+        if any(lengths[-1 if is_opaque else len(self.form.sizes) :]):
+            return
+        slots = [(index, own.blocks) for index, own in self.pool.own.items() if own.blocks.fits(lengths)]
+        parts: list[Part] | None = None if arrays is None else [*arrays, *[b""] * self.form.variable]
+        self.writer.repeat(last.generation, parts, slots, last.slot, last.cycle, last.boundary, last.checksum)
+
+    def repeat(self, boundary: Epoch, generation: Generation, note: int) -> bool:
+        """Write another snapshot of the arrays given to `prepare`, in the same generation. This is faster than `write`.
+
+        Returns
+        -------
+        bool
+            False if nothing was written. Then call `write`, which writes the snapshot or returns the reason.
+        """
+        return self.writer.write(boundary, generation, note)
+
+    def repeated(self, boundary: Epoch, generation: Generation) -> WrittenSnapshot | None:
+        """Return the snapshot that `repeat` wrote last, to send a copy. None if it is another one."""
+        self._catch_up()
+        if self._newest is None or self._before is None or self._newest[1:3] != (boundary, generation):
+            return None
+        blocks = self.pool.own[self._newest.slot].blocks
+        return WrittenSnapshot(self._newest, self._before, blocks.changes(), blocks)
+
+    def wrote(self, boundary: Epoch, generation: Generation) -> bool:
+        """Return True if this is the snapshot that was written last."""
+        self._catch_up()
+        return self._newest is not None and self._newest[1:3] == (boundary, generation)
+
+    def _catch_up(self) -> None:
+        """Update this object with the snapshots that `writer` has written."""
+        last = self._newest
+        if last is None or self.writer.version == self._version:
+            return
+        self._version = self.writer.version
+        for index, boundary, note, checksum, cycle in self.writer.written():
+            snapshot = self._stored(index, cycle, Draft(boundary, last.generation, note, ()), checksum)
+            self._before, self._newest = self._newest, snapshot
+            self.pool.own[index].snapshot = snapshot
+
+    def _stored(self, index: int, cycle: int, draft: Draft, checksum: int) -> StoredSnapshot:
+        """Return the entry of a snapshot that was completed in a slot of this process."""
+        blocks = self.pool.own[index].blocks
+        return StoredSnapshot(
+            self.task, *draft[:3], self.form.digest, checksum, index, cycle, *self._table.memory(index),
+            blocks.parts, blocks.block, blocks.describe(),
+        )  # fmt: skip
+
+    def _accepts(self, head: DeltaHead) -> bool:
+        return head.form == self.form.digest and self.form.accepts(head.lengths) and head.block == self._block
+
+    def begin_copy(self, head: DeltaHead, generation: Generation, slots: int) -> Landing | None:
+        """Begin a slot to receive a copy into. Return None if the host has it already, or has `slots` snapshots."""
+        if not self._accepts(head) or self._table.refuses(self.task, head.boundary, head.generation, slots, generation):
+            return None
+        self._catch_up()
+        self.writer.forget()
+        index = self.pool.ready(head.lengths)
+        if (cycle := self._table.begin(index, generation)) < 0:
+            return None
+        blocks = self.pool.own[index].blocks
+        blocks.places(head.lengths)
+        return Landing(self.pool, index, cycle, blocks.frames(head.runs))
+
+    def apply(
+        self, head: DeltaHead, frames: Iterable[Any], generation: Generation, landing: Landing | None = None
+    ) -> StoredSnapshot | Refusal:
+        """Complete a snapshot that another host sent, in a slot of this host.
+
+        Parameters
+        ----------
+        head, frames
+            The message as it was sent. The frames may be split at any byte.
+        generation
+            The current generation. Snapshots that refill a new backup may be of older ones.
+        landing
+            The result of `begin_copy`, if the frames were received into it. After a refusal, give it up.
+
+        Returns
+        -------
+        StoredSnapshot or Refusal
+            HELD: acknowledge the copy and drop it. NO_BASE: request the complete snapshot. DAMAGED: the message or the
+            base is damaged; request the complete snapshot. Or FENCED, FULL, OTHER_FORM.
+
+        Raises
+        ------
+        UsageError
+            Byte strings have grown, and there is not enough space.
+        """
+        if not self._accepts(head):
+            return Refusal.OTHER_FORM
+        self._catch_up()
+        base = old = None
+        if head.base is not None:
+            base = self.find(head.base.boundary, head.base.generation)
+            old = self._base(base) if base is not None and base.checksum == head.base.checksum else None
+            if old is None:
+                return Refusal.NO_BASE
+        pieces = list(frames)
+        draft = Draft(head.boundary, head.generation, head.note, head.lengths)
+
+        def fill(blocks: Blocks, old: Blocks | None) -> bool:
+            applied = blocks.apply(head.lengths, head.runs, pieces, old, self._version)
+            trace.reached("replicate.filled")
+            return applied and blocks.checksum(head.form) == head.checksum
+
+        done = self._put(draft, generation, base, old, fill, landing)
+        if isinstance(done, Refusal):
+            return done
+        if landing is not None:
+            landing.is_open = False
+        return done.held
+
+    def _put(
+        self,
+        draft: Draft,
+        generation: Generation,
+        base: StoredSnapshot | None,
+        old: Blocks | None,
+        fill: _Fill,
+        landing: Landing | None = None,
+    ) -> WrittenSnapshot | Refusal:
+        """Reserve a slot unless a copy has landed in one, fill it, and mark it complete."""
+        table = self._table
+        self.writer.forget()
+        refused = table.refuses(self.task, draft.boundary, draft.generation, self._slots.room, generation)
+        index, cycle = (-1, native.GONE) if landing is None else (landing.index, landing.cycle)
+        while not refused and cycle == native.GONE:
+            index = self.pool.ready(draft.lengths)
+            cycle = table.begin(index, generation)
+            refused = cycle if cycle == native.FENCED else 0
+        if refused:
+            return _REFUSALS[refused]
+        own = self.pool.own[index]
+        blocks = own.blocks
+        self._version = self.writer.version = self.writer.version + 1
+        try:
+            good = fill(blocks, old)
+            if base is not None and old is not None and not table.is_whole(base.slot, base.cycle):
+                refusal = Refusal.NO_BASE
+            elif not good:
+                refusal = Refusal.DAMAGED
+            else:
+                snapshot = self._stored(index, cycle, draft, blocks.checksum(self.form.digest))
+                if table.complete(index, cycle, generation, *snapshot[1:6], *snapshot[11:]) == native.FENCED:
+                    return Refusal.FENCED
+                self._newest, self._before = snapshot, None
+                own.snapshot = snapshot
+                return WrittenSnapshot(snapshot, base if old else None, blocks.changes(), blocks)
+        except BaseException:
+            table.cancel(index, cycle)
+            raise
+        table.cancel(index, cycle)
+        return refusal
+
+    def _base(self, snapshot: StoredSnapshot | None) -> Blocks | None:
+        """Return the blocks of a snapshot; None if it has been freed. Slots of other processes are mapped for this."""
+        if snapshot is None or not self._table.is_whole(snapshot.slot, snapshot.cycle):
+            return None
+        own = self.pool.own.get(snapshot.slot)
+        blocks = own.blocks if own else self._slots.map(snapshot)
+        return None if blocks is None or blocks.block != self._block else blocks
+
+    # ---- reading ----
+
+    def find(self, boundary: Epoch, generation: Generation) -> StoredSnapshot | None:
+        """Return a snapshot of the task on this host, by any writer. None if there is none."""
+        self._catch_up()
+        for own in self.pool.own.values():
+            snapshot = own.snapshot
+            if (
+                snapshot
+                and snapshot[1:3] == (boundary, generation)
+                and self._table.is_whole(snapshot.slot, snapshot.cycle)
+            ):
+                return snapshot
+        return self._slots.find(self.task, boundary, generation)
+
+    def close(self) -> None:
+        """Release the slots. Complete snapshots stay until a commit frees them; all other memory is freed now."""
+        self.writer.forget()
+        self.pool.close()
+
+
+def _fetched(parts: Sequence[Any], blocks: Blocks, lengths: Sequence[int]) -> Sequence[Part]:
+    """Copy the parts that lie on devices straight to their places in a slot. Return the parts with these places."""
+    if not any(isinstance(part, DeviceMemory) for part in parts):
+        return parts
+    places = blocks.places(lengths)
+    for part, place in zip(parts, places, strict=True):
+        if isinstance(part, DeviceMemory):
+            part.read_into(np.frombuffer(place, np.uint8))
+    return [place if isinstance(part, DeviceMemory) else part for part, place in zip(parts, places, strict=True)]

@@ -1,0 +1,203 @@
+"""Start MPI: exclude unused components, and open a communicator for the job that returns errors.
+
+Components can be excluded only before MPI starts. Open MPI's ``btl/ofi`` sleeps for a second on machines without a fast
+network; it is needed only for one-sided calls, which a job does not make. ``btl/tcp`` listens at all addresses of the
+machine; ranks on one machine use shared memory instead.
+
+A job uses collectives only at its start. After that the compiled transport sends point-to-point messages only.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import sys
+from collections.abc import MutableMapping
+from pathlib import Path
+from typing import TYPE_CHECKING, cast
+
+from taskgraph.config import Waiting
+from taskgraph.core.system.launcher import survives
+from taskgraph.core.system.mpi_threads import UcxUse, without_uct
+from taskgraph.core.system.mpi_version import built_with, check, loaded
+from taskgraph.core.system.network import fast_devices
+from taskgraph.core.system.processes import has_other_users
+from taskgraph.errors import UsageError
+
+if TYPE_CHECKING:  # the supervisor uses this module too, and these would import MPI and NumPy there
+    from mpi4py.MPI import Intracomm
+
+    from taskgraph._native.channel import EpochRunner
+    from taskgraph.core.system.transport import Handlers, Transport
+    from taskgraph.core.tasks.codec import Codec
+
+_VARIABLE = "OMPI_MCA_btl"
+_FRAGMENTS = "OMPI_MCA_btl_sm_free_list_max"
+_WITHOUT = "^ofi,usnic"  # usnic: Open MPI's settings for fault tolerance exclude it, and this replaces them
+_SEGMENT_BYTES = 32 << 20  # Open MPI makes two such files for each rank; if they do not fit, it needs TCP
+_SETTING = re.compile(r"^\s*btl\s*=", re.MULTILINE)
+
+
+def exclude_unused_components(environ: MutableMapping[str, str], home: Path) -> bool:
+    """Exclude unused components before Open MPI starts, unless the user or an administrator has set the components.
+
+    Return True if this call has excluded TCP.
+
+    Parameters
+    ----------
+    environ
+        ``os.environ``. Without ``OPAL_PREFIX``, which Open MPI from PyPI sets, nothing is changed: the settings files
+        of MPI are not known then.
+    home
+        The user's home directory.
+    """
+    prefix = environ.get("OPAL_PREFIX")
+    if prefix is None or _VARIABLE in environ or components_are_set(Path(prefix), home):
+        return False
+    ranks = environ.get("OMPI_COMM_WORLD_SIZE", "")
+    alone = ranks.isdigit() and ranks == environ.get("OMPI_COMM_WORLD_LOCAL_SIZE")
+    environ[_VARIABLE] = excluded_components(int(ranks) if alone else None)
+    return environ[_VARIABLE] != _WITHOUT
+
+
+def excluded_components(ranks: int | None) -> str:
+    """Return the value of Open MPI's parameter ``btl`` that excludes unused components.
+
+    Parameters
+    ----------
+    ranks
+        The number of ranks if all of them run on this machine; None if some run elsewhere.
+    """
+    return f"{_WITHOUT},tcp" if ranks is not None and _has_room(ranks) else _WITHOUT
+
+
+def components_are_set(prefix: Path, home: Path) -> bool:
+    """Return True if a settings file of the installation or of the user sets the components."""
+    files = (prefix / "etc" / "openmpi-mca-params.conf", home / ".openmpi" / "mca-params.conf")
+    return any(map(_sets_components, files))
+
+
+def _has_room(ranks: int) -> bool:
+    try:
+        space = os.statvfs("/dev/shm")
+    except OSError:
+        return False
+    return space.f_bavail * space.f_frsize >= ranks * _SEGMENT_BYTES
+
+
+def _sets_components(file: Path) -> bool:
+    try:
+        return _SETTING.search(file.read_text(encoding="utf-8", errors="replace")) is not None
+    except OSError:
+        return False
+
+
+log = logging.getLogger(__name__)
+
+SPIN_S = 1e-3
+"""How long a rank with a core of its own polls without a pause, in seconds."""
+
+DOZE_S = 4e-3
+"""The time in seconds after which a wait sleeps between polls: for 1/64 of the time waited so far, at most 1 ms."""
+
+
+def open_communicator(*, is_first: bool = True, needs_threads: bool = False) -> Intracomm:
+    """Start MPI unless it is running, and return a communicator that only the job uses.
+
+    Parameters
+    ----------
+    is_first
+        Whether this is the first job of the process. Later ones run on the ranks that have survived the first.
+    needs_threads
+        Whether several threads will take turns to call MPI.
+
+    Raises
+    ------
+    MpiMismatch
+        mpi4py has loaded another MPI than the one that the extension was compiled for.
+    UsageError
+        mpi4py is configured not to start MPI, and the program has not started it.
+    """
+    without_tcp = exclude_unused_components(os.environ, Path.home())
+    too_late = without_tcp and _has_started()
+    if not _has_started():
+        _configure(needs_threads=needs_threads)
+    check()  # this imports mpi4py.MPI
+    from mpi4py import MPI
+
+    if not MPI.Is_initialized():
+        raise UsageError("mpi4py.rc.initialize is False and MPI is not started: call MPI.Init_thread() before start()")
+    world = MPI.COMM_WORLD
+    communicator = world.Dup() if is_first or not survives(os.environ) else cast("Intracomm", world.Shrink())
+    communicator.Set_errhandler(MPI.ERRORS_RETURN)
+    if too_late and communicator.rank == 0 and has_other_users():
+        log.warning(
+            "MPI was started before the job, so its ranks listen for TCP connections, including those from other users "
+            "of this machine: start the job with 'taskgraph run' or 'mpirun --mca btl ^tcp', or import mpi4py.MPI "
+            "after start()"
+        )
+    return communicator
+
+
+def _configure(*, needs_threads: bool) -> None:
+    """Choose the settings that MPI reads when it starts."""
+    import mpi4py
+
+    use = UcxUse.of(fast_devices(), os.environ) if needs_threads else UcxUse()
+    if use.btl:
+        os.environ[_VARIABLE] = without_uct(os.environ.get(_VARIABLE, ""))
+    needs_multiple = use.pml and use.obstacle(built_with(), is_multiple=False) is not None
+    mpi4py.rc.thread_level = "multiple" if needs_multiple else "serialized"
+
+    # Each rank that dies keeps up to 192 of its senders' fragments, so Open MPI's 512 would last for only a few deaths.
+    if _FRAGMENTS not in os.environ:
+        os.putenv(_FRAGMENTS, "2048")
+
+
+def _thread_obstacle() -> str | None:
+    """Return why the network of the running MPI is not safe for a second thread, or None."""
+    from mpi4py import MPI
+
+    use = UcxUse.of(fast_devices(), os.environ)
+    obstacle = use.obstacle(loaded(), is_multiple=MPI.Query_thread() == MPI.THREAD_MULTIPLE)
+    return obstacle if obstacle and b"/libuct" in Path("/proc/self/maps").read_bytes() else None
+
+
+def require_threads() -> None:
+    """Raise UsageError if the network of the running MPI may corrupt the messages of a second thread."""
+    if (obstacle := _thread_obstacle()) is not None:
+        raise UsageError(f"the tasks of tg.run call MPI from their own threads, and {obstacle}")
+
+
+def _has_started() -> bool:
+    module = sys.modules.get("mpi4py.MPI")
+    return module is not None and bool(module.Is_initialized())
+
+
+def open_transport(
+    communicator: Intracomm,
+    word: memoryview,
+    waiting: Waiting,
+    ranks_here: int,
+    runner: EpochRunner,
+    codec: Codec,
+    handlers: Handlers,
+) -> Transport:
+    """Connect this rank to the others.
+
+    Parameters
+    ----------
+    word
+        The abort word, a signed integer of 8 bytes.
+    ranks_here
+        Number of ranks on this machine. With ``waiting="auto"`` ranks spin only if there are at least as many cores.
+    """
+    from mpi4py import MPI
+
+    from taskgraph._native.mpi_transport import MpiTransport
+
+    spins = waiting == "spin" or (waiting == "auto" and ranks_here <= (os.cpu_count() or 1))
+    address, spin_s = MPI._addressof(communicator), SPIN_S if spins else 0.0
+    allows_thread = MPI.Query_thread() >= MPI.THREAD_SERIALIZED and _thread_obstacle() is None
+    return MpiTransport(address, word, runner, codec, handlers, spin_s, DOZE_S, allows_thread=allows_thread)

@@ -1,0 +1,194 @@
+"""Tell what belongs to the user's program, and what to a library or to Python."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import threading
+import types
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from functools import lru_cache
+from pathlib import Path
+from typing import Any
+from urllib.parse import unquote, urlsplit
+from weakref import WeakKeyDictionary
+
+from taskgraph._native.objects import PerType
+
+REPLACEMENTS: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
+"""Our functions that a job puts in place of others, each with the name of that place. The program may hold them."""
+
+ORIGINALS: dict[Any, Any] = {}
+"""The originals of those among them that a function finds only when it is restarted."""
+
+
+def imported(name: str) -> Any:
+    """Return what a dotted name stands for, or None if it has not been imported. This imports nothing."""
+    if name in sys.modules or "." not in name:
+        return sys.modules.get(name)
+    owner, _, last = name.rpartition(".")
+    return getattr(imported(owner), "__dict__", {}).get(last)
+
+
+def is_of_program(module: str | None) -> bool:
+    """Tell whether a module belongs to the user's program, and not to a library. Code run by `exec` may have none."""
+    if not isinstance(module, str):  # a compiled metaclass has a descriptor there
+        return False
+    if module == "__main__" or module.partition(".")[0] in _own_packages:
+        return True
+    file = getattr(sys.modules.get(module), "__file__", None) or ""
+    if file and not os.path.isabs(file) and "." in module:  # a library may name a file that does not exist
+        return is_of_program(module.rpartition(".")[0])
+    is_ours = module.startswith("taskgraph") or module == "_cyutility"  # Cython registers it under this name too
+    return bool(file) and not is_ours and not is_library(file)
+
+
+_own_packages: set[str] = set()
+"""The packages of the functions that jobs run. They belong to the program even if they were installed."""
+
+
+def add_package_of(function: types.FunctionType) -> None:
+    """Let the package of a function belong to the program."""
+    spec = function.__globals__.get("__spec__") if function.__module__ == "__main__" else None  # as by ``python -m``
+    package = str(getattr(spec, "parent", None) or function.__module__).partition(".")[0]
+    if package != "taskgraph":
+        _own_packages.add(package)
+
+
+def is_of_library(value: object) -> bool:
+    """Return whether a function belongs to a library. A walk does not enter its closure (`enclosed`)."""
+    if not isinstance(value, types.FunctionType) or not is_library(value.__code__.co_filename):
+        return False
+    return str(value.__globals__.get("__name__")).partition(".")[0] not in _own_packages
+
+
+@PerType
+def is_standard(cls: type) -> bool:
+    """Tell whether a class belongs to Python itself."""
+    return str(cls.__module__).partition(".")[0] in sys.stdlib_module_names
+
+
+def is_at_module_level(value: Any) -> bool:
+    """Tell whether a class or function is found by its name. Every process has run the same modules."""
+    found: Any = sys.modules.get(value.__module__)
+    for name in value.__qualname__.split("."):
+        found = getattr(found, name, None)
+    return found is value
+
+
+def is_class_of_function(value: object) -> bool:
+    """Tell whether a function of the program has made a class, which it makes again after a restart."""
+    return isinstance(value, type) and is_made_by_function(value)
+
+
+@PerType
+def is_made_by_function(cls: type) -> bool:
+    """Tell the same of what surely is a class."""
+    is_own = is_of_program(cls.__module__) or cls.__module__ == "types"  # there Python 3.11 makes data classes
+    return is_own and not is_at_module_level(cls)
+
+
+def runs_program(thread: threading.Thread) -> bool:
+    """Tell whether the program itself has started a thread, to run one of its functions."""
+    function = getattr(thread, "_target", None) or type(thread).run
+    return isinstance(function, types.FunctionType | types.MethodType) and is_of_program(function.__module__)
+
+
+WITH_OWN_FILES = {"taskgraph", "multiprocessing", "logging", "importlib"}
+"""Packages and modules that open and look for files of their own. Adapters add theirs."""
+
+_OF_LOOPS = "variables", "outputs", "run.sandbox", "run.process", "run.adapters"
+_BETWEEN = "taskgraph.state.", "taskgraph.adapters.", *(f"taskgraph.loops.{name}." for name in _OF_LOOPS)
+"""Our functions that the program calls in place of those of Python."""
+
+
+def has_own_files(module: str) -> bool:
+    """Return whether a module opens files for itself, and not for the program that has called it."""
+    return not WITH_OWN_FILES.isdisjoint((module, module.partition(".")[0])) and not module.startswith(_BETWEEN)
+
+
+def frame_of_program() -> types.FrameType | None:
+    """Return the frame of the program that has called this function, perhaps through a library.
+
+    None: a library has called it for itself, or another thread.
+    """
+    if threading.get_ident() in _own_work:
+        return None
+    frame: types.FrameType | None = sys._getframe(1)
+    while frame is not None and not is_of_program(module := str(frame.f_globals.get("__name__"))):
+        if has_own_files(module):
+            return None
+        frame = frame.f_back
+    return frame
+
+
+_own_work: set[int] = set()
+"""The threads that look at files for taskgraph itself."""
+
+
+@contextmanager
+def own_work() -> Iterator[None]:
+    """Attribute this thread's actions inside the context, such as reading a file, to taskgraph and not the program."""
+    thread = threading.get_ident()
+    is_first = thread not in _own_work
+    _own_work.add(thread)
+    try:
+        yield
+    finally:
+        if is_first:
+            _own_work.discard(thread)
+
+
+_STANDARD = os.path.dirname(os.__file__)
+_PACKAGES = ("/site-packages/", "/dist-packages/")
+
+
+def is_installed(file: str) -> bool:
+    """Tell by its path alone whether a file lies among installed packages, or belongs to Python."""
+    return file.startswith(_STANDARD) or any(part in file for part in _PACKAGES)
+
+
+@lru_cache(10_000)
+def is_library(file: str) -> bool:
+    """Tell whether a file was installed. ``pip install --target`` leaves `.dist-info` beside a package."""
+    for part in _PACKAGES:
+        site, found, name = file.rpartition(part)
+        if found:
+            return name.partition("/")[0] not in _installed_from_sources(site + found)
+    if file.startswith(_STANDARD):
+        return True
+    with own_work(), suppress(OSError):  # it may be no file, such as "<string>"
+        directory = os.path.dirname(os.path.abspath(file))
+        while os.path.exists(os.path.join(directory, "__init__.py")):
+            directory = os.path.dirname(directory)
+        return any(name.endswith(".dist-info") for name in os.listdir(directory))
+    return False
+
+
+@lru_cache(100)
+def _installed_from_sources(site: str) -> frozenset[str]:
+    """Return the packages and modules that pip has installed from a directory of this machine: those of the user.
+
+    A package with compiled code does not count. It may be a library that was built here.
+    """
+    found: set[str] = set()
+    with own_work():
+        paths = list(Path(site).glob("*.dist-info/direct_url.json"))
+    for path in paths:
+        with own_work(), suppress(OSError, ValueError, KeyError):
+            origin = json.loads(path.read_text(encoding="utf-8"))
+            files = [row.partition(",")[0] for row in path.with_name("RECORD").read_text(encoding="utf-8").splitlines()]
+            is_here = "dir_info" in origin and os.path.isdir(unquote(urlsplit(origin["url"]).path))
+            if is_here and not any(name.endswith(".so") for name in files):
+                found |= {name.partition("/")[0] for name in files if name.endswith(".py")}
+    return frozenset(found)
+
+
+def source_files(modules: Iterable[str]) -> Iterator[tuple[str, str]]:
+    """Yield the name and the absolute path of each module that belongs to the program."""
+    for name in filter(is_of_program, modules):
+        path = getattr(sys.modules.get(name), "__file__", None)
+        if isinstance(path, str) and not name.startswith("__editable__"):  # pip's finder of a package
+            yield name, os.path.abspath(path)

@@ -1,0 +1,461 @@
+"""Tell before any failure that a graph is ``NOT PROTECTED``: choose when and where to look, and log the findings.
+
+Each rank looks at its own tasks, and waits for no other. A *scan* finds the changed attributes of one task, which are
+then watched until their first use. All tasks take turns, as often as the time allows. What the tasks share is compared
+around single epochs, which become rarer.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+
+import numpy as np
+
+from taskgraph._native.aligned import call_with_zeros
+from taskgraph.core.definition import Board, JobDefinition
+from taskgraph.core.protocol.paths import differing
+from taskgraph.core.snapshots.replica import Replica
+from taskgraph.core.system.once import shared_logger
+from taskgraph.core.tasks.framework import Framework
+from taskgraph.core.tasks.own_context import set_context
+from taskgraph.core.tasks.processor import refuse_if_suspending
+from taskgraph.core.tasks.task import Task
+from taskgraph.graph.audit.carried import CarriedValues, LossCause, Question
+from taskgraph.graph.audit.committed_files import CommittedFiles
+from taskgraph.graph.audit.first_epoch import FirstEpochCheck, read_after_epochs
+from taskgraph.graph.audit.imports import around_imports
+from taskgraph.graph.audit.init_comparison import AttributeDifference, InitComparison
+from taskgraph.graph.audit.protected_twice import ProtectedTwice
+from taskgraph.graph.audit.shared_generators import SharedGenerators
+from taskgraph.graph.audit.shared_values import SharedValues
+from taskgraph.graph.audit.task_digests import Digests, TaskDigests, digests_of
+from taskgraph.graph.beginning import beginning_of
+from taskgraph.graph.driver import DriverVariables, changed_by_init
+from taskgraph.graph.objects import ProtectedObjects, roots_of
+from taskgraph.graph.replicated import ReplicatedObject, replicated_of
+from taskgraph.ids import Epoch, TaskId
+from taskgraph.state import own_device, random_state, seeds
+from taskgraph.state.adapter import load_adapters
+from taskgraph.state.audit import versions_read
+from taskgraph.state.contents import Cache
+from taskgraph.state.emptied_files import building
+from taskgraph.state.gaps import Gap, GapReporter
+
+log = shared_logger(__name__)
+
+FIRST_EPOCHS = 3
+"""The number of epochs after the first one that are watched, whatever that costs."""
+FIRST_TASKS = 16
+"""The number of tasks of each class that are scanned before each watched epoch."""
+TIME_SHARE, SCAN_SHARE = 0.002, 0.007
+"""The shares of the time for later watched epochs, and for scans. The rest of 1 % is for the first epochs."""
+SHORT_EPOCH_S, SCAN_EVERY_S = 0.001, 0.2
+"""With shorter epochs than the former, rounds of scans are at least the latter apart."""
+MAX_EPOCHS_UNSEEN = 20_000
+"""The clock is read at least this often, since epochs may become slower."""
+
+
+def next_look(epochs: int, running_s: float, cost_s: float) -> int:
+    """Return after how many epochs to look again, given how many have run in what time, and what a look has cost.
+
+    The intervals grow by half. If they doubled, they would miss what a task does only in every other epoch.
+    """
+    affordable = cost_s / TIME_SHARE * epochs / max(running_s, 1e-9)
+    return epochs + max(epochs // 2, math.ceil(affordable), 1)
+
+
+def _drawn(sources: Sequence[str]) -> LossCause:
+    remedy = (
+        "After a failure the task would have different values. Draw from np.random.default_rng(framework.task_id), or "
+        "pass random_streams=True to the Job to use the global generators"
+    )
+    return LossCause(f"different each time that init runs, because init draws from {' and '.join(sources)}", remedy)
+
+
+class GraphAudit:
+    """The `Audit` of a graph, on one rank.
+
+    Parameters
+    ----------
+    variables
+        The global variables of the program.
+    program
+        The versions of the program's files, which become part of the beginning of task 0.
+    """
+
+    def __init__(
+        self,
+        variables: Mapping[str, object],
+        definition: JobDefinition,
+        board: Board | None,
+        program: Mapping[str, int],
+    ) -> None:
+        self._definition, self._program = definition, program
+        self._variables = variables
+        self._generators: SharedGenerators | None = None
+        self._shared = SharedValues((), variables, only_names=True)
+        self._board, self._driver = board, DriverVariables(variables, definition.build)
+        self._inits = None if board is None else InitComparison(board)
+        self._protected_twice = ProtectedTwice(self._driver, board)
+        self._files = CommittedFiles(board, is_strict=bool(definition.config.strict))
+        self._replicated: list[ReplicatedObject] = []
+        self._builds = 0
+        self._read_by_builds: Cache = {}
+        self._unrepeatable: dict[type, tuple[dict[str, set[str]], LossCause]] = {}
+        self._tasks: dict[TaskId, CarriedValues] = {}
+        self._first_tasks: list[CarriedValues] = []
+        self._turns = deque[CarriedValues]()
+        self._with_news: set[TaskId] = set()
+        self._reporter = GapReporter(is_strict=bool(definition.config.strict))
+        self._unreported: dict[object, Gap] = {}
+        self.reasons: tuple[str, ...] = ()
+        self.doubts: tuple[str, ...] = ()
+        self._is_broken = self._is_watching = self._has_begun = False
+        self._boundary, self._began, self._cost_s = 0, 0.0, 0.0
+        self._next_watched = self._looked_at_boundary = 0
+        self._looked_at = self._credit_s = 0.0
+
+    def build(self, make: Callable[[], Replica]) -> Replica:
+        """Build a task, and digest its data. If it draws random numbers, find out what depends on them."""
+        self._builds += 1
+        generators, unseeded = None, seeds.unseeded_generators()
+        if self._builds <= FIRST_TASKS:
+            with self._harmless():
+                generators = self._shared_generators()
+        config = self._definition.config
+        may_continue = self._has_begun or config.checkpoint is not None or config.supervised is not None
+        with versions_read() as files, building(keeps=may_continue):
+            replica = call_with_zeros(make)  # or what `np.empty` returns would differ between copies of the task
+        replica.check_first_epoch = FirstEpochCheck(replica)
+        with self._harmless():
+            self._digest(replica, files)
+            if isinstance(replica.objects, ProtectedObjects) and self._builds <= FIRST_TASKS:
+                for gap in replica.objects.gaps():
+                    self._note(gap.subject, gap)
+            if generators is not None and type(replica.task) not in self._unrepeatable:
+                sources = generators.drawn_from()
+                if seeds.unseeded_generators() != unseeded:
+                    sources.append("a generator without a seed")
+                if sources:
+                    self._unrepeatable[type(replica.task)] = self._build_again(replica, generators), _drawn(sources)
+        return replica
+
+    def begin(self, primaries: Sequence[Replica], boundary: Epoch) -> Epoch:
+        """Take note of the tasks before their first epoch in a generation. Return the epoch of the first look."""
+        self.close()
+        self._read_by_builds.clear()
+        self._replicated = list(dict.fromkeys(one for task in primaries for one in replicated_of(task.framework)))
+        self._boundary = self._next_watched = self._looked_at_boundary = boundary
+        with self._harmless():
+            self._generators = self._shared_generators()
+            around_imports(self._generators.overlooked)  # a module may draw while it is imported
+            self._shared = SharedValues(primaries, self._variables, only_names=self._has_begun)
+            self._protected_twice.begin(primaries)
+            self._compare_with_earlier_ranks(self._adopt(primaries))
+            self._files.begin(boundary)
+        self._has_begun = True
+        self._began = self._looked_at = time.perf_counter()
+        self._report()
+        return boundary
+
+    def before_look(self) -> None:
+        """Take note of what the tasks share, before an epoch that is watched."""
+        if self._is_watching:
+            began = time.perf_counter()
+            with self._harmless():
+                self._shared.before_epoch()
+                for replicated in self._replicated:
+                    replicated.watch()
+            self._cost_s += time.perf_counter() - began
+
+    def look(self, epoch: Epoch) -> Epoch:
+        """Look at the tasks after an epoch. Return the epoch of the next look.
+
+        Raises
+        ------
+        UsageError
+            A task has replaced a protected object, or composed a generator; or the job is not protected, and strict.
+        """
+        now, began = time.perf_counter(), time.thread_time()
+        epoch_s = (now - self._looked_at) / max(epoch + 1 - self._looked_at_boundary, 1)
+        self._credit_s += SCAN_SHARE * (now - self._looked_at)
+        self._looked_at, self._looked_at_boundary = now, epoch + 1
+        with self._harmless():
+            self._collect_news()
+            self._files.look()
+        if epoch >= self._next_watched:
+            self._next_watched = self._look_at_epoch(epoch)
+        else:
+            with self._harmless():
+                self._scan_in_turns(began)
+        self._report()
+        if self._is_broken:
+            return sys.maxsize
+        if self._with_news and epoch_s >= SHORT_EPOCH_S:  # report a change, or post it, before this rank can die
+            return epoch + 1
+        pause_s = max(-self._credit_s / SCAN_SHARE, SCAN_EVERY_S if epoch_s < SHORT_EPOCH_S else epoch_s)
+        return min(self._next_watched, epoch + min(math.ceil(pause_s / max(epoch_s, 1e-9)), MAX_EPOCHS_UNSEEN))
+
+    def last_look(self) -> None:
+        """Look at the tasks after the last epoch, and go on watching them during ``exit``."""
+        if not self._is_broken:
+            with self._harmless():
+                self._look_at_protected()
+                if self._board is not None and self._protected_twice.awaits_answers:
+                    self._board.wait()
+                    self._look_at_protected()
+                self._scan(one for one in self._tasks.values() if read_after_epochs(one.replica.task))
+                self._files.last_look()
+        self.report()
+
+    def report(self) -> None:
+        """Report what watching has found since the last look."""
+        with self._harmless():
+            self._collect_findings()
+        self._report()
+
+    def add_finding(self, subject: str, why: str, remedy: str) -> None:
+        """Report state that the engine has found not to be protected."""
+        self._note(subject, Gap(subject, why, remedy))
+        self._report()
+
+    def close(self) -> None:
+        """Stop watching the tasks."""
+        self._is_watching = False
+        around_imports(None)
+        self._files.close()
+        for gap in self._files.findings():  # the job may be stopping, and there may be no further look
+            self._reporter.report(gap, may_raise=False)
+        for carried in self._tasks.values():
+            carried.stop_watching()
+
+    # ---- new tasks ----
+
+    def _digest(self, replica: Replica, files: Mapping[str, int]) -> None:
+        """Compute the complete digests of a task, if a later copy of it may be compared with them."""
+        config, cache = self._definition.config, self._read_by_builds
+        load_adapters()
+        # Under a supervisor, the beginning tells this job from the other jobs of its program after a relaunch.
+        if config.checkpoint is not None or config.supervised is not None:
+            versions = {**files, **self._program} if replica.id == 0 else files
+            replica.began = beginning_of(self._definition, replica.framework, replica.task, versions, cache)
+        if self._inits is not None:
+            self._inits.built(replica.id, digests_of(replica, of_init=True).of_unprotected(cache), files)
+
+    def _shared_generators(self) -> SharedGenerators:
+        load_adapters()
+        return SharedGenerators(self._variables, with_libraries=not self._definition.config.random_streams)
+
+    def _build_again(self, replica: Replica, generators: SharedGenerators) -> dict[str, set[str]]:
+        """Return the paths within each attribute that differ in a second copy of a task.
+
+        A draw alone proves nothing: `init` may have seeded the generator first, or protect what it has drawn.
+        """
+        own = digests_of(replica, of_init=True)
+        first, of_driver = own.of_all(), self._driver.digests()
+        with generators.preserved():
+            second = call_with_zeros(self._digests_of_copy, replica) or first
+        own_changes = [f"self.{name} of task {replica.id}" for name in differing(first, own.of_all())]
+        if changes := self._driver.changed_since(of_driver) or own_changes:
+            gap = changed_by_init(changes, "because it draws random numbers")
+            if own_changes:
+                self._note(gap.subject, gap)
+            else:  # it may be a mere counter, or a list of the tasks
+                log.warning("%s", gap)
+        return {name: paths for name in first if (paths := set(differing(first[name], second.get(name, {}))))}
+
+    def _digests_of_copy(self, replica: Replica) -> dict[str, Digests]:
+        task = self._definition.build(replica.id)
+        if task is replica.task or not isinstance(task, Task):
+            return {}
+        framework = Framework(
+            replica.id,
+            replica.framework.num_tasks,
+            replica.framework.is_primary,
+            lambda status: None,
+            replica.framework.find_replicated,
+            own_device.device,
+        )
+        set_context(task, framework.outside_epoch)
+        self._definition.wrap(replica.id, task).init(framework)
+        state = framework.close_init().values()
+        arrays = [value for value in state if isinstance(value, np.ndarray)]
+        objects = roots_of(framework.take_objects())
+        return TaskDigests(
+            task, arrays, objects, replicated_of(framework), complete=True, marks_internals=True
+        ).of_all()
+
+    def _adopt(self, primaries: Sequence[Replica]) -> set[TaskId]:
+        """Scan the tasks that have survived, and take note of the others. Return the latter."""
+        known, self._tasks, self._first_tasks = self._tasks, {}, []
+        new, counts, cache = set(), Counter[type](), Cache()
+        for replica in primaries:
+            carried, cls = known.get(replica.id), type(replica.task)
+            if carried is None or carried.replica is not replica:
+                carried = CarriedValues(replica, self._boundary, cache, self._on_news)
+                new.add(replica.id)
+                if cls in self._unrepeatable:
+                    drawn, cause = self._unrepeatable[cls]
+                    for name, paths in drawn.items():
+                        carried.add_difference(name, paths, cause)
+            else:
+                carried.watch(self._boundary, cache)
+            self._tasks[replica.id] = carried
+            counts[cls] += 1
+            if counts[cls] <= FIRST_TASKS:
+                self._first_tasks.append(carried)
+        self._turns = deque(self._tasks.values())
+        return new
+
+    def _compare_with_earlier_ranks(self, tasks: set[TaskId]) -> None:
+        """Exchange the notes on new tasks before their first epoch, which may read a difference, or crash."""
+        if self._inits is None or self._board is None:
+            return
+        if not self._has_begun:
+            self._inits.post()
+            if self._boundary:
+                self._watch_differences(self._inits.since_relaunch(tasks, self._boundary))
+        if tasks and (self._has_begun or self._definition.config.backups):
+            self._inits.ask(tasks, self._boundary)
+        if tasks:
+            self._board.wait()
+        self._watch_differences(self._inits.differences())
+
+    def _watch_differences(self, differences: Iterable[AttributeDifference]) -> None:
+        different = {}
+        for task, name, paths, cause in differences:
+            if task in self._tasks:
+                different[task] = self._tasks[task]
+                different[task].add_difference(name, paths, cause)
+        self._scan(different.values())
+
+    # ---- scans ----
+
+    def _scan(self, tasks: Iterable[CarriedValues]) -> None:
+        cache = Cache()
+        for carried in tasks:
+            carried.watch(self._looked_at_boundary, cache)
+
+    def _scan_in_turns(self, began: float) -> None:
+        """Scan each task at most once, until the CPU time since `began` has used up the credit."""
+        cache = Cache()
+        for _ in range(len(self._turns)):
+            if self._credit_s <= 0:
+                break
+            carried = self._turns[0]
+            self._turns.rotate(-1)
+            carried.watch(self._looked_at_boundary, cache)
+            if carried is self._first_tasks[0]:  # once in each round
+                self._look_at_protected()
+            now = time.thread_time()
+            self._credit_s, began = self._credit_s - (now - began), now
+        self._credit_s -= time.thread_time() - began
+
+    def _on_news(self, task: TaskId, cost_s: float) -> None:
+        self._with_news.add(task)
+        self._credit_s -= cost_s
+
+    def _collect_findings(self) -> list[CarriedValues]:
+        """Note the findings of the tasks that have news, and return these."""
+        news, self._with_news = self._with_news, set()
+        tasks = [self._tasks[task] for task in sorted(news) if task in self._tasks]
+        for carried in tasks:
+            for name, finding in carried.findings():
+                self._note((type(carried.replica.task), name, type(finding)), finding)
+        return tasks
+
+    def _collect_news(self) -> None:
+        tasks = self._collect_findings()
+        if self._inits is not None:
+            for carried in tasks:
+                self._inits.note_unused(carried.replica.id, carried.unused())
+            self._inits.post()
+            self._watch_differences(self._inits.differences())
+
+    # ---- watched epochs ----
+
+    def _look_at_epoch(self, epoch: Epoch) -> Epoch:
+        """Look at the tasks before or after a watched epoch. Return the epoch after which to do so again."""
+        began, epochs = time.perf_counter(), epoch + 1 - self._boundary
+        tasks = self._tasks.values() if epochs == 1 else self._first_tasks
+        for replica in (carried.replica for carried in self._first_tasks):
+            if isinstance(replica.objects, ProtectedObjects):
+                replica.objects.check_names()
+            assert replica.context is not None
+            for processor in replica.context.composed():  # compiled code accepts a new function at a known place
+                refuse_if_suspending(processor.compute)
+        self._is_watching = epochs <= FIRST_EPOCHS or not self._is_watching
+        with self._harmless():
+            self._look_at_generators()
+            self._look_at_protected()
+            for gap in [gap for one in self._replicated for gap in one.findings(goes_on=self._is_watching)]:
+                self._note(gap.subject, gap)
+            for gap, is_certain in self._shared.findings():
+                self._note(gap.subject, gap, is_certain=is_certain)
+            if self._is_watching:
+                self._scan(tasks)
+            elif self._inits is not None:
+                self._inits.ask_again()
+        self._cost_s += time.perf_counter() - began
+        if self._is_watching:
+            return epoch + 1
+        self._shared.widen()  # from here on, the cost of a look decides when the next one is due
+        cost_s, self._cost_s = self._cost_s, 0.0
+        return self._boundary + next_look(epochs, began - self._began, cost_s) - 1
+
+    def _look_at_protected(self) -> None:
+        for gap in self._protected_twice.findings():
+            self._note(gap.subject, gap)
+
+    def _look_at_generators(self) -> None:
+        if self._generators is None:
+            return
+        for name in self._generators.drawn_from():
+            generator = self._generators.of_program.get(name)
+            if generator is None:
+                remedy = "Pass random_streams=True to the Job, or draw from ctx.rng"
+            elif any(carried.digests.is_protected(generator) for carried in self._tasks.values()):
+                continue
+            else:
+                remedy = "Draw from ctx.rng"
+            why = (
+                "a random number generator that all tasks of a process share, and an epoch has drawn from it: the "
+                "result depends on the number of processes, and differs after a failure"
+            )
+            if may_be_seeded := name in random_state.of_thread():  # nothing shows a seed in compiled code
+                remedy += ". If each call seeds it first, nothing is lost"
+            self._note(name, Gap(name, why, remedy), is_certain=not may_be_seeded)
+
+    # ---- findings ----
+
+    def _note(self, key: object, finding: Gap | Question, *, is_certain: bool = True) -> None:
+        """Keep a gap for `_report`, because `_harmless` would swallow the error of a strict job."""
+        if not isinstance(finding, Gap):
+            self._reporter.ask(str(finding), key)
+        elif is_certain:
+            self._unreported.setdefault(key, finding)
+        else:
+            self._reporter.ask(finding, key)
+            self.doubts = self._reporter.doubts
+
+    def _report(self) -> None:
+        gaps, self._unreported = self._unreported | {gap.subject: gap for gap in self._files.findings()}, {}
+        for key, gap in gaps.items():
+            self._reporter.report(gap, key)
+            self.reasons = self._reporter.reasons
+
+    @contextmanager
+    def _harmless(self) -> Iterator[None]:
+        """Let no error of a look end the job. It reads objects of any library, which the job itself may never save."""
+        try:
+            yield
+        except Exception as error:
+            if not self._is_broken:
+                log.warning("cannot tell whether the tasks protect all of their state: %r", error)
+            self._is_broken = True
+            self.close()

@@ -1,0 +1,360 @@
+"""Find the unprotected attributes by which a task carries a value from one epoch into a later one.
+
+A failure gives each attribute the value that it had after `init`. That matters only if epochs have changed the
+attribute, and a later epoch reads it before it overwrites it. Checksums show the first, and watching the attribute
+until its first use shows the second.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import cached_property
+from types import CodeType, FrameType
+from typing import NamedTuple
+
+import numpy as np
+
+from taskgraph.core.protocol.paths import differing, is_within
+from taskgraph.core.snapshots.replica import Replica
+from taskgraph.graph.audit.attribute_watch import AttributeWatch, attributes_of_task
+from taskgraph.graph.audit.calls import followed
+from taskgraph.graph.audit.disk_arrays import DiskArrays
+from taskgraph.graph.audit.first_epoch import read_after_epochs
+from taskgraph.graph.audit.task_digests import digests_of
+from taskgraph.ids import Epoch, TaskId
+from taskgraph.state.attributes import ATOMS
+from taskgraph.state.contents import INTERNAL, Cache, are_internal
+from taskgraph.state.cpython.attribute_use import AttributeUse, use_of
+from taskgraph.state.cpython.bytecode import names_of, occurrences
+from taskgraph.state.entries import is_our_module
+from taskgraph.state.gaps import Gap
+from taskgraph.state.kinds import kind_of
+
+Unused = Mapping[str, tuple[Epoch, list[str]]]
+"""Changed attributes that await their first use, each with the last boundary without the change, and the paths."""
+
+_Load = tuple[str, CodeType, int]
+"""An attribute, and the code and offset of an instruction that loads it."""
+_MAX_UNUSED_PATHS = 100
+
+
+class LossCause(NamedTuple):
+    """Why an attribute has another value after a failure, and what to do about it, as in a `Gap`."""
+
+    why: str
+    remedy: str
+
+
+CARRIED = LossCause("carried from one epoch into a later one, and a failure would reset it", "")
+
+
+class Doubt(NamedTuple):
+    """An attribute of a task that epochs change, and whose code does not show whether they overwrite it first."""
+
+    name: str
+    task: TaskId
+
+    def __str__(self) -> str:
+        return (
+            f"does self.{self.name} of task {self.task} carry a value from one epoch into the next? Its code does not "
+            "show whether an epoch overwrites it before any read. Run the program with TASKGRAPH_REHEARSE=1 in one "
+            f"process: if the result changes, protect it; otherwise write tg.scratch(self.{self.name})"
+        )
+
+
+class InternalDifference(NamedTuple):
+    """An attribute that differs between two runs of `init`, but only within an object of a library."""
+
+    name: str
+    task: TaskId
+    why: str
+
+    def __str__(self) -> str:
+        return (
+            f"does init always build the same self.{self.name} for task {self.task}? It is {self.why}. The difference "
+            "lies inside a library's object, and may be only padding or an address. If it is built from the same data "
+            f"and seeds each time, write tg.scratch(self.{self.name}); otherwise protect it"
+        )
+
+
+class InternalChange(NamedTuple):
+    """An attribute in which epochs have changed only what looks like a library's cache or statistics."""
+
+    name: str
+    task: TaskId
+
+    def __str__(self) -> str:
+        return (
+            f"does self.{self.name} of task {self.task} carry a value from one epoch into the next? A library has "
+            "changed it internally, perhaps only in a cache or a counter. If epochs only query it, write "
+            f"tg.scratch(self.{self.name}); otherwise protect it"
+        )
+
+
+Question = Doubt | InternalDifference | InternalChange
+"""A finding that may be harmless. It does not make the job ``NOT PROTECTED``."""
+
+
+class CarriedValues:
+    """Looks at one task. Created before the first epoch that this rank runs of it.
+
+    Parameters
+    ----------
+    on_news
+        Called with the task's id and the seconds that watching has just taken. There may be `findings` then.
+
+    Attributes
+    ----------
+    digests
+        Knows what is protected.
+    """
+
+    def __init__(
+        self, replica: Replica, boundary: Epoch, cache: Cache, on_news: Callable[[TaskId, float], None]
+    ) -> None:
+        self.replica, self.digests = replica, digests_of(replica)
+        self._id, self._task, self._on_news = replica.id, replica.task, on_news
+        self._saved = replica.saved
+        if self._saved:  # what a closure or a method of a model refers to
+            self.digests.add_protected(saved.save for saved in self._saved)
+        self._first = self._at_boundary = self.digests.of_all(cache)
+        self._boundary = boundary
+        # What these functions name, they may compute anew from the protected state.
+        self._ignored = _names_in((self._task.became_primary, *(saved.load for saved in self._saved)), type(self._task))
+        self._differences: dict[str, tuple[set[str], LossCause]] = {}
+        self._caches: dict[tuple[str, str], int] = {}
+        self._unchanged_at: dict[str, Epoch] = {}
+        self._unused: dict[str, tuple[Epoch, list[str]]] = {}
+        self._ever_unused: set[str] = set()
+        self._stale: dict[str, set[str]] = {}
+        self._read: set[str] = set()
+        self._questions: dict[str, Question] = {}
+        self._seen_loads: set[_Load] = set()
+        self._written_before: dict[_Load, set[str]] = {}
+        self._watch: AttributeWatch | None = None
+        self._on_disk = DiskArrays(self.digests.disk_arrays)
+
+    def add_difference(self, name: str, paths: set[str], cause: LossCause) -> None:
+        """Note paths within an attribute that have other values in another copy of the task. Call `watch` next."""
+        known, earlier_cause = self._differences.get(name, (set(), cause))
+        self._differences[name] = known | paths, cause if are_internal(known) else earlier_cause
+
+    def unused(self) -> Unused:
+        """Return the changes that have outlasted an epoch without a use. Call it at least an epoch after `watch`.
+
+        Each attribute enters at most once, and leaves if it returns to its first value, so the result rarely changes.
+        """
+        for name in (self._stale.keys() & self._unchanged_at.keys()) - self._ignored - self._ever_unused:
+            self._ever_unused.add(name)
+            self._unused[name] = self._unchanged_at[name], sorted(self._stale[name])[:_MAX_UNUSED_PATHS]
+        self._unused = {name: one for name, one in self._unused.items() if name in self._unchanged_at}
+        return dict(self._unused)
+
+    def watch(self, boundary: Epoch, cache: Cache) -> None:
+        """Between two epochs: find what a failure would change now, and watch it until its first use."""
+        self.stop_watching()
+        self._at_boundary = self.digests.of_all(cache)
+        changed = differing(self._first, self._at_boundary)
+        self._unchanged_at = {name: self._unchanged_at.get(name, self._boundary) for name in changed}
+        self._boundary = boundary
+        self._stale = {name: paths for name in {*changed, *self._differences} if (paths := self._lost_paths(name))}
+        self._on_disk.watch(self.digests.with_disk_arrays)
+        if self._stale or self._on_disk.watched:
+            for name in self._stale.keys() & read_after_epochs(self._task):
+                self._note_read(name, self._stale[name])
+            self._seen_loads.clear()
+            self._start_watching()
+        if self._stale or self._unused:
+            self._on_news(self._id, 0.0)
+
+    def _start_watching(self) -> None:
+        self._watch = AttributeWatch(self._task, {*self._stale, *self._on_disk.watched}, self._on_access)
+
+    def stop_watching(self) -> None:
+        """Leave the task and its class as they were."""
+        if self._watch is not None:
+            self._watch.close()
+            self._watch = None
+
+    def findings(self) -> Iterator[tuple[str, Gap | Question]]:
+        """Between two epochs: yield each attribute that was read in a state which a failure would destroy."""
+        certain, questions = self._read, self._questions
+        self._read, self._questions = set(), {}
+        read = certain | questions.keys()
+        if read and self._saved:
+            self.stop_watching()
+            saved = [name for name in self._at_boundary if self._lost_paths(name) and self._is_saved(name)]
+            self._ignored.update(saved)
+            # Another attribute may have changed only in what it shares with these, as an optimizer does with a model.
+            self.digests.add_protected(attributes_of_task(self._task)[name] for name in saved)
+            read = {name for name in read if self._lost_paths(name)}
+            self._stale = {name: lost for name, old in self._stale.items() if (lost := old & self._lost_paths(name))}
+            self._start_watching()
+        yield from self._on_disk.findings(self._id)
+        for name in sorted(read - self._ignored):
+            if name in certain:
+                gap = self._gap(name)
+                self._ignored.add(name)
+                yield name, gap
+            else:
+                yield name, questions[name]
+
+    def _changed_paths(self, name: str) -> set[str]:
+        """Return the paths within an attribute that epochs have changed.
+
+        A library's private attribute that has appeared, and has kept its value since, is probably a cache.
+        """
+        if name not in self._at_boundary:
+            return set()
+        first, now = self._first.get(name, {}), self._at_boundary[name]
+        changed = set(differing(first, now))
+        if any(path in first or "._" not in path for path in changed if not path.endswith(INTERNAL)):
+            return changed
+        appeared = [path for path in self.digests.private_paths(name) if path not in first] if changed else []
+        cached = {
+            path
+            for path in changed & now.keys()
+            if any(is_within(path, outer) for outer in appeared)
+            and self._caches.setdefault((name, path), now[path]) == now[path]
+        }
+        return (changed - cached) | {path + INTERNAL for path in cached}
+
+    def _lost_paths(self, name: str) -> set[str]:
+        """Return the paths within an attribute that would have other values after a failure."""
+        if name in self._ignored or isinstance(getattr(type(self._task), name, None), cached_property):
+            return set()
+        paths = self._changed_paths(name) | self._differences.get(name, (set(), CARRIED))[0]
+        exempt = self.digests.exempt_paths(name, with_protected=bool(self._saved)) if paths else ()
+        return {path for path in paths if not any(is_within(path, outer) for outer in exempt)}
+
+    def _on_access(self, name: str, frame: FrameType | None) -> None:
+        if not self._is_watched(name):
+            return
+        if frame is None:
+            self._stale[name] = set()
+            self._on_disk.watched.pop(name, None)
+        elif (load := (name, frame.f_code, frame.f_lasti)) not in self._seen_loads:
+            self._seen_loads.add(load)  # each epoch may use one part of an object, while another part stays watched
+            if not is_our_module(frame.f_globals.get("__name__", "")):
+                began = time.thread_time()
+                self._on_load(name, frame)
+                self._on_news(self._id, time.thread_time() - began)
+        elif self.replica.calls.is_open:  # the code repeats itself, so it has shown how it uses its arrays on disk
+            self._on_disk.watched.pop(name, None)
+        if not self._is_watched(name) and self._watch is not None:
+            self._stale.pop(name, None)
+            self._watch.drop(name)
+
+    def _is_watched(self, name: str) -> bool:
+        return bool(self._stale.get(name) or self._on_disk.watched.get(name))
+
+    def _on_load(self, name: str, frame: FrameType) -> None:
+        if (use := use_of(frame.f_code, frame.f_lasti, name)) is not None:
+            for inner in followed(use, attributes_of_task(self._task).get(name), frame):
+                if self._stale.get(name):
+                    self._on_use(name, inner, (name, frame.f_code, frame.f_lasti))
+                if name in self._on_disk.watched and self.replica.calls.is_open:  # only epochs are rolled back
+                    self._on_disk.on_use(name, inner)
+                if inner.is_doubtful:  # the call has not run yet, so checksums cannot tell what its later reads find
+                    break
+
+    def _on_use(self, name: str, use: AttributeUse, load: _Load) -> None:
+        at_boundary, labels = self._at_boundary.get(name, {}), list(use.labels)
+        while labels and "".join(labels) not in at_boundary:  # a method, or an element of an array
+            if labels.pop().startswith(".") and use.overwrites:  # a new attribute, which replaces nothing
+                return
+        used = {path for path in self._stale[name] if is_within(path, "".join(labels))}
+        if use.is_doubtful:  # a later read of the same values still decides
+            if used:
+                self._note_read(name, used, is_certain=False)
+            return
+        self._stale[name] -= used
+        if used and not use.overwrites:
+            # The epoch may have overwritten it under another name, such as that of a view.
+            overwritten = set(differing(at_boundary, self.digests.of_attribute(name)))
+            written = self._written_before.setdefault(load, set())  # a later epoch may write the same values again
+            written.update(path for path in used if path.removesuffix(INTERNAL) in overwritten)
+            if used - written:
+                self._note_read(name, used - written)
+            if name in self._read:
+                self._stale[name] = set()
+
+    def _note_read(self, name: str, paths: set[str], *, is_certain: bool = True) -> None:
+        """Note that code reads, or may read, paths within an attribute that a failure would change."""
+        if are_internal(paths):
+            different, cause = self._differences.get(name, (set(), CARRIED))
+            if cause is not CARRIED and paths & different:
+                self._questions.setdefault(name, InternalDifference(name, self._id, cause.why))
+            else:
+                self._questions.setdefault(name, InternalChange(name, self._id))
+        elif is_certain:
+            self._read.add(name)
+        else:
+            self._questions[name] = Doubt(name, self._id)
+
+    def _is_saved(self, name: str) -> bool:
+        """Return whether the result of a ``save`` function depends on an attribute, however it gets at that."""
+        attributes = attributes_of_task(self._task)
+        if name not in attributes:
+            return False
+        value, before = attributes[name], [bytes(saved.save()) for saved in self._saved]
+        self._put(name, _Unusable())
+        try:
+            with suppress(Exception):  # user code fails on the stand-in with an error of any type
+                return [bytes(saved.save()) for saved in self._saved] != before
+            return True
+        finally:
+            self._put(name, value)
+
+    def _put(self, name: str, value: object) -> None:
+        """Set an attribute without any code of the task."""
+        if name in vars(self._task):
+            vars(self._task)[name] = value
+        else:
+            object.__setattr__(self._task, name, value)
+
+    def _gap(self, name: str) -> Gap:
+        subject, value = f"self.{name} of task {self._id}", attributes_of_task(self._task).get(name)
+        different, cause = self._differences.get(name, (set(), CARRIED))
+        if self.digests.paths_of_files(name) & (self._changed_paths(name) | different):
+            why = "a file that epochs write to: a failure would repeat some of the writes, or reopen the file"
+            remedy = (
+                "Write with ctx.on_commit(function, *arguments), and open the file within that function. If its "
+                f"content does not matter, write tg.scratch(self.{name})"
+            )
+            return Gap(subject, why, remedy)
+        if cause is not CARRIED and are_internal(self._changed_paths(name)):
+            return Gap(subject, *cause)
+        why = CARRIED.why
+        is_array = type(value) is np.ndarray
+        if not is_array and (isinstance(value, (*ATOMS, tuple)) or kind_of(value) is None):
+            line = f'self.state = framework.protect("state", {{"{name}": ...}})'
+            return Gap(subject, why, f'In init, write\n    {line}\n  and use self.state["{name}"] in its place')
+        may_become_array = not is_array and (hasattr(value, "__array__") or hasattr(value, "append"))
+        keyword = ", copy=False" if may_become_array else ""
+        remedy = (
+            f'In init, write\n    self.{name} = framework.protect("{name}", self.{name}{keyword})\n'
+            f"  and change it in place. If the result does not depend on what it holds, write tg.scratch(self.{name})"
+        )
+        return Gap(subject, why, remedy)
+
+
+class _Unusable:
+    """Takes the place of a value. Whatever is done with it fails, or has another result."""
+
+    def __bool__(self) -> bool:
+        raise TypeError("this placeholder has no value")
+
+
+def _names_in(functions: Iterable[object], cls: type) -> set[str]:
+    """Return the names that functions use, and those that are assigned by the methods of a class that they call."""
+    codes = [code for function in functions if (code := getattr(function, "__code__", None)) is not None]
+    names = {name for code in codes for name in code.co_names}
+    if not names:
+        return names
+    for code in codes:  # the list grows
+        called = {getattr(getattr(cls, name, None), "__code__", None) for name in code.co_names}
+        codes += (one for one in called if one is not None and one not in codes)
+    return names | names_of(occurrences(codes, "STORE_ATTR"))

@@ -1,0 +1,118 @@
+"""Notice that the driver or `init`, which run again after a failure, have emptied a file that ``on_commit`` writes.
+
+An emptied file is a suspect if the job continues from a later boundary than 0. It has lost results once a call of
+``on_commit`` appends to it, or if such a call has written it and none writes it again. The call may run on another
+rank, so the ranks post the files that their calls write, and a rank with suspects reads these notes.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+
+from taskgraph.core.definition import Board
+from taskgraph.core.protocol.paths import listed
+from taskgraph.core.system.file_digests import digest_of_file, shown
+from taskgraph.ids import Epoch
+from taskgraph.state.audit import MOST_FILES
+from taskgraph.state.emptied_files import OldContent, take_emptied, watch_commits
+from taskgraph.state.gaps import Gap
+
+_SUBJECT = "files"
+
+
+class CommittedFiles:
+    """The files that the calls of ``on_commit`` write, as far as one rank knows."""
+
+    def __init__(self, board: Board | None, *, is_strict: bool) -> None:
+        self._board, self._is_strict = board, is_strict
+        self._own: dict[str, bool] = {}
+        self._of_others: dict[str, bool] = {}
+        """For each path, as in `_own`, whether the calls add to its content."""
+        self._suspects: dict[str, OldContent] = {}
+        self._lost: dict[str, str | None] = {}
+        self._num_posted = self._looks = 0
+
+    def begin(self, boundary: Epoch) -> None:
+        """Judge the files that were emptied on the way to a generation."""
+        watch_commits(self._on_commit)
+        emptied = take_emptied()
+        if not boundary:  # all calls are still to come
+            self._suspects.clear()
+            return
+        for path, old in emptied.items():
+            if path not in self._suspects and old.is_lost():
+                self._suspects[path], old.left = old, digest_of_file(path)
+        self._looks = 0
+        if self._suspects and self._board is not None:
+            self._take_notes(self._board.before_relaunch(_SUBJECT))
+        self._ask(waits=True)
+
+    def look(self) -> None:
+        """Exchange notes, at doubling intervals: a job may write a file in each epoch, and a suspect may stay."""
+        if len(self._own) >= 2 * self._num_posted:
+            self._post()
+        self._looks += 1
+        self._ask(waits=False, fetches=self._looks.bit_count() == 1)
+
+    def last_look(self) -> None:
+        """Judge the remaining suspects, after the last call."""
+        self._post()
+        self._ask(waits=True)
+        for path, old in list(self._suspects.items()):
+            if (path in self._own or path in self._of_others) and digest_of_file(path) == old.left:
+                self._convict(path)
+        self._suspects.clear()
+
+    def close(self) -> None:
+        """Stop watching, and tell the other ranks everything before they build tasks."""
+        watch_commits(None)
+        self._post()
+
+    def findings(self) -> list[Gap]:
+        """Return a gap for the files that have turned out to be lost since the last call, if there are any."""
+        if not self._lost:
+            return []
+        for path in list(self._suspects) if self._is_strict else ():  # the job ends, and their copies would be gone
+            self._convict(path)
+        lost, self._lost = self._lost, {}
+        why = (
+            "missing what on_commit had written: init or the driver has emptied the file, and both run again after a "
+            "failure and on a resume"
+        )
+        kept = [shown(place) for place in lost.values() if place is not None]
+        remedy = "Create the file in a call of on_commit in epoch 0, or only if it does not exist"
+        if kept:
+            remedy = f"The old content is in {listed(kept)}. {remedy}"
+        return [Gap(listed(map(shown, lost)), why, remedy)]
+
+    def _on_commit(self, path: str, replaces: bool) -> None:
+        if path in self._own or len(self._own) < MOST_FILES:
+            self._own[path] = not replaces
+        if replaces:
+            self._suspects.pop(path, None)
+        elif path in self._suspects:
+            self._convict(path)
+
+    def _post(self) -> None:
+        if self._board is not None and len(self._own) > self._num_posted:
+            self._num_posted = len(self._own)
+            self._board.post({_SUBJECT: json.dumps(self._own).encode()})
+
+    def _ask(self, *, waits: bool, fetches: bool = True) -> None:
+        if self._suspects and self._board is not None:
+            if fetches:
+                self._board.fetch([_SUBJECT])
+            if waits:
+                self._board.wait()
+            self._take_notes(self._board.answers(_SUBJECT) or ())
+        for path in [path for path in self._suspects if self._own.get(path) or self._of_others.get(path)]:
+            self._convict(path)
+
+    def _take_notes(self, notes: Iterable[bytes]) -> None:
+        for note in notes:
+            self._of_others |= {path: adds for path, adds in json.loads(note).items() if path in self._suspects}
+
+    def _convict(self, path: str) -> None:
+        if (old := self._suspects.pop(path)).is_lost():
+            self._lost[path] = old.rescue()

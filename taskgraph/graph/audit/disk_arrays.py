@@ -1,0 +1,110 @@
+"""Find the arrays on disk that a task accumulates into. They are not rolled back, so repeated epochs add twice.
+
+Unlike memory, a file outlives its process. An epoch may therefore overwrite its part, or read what earlier epochs have
+written elsewhere in it. The first use after a boundary decides: it must not be an update such as ``+=``, or a read of
+an array whose same elements keep changing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from taskgraph.core.protocol.paths import is_within
+from taskgraph.state.cpython.attribute_use import AttributeUse
+from taskgraph.state.excerpts import some_of
+from taskgraph.state.gaps import Gap
+
+_SAMPLE = 4096
+_MOST_SAMPLES = 8
+"""How often one array is read. The budget of the checks counts CPU time, and not the wait for a disk."""
+_FLUSHES = ".flush", ".sync"
+
+
+class _History(NamedTuple):
+    """The last sample of an array, which of its elements have changed, and the number of samples so far."""
+
+    sample: NDArray[Any]
+    has_changed: NDArray[np.bool_]
+    count_: int
+
+
+class DiskArrays:
+    """Judges how the epochs of one task use the writable arrays on disk that its attributes lead to.
+
+    Parameters
+    ----------
+    find
+        Returns those within an attribute, by path. They are not kept, since dropping one may close its file.
+
+    Attributes
+    ----------
+    watched
+        The paths that await their first use, by attribute.
+    """
+
+    def __init__(self, find: Callable[[str], Mapping[str, Any]]) -> None:
+        self._find = find
+        self.watched: dict[str, set[str]] = {}
+        self._used: dict[str, list[str]] = {}
+        self._histories: dict[tuple[str, str], _History] = {}
+        self._accumulated: dict[str, str] = {}
+        self._reported: set[str] = set()
+
+    def watch(self, names: Iterable[str]) -> None:
+        """Await the next use of the arrays within some attributes."""
+        self.watched = {name: set(self._find(name)) for name in names if name not in self._reported}
+        self._used = {name: [] for name in self.watched}
+
+    def on_use(self, name: str, use: AttributeUse) -> None:
+        """Judge a use of an attribute by an epoch."""
+        part, used = "".join(use.labels), self._used[name]
+        path = next((one for one in self.watched.get(name, ()) if is_within(part, one)), None)
+        if path is None or part.endswith(_FLUSHES) or any(is_within(part, one) or is_within(one, part) for one in used):
+            return
+        used.append(part)
+        is_read = not (use.overwrites or use.is_doubtful or "." in part.removeprefix(path))  # a method may do either
+        if use.updates or (is_read and self._is_rewritten(name, path)):
+            self._accumulated[name] = path
+            del self.watched[name]
+
+    def findings(self, task: int) -> list[tuple[str, Gap]]:
+        """Return each attribute that has been accumulated into since the last call."""
+        found, self._accumulated = self._accumulated, {}
+        self._reported.update(found)
+        why = "an array on disk that epochs accumulate into: after a failure, repeated epochs would count twice"
+        remedy = (
+            "Accumulate into a protected array, and write that to the file in exit or with ctx.on_commit. If the "
+            "result does not depend on what it holds, pass it to tg.scratch"
+        )
+        return [(name, Gap(f"self.{name}{path} of task {task}", why, remedy)) for name, path in found.items()]
+
+    def _is_rewritten(self, name: str, path: str) -> bool:
+        """Take a sample of an array, and return whether one of its elements has now changed for the second time."""
+        last = self._histories.get((name, path))
+        if last is not None and last.count_ >= _MOST_SAMPLES:
+            return False
+        with suppress(Exception):  # a library may raise anything, and a group of arrays has no elements
+            sample = _sample_of(self._find(name)[path])
+            count = 1 if last is None else last.count_ + 1
+            earlier = changed = np.zeros(len(sample), bool)
+            if last is not None and last.sample.shape == sample.shape:
+                earlier, changed = last.has_changed, (sample != last.sample).any(axis=1)
+            self._histories[name, path] = _History(sample, earlier | changed, count)
+            return bool((earlier & changed).any())
+        return False
+
+
+def _sample_of(array: Any) -> NDArray[np.uint8]:
+    """Return the bytes of some elements, one in each row. Of a library's array, only a corner is read: a few chunks."""
+    if isinstance(array, np.ndarray):
+        elements = some_of(array, _SAMPLE)
+    else:
+        edge = round(_SAMPLE ** (1 / max(len(array.shape), 1)))
+        elements = array[tuple(slice(edge) for _ in array.shape)]
+    elements = np.array(elements).reshape(-1)
+    return elements.view(np.uint8).reshape(len(elements), elements.itemsize)

@@ -1,0 +1,218 @@
+"""Compute checksums of the attributes of a task, without its protected state."""
+
+from __future__ import annotations
+
+import io
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import Future
+from itertools import accumulate
+from typing import Any
+from weakref import ProxyTypes
+
+from numpy.lib.array_utils import byte_bounds
+from numpy.typing import NDArray
+
+from taskgraph._native.objects import checksum_of_atoms
+from taskgraph.core.snapshots.replica import Replica
+from taskgraph.core.tasks.task import Task
+from taskgraph.graph.audit.attribute_watch import attributes_of_task
+from taskgraph.graph.objects import ProtectedObjects
+from taskgraph.graph.replicated import ReplicatedObject, replicated_of
+from taskgraph.state.adapter import SCRATCH_OBJECTS
+from taskgraph.state.contents import VERSION, Cache, ContentReader, is_internal_to_library
+from taskgraph.state.digest import checksum
+from taskgraph.state.kinds import is_data, kind_of
+from taskgraph.state.mapped import is_on_disk
+from taskgraph.state.reopened import can_be_reopened
+from taskgraph.state.walk import Rules, walk
+
+Digests = dict[str, int]
+"""A checksum for each path within an attribute. The path of the attribute itself is empty."""
+
+
+class TaskDigests:
+    """Computes the checksums for one task.
+
+    Parameters
+    ----------
+    arrays, objects
+        Its protected arrays, and its other protected objects.
+    replicated
+        Its replicated objects.
+    complete
+        Whether to read every element of large objects, and not a sample. Only complete digests can be compared with
+        those of another copy of the task.
+    version, marks_internals
+        See `ContentReader`.
+
+    Attributes
+    ----------
+    with_disk_arrays
+        The attributes in which `of_all` has met a writable array on disk. Checksums do not show its elements.
+    """
+
+    def __init__(
+        self,
+        task: object,
+        arrays: Sequence[NDArray[Any]],
+        objects: Iterable[object],
+        replicated: Sequence[ReplicatedObject] = (),
+        *,
+        complete: bool = False,
+        version: int = VERSION,
+        marks_internals: bool = False,
+    ) -> None:
+        self._version, self._marks_internals = version, marks_internals
+        self._task, self._is_complete = task, complete
+        # The views keep their arrays alive. A further reference would hide that the task has dropped one.
+        self._views, self._arrays = arrays, {id(array.base) for array in arrays if array.base is not None}
+        self._memory = [byte_bounds(array) for array in arrays]
+        self._protected: dict[int, tuple[int, object]] = {}  # keeps the objects alive, so that no id is used twice
+        self._starts: list[int] = []
+        self._ends: list[int] = []
+        """For each start, the highest end of the memory that starts there or below."""
+        self._replicated = replicated
+        self.with_disk_arrays: set[str] = set()
+        self._meets_disk_array = False
+        self.add_protected([*objects, *(one.value for one in replicated)])
+
+    def add_protected(self, objects: Iterable[object]) -> None:
+        """Leave out some objects from now on, and all that they lead to."""
+        roots = {str(index): value for index, value in enumerate(objects)}
+        for _, value, _ in walk(roots, Rules(refuses=False), (type(self._task),)) if roots else ():
+            self._protected.setdefault(id(value), (len(self._protected), value))
+            if (array := numbers_of(value)) is not None:
+                self._memory.append(byte_bounds(array))
+        self._memory.sort()
+        self._starts = [start for start, _ in self._memory]
+        self._ends = list(accumulate((end for _, end in self._memory), max))
+
+    def is_protected(self, value: object) -> bool:
+        """Return whether an object is protected, or shows memory that is."""
+        if id(value) in self._protected or id(value) in self._arrays or self._is_replicated(value):
+            return True
+        array = numbers_of(value) if self._memory else None
+        if array is None:
+            return False
+        low, high = byte_bounds(array)
+        below = bisect_right(self._starts, low)
+        return below > 0 and high <= self._ends[below - 1]
+
+    def _is_replicated(self, value: object) -> bool:
+        """Return whether a value is a replicated object now. An update may have replaced the first one."""
+        return bool(self._replicated) and any(one.has(value) for one in self._replicated)
+
+    def of_attribute(self, name: str) -> Digests:
+        """Return the checksums of an attribute. They are empty if it is missing, or if it is ours, as a context is."""
+        attributes = attributes_of_task(self._task)
+        return self._of_value(attributes[name], {}) if name in attributes else {}
+
+    def exempt_paths(self, name: str, *, with_protected: bool) -> list[str]:
+        """Return the paths within an attribute that lead to scratch objects, and perhaps those to protected ones."""
+        return [
+            path
+            for path, value, _ in self._parts(name)
+            if id(value) in SCRATCH_OBJECTS or (with_protected and self.is_protected(value))
+        ]
+
+    def paths_of_files(self, name: str) -> set[str]:
+        """Return the paths within an attribute that lead to files which are open for writing."""
+        return {path for path, value, _ in self._parts(name) if is_output(value)}
+
+    def disk_arrays(self, name: str) -> dict[str, object]:
+        """Return the writable arrays on disk within an attribute that are neither protected nor scratch, by path."""
+        arrays = ((path, value) for path, value, _ in self._parts(name) if is_on_disk(value))
+        return {path: one for path, one in arrays if id(one) not in SCRATCH_OBJECTS and not self.is_protected(one)}
+
+    def private_paths(self, name: str) -> list[str]:
+        """Return the paths within an attribute that lead to private attributes of libraries' objects."""
+        values = {path: value for path, value, _ in self._parts(name)}
+        holders = {path for path, value in values.items() if is_internal_to_library(value, False)}
+        splits = (path.rpartition("._") for path in values)
+        return [
+            holder + dot + rest for holder, dot, rest in splits if dot and holder in holders and rest.isidentifier()
+        ]
+
+    def of_all(self, cache: Cache | None = None) -> dict[str, Digests]:
+        """Return the checksums of each attribute."""
+        cache = {} if cache is None else cache
+        digests = {}
+        for name, value in attributes_of_task(self._task).items():
+            self._meets_disk_array = False
+            digests[name] = self._of_value(value, cache)
+            if self._meets_disk_array:
+                self.with_disk_arrays.add(name)
+        return digests
+
+    def of_unprotected(self, cache: Cache) -> dict[str, Digests]:
+        """Return the checksums of each attribute that is not itself a protected object."""
+        attributes = attributes_of_task(self._task).items()
+        return {name: self._of_value(value, cache) for name, value in attributes if not self.is_protected(value)}
+
+    def _of_value(self, value: object, cache: Cache) -> Digests:
+        # Most attributes are protected arrays or numbers, and a rank may have thousands of tasks.
+        if (id(value) in self._arrays and id(value) not in self._protected) or self._is_replicated(value):
+            return {"": 0}
+        if type(value) in (int, float, str, bool) and (digest := checksum_of_atoms((value,))):
+            return {"": digest}
+        digests: Digests = {}
+        for path, _, digest in self._contents(cache).by_path(value):
+            # A cell of a closure and its content have one path. Scans leave the content out, because watching cannot
+            # tell whether the function overwrites it before reading it.
+            if self._is_complete or path not in digests:
+                digests[path] = digest
+        return digests
+
+    def _parts(self, name: str) -> Iterator[tuple[str, object, int]]:
+        attributes = attributes_of_task(self._task)
+        if name in attributes:
+            yield from self._contents({}).by_path(attributes[name])
+
+    def _contents(self, cache: Cache) -> ContentReader:
+        summarized = [ids for ids in (self._protected, SCRATCH_OBJECTS) if ids]
+        return ContentReader(
+            complete=self._is_complete,
+            summary=self._summary,
+            summarized=summarized,
+            cache=cache,
+            version=self._version,
+            marks_internals=self._marks_internals,
+        )
+
+    def _summary(self, value: Any) -> int | None:
+        """Return a checksum of a value that is not to be read as a whole, or None."""
+        if id(value) in self._protected:
+            # The position shows a scan that a name has switched between two objects. In another copy of the task it
+            # may be different, since updates can add parts to a replicated object.
+            return 0 if self._is_complete and self._version > 1 else self._protected[id(value)][0]
+        if id(value) in SCRATCH_OBJECTS:
+            return 0
+        if is_output(value):
+            return checksum(value.tell())
+        self._meets_disk_array = self._meets_disk_array or (not self._is_complete and is_on_disk(value))
+        # A task is looked at itself, and a future could take any time.
+        return 0 if isinstance(value, Task | Future) or self.is_protected(value) else None
+
+
+def protected_objects(replica: Replica) -> Iterable[object]:
+    """Return the protected objects of a task that are no arrays."""
+    return replica.objects.roots if isinstance(replica.objects, ProtectedObjects) else ()
+
+
+def digests_of(replica: Replica, *, of_init: bool = False) -> TaskDigests:
+    """Return what computes the checksums of a task: for scans, or to compare two runs of its `init`."""
+    objects, replicated = protected_objects(replica), replicated_of(replica.framework)
+    return TaskDigests(replica.task, replica.arrays, objects, replicated, complete=of_init, marks_internals=of_init)
+
+
+def is_output(value: object) -> bool:
+    """Return whether a value is a file that is open for writing."""
+    return isinstance(value, io.IOBase) and can_be_reopened(value)
+
+
+def numbers_of(value: object) -> NDArray[Any] | None:
+    """Return the memory of an array or a tensor, or None if it has none on the host."""
+    kind = kind_of(value) if type(value) not in ProxyTypes and is_data(value) else None
+    memory = None if kind is None else kind.memory(value)
+    return memory.array if memory is not None and memory.array.size else None

@@ -1,0 +1,28 @@
+"""Undo the code before the loop of relaunches that have failed, when no later run can resume their job."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from taskgraph.core.system.listing import matching
+from taskgraph.loops.outputs.journal import FileJournal
+from taskgraph.loops.outputs.logs import ChangeLogs
+from taskgraph.loops.outputs.places import PASSING, starts_of_supervisor
+from taskgraph.loops.outputs.records import HOME
+from taskgraph.loops.outputs.report import tell_of_salvage, tell_of_undo
+
+
+def leave_as_found(supervisor_id: str) -> None:
+    """Give a job without checkpoints back the files that it had at its failure. Call this when all ranks have ended."""
+    with suppress(OSError):
+        for journal in map(FileJournal, matching(Path(os.getcwd(), HOME), f"of-*/*.{PASSING}{supervisor_id}.*")):
+            starts = starts_of_supervisor(journal.directory.parent, supervisor_id)
+            if not any(ChangeLogs(one).copies() for one in starts):
+                continue
+            if (plan := journal.undo_starts(starts, lambda path: False, 0)) is not None:
+                tell_of_undo(plan, journal)
+                tell_of_salvage(plan.salvaged - plan.of_start, journal)
+            else:
+                tell_of_salvage({path for one in starts for path in journal.keep_destroyed(one)}, journal)

@@ -1,0 +1,498 @@
+"""The directory in which the changes to the files of one job are recorded. One of its ranks looks after it.
+
+`logs.py` describes its logs and copies. ``plan`` stands for the segments that are being undone. The code before the
+loop does not know its job yet, and writes to a directory ``start-*`` beside it.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import secrets
+import shutil
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import groupby
+from pathlib import Path
+from typing import NamedTuple
+
+from taskgraph import trace
+from taskgraph.loops.outputs import consistency, reasons
+from taskgraph.loops.outputs.claims import claims
+from taskgraph.loops.outputs.compaction import condensed, merged
+from taskgraph.loops.outputs.lineage import Lineage
+from taskgraph.loops.outputs.logs import ChangeLogs, LogSpan
+from taskgraph.loops.outputs.ownership import Ownership
+from taskgraph.loops.outputs.plan import Surroundings, UndoPlan, plan_undo
+from taskgraph.loops.outputs.previous_run import PreviousRun
+from taskgraph.loops.outputs.put_back import TakenFiles
+from taskgraph.loops.outputs.records import (
+    FACTS,
+    HOME,
+    LOOP,
+    MAKES,
+    START,
+    WITH_COPY,
+    Change,
+    DamagedJournal,
+    born_of,
+    decode,
+    encode,
+)
+from taskgraph.loops.outputs.salvage import Salvage
+from taskgraph.loops.outputs.stash import Stash
+from taskgraph.loops.outputs.undo import StepRefused, Undoer
+
+NO_ROOM = errno.ENOSPC, errno.EDQUOT
+_TAKES_OVER = (*MAKES, "rewrite", "mkdir", "removed", "rmdir", "renamed", "moved")
+
+
+class Destination(NamedTuple):
+    """The boundary that files go back to.
+
+    Attributes
+    ----------
+    segment, launch, stamp
+        The segment that begins there, and which launch has begun it when. 0: the snapshot does not say.
+    is_moved
+        Whether the working directory was another one then.
+    names
+        Some of the files that the job had written by then, in case the journal cannot tell any more.
+    is_edited
+        Whether the program has changed since.
+    """
+
+    segment: int
+    launch: int = 0
+    stamp: int = 0
+    is_moved: bool = False
+    names: tuple[str, ...] = ()
+    is_edited: bool = False
+
+
+class FileJournal:
+    """The journal of a job, at ``root/HOME/script/JOB.LAUNCH-COMMAND-BORN``."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory, self.root = directory, directory.parents[2]
+        job, _, token = directory.name.rpartition(".")
+        self.logs = ChangeLogs(directory)
+        self.stash = Stash(self.root / HOME / "undone" / f"{job}.{token.partition('-')[0]}", self.root)
+        self.previous = PreviousRun(self.root / HOME / "previous" / job, self.root)
+        self.taken = TakenFiles(self.logs, self.root)
+        self.salvage = Salvage(directory, self.stash, self.root)
+        self.lineage = Lineage(self.logs)
+
+    def elect(self, launch: int) -> bool:
+        """Return True in one of the processes of a launch that see this directory. A local disk has one of its own."""
+        try:
+            (self.directory / f"leader.{launch:x}").mkdir()
+        except OSError:
+            return False
+        for earlier in (*self.directory.glob("leader.*"), *self.directory.glob("early.*")):
+            if earlier.name != f"leader.{launch:x}":
+                shutil.rmtree(earlier, ignore_errors=True)
+        with suppress(OSError):
+            (self.directory / "finished").unlink(missing_ok=True)
+            if not (self.directory / "born").exists():
+                self._note_birth()
+            if not (ignore := self.root / HOME / ".gitignore").exists():  # so `git clean` leaves the journal
+                ignore.write_text("*\n")
+        return True
+
+    def begin(self, segment: int, previous: int, process: int) -> list[str]:
+        """Begin the log of a segment. Return some of the paths that a process has changed in the previous one."""
+        names = f"{previous}.log", f"{previous}.{process:x}.{process:x}.log"
+        heads = []
+        for name in names:
+            with suppress(FileNotFoundError), (self.directory / name).open("rb") as log:
+                heads.append(log.read(1 << 12))
+        self.logs.append(segment, [Change("boundary", LOOP, "", "", offset=previous)] if heads else [])
+        records = (record for head in heads for record in decode(head, is_strict=False))
+        return [one.path for one in records if one.path and one.kind != "cached" and one.phase != START]
+
+    def pin(self, paths: Collection[str]) -> None:
+        """Say that some files have to keep their inodes during the next undo."""
+        for path in paths:
+            with suppress(OSError):
+                (self.directory / f"pin.{secrets.token_hex(8)}").symlink_to(path)
+
+    def note_committed(self, path: str) -> None:
+        """Say that a call of `on_commit` writes a temporary file, so that no snapshot takes it back."""
+        with suppress(OSError):
+            self.logs.make_directory()
+            with (self.directory / "committed").open("ab") as file:
+                file.write(os.fsencode(f"{path}\0"))
+
+    def committed(self) -> list[str]:
+        """Return these files."""
+        with suppress(OSError):
+            return os.fsdecode((self.directory / "committed").read_bytes()).split("\0")[:-1]
+        return []
+
+    def note_loss(self, own: Iterable[str]) -> None:
+        """Say that the journal was missing at this resume, and which files a rank knows to be outputs all the same."""
+        with suppress(OSError):
+            self.logs.make_directory()
+            paths = [path.removeprefix(f"{self.root}/") for path in own]
+            self.logs.replace(f"lost.{secrets.token_hex(8)}", json.dumps(paths).encode())
+
+    @property
+    def was_lost(self) -> bool:
+        """Whether it has only the code before the loop, and no steps."""
+        return any(self.directory.glob("lost.*"))
+
+    def newest(self) -> int | None:
+        """Return the newest boundary. No snapshot is newer."""
+        return max((one.first for one in self.logs.spans()), default=None)
+
+    def known_paths(self) -> set[str]:
+        """Return all files and directories that the job is known to have changed. This changes nothing."""
+        ownership = self.logs.ownership(self.logs.spans(), is_strict=False)
+        paths = {*ownership.files, *ownership.first}
+        with suppress(DamagedJournal):
+            _, pending = self._read_plan()
+            paths.update(path for one in (*pending.steps, *pending.facts) for path in one.paths)
+        return paths
+
+    def outputs(self, is_named: Callable[[str], bool]) -> dict[str, bool]:
+        """Return the paths of the outputs, and whether a call of `on_commit` has written each."""
+        ownership = self.logs.ownership(self.logs.spans())
+        return {str(self.root / path): ownership.of(path).is_committed for path in ownership.outputs(is_named)}
+
+    # ---- trimming ----
+
+    def trim(self, needed: Collection[int], recent: int, limit: int) -> None:
+        """Keep the way back to some boundaries and to all from `recent` on, and at most `limit` bytes of copies."""
+        if (awaited := self.taken.first_segment()) is not None:
+            needed = {*needed, awaited}
+        spans = [one for one in self.logs.spans() if one.last < recent]
+        self.keep_previous(spans, limit)
+        oldest = min([*needed, recent])
+        expired = [one for one in spans if one.last < oldest]
+        ownership = self.logs.ownership(expired)
+        if expired:
+            self.logs.replace("owners", json.dumps([expired[-1].last + 1, ownership.files, ownership.first]).encode())
+            self.logs.remove(expired[0].first, expired[-1].last)
+        groups = groupby(spans[len(expired) :], lambda one: sum(at <= one.first for at in needed))
+        self._merge([list(group) for _, group in groups], ownership)
+        self._drop_copies(limit)
+
+    def _merge(self, groups: list[list[LogSpan]], ownership: Ownership) -> None:
+        while groups and len(groups[-1]) == 1:
+            groups.pop()
+        for group in groups:
+            # The sizes and times that show another writer are among the records that a merge leaves out.
+            records = []
+            for record in self.logs.read(group):
+                if ownership.take(record).disturbance == reasons.DISTURBED and record.kind != "disturbed":
+                    records.append(record._replace(kind="disturbed", path=record.paths[-1], other=""))
+                records.append(record)
+            if len(group) > 1:
+                records, name = merged(records), f"{group[0].first}-{group[-1].last}.log"
+                self.logs.replace(name, encode(records))
+                self.logs.remove(group[0].first, group[-1].last, {name, *(one.other for one in records)})
+
+    def _drop_copies(self, limit: int) -> None:
+        """Keep the newest copies that fit into a limit. They take no more room than they leave to the program."""
+        sizes = []
+        for _, copy in reversed(self.logs.copies()):
+            with suppress(FileNotFoundError):  # a rank has needed its room
+                sizes.append((copy.path, copy.stat(follow_symlinks=False).st_size))
+        own, previous = sum(size for _, size in sizes), self.previous.size()
+        limit = min(limit, (own + previous + self._free_bytes()) // 2)
+        if own + previous > limit:
+            self.previous.drop()
+        for path, size in sizes:
+            if (limit := limit - size) < 0:
+                Path(path).unlink(missing_ok=True)
+
+    def _free_bytes(self) -> int:
+        disk = shutil.disk_usage(self.root)
+        return disk.free if disk.total else 1 << 62  # some file systems report nothing
+
+    def keep_previous(self, spans: Sequence[LogSpan], limit: int, logs: ChangeLogs | None = None) -> None:
+        """Keep what some segments have destroyed of a finished run. `logs` are those of the code before the loop."""
+        if self.previous.directory.exists():
+            records = (logs or self.logs).read(spans, is_strict=False, locates=True)
+            room = min(limit, self._free_bytes()) // 2  # the way back comes first
+            self.previous.keep(records, self.directory.parent, born_of(self.directory.name), room)
+
+    # ---- undoing ----
+
+    def go_back(
+        self, to: Destination, starts: Sequence[Path], is_named: Callable[[str], bool], launch: int | None
+    ) -> UndoPlan:
+        """Undo all since a boundary, and what some runs of the code before the loop have done to the outputs.
+
+        Parameters
+        ----------
+        launch
+            The one that resumes. None: that code still runs. Then this does nothing if it has touched one of the files,
+            or if any would stay.
+
+        Raises
+        ------
+        DamagedJournal
+            The plan of an interrupted undo cannot be read. Nothing was changed.
+        """
+        pending, is_early = self._pending(), launch is None
+        spans = self.logs.spans()
+        later = [one for one in spans if one.last >= to.segment]
+        refusal, amiss = self._why_not(to, spans, is_early=is_early)
+        steps = self.logs.read(later, is_strict=False, locates=True)
+        start = [ChangeLogs(one).read_start() for one in starts]
+        first = self.logs.read([one for one in later if one.first == to.segment], is_strict=False)
+        facts = [*(one for one in first if one.kind in FACTS), *pending.facts]
+        before = self.logs.ownership(spans[: len(spans) - len(later)], facts, is_strict=False)
+        half_undone = {path for one in (*pending.steps, *pending.facts) for path in one.paths}
+        others = partial(claims, self.directory, to.stamp)
+        lost = [] if is_early else list(self.directory.glob("lost.*"))
+        now = self._surroundings(is_named)._replace(
+            is_copy=self._is_copy(),
+            is_moved=to.is_moved,
+            half_undone=half_undone,
+            claims=others,
+            also_undone={path for one in lost for path in json.loads(one.read_bytes())},
+            is_edited=to.is_edited,
+        )
+        plan = plan_undo(before, [*steps, *pending.facts], [] if is_early else start, now, refusal)
+        plan.left |= {path: refusal for path in amiss if not plan.left.get(path)}
+        if is_early and not _is_safe_early(plan, half_undone, start):
+            return UndoPlan()
+        self._join(plan, pending)
+        self.lineage.note(to.segment, launch or 0, _changed_files([*steps, *pending.steps]))
+        consumed = [self.directory / name for one in later for name in one.names]
+        consumed += [log for one in starts if not is_early for log in one.glob("*.log")]
+        names = [os.path.relpath(one, self.directory) for one in consumed]
+        self._carry_out(plan, to.segment, names, keeps_all=bool(pending.steps) or sum(map(bool, start)) > 1)
+        self._begin_again(min([to.segment, *(one.first for one in later)]), to.segment, plan)
+        for one in () if is_early else starts:
+            shutil.rmtree(one, ignore_errors=True)
+        for one in lost:
+            one.unlink()
+        return plan
+
+    def _surroundings(self, is_named: Callable[[str], bool]) -> Surroundings:
+        def entries(directory: str) -> Iterator[tuple[str, bool]]:
+            with suppress(OSError), os.scandir(self.root / directory) as found:
+                yield from ((one.name, one.is_dir(follow_symlinks=False)) for one in found)
+
+        return Surroundings(
+            status=self._status,
+            exists=lambda path: os.path.lexists(self.root / path),
+            entries=entries,
+            is_named=is_named,
+            is_kept=self._is_kept,
+            was_taken=lambda path: self.stash.has_file(self.root / path),
+        )
+
+    def _why_not(self, to: Destination, spans: Sequence[LogSpan], *, is_early: bool) -> tuple[str, Collection[str]]:
+        """Return why the steps since a boundary cannot be undone, if so, and the files that no later log names."""
+        if not is_early and (branch := self.lineage.branch_before(to.segment, to.launch)) is not None:
+            since = self.logs.read((one for one in spans if one.last >= branch.segment), is_strict=False)
+            return reasons.REWOUND, {*branch.undone, *_changed_files(since)}
+        try:
+            trimmed, owners = self.logs.owners()
+            records = self.logs.read(spans)
+        except DamagedJournal:
+            return reasons.DAMAGED, [*to.names, *self._changed_since(0, self.logs.ownership(spans, is_strict=False))]
+        if to.segment < trimmed or any(one.first < to.segment <= one.last for one in spans):
+            return reasons.BEYOND, self._changed_since(to.stamp, owners)
+        links = [one.offset for one in records if one.kind == "boundary" and one.offset >= max(trimmed, to.segment)]
+        is_broken = not all(any(one.first <= link <= one.last for one in spans) for link in links)
+        has_hole = any(f"{one.first}.0.unrecorded" in one.names for one in spans if one.first >= to.segment)
+        if is_broken or has_hole or (self.directory / "incomplete").exists():
+            why = reasons.DAMAGED if is_broken else reasons.UNRECORDED
+            return why, self._changed_since(0, self.logs.ownership(spans))
+        return "", ()
+
+    def _changed_since(self, stamp: int, ownership: Ownership) -> list[str]:
+        changed = (path for path, one in ownership.files.items() if one.is_changed and not 0 < one.stamp < stamp)
+        return [path for path in changed if self._status(path) is not None]
+
+    def _begin_again(self, first: int, segment: int, plan: UndoPlan) -> None:
+        """Put the facts of a plan that is carried out in the place of the segments from `first` on."""
+        trimmed = 0
+        with suppress(DamagedJournal):
+            trimmed = self.logs.owners()[0]
+        if first < segment or trimmed > segment or plan.refusal == reasons.DAMAGED:
+            earlier = [one for one in self.logs.spans() if one.last < first]
+            ownership = self.logs.ownership(earlier, is_strict=False)
+            self.logs.replace("owners", json.dumps([segment, ownership.files, ownership.first]).encode())
+            first = 0
+        self.logs.replace(f"{segment}.log", encode(map(self._as_it_is, plan.facts)))
+        self._note_birth()
+        (self.directory / "plan").unlink()
+        (self.directory / "incomplete").unlink(missing_ok=True)
+        self.logs.remove(first, float("inf"), {f"{segment}.log"})
+
+    def undo_all(self, start: Path) -> dict[str, str]:
+        """Undo all that is recorded in a directory beside this one, whose files they are. Return those that stay."""
+        changes = ChangeLogs(start).read_start()
+        now = self._surroundings(bool)._replace(also_undone=_paths_of(changes))
+        plan = plan_undo(Ownership(), [], [changes], now)
+        self.directory.mkdir(parents=True, exist_ok=True)
+        self._carry_out(plan, 0, ())
+        return {path: why for path, why in plan.left.items() if why}
+
+    def undo_starts(self, starts: Sequence[Path], is_named: Callable[[str], bool], since: int) -> UndoPlan | None:
+        """Undo the code before the loop of some launches, and none of the job's steps.
+
+        What that code has appended to somebody else's file stays. `since` is the stamp of the saved boundary.
+
+        Returns
+        -------
+        UndoPlan or None
+            None if only a resume can do this. Nothing was changed then.
+        """
+        records = [ChangeLogs(one).read_start() for one in starts]
+        own = _paths_of([one for start in records for one in start if one.phase == START and one.kind in _TAKES_OVER])
+        others = partial(claims, self.directory, since)
+        now = self._surroundings(is_named)._replace(is_copy=self._is_copy(), claims=others, also_undone=own)
+        plan = plan_undo(self.logs.ownership(self.logs.spans(), is_strict=False), [], records, now)
+        if (self.directory / "plan").exists() or any(one.kind == "lift" for one in plan.steps):
+            return None
+        plan.facts, undone = [], _paths_of(plan.steps)
+        # After a kill, the next resume finds the rest of this plan as it would find that of another resume.
+        logs = [os.path.relpath(log, self.directory) for one in starts for log in one.glob("*.log")]
+        self._carry_out(plan, 0, logs, as_found=True)
+        (self.directory / "plan").unlink()
+        for directory, start in zip(starts, records, strict=True):
+            for _, copy in ChangeLogs(directory).copies():
+                os.unlink(copy)
+            # Without these records, what stays would seem to be the work of somebody else.
+            if rest := [one for one in start if undone.isdisjoint(one.paths) and one.kind not in WITH_COPY]:
+                ChangeLogs(directory).append(0, rest)
+        return plan
+
+    def keep_destroyed(self, start: Path, *, if_ours: bool = False) -> set[str]:
+        """Move into the stash what a launch has destroyed whose code is not undone. Return the paths.
+
+        With `if_ours`, do so only if one of these files is an output.
+        """
+        destroyed = [one for one in condensed(ChangeLogs(start).read_start()) if one.kind in WITH_COPY and one.other]
+        if if_ours:
+            outputs = self.logs.ownership(self.logs.spans(), is_strict=False).files
+            if not any(one.path in outputs for one in destroyed):
+                return set()
+        for record in destroyed:
+            self.salvage.keep_copy(record)
+        shutil.rmtree(start)
+        return {str(self.root / path) for path in self.salvage.settle()}
+
+    def _join(self, plan: UndoPlan, pending: UndoPlan) -> None:
+        """Put the rest of an interrupted undo between those of the code before the loop and of the older steps."""
+        aside = f"{self.directory.name}/end.{secrets.token_hex(4)}"
+        places = {one.path: f"{aside}.{at}" for at, one in enumerate(plan.steps) if one.kind == "lift"}
+        steps = [one._replace(other=places[one.path]) if one.kind in ("lift", "land") else one for one in plan.steps]
+        older = next((at for at, one in enumerate(steps) if one.phase != START or one.kind == "land"), len(steps))
+        plan.steps = [*steps[:older], *pending.steps, *steps[older:]]
+        plan.left = pending.left | {path: why for path, why in plan.left.items() if why or path not in pending.left}
+
+    def _carry_out(
+        self, plan: UndoPlan, segment: int, consumed: Sequence[str], *, as_found: bool = False, keeps_all: bool = False
+    ) -> None:
+        """Store a plan in place of its logs, and add a dot to it for each step that is done."""
+        pins = list(self.directory.glob("pin.*"))
+        pinned, note_taken = {one.readlink() for one in pins}, partial(self.taken.note, segment)
+        journals = self.directory.parent
+        undoer = Undoer(self.root, journals, self.stash, self.salvage, pinned, note_taken, as_found, keeps_all)
+        for record in plan.unused:
+            self.salvage.keep_copy(record)
+        self.logs.replace("plan", json.dumps([consumed, plan.steps, plan.facts, plan.left]).encode() + b"\n")
+        for name in consumed:
+            (self.directory / name).unlink(missing_ok=True)
+        failed: set[str] = set()
+        with (self.directory / "plan").open("ab", buffering=0) as progress:
+            for step in plan.steps:
+                if failed.isdisjoint(step.paths) and (why := _why_failed(undoer, step)):
+                    failed.add(step.path)
+                    plan.left[step.path] = why
+                if not failed.isdisjoint(step.paths):
+                    failed.update(step.paths)
+                    if step.kind in WITH_COPY and step.other:
+                        self.salvage.keep_copy(step)
+                trace.reached("undone", step)
+                progress.write(b".")
+        for one in pins:
+            one.unlink()
+        plan.salvaged = {path for path in self.salvage.settle() - plan.back if not consistency.is_companion(path)}
+        unknown = {path for path, why in plan.left.items() if why in reasons.WITHOUT_WAY_BACK}
+        plan.facts = [one._replace(size=-1) if one.path in unknown else one for one in plan.facts]
+
+    def _pending(self) -> UndoPlan:
+        """Return the rest of an undo that was killed."""
+        consumed, plan = self._read_plan()
+        for name in consumed:
+            (self.directory / name).unlink(missing_ok=True)
+        return plan
+
+    def _read_plan(self) -> tuple[list[str], UndoPlan]:
+        """Return the logs that the stored plan stands for, and what is left of it."""
+        try:
+            text, _, done = (self.directory / "plan").read_bytes().partition(b"\n")
+            consumed, steps, facts, left = json.loads(text)
+        except FileNotFoundError:
+            return [], UndoPlan()
+        except ValueError:
+            raise DamagedJournal("its plan is damaged") from None
+        return consumed, UndoPlan([Change(*one) for one in steps[len(done) :]], [Change(*one) for one in facts], left)
+
+    def _as_it_is(self, fact: Change) -> Change:
+        size, time = (fact.size >= 0 and self._status(fact.path)) or (0, 0)
+        return fact._replace(size=size, time=time)
+
+    def _status(self, path: str) -> tuple[int, int] | None:
+        with suppress(OSError):
+            if (self.root / path).is_file():
+                status = (self.root / path).lstat()
+                return status.st_size, status.st_mtime_ns
+        return None
+
+    def _is_kept(self, name: str) -> bool:
+        return bool(name) and os.path.lexists(self.directory.parent / name)
+
+    def _note_birth(self) -> None:
+        """Write a file that contains its own time. In a copy of the run the two differ, as do those of the outputs."""
+        born = self.directory / "born"
+        born.write_bytes(b"")
+        time = born.stat().st_mtime_ns
+        born.write_text(str(time))
+        os.utime(born, ns=(time, time))
+
+    def _is_copy(self) -> bool:
+        """Return True unless the times of the files are known to be the original ones."""
+        born = self.directory / "born"
+        return not born.exists() or born.read_text() != str(born.stat().st_mtime_ns)
+
+
+def _paths_of(records: Sequence[Change]) -> set[str]:
+    return {path for one in records for path in one.paths}
+
+
+def _changed_files(records: Sequence[Change]) -> set[str]:
+    changes = (one for one in records if one.kind not in ("boundary", "mkdir", "rmdir", "cached", *FACTS))
+    return {path for one in changes for path in one.paths if path}
+
+
+def _is_safe_early(plan: UndoPlan, half_undone: set[str], starts: Sequence[Sequence[Change]]) -> bool:
+    touched = {path for one in plan.steps for path in one.paths} | half_undone
+    if plan.refusal or any(why != reasons.CACHE for why in plan.left.values()):
+        return False
+    return touched.isdisjoint(path for start in starts for one in start for path in one.paths)
+
+
+def _why_failed(undoer: Undoer, step: Change) -> str:
+    """Undo a step. Return why that has failed, or an empty text."""
+    try:
+        undoer.undo(step)
+    except StepRefused as refusal:
+        return str(refusal)
+    except OSError as error:
+        if error.errno in NO_ROOM and step.phase == START:  # the work of the job waits in the plan until there is room
+            raise
+        return f"the rollback failed: {error.strerror}"
+    return ""

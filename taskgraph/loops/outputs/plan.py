@@ -1,0 +1,495 @@
+"""Decide which changes a resume undoes. No I/O.
+
+Rule 1: content is taken away only from a file that is the job's own, or that `outputs=` names, and only if nothing
+shows another writer. To give a file its name back takes nothing away, so that is done for any file.
+Rule 2: `repeated.py` says what is undone of the code before the loop. All else that it has destroyed is salvaged.
+Rule 3: nothing is undone beneath a change that stays: one by somebody else, by `on_commit`, or one without a copy.
+Rule 4: nothing is undone above a change that stays either, if the two belong together (`consistency.py`).
+Rule 5: each file that does not come out as it was at the boundary gets a reason.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import PurePosixPath
+from typing import NamedTuple
+
+from taskgraph.loops.outputs import consistency, reasons
+from taskgraph.loops.outputs.compaction import condensed
+from taskgraph.loops.outputs.markers import with_markers_judged
+from taskgraph.loops.outputs.ownership import Observation, Ownership
+from taskgraph.loops.outputs.records import (
+    CHILD,
+    COMMIT,
+    FACTS,
+    FINDS,
+    LOOP,
+    MAKES,
+    NOT_NEEDED,
+    NOTES,
+    START,
+    WITH_COPY,
+    Change,
+    is_within,
+    rebased,
+)
+from taskgraph.loops.outputs.repeated import Entries, RepeatedCode
+
+_PASSIVE = ("emptied", "boundary", "disturbed", *NOTES, *FACTS)
+_OF_NAMES = ("removed", "rmdir", "renamed", "moved")
+
+
+class Surroundings(NamedTuple):
+    """What a plan has to know of the files as they are now.
+
+    Attributes
+    ----------
+    status
+        Returns the size and the time of a file, or None if there is none.
+    exists, entries
+        Return whether a name is in use, and the names in a directory.
+    is_named, is_kept, was_taken
+        Return whether `outputs=` names a path, whether the journal still has one of its copies, and whether an earlier
+        undo has taken a file away.
+    is_copy, is_moved
+        Whether the files have other times than the job gave them, and whether the working directory is another one.
+    half_undone
+        The paths that an undo was changing when it was killed.
+    claims
+        Returns those of some paths that others have a claim to, with the reasons. It also gets the paths that the
+        processes of this launch have open.
+    also_undone
+        The paths for which the code before the loop is undone, beside the outputs of loops.
+    is_edited
+        Whether the program is another one than that of the steps.
+    """
+
+    status: consistency.Status
+    exists: Callable[[str], bool]
+    entries: Entries
+    is_named: Callable[[str], bool]
+    is_kept: Callable[[str], bool]
+    was_taken: Callable[[str], bool]
+    is_copy: bool = False
+    is_moved: bool = False
+    half_undone: Collection[str] = ()
+    claims: Callable[[set[str], set[str]], Mapping[str, str]] = lambda paths, held: {}
+    also_undone: Collection[str] = ()
+    is_edited: bool = False
+
+
+@dataclass
+class UndoPlan:
+    """What a resume does.
+
+    Attributes
+    ----------
+    steps
+        The records to undo, in this order. Two kinds are only here: ``lift`` sets the end of a file aside, from `size`
+        on, and ``land`` appends it again. In one that makes a file, `other` is the name under which it was complete,
+        and `offset` says whether it goes even if it is empty.
+    facts
+        The records that stand for the old ones afterwards.
+    left
+        The files that do not come out as they were at the boundary, each with the reason. It is empty if all is well.
+    of_threads
+        The files that are cut although a thread has written them, which may lag behind the steps.
+    unused
+        The records that are not undone, and whose copies have bytes that would be lost otherwise.
+    back, of_start
+        The paths that go back, and the files that only the code before the loop of this job writes.
+    salvaged
+        Once the plan is carried out: the paths whose old bytes are only in the stash.
+    refusal
+        Why no step at all is undone. Empty if they are.
+    """
+
+    steps: list[Change] = field(default_factory=list)
+    facts: list[Change] = field(default_factory=list)
+    left: dict[str, str] = field(default_factory=dict)
+    of_threads: set[str] = field(default_factory=set)
+    unused: list[Change] = field(default_factory=list)
+    back: set[str] = field(default_factory=set)
+    of_start: set[str] = field(default_factory=set)
+    salvaged: set[str] = field(default_factory=set)
+    refusal: str = ""
+
+
+def plan_undo(
+    before: Ownership, steps: Sequence[Change], starts: Sequence[Sequence[Change]], now: Surroundings, refusal: str = ""
+) -> UndoPlan:
+    """Plan the way back to a boundary.
+
+    Parameters
+    ----------
+    steps, starts
+        What the loops have done since, and then the code before them in each of some launches.
+    refusal
+        Why the steps cannot be undone at all. What the code before the loop has destroyed still comes back.
+    """
+    cached = {one.path: reasons.CACHE for one in steps if one.kind == "cached"}
+    history = _History(before, steps, starts, now, is_whole=refusal not in (reasons.DAMAGED, reasons.UNRECORDED))
+    paths = {path for one, _ in history.judged if one.kind != "boundary" for path in one.paths}
+    at_stake = {path for one, _ in history.judged if history.may_undo(one) for path in one.paths}
+    found = history.disturbances(at_stake)
+    held = {path for path, standing in history.after.files.items() if standing.writers}
+    # A claim says more than that somebody has changed a file.
+    claims = now.claims({path for path in at_stake if found.get(path, reasons.DISTURBED) == reasons.DISTURBED}, held)
+    # To put back what the code before the loop has removed takes nothing from anybody.
+    found |= {path: why for path, why in claims.items() if path in found or now.exists(path)}
+
+    stay = dict.fromkeys(paths, refusal) if refusal else _without_way_back(condensed(history.steps), now)
+    walk, plan = _walk_back(
+        history, found, dict.fromkeys(history.reoccupied, reasons.DISTURBED) | {**claims, **stay}, now
+    )
+    for path, size in history.appended.items():
+        if path in history.outputs and path not in walk.blocked:
+            plan.steps = [Change("lift", START, "", path, size=size), *plan.steps, Change("land", START, "", path)]
+            walk.block(path, reasons.COMMITTED)
+
+    passing = consistency.passing(history.steps, history.has_outlasted)
+    passing -= {one.path for one in plan.steps if one.kind == "removed" and one.other}  # these come back
+    plan.left = {path: why if path not in passing else "" for path, why in plan.left.items()} | cached
+    _account_for_copies(plan, history, now)
+    plan.back = history.restored - walk.blocked.keys()
+    plan.of_start = {path for path, one in history.at_failure.items() if one.is_ours and not one.is_changed}
+    plan.of_threads, plan.refusal = _of_threads(history.steps, plan.steps), refusal
+    plan.facts = _facts(before, history, paths, walk.blocked, now)
+    return plan
+
+
+class _History:
+    """The records since a boundary, each with what it shows, and the standing of the files.
+
+    Attributes
+    ----------
+    at_failure, after
+        The standing after the steps, and after the code before the loop too.
+    outputs, restored
+        The files of the steps, and all paths whose changes by that code are undone.
+    reoccupied
+        The names that the steps have given up, and that somebody else uses now.
+    appended
+        The files that the code has changed and pending calls have then extended, with their sizes before that.
+    """
+
+    def __init__(
+        self,
+        before: Ownership,
+        steps: Sequence[Change],
+        starts: Sequence[Sequence[Change]],
+        now: Surroundings,
+        *,
+        is_whole: bool,
+    ) -> None:
+        self.before, self.after, self._now = before, before.copy(), now
+        self.steps = _carried_out(steps, now)
+        self.judged = [(one, self.after.take(one)) for one in self.steps]
+        self.outputs = self.after.outputs(now.is_named) | before.outputs(now.is_named)
+        of_start = {one.path for one in self.steps if one.kind in FACTS and one.phase == START}
+        self.outputs.update(set(now.half_undone) - of_start, now.also_undone)
+        for one, seen in self.judged:
+            if seen.standing.is_ours and one.phase != START:
+                self.outputs.update(one.paths)
+        starts = [_carried_out(one, now) for one in starts]
+        start = [record for one in starts for record in one]
+        half_undone = set(now.half_undone)
+        reoccupied = consistency.reoccupied(self.steps, start, now.status) if is_whole else ()
+        # The records of the later steps that have used a name again are gone if their undo was killed.
+        self.reoccupied = {path for path in reoccupied if half_undone.isdisjoint(_with_parents(path))}
+        for path in list(self.after.files):
+            if not is_whole or (half_undone and not half_undone.isdisjoint(_with_parents(path))):
+                self.after.forget_state(path)
+        self.at_failure = dict(self.after.files)
+        self._found_by_start = self.at_failure.keys() & {one.paths[-1] for one in start if one.kind not in MAKES}
+        for move in {one.other for one in start if one.kind == "moved"}:
+            self._found_by_start |= {path for path in self.at_failure if is_within(path, move)}
+        self.appended = _appended_by_calls(start)
+        starts = [
+            condensed([one._replace(phase=START) if one.path in self.appended else one for one in records])
+            for records in starts
+        ]
+        for records in starts or [[]]:
+            self.after.end_launch()
+            self.judged += [(one, self.after.take(one, is_copy=now.is_copy)) for one in records]
+        self._code = code = RepeatedCode(starts, now.exists, now.entries)
+        self.outputs = code.with_other_names(self.outputs)
+        put_back = code.with_other_names(code.to_put_back(self.at_failure, is_edited=now.is_edited))
+        added = () if now.is_edited else code.added_to_outputs(before.files)
+        self.restored = {*self.outputs, *put_back, *(path for path in added if not self.after.of(path).writers)}
+
+    def has_outlasted(self, path: str) -> bool:
+        """Return whether a file was there when the steps ended."""
+        is_on_its_way = path in self._now.half_undone and path in self.at_failure  # an undo has yet to bring it back
+        return is_on_its_way or path in self._found_by_start or self._now.status(path) is not None
+
+    def may_undo(self, record: Change) -> bool:
+        """Return False for a record that no plan undoes."""
+        if record.phase == START:
+            return self._code.is_undone(record, self.outputs, self.restored)
+        return record.kind != "boundary"
+
+    def disturbances(self, touched: Collection[str]) -> dict[str, str]:
+        """Compare the outputs with how the job has left them. To add to one that no undo touches needs no word."""
+        found, now = {}, self._now
+        for path, standing in sorted(self.after.files.items()):
+            is_output = standing.is_changed and (standing.is_ours or now.is_named(path))
+            if not (path in touched or is_output) or (now.is_moved and path.startswith("/")):
+                continue
+            if (status := now.status(path)) is None:
+                why = reasons.MISSING if standing.exists and not consistency.may_vanish(path) else ""
+            else:
+                why = standing.disturbance(status[0], None if now.is_copy else status[1])
+            if why:
+                self.after.disturb(path, why)
+                found[path] = why if path in touched or why != reasons.DISTURBED else ""
+        return found
+
+
+def _walk_back(
+    history: _History, found: Mapping[str, str], stay: dict[str, str], now: Surroundings
+) -> tuple[_Walk, UndoPlan]:
+    """Find the steps of a plan. If they would leave files in a state that never was, let these stay, and try again."""
+    while True:
+        plan = UndoPlan()
+        walk = _Walk(now, plan, consistency.with_later_names(stay, history.steps))
+        for path, why in found.items():
+            walk.block(path, why or reasons.DISTURBED)
+            plan.left[path] = why
+        backwards = (pair for pair in reversed(history.judged) if history.may_undo(pair[0]))
+        undone = [record for record, seen in backwards if walk.undoes(record, seen)][::-1]
+        # What the code before the loop has done is undone in full, so the steps find the files as they have left them.
+        of_steps = condensed([one for one in undone if one.phase != START])
+        of_steps, doubtful = with_markers_judged(
+            of_steps, history.steps, history.before.files, now.status, now.was_taken
+        )
+        plan.left |= dict.fromkeys(filter(now.exists, doubtful), reasons.MARKER)
+        of_steps = _with_final_names(of_steps)
+        of_start = condensed([one for one in undone if one.phase == START])
+        plan.steps = [one for one in reversed([*of_steps, *of_start]) if one.kind not in _PASSIVE]
+        more = walk.half_replaced | consistency.parted_companions(plan.left, plan.steps)
+        more |= dict.fromkeys(consistency.too_short(plan.steps, now.status, now.half_undone), reasons.SHORTER)
+        if more.keys() <= stay.keys():
+            return walk, plan
+        stay = more | stay
+
+
+def _account_for_copies(plan: UndoPlan, history: _History, now: Surroundings) -> None:
+    """List the copies that no step uses and that have to be kept, and name what was destroyed without a copy."""
+    used = {(one.other, one.at) for one in plan.steps if one.kind in WITH_COPY}
+    found: dict[str, tuple[int, int]] = {}
+    for one, _ in history.judged:
+        if one.phase == START and one.kind in FINDS:
+            found.setdefault(one.path, (one.size, one.time))
+        is_owed = one.phase == START or (one.kind == "removed" and one.path in history.reoccupied)
+        if not (is_owed and one.kind in WITH_COPY and one.offset >= 0):
+            continue
+        if one.other:
+            plan.unused += [one] * ((one.other, one.at) not in used)
+        elif one.phase == START and one.size and not plan.left.get(one.path):
+            is_changed = one.kind == "removed" or found.get(one.path) != now.status(one.path)  # or it was only mapped
+            if is_changed and not consistency.may_vanish(one.path):
+                plan.left[one.path] = reasons.LOST
+
+
+class _Walk:
+    """Goes through the records from the last to the first.
+
+    Attributes
+    ----------
+    blocked
+        The files of which no earlier record is undone, with the reasons.
+    half_replaced
+        The names whose new file would be taken away, while the old one cannot come back.
+    """
+
+    def __init__(self, now: Surroundings, plan: UndoPlan, stay: Mapping[str, str]) -> None:
+        self._now, self._plan, self._stay = now, plan, stay
+        self.blocked: dict[str, str] = {}
+        self.half_replaced: dict[str, str] = {}
+        self._later: dict[str, tuple[int, int] | None] = {}
+        self._moved: dict[str, str] = {}
+        self._vacated: set[str] = set()
+
+    def block(self, path: str, why: str) -> None:
+        self.blocked.setdefault(path, why)
+        self._plan.left.setdefault(path, "")
+
+    def undoes(self, record: Change, seen: Observation) -> bool:
+        source = record.paths[-1]
+        if seen.disturbance == reasons.MISSING and record.phase == START:
+            self._name(source, reasons.MISSING)  # the program has the new file open, and goes on in it
+        if why := self._why_not(record, seen):
+            self._refuse(record, why)
+        elif record.kind == "moved":
+            self.blocked |= {rebased(path, *record.paths): reason for path, reason in self.blocked.items()}
+            self._plan.left |= {rebased(path, *record.paths): why for path, why in self._plan.left.items() if why}
+        else:
+            self._vacated.discard(source)
+            if record.kind in (*MAKES, "renamed"):
+                self._vacated.add(record.path)
+        if seen.disturbance:
+            self._name(source, seen.disturbance)
+        if seen.takes_lost_name:
+            self._name(record.path, reasons.MISSING)
+        return not why
+
+    def _name(self, path: str, why: str) -> None:
+        self.block(path, why)
+        if self._plan.left[path] in ("", reasons.FOREIGN) or self._plan.left[path] in reasons.WITHOUT_WAY_BACK:
+            self._plan.left[path] = why
+
+    def _refuse(self, record: Change, why: str) -> None:
+        for path in record.paths:
+            self.block(path, why)
+            has_stayed = record.kind in FACTS and why != reasons.COMMITTED and self._now.status(path) is not None
+            if has_stayed or (record.phase != COMMIT and self._has_effect(record)):
+                self._plan.left[path] = self._plan.left[path] or why
+        if record.phase == COMMIT and record.kind in FINDS:
+            self._later[record.path] = record.size, record.time
+        if record.kind in ("moved", "exchanged", "unrecorded") and record.path:
+            self._moved |= dict.fromkeys(record.paths, why)
+        if record.kind in ("removed", "renamed") and record.phase != COMMIT and record.paths[-1] in self._vacated:
+            self.half_replaced[record.paths[-1]] = why
+
+    def _why_not(self, record: Change, seen: Observation) -> str:
+        for path in record.paths:
+            within = (why for moved, why in self._moved.items() if is_within(path, moved))
+            if why := self.blocked.get(path) or next(within, ""):
+                return why
+        if record.phase == COMMIT:
+            return (record.kind in FACTS and record.other) or reasons.COMMITTED
+        if record.kind in _PASSIVE:
+            return ""
+        if record.kind == "exchanged":
+            return reasons.EXCHANGED
+        if record.phase == START:
+            return _why_lost(record, self._now)
+        if self._now.is_moved and record.path.startswith("/"):
+            return reasons.ELSEWHERE
+        return self._why_not_ours(record, seen) or next(filter(None, map(self._stay.get, record.paths)), "")
+
+    def _why_not_ours(self, record: Change, seen: Observation) -> str:
+        source, standing = record.paths[-1], seen.standing
+        if standing.is_ours or self._now.is_named(source) or record.kind in ("unrecorded", "rmdir"):
+            return ""
+        if record.kind in _OF_NAMES and record.phase == LOOP:
+            return ""
+        if standing.is_shared:
+            return standing.why_shared or reasons.DISTURBED
+        return reasons.CHILD if standing.is_of_child or record.phase == CHILD else reasons.FOREIGN
+
+    def _has_effect(self, record: Change) -> bool:
+        """Return False if a file was only open, as a database is for a query."""
+        if record.kind not in ("open", "size"):
+            return record.kind not in (*_PASSIVE, "bytes", "mkdir", "rmdir")
+        later = self._later.get(record.path) or self._now.status(record.path)
+        return later is None or later[0] != record.size or (later[1] != record.time and not self._now.is_copy)
+
+
+def _carried_out(records: Sequence[Change], now: Surroundings) -> list[Change]:
+    """Leave out the caches, and each rename that a process has announced just before it died."""
+    last = {one.process: one for one in records}
+    renames = (one for one in last.values() if one.kind == "renamed")
+    announced = {one for one in renames if now.status(one.other) == (one.size, one.time)}
+    return [one for one in records if one.kind != "cached" and one not in announced]
+
+
+def _with_parents(path: str) -> list[str]:
+    return [path, *map(str, PurePosixPath(path).parents)]
+
+
+def _earlier_names(paths: set[str], steps: Sequence[Change]) -> set[str]:
+    """Return these paths, and the names that they had before their directories were moved."""
+    names = set(paths)
+    for one in reversed(steps):
+        if one.kind == "moved":
+            names |= {rebased(path, one.path, one.other) for path in names}
+    return names
+
+
+def _appended_by_calls(start: Sequence[Change]) -> dict[str, int]:
+    """Return the files that the code before the loop has changed and pending calls have then extended, with sizes."""
+    sizes: dict[str, int] = {}
+    changed, others = set[str](), set[str]()
+    for one in start:
+        if one.kind in NOTES:
+            continue
+        if one.phase == START:
+            (others if one.path in sizes else changed).add(one.path)
+        elif one.kind in ("open", "size") and one.path in changed:
+            sizes.setdefault(one.path, one.size)
+        else:
+            others.add(one.path)
+    return {path: size for path, size in sizes.items() if path not in others}
+
+
+def _why_lost(record: Change, now: Surroundings) -> str:
+    """Return why a record cannot be undone although nothing else is against it, or an empty text."""
+    if record.kind == "unrecorded":
+        return reasons.UNRECORDED
+    if record.kind == "exchanged":
+        return reasons.EXCHANGED
+    if record.kind not in WITH_COPY or record.phase == COMMIT or record.offset < 0 or now.is_kept(record.other):
+        return ""
+    if record.at == NOT_NEEDED:
+        return reasons.CHILD if record.phase == CHILD else reasons.FOREIGN
+    return reasons.LOST
+
+
+def _without_way_back(records: Iterable[Change], now: Surroundings) -> dict[str, str]:
+    """Return the paths that cannot go all the way back. Half of the way would leave a file that never existed."""
+    return {path: why for one in records if (why := _why_lost(one, now)) for path in one.paths}
+
+
+def _with_final_names(records: Sequence[Change]) -> list[Change]:
+    """Give each record that makes a file in a step the name that the file had in the end, if it was closed then."""
+    origins: dict[str, int] = {}
+    writers: dict[int, int] = {}
+    for at, one in enumerate(records):
+        if one.kind in MAKES:
+            origins.setdefault(one.path, at)
+        if one.kind in ("renamed", "moved"):
+            origins = {rebased(path, one.other, one.path): origin for path, origin in origins.items()}
+            writers.pop(origins.get(one.path, -1), None)  # a program gives a file its name when it is complete
+        elif one.kind == "removed":
+            origins.pop(one.path, None)
+        elif one.path in origins and one.kind in ("new", "open", "rewrite", "left"):
+            writers[origins[one.path]] = writers.get(origins[one.path], 0) + (-1 if one.kind == "left" else 1)
+    names = {origin: path for path, origin in origins.items() if writers.get(origin, 0) <= 0}
+    return [one._replace(other=names[at]) if at in names else one for at, one in enumerate(records)]
+
+
+def _of_threads(records: Sequence[Change], undone: Sequence[Change]) -> set[str]:
+    written = {one.path for one in records if one.kind == "wrote" and one.at and one.phase == LOOP}
+    drained = {one.path for one in records if one.kind == "drained"}
+    cut = {one.path for one in undone if one.kind in ("open", "size") and one.offset >= 0 and one.phase == LOOP}
+    unfinished = {one.path for one in undone if one.kind == "new" and not one.other}
+    return (written & (cut | unfinished)) - drained
+
+
+def _facts(
+    before: Ownership, history: _History, paths: set[str], blocked: Mapping[str, str], now: Surroundings
+) -> list[Change]:
+    """Return records that say whose the files are after the undo."""
+    facts, outputs = [], history.outputs
+    of_steps = {path for one in history.steps for path in one.paths}
+    earlier = before.files.keys() if now.is_copy else before.files.keys() & _earlier_names(paths, history.steps)
+    for path in sorted(paths | earlier | set(blocked)):
+        if why := blocked.get(path, ""):
+            standing = history.at_failure.get(path) or history.after.files.get(path) or before.of(path)
+            if why in (reasons.DISTURBED, reasons.OTHER_JOB):
+                standing = standing.disturbed(reasons.DISTURBED, 0, 0)
+        else:
+            standing = history.after.of(path) if path in paths and path not in history.restored else before.of(path)
+        phase = COMMIT if why else LOOP if path in outputs else START
+        if standing.is_ours:
+            facts.append(Change("ours", phase, "", path, why))
+        elif standing.is_shared:
+            facts.append(Change("shared", phase, "", path, why or standing.why_shared))
+        elif not why and path in history.restored and path not in outputs and path not in of_steps:
+            continue  # it is only put back, so what is known of it still holds, such as that a child has made it
+        elif why or path in before.files:  # what stays now also stays when the job goes further back
+            facts.append(Change("gone", COMMIT if why else LOOP, "", path, why))
+    return facts

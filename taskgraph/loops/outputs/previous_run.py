@@ -1,0 +1,80 @@
+"""Keep the files of a finished run that the same job overwrites when it starts afresh.
+
+The journal has copied them anyway, in order to undo the change. They only get their names before it lets go of them.
+"""
+
+from __future__ import annotations
+
+import filecmp
+import os
+import shutil
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from taskgraph.loops.outputs.records import Change
+from taskgraph.loops.outputs.stash import Stash, copy_bytes
+
+
+class PreviousRun:
+    """A directory that mirrors the working directory. Nothing is kept unless it exists."""
+
+    def __init__(self, directory: Path, root: Path) -> None:
+        self.directory, self._root, self._mirror = directory, root, Stash(directory, root).mirror
+
+    def begin(self) -> None:
+        """Make room for the files of the run that has just finished, in place of those of the one before."""
+        self.drop()
+        self.directory.mkdir(0o700, parents=True)
+
+    def drop(self) -> None:
+        """Give the room back."""
+        shutil.rmtree(self.directory, ignore_errors=True)
+
+    def size(self) -> int:
+        """Return the bytes that are kept."""
+        return sum(path.lstat().st_size for path in self._files())
+
+    def keep(self, records: Iterable[Change], journals: Path, born: int, room: int) -> None:
+        """Keep the files from before the time `born` that some records destroy, as long as they fit into some bytes."""
+        if not self.directory.exists():
+            return
+        room -= self.size()
+        rewritten: dict[str, int] = {}
+        for one in records:
+            if one.kind == "rewrite" and one.time < born:
+                rewritten[one.path] = one.size
+            is_removed = one.kind == "removed" and one.time < born
+            is_whole = one.kind == "bytes" and rewritten.pop(one.path, None) == one.size
+            if (is_removed or is_whole) and one.other and one.size <= room:
+                room -= one.size
+                self._keep(one, journals / one.other)
+
+    def _keep(self, record: Change, copy: Path) -> None:
+        place = self._mirror(self._root / record.path)
+        if os.path.lexists(place):
+            return
+        try:
+            place.parent.mkdir(parents=True, exist_ok=True)
+            if record.kind == "removed":
+                os.link(copy, place, follow_symlinks=False)
+            else:
+                with copy.open("rb") as old, place.open("xb") as file:
+                    copy_bytes(old, record.at, file, 0, record.size)
+        except OSError:
+            with suppress(OSError):
+                place.unlink()
+
+    def clear_out(self) -> bool:
+        """Remove the files that the new run has written just the same. Return whether others remain."""
+        for path in self._files():
+            with suppress(OSError):
+                if filecmp.cmp(path, self._root / path.relative_to(self.directory), shallow=False):
+                    path.unlink()
+        for folder, _, _ in os.walk(self.directory, topdown=False):
+            with suppress(OSError):
+                os.rmdir(folder)
+        return self.directory.exists()
+
+    def _files(self) -> list[Path]:
+        return [Path(folder, name) for folder, _, names in os.walk(self.directory) for name in names]

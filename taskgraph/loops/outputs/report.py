@@ -1,0 +1,122 @@
+"""Tell the user what an undo has done, and which files may differ from those of an undisturbed run."""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from taskgraph.core.system.once import shared_logger
+from taskgraph.loops.outputs import reasons
+from taskgraph.loops.outputs.journal import FileJournal
+from taskgraph.loops.outputs.logs import ChangeLogs
+from taskgraph.loops.outputs.plan import UndoPlan
+from taskgraph.loops.outputs.records import START
+from taskgraph.notices import say
+
+_SHOWN = 5
+
+log = shared_logger(__name__)
+
+
+class FileReport:
+    """The files that may differ. The journal has those of all ranks and launches, for the last line of the job.
+
+    Warnings wait for `flush`. The program may send them to a log of its own, and they must not get into that while it
+    is being undone, or while the journal does not count this thread's writes.
+    """
+
+    def __init__(self) -> None:
+        self._unsaid: dict[str, str] = {}
+        self._warnings: list[str] = []
+
+    def warn(self, text: str) -> None:
+        """Add a warning."""
+        self._warnings.append(text)
+
+    def flush(self) -> None:
+        """Log the warnings."""
+        warnings, self._warnings = self._warnings, []
+        for text in warnings:
+            log.warning("%s", text)
+
+    def name(self, files: Mapping[str, str], journal: FileJournal | None) -> None:
+        """Warn of some files, given with their reasons."""
+        files = {shown(path): why for path, why in files.items() if why}
+        for why in dict.fromkeys(files.values()):
+            paths = listed(path for path in files if files[path] == why)
+            if why in (reasons.PUT_BACK, reasons.THREAD, reasons.UNSYNCED, reasons.REPEATED):
+                self.warn(f"these files may differ from those of an uninterrupted run: {paths} ({why})")
+            else:
+                self.warn(f"these files are not rolled back, and may differ from an uninterrupted run: {paths} ({why})")
+        files = {path: why for path, why in files.items() if why != reasons.CACHE}
+        if files and not (journal is not None and _is_stored(files, journal.directory)):
+            self._unsaid |= files
+
+    def collect(self, journal: FileJournal) -> None:
+        """Take over the files that all ranks have named. One rank does this."""
+        for note in journal.directory.glob("differ.*"):
+            with suppress(OSError, ValueError):
+                self._unsaid |= json.loads(note.read_text())
+
+    def sum_up(self) -> None:
+        """Print the last line."""
+        files, self._unsaid = self._unsaid, {}
+        parts = (
+            f"{listed(path for path in files if files[path] == why)} ({why.partition(':')[0].partition(';')[0]})"
+            for why in sorted(set(files.values()))
+        )
+        if files:
+            say(f"these files may differ from those of an uninterrupted run: {'; '.join(parts)}")
+
+
+def _is_stored(files: Mapping[str, str], directory: Path) -> bool:
+    try:
+        ChangeLogs(directory).make_directory()
+        (directory / f"differ.{secrets.token_hex(4)}").write_text(json.dumps(files))
+    except OSError:
+        return False
+    return True
+
+
+def tell_of_undo(plan: UndoPlan, journal: FileJournal) -> None:
+    """Name the files that have gone back, and those that the code before the loop has only written anew."""
+    steps = (one for one in plan.steps if one.kind not in ("mkdir", "rmdir") and one.offset >= 0)
+    named = [one for one in steps if not plan.left.get(one.paths[-1])]  # the others get a warning
+    newest = {one.paths[-1]: one.kind for one in reversed(plan.steps)}
+    gone = {path for path in newest if not os.path.lexists(journal.root / path)}
+    passing = {path for path in gone if newest[path] == "removed"}  # such as the lock files of MPI-IO
+    if undone := {one.paths[-1] for one in named if one.kind != "new" or one.path in gone} - passing:
+        stash = journal.stash.directory
+        kept = f"; the removed content is in {shown(stash)}" if stash.exists() else ""
+        made = (one.path for one in plan.steps if one.kind == "new" and one.phase != START and not one.offset)
+        markers = [path for path in made if path not in gone and newest[path] == "new" and not plan.left.get(path)]
+        stay = f". The empty file {listed(markers)} was kept, because the job failed right after creating it"
+        say(f"undid the later changes to {listed(undone)}{kept}{stay * bool(markers)}")
+    tell_of_salvage(plan.salvaged & plan.of_start, journal)
+
+
+def tell_of_salvage(paths: Collection[str], journal: FileJournal) -> None:
+    """Say where the old content of some files is, which the job does not need."""
+    if paths:
+        say(
+            f"the setup code was repeated, and replaced or removed {listed(paths)}; the old content is in "
+            f"{shown(journal.stash.directory)}"
+        )
+
+
+def listed(paths: Iterable[str]) -> str:
+    """Return the first few of some paths, for a message."""
+    names = sorted({shown(path) for path in paths})
+    return ", ".join(names[:_SHOWN]) + (f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else "")
+
+
+def shown(path: str | Path) -> str:
+    """Return a path as the user would write it."""
+    try:
+        return str(path).removeprefix(f"{os.getcwd()}/")
+    except FileNotFoundError:
+        return str(path)

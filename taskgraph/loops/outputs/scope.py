@@ -1,0 +1,54 @@
+"""Say which paths the journal follows."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+
+from taskgraph.loops.outputs.records import HOME, is_within
+
+_NEVER, _CACHE, _OF_RANKS, _OF_ALL, _NAMED = "-", "?", "+", "*", "!"
+"""The signs of the rules. The last two also apply to children and to older files, and the last one to caches."""
+
+_SYSTEM = "/dev", "/proc", "/sys", "/run", "/etc", "/usr", "/var", "/tmp"
+_DOWNLOADS = "HF_HOME", "TORCH_HOME", "KERAS_HOME", "SCIKIT_LEARN_DATA", "NLTK_DATA", "TFDS_DATA_DIR"
+_DOWNLOADS_AT_HOME = "scikit_learn_data", "nltk_data", "tensorflow_datasets"
+_MOST_CACHES = 100
+
+
+def scope(root: str, named: Sequence[str], own: Sequence[str], *, follows_all: bool = False) -> bytes:
+    """Return the rules for the library. The longest one that matches takes precedence.
+
+    Parameters
+    ----------
+    named, own
+        The paths that `outputs=` names, and those that taskgraph itself writes.
+    follows_all
+        Whether each change shall be undone, whoever makes it and whatever was there.
+    """
+    never = [*_SYSTEM, sys.prefix, sys.base_prefix, *filter(None, [os.environ.get("TMPDIR")]), *own]
+    usual = _OF_ALL if follows_all else _OF_RANKS
+    caches = [path for path in map(os.path.realpath, _caches(os.environ)) if not is_within(root, path)]
+    rules = {"/": usual} | dict.fromkeys(map(os.path.realpath, never), _NEVER) | {root: usual}
+    followed = (path for path in caches[:_MOST_CACHES] if _sign_of(path, rules) != _NEVER)
+    rules |= dict.fromkeys(followed, _CACHE) | dict.fromkeys(named, _NAMED) | {os.path.join(root, HOME): _NEVER}
+    return b"".join(os.fsencode(f"{rules[path]}{path}\0") for path in sorted(rules, key=len, reverse=True)) + b"\0"
+
+
+def _sign_of(path: str, rules: Mapping[str, str]) -> str:
+    return rules[max((one for one in rules if one == "/" or is_within(path, one)), key=len)]
+
+
+def _caches(environ: Mapping[str, str]) -> Iterator[str]:
+    """Yield the directories in which libraries keep what all jobs of a user share."""
+    for name, value in environ.items():
+        if (name in _DOWNLOADS or "CACHE" in name) and os.path.isabs(value) and value != "/":
+            yield value
+    home = environ.get("HOME", "")
+    with suppress(OSError), os.scandir(home) as entries:
+        for entry in entries:
+            is_hidden = entry.name.startswith(".") and entry.name != HOME
+            if (is_hidden or entry.name in _DOWNLOADS_AT_HOME) and entry.is_dir(follow_symlinks=False):
+                yield entry.path

@@ -1,0 +1,169 @@
+"""Record what a program does to its files between the import of taskgraph and its first loop.
+
+After a failure that code runs again, and may empty or remove the results of the job. So recording begins at the import,
+when it is not known yet whether the program has a loop over `taskgraph.steps`. Graphs and `taskgraph.run` pay for these
+imports too, which is why the journal and the code that undoes changes are not among them.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from typing import Any
+
+from taskgraph.config import from_environment
+from taskgraph.core.system.mpi_finalize import is_job_running
+from taskgraph.core.system.origin import own_work
+from taskgraph.errors import UsageError
+from taskgraph.loops.outputs import run_twice
+from taskgraph.loops.outputs.logs import ChangeLogs
+from taskgraph.loops.outputs.places import JournalPlaces
+from taskgraph.loops.outputs.recorder import PAUSED, FileRecorder, is_child_of_rank
+from taskgraph.loops.outputs.records import START, is_within
+from taskgraph.loops.outputs.scope import scope
+from taskgraph.loops.outputs.temporaries import Temporaries
+from taskgraph.loops.outputs.written_files import WrittenFiles
+from taskgraph.state.outlook import Outlook, is_worker, outlook
+
+
+class ProgramStart:
+    """Records the code before the first loop. `taskgraph.loops.outputs.files.OutputFiles` takes over from there.
+
+    Attributes
+    ----------
+    root
+        The working directory at the import of taskgraph.
+    written, temporaries
+        The files that snapshots contain.
+    on_write
+        Is told of each file that Python opens for writing, or renames another one to.
+    recorder
+        None if no changes are recorded.
+    why_not
+        Why there is no recorder, if that is a fault.
+    """
+
+    def __init__(self) -> None:
+        self.root = _working_directory()
+        self.written = WrittenFiles()
+        self.temporaries = Temporaries(self.follows)
+        self.on_write: Callable[[str], None] | None = None
+        self.places = JournalPlaces(self.root, os.environ)
+        self.recorder: FileRecorder | None = None
+        self.why_not = ""
+        self._named: list[str] = []
+        self._is_deferred = self._has_job = False
+
+    def listen(self) -> None:
+        """Record the code before the loop. What it destroys is kept only if there is a run that it may resume."""
+        outputs, is_child = from_environment("outputs", os.environ), is_child_of_rank()
+        if outputs is False or self.places.directory.name.startswith("of-taskgraph"):
+            return
+        # A worker that `multiprocessing` spawns imports the script again. Its files are those of a child, unless it
+        # turns out to have a loop of its own.
+        self._is_deferred = is_child and is_worker() and not self._is_deferred
+        if self._is_deferred:
+            return
+        try:
+            self.recorder = FileRecorder(self.root)
+        except (OSError, AttributeError) as error:
+            self.why_not = f"the library that records changes to files cannot be loaded: {error}"
+            return
+        with suppress(UsageError):  # the job says so, if there is one
+            self.follow(outputs, [])
+            self.recorder.follow_children()
+            places, settings = self.places, self.recorder.settings
+            expected = Outlook.MAY_RESUME if places.directory.exists() else Outlook.STARTS
+            if not places.has_journals and places.is_writable and not is_worker():
+                expected = max(expected, outlook(os.environ, is_child=is_child))
+            if expected is Outlook.STARTS:
+                self.recorder.record_start(None)
+                return
+            places.begin_start()
+            settings.born_ns = places.oldest_birth()
+            if places.is_writable and not is_worker() and (expected is Outlook.RESUMES or places.is_relaunch()):
+                self.begin_relaunch()
+            self.recorder.record_start(places.start)
+
+    def begin_relaunch(self) -> None:
+        """Note that the code on the way to the loop finds the work of the job."""
+        assert self.recorder is not None
+        self.recorder.settings.is_relaunch = True
+
+        def is_first(path: str) -> bool:
+            with self.unrecorded():
+                return self.follows(path) and self.places.is_first_at(path)
+
+        def made_by_job() -> set[str]:
+            with self.unrecorded(), suppress(OSError):
+                return self.places.made_by_job()
+            return set()
+
+        run_twice.allow_second_mkdir(is_first, made_by_job)
+
+    @property
+    def is_relaunch(self) -> bool:
+        """Whether the program is on its way to a loop, and has come this way before."""
+        settings = None if self.recorder is None else self.recorder.settings
+        return settings is not None and settings.phase == ord(START) and bool(settings.is_relaunch)
+
+    def end(self) -> None:
+        """Stop recording the code before the loop."""
+        if self.recorder is not None:
+            if self.is_relaunch:
+                run_twice.end_second_mkdir()
+            self.recorder.stop()
+
+    def hear(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """Take in an audit event."""
+        self.written.hear(event, arguments)
+        if self.recorder is not None:
+            if not self._has_job and is_job_running():  # that of `taskgraph.run`, or a graph
+                self.end()
+            self.recorder.hear(event, arguments)
+            if self.recorder.settings.phase:
+                self.temporaries.hear(event, arguments, is_setup=self.written.is_listening)
+        if self.on_write is not None and (event == "os.rename" or (event == "open" and arguments[2] & os.O_ACCMODE)):
+            with suppress(TypeError):  # a descriptor
+                self.on_write(os.path.realpath(os.fsdecode(arguments[event == "os.rename"])))
+
+    def take_job(self) -> None:
+        """Note that a loop over `taskgraph.steps` is about to start its job."""
+        if self._is_deferred:
+            self.listen()
+        self._has_job = True
+
+    def follow(self, outputs: object, own: list[str]) -> None:
+        """Follow the working directory and the paths of the option `outputs`, without the `own` paths of taskgraph."""
+        self._named = [os.path.realpath(one) for one in outputs] if isinstance(outputs, tuple) else []
+        if self.recorder is not None:
+            self.recorder.follow(scope(self.root, self._named, own))
+
+    def follows(self, path: str) -> bool:
+        """Return whether changes to a real path are recorded."""
+        return self.recorder is not None and self.recorder.follows(path)
+
+    def is_named(self, path: str) -> bool:
+        """Return whether the option `outputs` names a path, or a directory above it."""
+        return any(is_within(os.path.join(self.root, path), one) for one in self._named)
+
+    @contextmanager
+    def unrecorded(self) -> Iterator[None]:
+        """Record nothing of what this thread does in this context."""
+        with own_work(), nullcontext() if self.recorder is None else self.recorder.phase(PAUSED):
+            yield
+
+    def leave_at_exit(self) -> None:
+        """Remove the directory of this start if the program has ended before its loop, and has changed nothing."""
+        if self.recorder is not None and not self._has_job and self.recorder.keeps_start:
+            with self.unrecorded(), suppress(OSError):
+                if not (self.places.has_journals or ChangeLogs(self.places.start).spans()):
+                    self.places.end_start()
+
+
+def _working_directory() -> str:
+    try:
+        return os.getcwd()
+    except FileNotFoundError:
+        return "/"

@@ -1,0 +1,94 @@
+"""Keep the bytes that an undo takes away, until the job has written them again."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import BinaryIO
+
+from taskgraph.loops.outputs.locks import opened
+
+CHUNK = 1 << 22
+_OUTSIDE = "_outside"
+
+
+class Stash:
+    """A directory of parts of files. ``out/log.txt@1200`` has the bytes of ``out/log.txt`` from byte 1200 on."""
+
+    def __init__(self, directory: Path, root: Path) -> None:
+        self.directory, self._root = directory, root
+
+    def mirror(self, path: Path) -> Path:
+        """Return the path in this directory that stands for one of the program."""
+        if path.is_relative_to(self._root):
+            return self.directory / path.relative_to(self._root)
+        return self.directory / _OUTSIDE / path.relative_to("/")
+
+    def place(self, path: Path, offset: int = 0) -> Path:
+        """Return a free name for a part of a file."""
+        place = self._first_place(path, offset)
+        place.parent.mkdir(parents=True, exist_ok=True)
+        while os.path.lexists(place):
+            place = place.with_name(f"{place.name}~")
+        return place
+
+    def _first_place(self, path: Path, offset: int) -> Path:
+        return self.mirror(path).with_name(f"{path.name[:200]}@{offset}")
+
+    def keep(self, path: Path, offset: int, size: int) -> None:
+        """Copy a part of a file, as far as it exists."""
+        if min(size, path.stat().st_size - offset) > 0:
+            with opened(path) as file, self.place(path, offset).open("wb") as copy:
+                copy_bytes(file, offset, copy, 0, size)
+
+    def has_file(self, path: Path) -> bool:
+        """Return whether the beginning of a file is here."""
+        return os.path.lexists(self._first_place(path, 0))
+
+    def is_needed(self, place: Path, path: Path, offset: int) -> bool:
+        """Remove a part if its file has the same bytes. Return whether it is still here."""
+        if _has(path, str(offset), place):
+            place.unlink()
+            with suppress(OSError):
+                while (place := place.parent).is_relative_to(self.directory):
+                    place.rmdir()
+            return False
+        return os.path.lexists(place)
+
+    def clear_out(self) -> set[Path]:
+        """Remove what the job has written again. Return the files of which something remains."""
+        remaining = set()
+        for folder, _, names in os.walk(self.directory, topdown=False):
+            inner = Path(folder).relative_to(self.directory)
+            origin = Path("/", *inner.parts[1:]) if inner.parts[:1] == (_OUTSIDE,) else self._root / inner
+            for name in names:
+                original, _, offset = name.rstrip("~").rpartition("@")
+                if _has(origin / original, offset, Path(folder, name)):
+                    Path(folder, name).unlink(missing_ok=True)
+                else:
+                    remaining.add(origin / original)
+            with suppress(OSError):
+                os.rmdir(folder)
+        return remaining
+
+
+def _has(path: Path, offset: str, part: Path) -> bool:
+    try:
+        if part.is_symlink():
+            return os.readlink(part) == os.readlink(path)
+        if not path.is_file():  # to open a pipe would wait for its writer
+            return False
+        with opened(path) as file, part.open("rb") as other:
+            file.seek(int(offset))
+            return all(file.read(len(chunk)) == chunk for chunk in iter(lambda: other.read(CHUNK), b""))
+    except (OSError, ValueError):
+        return False
+
+
+def copy_bytes(source: BinaryIO, offset: int, target: BinaryIO, at: int, size: int) -> None:
+    """Copy at most `size` bytes."""
+    source.seek(offset)
+    target.seek(at)
+    while size > 0 and (chunk := source.read(min(size, CHUNK))):
+        size -= target.write(chunk)

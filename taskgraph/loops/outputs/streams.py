@@ -1,0 +1,133 @@
+"""The files that this process holds open across steps: flush them, and let them go on in the old files."""
+
+from __future__ import annotations
+
+import ctypes
+import fcntl
+import os
+import re
+import stat
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from taskgraph.loops.outputs.locks import is_own, opened
+
+_GFORTRAN = re.compile(r"/libgfortran[^/]*\.so\.5")  # of GCC 8 and later
+_UNITS = (*range(-1010, -9), *range(1000))
+"""The numbers of Fortran's units that are looked for. Those of ``newunit=`` begin at -10; -1 has no file."""
+
+_SIGNATURES = {b"\x89HDF": "HDF5", b"CDF": "netCDF", b"SQLi": "SQLite", b"\x1f\x8b\x08": "gzip"}
+
+
+class Descriptor(NamedTuple):
+    """A descriptor that is open for writing, with the real path of its file."""
+
+    fd: int
+    path: str
+    flags: int
+    inode: int
+
+    @property
+    def offset(self) -> int:
+        """Where the next byte goes, unless it is appended."""
+        with suppress(OSError):  # another thread may have closed it
+            return os.lseek(self.fd, 0, os.SEEK_CUR)
+        return 0
+
+    def format(self) -> str | None:
+        """Return the format of the file, if its libraries are known to keep a part of a file in their memory."""
+        with suppress(OSError):
+            with opened(self.path) as file:
+                head = file.read(4)
+            return next((name for signature, name in _SIGNATURES.items() if head.startswith(signature)), None)
+        return None
+
+    def connect(self, path: str, offset: int | None) -> None:
+        """Let it write to the file that has this path now, at an offset or at the end."""
+        if os.fstat(self.fd).st_ino != self.inode:  # another thread has closed it, and the number is in use again
+            return
+        if not os.path.samestat(os.fstat(self.fd), os.stat(path)):
+            other = os.open(path, self.flags & (os.O_ACCMODE | os.O_APPEND))
+            os.dup2(other, self.fd, os.get_inheritable(self.fd))
+            os.close(other)
+        os.lseek(self.fd, offset or 0, os.SEEK_END if offset is None else os.SEEK_SET)
+
+
+def descriptors(follows: Callable[[str], bool]) -> list[Descriptor]:
+    """Return the descriptors that write to outputs, in the order of their numbers."""
+    found, standard = [], set()
+    for fd in sorted(map(int, os.listdir("/proc/self/fd"))):
+        with suppress(OSError):
+            path = os.readlink(f"/proc/self/fd/{fd}")
+            if fd <= 2:
+                standard.add(path)
+            elif path.startswith("/") and path not in standard and follows(path):
+                flags, status = fcntl.fcntl(fd, fcntl.F_GETFL), os.fstat(fd)
+                if flags & os.O_ACCMODE and stat.S_ISREG(status.st_mode) and not is_own(fd):
+                    found.append(Descriptor(fd, path, flags, status.st_ino))
+    return found
+
+
+def _mappings() -> Iterator[tuple[str, str]]:
+    with open("/proc/self/maps", errors="surrogateescape") as maps:
+        for line in maps:
+            if (at := line.find("/")) > 0:
+                yield line.split(None, 2)[1], line[at:-1]
+
+
+def mapped_files(follows: Callable[[str], bool]) -> list[str]:
+    """Return the outputs that this process writes through memory."""
+    return sorted({path for access, path in _mappings() if access[1] + access[3] == "ws" and follows(path)})
+
+
+class Runtimes:
+    """The buffers of C, and of each copy of GNU Fortran's library that is loaded."""
+
+    def __init__(self) -> None:
+        self._libc = ctypes.CDLL(None)
+        self._units: dict[int, tuple[ctypes.CDLL, ctypes.c_int]] = {}
+
+    def find(self) -> None:
+        """Look for the units of Fortran, by their descriptors."""
+        self._units.clear()
+        for path in {path for _, path in _mappings() if _GFORTRAN.search(path)}:
+            with suppress(OSError):
+                library = ctypes.CDLL(path, os.RTLD_NOLOAD)
+                for unit in map(ctypes.c_int, _UNITS):
+                    if (fd := library._gfortran_fnum_i4(ctypes.byref(unit))) > 2:
+                        self._units[fd] = library, unit
+
+    def flush(self) -> None:
+        """Write what their streams have buffered."""
+        self._libc.fflush(None)
+        for library, unit in self._units.values():
+            library._gfortran_flush_i4(ctypes.byref(unit))
+
+    def seek(self, offsets: Mapping[int, int]) -> None:
+        """Tell Fortran where some descriptors are now. It counts the bytes itself, and cuts a file by that count."""
+        for fd in offsets.keys() & self._units.keys():
+            library, unit = self._units[fd]
+            numbers = unit, ctypes.c_int64(offsets[fd]), ctypes.c_int(os.SEEK_SET), ctypes.c_int()
+            library._gfortran_fseek_sub(*map(ctypes.byref, numbers))
+
+
+def earlier_names(now: Sequence[str], then: Sequence[str]) -> dict[str, str]:
+    """Return for open files with new names those that they had in an earlier run, as with a time stamp in a path.
+
+    Two names belong together if they are the only such ones that are equal but for the directory, or for numbers.
+    """
+    new = [path for path in dict.fromkeys(now) if path not in then]
+    old = [path for path in dict.fromkeys(then) if path not in now]
+    found: dict[str, str] = {}
+    for form in (os.path.basename, _without_numbers, lambda path: _without_numbers(os.path.basename(path))[:16]):
+        for path in [one for one in new if one not in found]:
+            rivals = [one for one in new if one not in found and form(one) == form(path)]
+            matches = [one for one in old if one not in found.values() and form(one) == form(path)]
+            if len(rivals) == len(matches) == 1:
+                found[path] = matches[0]
+    return found
+
+
+def _without_numbers(path: str) -> str:
+    return "".join(letter for letter in path if not letter.isdigit())

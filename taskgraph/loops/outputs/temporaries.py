@@ -1,0 +1,259 @@
+"""Roll back the files and directories that the program makes with `tempfile`, where the journal does not follow them.
+
+The journal cannot: they are local to a host, and a stop removes them as it leaves their ``with`` block. So snapshots
+contain what steps have changed in them.
+
+After a failure the setup code makes them again under new names, which its libraries and its cleanup then use. So the
+job continues in the new ones, and paths among its variables move there. A link at the old name serves the paths that
+cannot be moved, such as one within a command line. What a step has made keeps its name.
+"""
+
+from __future__ import annotations
+
+import collections
+import linecache
+import os
+import sys
+import types
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from taskgraph.core.protocol.paths import listed
+from taskgraph.core.system.origin import frame_of_program
+from taskgraph.loops.outputs import reasons
+from taskgraph.loops.outputs.file_tree import FileTree, Listing, remove, scan
+from taskgraph.loops.outputs.records import is_within
+from taskgraph.loops.outputs.written_files import MOST_BYTES
+from taskgraph.state.gaps import Gap, note_gap
+
+_MOST_LINKS = 100
+
+
+class SavedTemporary(NamedTuple):
+    """A temporary file or directory at a boundary. Snapshots have it as a plain tuple.
+
+    Attributes
+    ----------
+    path, name
+        Its real path, and the one that the program has got.
+    origin, is_direct, earlier
+        As in `_Temporary`.
+    tree
+        A `FileTree` as a plain tuple. None: it has too many files.
+    """
+
+    path: str
+    name: str
+    origin: tuple[str, int] | None
+    is_direct: bool
+    earlier: tuple[str, ...]
+    tree: tuple[Any, ...] | None
+
+
+@dataclass(slots=True)
+class _Temporary:
+    """A temporary file or directory of this process.
+
+    Attributes
+    ----------
+    origin
+        The line of the setup code that has made it, and how many that line had made before. None: a step has made it.
+    is_direct
+        Whether the program itself has called `tempfile`. That of a library counts only if the state has its name.
+    earlier
+        Its paths in earlier launches.
+    first
+        What the setup code has put into it. None: too many files.
+    """
+
+    name: str
+    origin: tuple[str, int] | None
+    is_direct: bool
+    earlier: tuple[str, ...] = ()
+    first: Listing | None = field(default_factory=dict)
+
+
+class Temporaries:
+    """The temporary files and directories of this process, given whether the journal follows a path."""
+
+    def __init__(self, follows: Callable[[str], bool]) -> None:
+        self._follows = follows
+        self._made: dict[str, _Temporary] = {}
+        self._calls = collections.Counter[str]()
+        self._links: list[str] = []
+        self._pid, self._prunes_at = os.getpid(), 0
+
+    def __contains__(self, path: str) -> bool:
+        """Return whether a real path is or lies in one that the program itself has made."""
+        return bool(self._made) and any(one.is_direct for one in self._around(path))
+
+    def _around(self, path: str) -> Iterable[_Temporary]:
+        while path:
+            if path in self._made:
+                yield self._made[path]
+            path = path.rpartition("/")[0]
+
+    def hear(self, event: str, arguments: tuple[Any, ...], *, is_setup: bool) -> None:
+        """Note what `tempfile` is about to make, given an audit event."""
+        if not (event == "os.mkdir" or (event == "open" and arguments[2] & os.O_EXCL)):
+            return
+        if (caller := _caller_of_tempfile()) is None or (program := frame_of_program()) is None:
+            return
+        if len(self._made) > self._prunes_at:
+            self._prune()
+        name = os.path.abspath(os.fsdecode(arguments[0]))
+        path, origin = os.path.realpath(name), None
+        if is_setup:  # the text of a line outlasts an edit, unlike its number
+            line = linecache.getline(program.f_code.co_filename, program.f_lineno).strip()
+            place = f"{event} by {caller.f_code.co_name} in {line}"
+            origin, self._calls[place] = (place, self._calls[place]), self._calls[place] + 1
+        if is_setup or path not in self:
+            self._made[path] = _Temporary(name, origin, caller is program)
+
+    def _prune(self) -> None:
+        for path in list(self._made):
+            if self._follows(path) or not os.path.lexists(path):
+                self._made.pop(path, None)
+        self._prunes_at = 2 * len(self._made) + 100
+
+    def begin_loop(self) -> None:
+        """Note what the setup code has put into the ones that it has just made."""
+        self._prune()
+        for path, one in list(self._made.items()):
+            if one.origin is not None and one.first == {}:
+                one.first = scan(path, self._made)
+
+    def take(self, is_in_state: Callable[[str], bool], mapped: Collection[str]) -> tuple[tuple[Any, ...], ...]:
+        """Return them for a snapshot, given whether its variables have a file name. It has `mapped` files as arrays."""
+        self._prune()
+        found, room = [], MOST_BYTES
+        for path, one in list(self._made.items()):
+            if not (one.is_direct or one.earlier or is_in_state(os.path.basename(path))):
+                continue
+            tree = None
+            if one.first is not None and (now := scan(path, self._made)) is not None:
+                tree = FileTree.take(path, one.first, now, room)
+                room -= tree.nbytes
+                _note_unsaved([file for file in tree.omitted(path) if file not in mapped])
+            elif one.first is not None:  # the steps have made too many files
+                _note_unsaved([path])
+            if one.is_direct or (tree and (tree.changed or tree.removed)):
+                found.append(SavedTemporary(path, one.name, one.origin, one.is_direct, one.earlier, tree and (*tree,)))
+        return tuple(map(tuple, found))
+
+    # ---- resuming ----
+
+    def _successors(self, saved: Iterable[SavedTemporary]) -> dict[str, str]:
+        paths = {one.origin: path for path, one in self._made.items() if one.origin is not None}
+        return {one.path: paths[one.origin] for one in saved if one.tree and one.origin and one.origin in paths}
+
+    def moves(self, saved: Collection[SavedTemporary]) -> dict[str, str]:
+        """Return the paths that the setup code has so far made in place of saved ones, the innermost first."""
+        paths = self._successors(saved)
+        names = {one.name: self._made[paths[one.path]].name for one in saved if one.path in paths}
+        return dict(sorted((paths | names).items(), reverse=True))
+
+    def fill(self, saved: Collection[SavedTemporary], busy: Collection[str]) -> None:
+        """Restore those paths early, for the code on the way to the saved step. `busy` files have to wait."""
+        paths = self._successors(saved)
+        for one in saved:
+            if one.path in paths:
+                self._restore(one, paths[one.path], set(busy), ())
+
+    def restore(
+        self,
+        saved: Collection[SavedTemporary],
+        mapped: Collection[str],
+        committed: Collection[str],
+        moved: Callable[[str], str],
+        *,
+        is_copy: bool,
+    ) -> dict[str, str]:
+        """Restore all of them, and return the files that may differ, with the reasons.
+
+        Parameters
+        ----------
+        mapped, committed
+            The files that are restored as arrays, and those that calls of `taskgraph.on_commit` have written.
+        moved
+            Returns what a path is in the temporary directory of this batch job.
+        is_copy
+            Whether the run was copied. The original may then still use the saved paths.
+        """
+        successors, differing = self._successors(saved), {}
+        targets = {one.path: successors.get(one.path) or moved(one.path) for one in saved}
+        for one in saved:
+            target = targets[one.path]
+            if target == one.path and is_copy:
+                differing[target] = reasons.ELSEWHERE
+            elif _is_of_other_user(target):
+                differing[target] = reasons.DISTURBED
+            else:
+                self._made.setdefault(target, _Temporary(moved(one.name), None, one.is_direct))
+                inner = [path for path in successors if path != one.path]
+                differing |= self._restore(one, target, {*mapped, *inner}, committed)
+        for one in saved:
+            is_inner = any(path != one.path and is_within(one.path, path) for path in successors)
+            if one.path in successors and not (is_copy or is_inner):
+                self._retire(one, successors[one.path])
+        return differing
+
+    def _restore(self, one: SavedTemporary, target: str, but: set[str], committed: Collection[str]) -> dict[str, str]:
+        if one.tree is None:
+            return {one.path: reasons.LARGE_TEMPORARY}
+        # The old path is a link if a launch has failed before its first snapshot.
+        source = os.devnull if _is_of_other_user(one.path) else os.path.realpath(one.path)
+        tree = FileTree(*one.tree)
+        kept = {path.removeprefix(source) for path in committed if is_within(path, source)}
+        left = {name: status for name, status in (scan(source) or {}).items() if name in kept} if kept else {}
+        tree = tree._replace(listing={**tree.listing, **left}, changed={**tree.changed, **dict.fromkeys(left)})
+        differing = dict.fromkeys(tree.restore(source, target, but), reasons.LARGE_TEMPORARY)
+        _note_unsaved(differing)
+        return differing | {target + name: reasons.COMMITTED for name in kept}
+
+    def _retire(self, one: SavedTemporary, successor: str) -> None:
+        """Replace the copies of earlier launches by links to the new one."""
+        earlier = self._made[successor].earlier = (*one.earlier, one.path)[:_MOST_LINKS]
+        if not _is_of_other_user(one.path):
+            remove(os.path.realpath(one.path))
+        for path in earlier:
+            with suppress(OSError):  # its directory may have ended with its batch job
+                if os.path.islink(path):
+                    os.unlink(path)
+                os.symlink(successor, path)
+                self._links.append(path)
+
+    def remove_links(self) -> None:
+        """Remove these links, since the process ends."""
+        while self._links and os.getpid() == self._pid:
+            with suppress(OSError):
+                os.unlink(self._links.pop())
+
+
+def _note_unsaved(paths: Collection[str]) -> None:
+    """Let the job count as not protected if a snapshot lacks any paths, since a stop may remove their only copy."""
+    if paths:
+        why = f"too large for a snapshot, so a resume cannot restore {listed(paths)}"
+        note_gap(Gap("temporary data", why, "Put it into the working directory, by passing dir='.' to tempfile"))
+
+
+def _caller_of_tempfile() -> types.FrameType | None:
+    """Return the frame that has called `tempfile`, if that has caused the current audit event."""
+    frame: types.FrameType | None = sys._getframe()
+    while frame is not None and str(frame.f_globals.get("__name__")).startswith("taskgraph."):
+        frame = frame.f_back
+    caller = frame
+    while caller is not None and caller.f_globals.get("__name__") == "tempfile":
+        caller = caller.f_back
+    is_making = frame is not None and frame.f_code.co_name in ("mkdtemp", "_mkstemp_inner")
+    return caller if is_making and caller is not frame else None
+
+
+def _is_of_other_user(path: str) -> bool:
+    """Return whether somebody else has taken a name, which anybody can in a shared temporary directory."""
+    try:
+        return os.lstat(path).st_uid != os.geteuid()
+    except OSError:
+        return False

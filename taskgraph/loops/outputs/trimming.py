@@ -1,0 +1,75 @@
+"""Trim a journal to the boundaries that the job may still resume from."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import deque
+
+from taskgraph.config import Config
+from taskgraph.core.checkpoints.same_name import numbered
+from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.errors import CheckpointError
+from taskgraph.loops.outputs.journal import FileJournal
+from taskgraph.loops.outputs.recorder import PAUSED, FileRecorder
+from taskgraph.loops.outputs.records import DamagedJournal
+
+RECENT = 8
+"""A snapshot in memory is one of the last so many boundaries."""
+WRITING_S = 120.0
+"""A checkpoint shows in its store at most so many seconds after its boundary."""
+SURVEY_S = 10.0
+"""The least time between two looks at that store, in seconds."""
+WORK_PER_COST = 200
+LONGEST_S = 20.0
+"""The longest time between two trims, in seconds."""
+_PATIENCE_S = 30.0
+
+log = logging.getLogger(__name__)
+
+
+def pause_after(cost_s: float, *, has_store: bool) -> float:
+    """Return the seconds until the next trim. A later one has more to do, so without a limit each would come later."""
+    return max(SURVEY_S * has_store, min(WORK_PER_COST * cost_s, LONGEST_S))
+
+
+class Trimmer:
+    """Trims in a thread, since the store of the checkpoints may not answer. It leaves the recent segments alone."""
+
+    def __init__(self, journal: FileJournal, config: Config, recorder: FileRecorder) -> None:
+        self._journal, self._config, self._recorder = journal, numbered(config), recorder
+        self._recent = deque([(0, time.monotonic())])  # any boundary of an earlier launch may be a recent one
+        self._thread: threading.Thread | None = None
+        self._due = 0.0
+
+    def note(self, segment: int) -> None:
+        """Note that a segment begins, and trim if that is due."""
+        now, wait_s = time.monotonic(), 0.0 if self._config.checkpoint is None else WRITING_S
+        self._recent.append((segment, now))
+        while len(self._recent) > RECENT and self._recent[0][1] < now - wait_s:
+            self._recent.popleft()
+        if now >= self._due:
+            self._due = float("inf")
+            self._thread = threading.Thread(None, self._trim, "taskgraph-journal", (self._recent[0][0],), daemon=True)
+            self._thread.start()
+
+    def join(self) -> None:
+        """Wait until it has stopped."""
+        if self._thread is not None:
+            self._thread.join(_PATIENCE_S)
+
+    def _trim(self, recent: int) -> None:
+        try:
+            with self._recorder.phase(PAUSED):
+                self._journal.trim(self._of_checkpoints(), recent, self._config.outputs_limit_mb << 20)
+        except (CheckpointError, DamagedJournal, OSError) as error:
+            log.debug("the output journal could not be trimmed: %s", error)
+        self._due = time.monotonic() + pause_after(time.thread_time(), has_store=self._config.checkpoint is not None)
+
+    def _of_checkpoints(self) -> set[int]:
+        """Return the segments that checkpoints may resume from. At the end of a loop one state has three boundaries."""
+        if self._config.checkpoint is None:
+            return set()
+        names = CheckpointStore(self._config.checkpoint, self._config.name, patience_s=0).names()
+        return {max(name.boundary - back, 0) for name in names for back in range(3)}

@@ -1,0 +1,206 @@
+"""Keep in each snapshot the small files that Python has opened for writing before the loop.
+
+After a failure that code runs again, and empties them. A new pod or a local disk has no journal that could undo that.
+"""
+
+from __future__ import annotations
+
+import gc
+import io
+import os
+import stat
+import sys
+import tempfile
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from taskgraph.core.system.once import shared_logger
+from taskgraph.core.system.origin import frame_of_program, own_work
+from taskgraph.loops.outputs import reasons
+from taskgraph.loops.outputs.locks import opened
+from taskgraph.loops.outputs.stash import Stash
+from taskgraph.state.adapter import instances_of, mark_as_scratch
+
+MOST_BYTES = 16 << 20
+"""Of a larger file only the size is saved."""
+MOST_FILES = 1000
+
+Contents = Mapping[str, tuple[bytes | int, bool]]
+"""The content or the size of each file, and whether the loop has changed it, by path."""
+
+log = shared_logger(__name__)
+
+_OPEN_FILES = io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom, io.FileIO
+
+
+class WrittenFiles:
+    """The files that Python has opened for writing outside of the loops, by their real paths.
+
+    Attributes
+    ----------
+    is_listening
+        Whether a file that is opened now belongs to them.
+    emptied
+        Those that were open with ``"w"`` or ``"x"`` when a loop began.
+    made
+        Those that did not exist when this process opened them, or that it has emptied then.
+    """
+
+    def __init__(self) -> None:
+        self.is_listening = True
+        self.emptied: set[str] = set()
+        self.made: set[str] = set()
+        self._opened: dict[str, bool] = {}  # and whether that has made or emptied it
+        self._first: dict[str, tuple[int, int] | None] = {}  # size and time when the loop began; None: it has changed
+        self._streams: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
+        self._too_large: set[str] = set()
+        self._has_looked = False
+
+    def __contains__(self, path: object) -> bool:
+        return path in self._first
+
+    def hear(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """Note a file that the program opens for writing, given an audit event."""
+        if event == "open" and self.is_listening and arguments[2] & (os.O_WRONLY | os.O_RDWR):
+            is_path = isinstance(arguments[0], str | bytes | os.PathLike)
+            if is_path and len(self._opened) < MOST_FILES and frame_of_program() is not None:
+                path = os.path.abspath(os.fsdecode(arguments[0]))
+                is_made = bool(arguments[2] & os.O_TRUNC) or _status(path) is None
+                self._opened[path] = is_made or self._opened.get(path, False)
+
+    def begin_loop(self, logs: Iterable[str]) -> None:
+        """Add some logs, and the files that were opened since the last loop. The first time, add all that are open."""
+        self.is_listening = False
+        with own_work():
+            paths = dict.fromkeys(map(os.path.realpath, [*self._opened, *logs]))
+            self.made.update(os.path.realpath(path) for path, is_made in self._opened.items() if is_made)
+        if self._opened or not self._has_looked:
+            for stream, path in _open_for_writing():
+                if path in paths or not self._has_looked:
+                    self._streams[stream], paths[path] = path, None
+                    self.emptied.update([path] if str(getattr(stream, "mode", ""))[:1] in ("w", "x") else [])
+                    mark_as_scratch(stream)
+        self.flush()
+        for path in paths.keys() - _standard_streams():
+            if (status := _status(path)) is not None:
+                self._first.setdefault(path, status)
+        self._opened.clear()
+        self._has_looked = True
+
+    def flush(self) -> None:
+        """Write what the program has left in buffers. What was printed so far is not printed again."""
+        for stream in (*self._streams, sys.stdout, sys.stderr):
+            with suppress(AttributeError, OSError, ValueError):
+                stream.flush()
+
+    def take(self, is_wanted: Callable[[str], bool], has_journal: Callable[[str], bool]) -> Contents:
+        """Return what some of the files contain now."""
+        found: dict[str, tuple[bytes | int, bool]] = {}
+        for path, first in self._first.items():
+            if not is_wanted(path) or (status := _status(path)) is None:
+                continue
+            if status[0] <= MOST_BYTES:
+                with own_work(), suppress(OSError), opened(path) as file:
+                    found[path] = file.read(), status != first
+            elif status != first:
+                found[path] = status[0], True
+                if not has_journal(path):
+                    self._warn_of_size(path)
+        return found
+
+    def changed(self) -> list[str]:
+        """Return the files that the loops have changed."""
+        return [path for path, first in self._first.items() if _status(path) != first]
+
+    def _warn_of_size(self, path: str) -> None:
+        if path not in self._too_large:
+            self._too_large.add(path)
+            log.warning(
+                "%s is larger than %d MiB, so its content is no longer saved. After a failure the file is truncated "
+                "to its saved size, but overwritten data is not restored. "
+                "Use open(path, 'a' if tg.resuming() else 'w')",
+                path,
+                MOST_BYTES >> 20,
+            )
+
+    def restore(self, path: str, content: bytes | int, stash: Stash) -> str:
+        """Give a file a content that `take` has returned. Return why it stays as it is, or an empty text.
+
+        Only two things may be taken away: what follows that content, and what the code before the loop has just written
+        into a new file. Anything else may be the work of somebody else.
+        """
+        file = Path(path := os.path.realpath(path))  # old snapshots have the path as the program gave it
+        if not file.exists():
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.touch()
+            self.made.add(path)
+        size, is_new = file.stat().st_size, path in self.made or path in self.emptied
+        with opened(file, writes=True) as stream:
+            if isinstance(content, int):
+                if size < content:
+                    return reasons.LOST if is_new else reasons.SHORTER
+                stash.keep(file, content, size)
+                stream.truncate(content)
+            elif (found := stream.read(len(content))) == content:
+                stash.keep(file, len(content), size)
+                stream.truncate(len(content))
+            elif is_new:
+                stash.keep(file, len(content) if content.startswith(found) else 0, size)
+                stream.seek(0)
+                stream.write(content)
+                stream.truncate()
+            else:
+                return reasons.SHORTER if size < len(content) else reasons.DISTURBED
+        return ""
+
+    def go_on(self, changed: Iterable[str], offsets: Mapping[int, int]) -> None:
+        """Note that the loop of an earlier run has changed some files, and where some descriptors are now."""
+        self._first |= dict.fromkeys(changed)
+        for stream in [one for one in self._streams if not one.closed and type(_raw(one)) is io.FileIO]:
+            with suppress(OSError):  # it may have no position, as a pipe
+                if stream.fileno() in offsets:
+                    stream.seek(0, os.SEEK_END)  # a seek within the buffer would trust what it has read
+                    stream.seek(offsets[stream.fileno()])
+                elif self._first.get(self._streams[stream], ()) is None:
+                    stream.seek(0, os.SEEK_END)
+
+    def rename(self, names: Mapping[str, str]) -> None:
+        """Tell the streams that continue in other files their names, since the program may ask them."""
+        for stream, path in self._streams.items():
+            if path in names and type(stream) is io.FileIO:
+                stream.name = names[path]
+        for closer in instances_of(vars(tempfile)["_TemporaryFileCloser"]) if names else ():  # removes it by its name
+            closer.name = names.get(os.path.realpath(closer.name), closer.name)
+
+
+def _standard_streams() -> set[str]:
+    """Return the files that standard output and error go to. The launcher and other processes write them too."""
+    return {os.path.realpath(f"/proc/self/fd/{fd}") for fd in (1, 2)}
+
+
+def _raw(stream: Any) -> Any:
+    binary = getattr(stream, "buffer", stream)
+    return getattr(binary, "raw", binary)
+
+
+def _status(path: str) -> tuple[int, int] | None:
+    """Return the size and the time of an ordinary file."""
+    try:
+        found = os.stat(path)
+    except OSError:
+        return None
+    return (found.st_size, found.st_mtime_ns) if stat.S_ISREG(found.st_mode) else None
+
+
+def _open_for_writing() -> Iterator[tuple[Any, str]]:
+    """Yield the files that are open for writing, each with its path. Those that wrap others come first."""
+    found = [one for one in gc.get_objects() if type(one) in _OPEN_FILES]
+    for stream in sorted(found, key=lambda one: _OPEN_FILES.index(type(one))):
+        with suppress(AttributeError, OSError, ValueError):
+            if not stream.closed and stream.writable() and not isinstance(getattr(stream, "name", ""), int):
+                path = os.readlink(f"/proc/self/fd/{stream.fileno()}")
+                if os.path.samestat(os.fstat(stream.fileno()), os.stat(path)):
+                    yield stream, path

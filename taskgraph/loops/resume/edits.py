@@ -1,0 +1,381 @@
+"""Resume a loop whose program has changed since its checkpoint was written.
+
+A checkpoint has a digest of each value as the loop began. For each path that begins differently now:
+
+=========================== ============================================================================
+the loop has not changed it the new value counts
+the loop has changed it     a conflict: the saved value counts if type and shape fit, else it is refused
+it is new in the program    the new value counts
+it is gone                  it is dropped
+=========================== ============================================================================
+"""
+
+from __future__ import annotations
+
+import gc
+import weakref
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Any, Literal, NamedTuple
+
+import numpy as np
+
+from taskgraph.config import Inputs
+from taskgraph.core.checkpoints.inputs import describe
+from taskgraph.state.attributes import ATOMS
+from taskgraph.state.clocks import Times, is_reading, times_among
+from taskgraph.state.digest import Prints
+from taskgraph.state.entries import Entry, Missing, Slot, entries_of
+from taskgraph.state.kinds import BASE
+from taskgraph.state.layouts import shard_of
+from taskgraph.state.packed import Packed
+from taskgraph.state.pickling import dumps, loads
+from taskgraph.state.snapshot import LoopState, SavedState
+from taskgraph.state.walk import Unkeepable
+
+_LONG = 40
+_NAMED = 12
+"""A message names so many values."""
+
+
+class Began(NamedTuple):
+    """A value as a loop began: the digest and the form of its `Entry`, and a short text if it is a plain value."""
+
+    digest: int
+    form: str
+    text: str
+
+
+class Start(NamedTuple):
+    """How a loop began.
+
+    Attributes
+    ----------
+    arguments
+        The arguments of the program, and the numbers at module level that its functions use.
+    variables, objects
+        Checksums in format 2 (`taskgraph.loops.run.other_arguments`).
+    times
+        The values that may be times (`taskgraph.state.clocks`).
+    values
+        Each value, by path. None in format 2.
+    settings
+        The entries of each mapping that `values` knows only by its pickle, such as a configuration, by path.
+    shards
+        The shape of each distributed array, and the indices of this rank in it, by path.
+    batching
+        The `taskgraph.state.position.Batching` of a loop over a loader, as a plain tuple. None: it is not known.
+    """
+
+    arguments: Inputs = ()
+    variables: Mapping[str, tuple[int, int]] = {}
+    objects: Prints = {}  # noqa: RUF012
+    times: Times = {}  # noqa: RUF012
+    values: Mapping[str, tuple[int, str, str]] | None = None
+    settings: Mapping[str, Inputs] = {}
+    shards: Mapping[str, tuple[Any, Any]] = {}
+    batching: tuple[Any, ...] | None = None
+
+    @classmethod
+    def of(cls, arguments: Inputs, state: LoopState) -> Start:
+        """Describe a loop that is about to begin."""
+        entries = state.entries()
+        times = times_among({path: one.slot.value for path, one in entries.items()})
+        values = {path: (one.digest, one.form, text_of(one)) for path, one in entries.items()}
+        settings = {path: found for path, one in entries.items() if (found := _settings_in(one))}
+        shards = {
+            path: (shard.shape, shard.indices)
+            for path, one in entries.items()
+            if one.kind is not None and (shard := shard_of(one.slot.value, one.kind)) is not None
+        }
+        arguments = *arguments, *state.outside.constants
+        return cls(arguments, times=times, values=values, settings=settings, shards=shards)
+
+    def encode(self) -> bytes:
+        """Return what a snapshot stores."""
+        return dumps(tuple(self))
+
+    @classmethod
+    def decode(cls, pickled: bytes) -> Start:
+        """Read what a snapshot stores. It is empty if the job has no checkpoints."""
+        return cls(*loads(pickled)) if pickled else cls()
+
+
+def _settings_in(entry: Entry) -> Inputs:
+    if entry.is_opaque and isinstance(entry.slot.value, Mapping):
+        with suppress(Exception):  # it has other values than plain ones, or one that is missing
+            return describe(entry.slot.value, entry.slot.path)
+    return ()
+
+
+def text_of(entry: Entry) -> str:
+    """Return a value as text if it is plain and short, or else an empty text."""
+    value = entry.slot.value
+    is_short = type(value) in (list, tuple) and len(value) < 8 and all(issubclass(type(one), ATOMS) for one in value)
+    if not (issubclass(type(value), ATOMS) or is_short) or (type(value) is int and value.bit_length() > 128):
+        return ""
+    text = repr(value.item() if hasattr(type(value), "item") else value)
+    return text if len(text) <= _LONG else ""
+
+
+class Merge:
+    """Restores a state into a loop that begins differently.
+
+    Parameters
+    ----------
+    start
+        How the loop began in the run that wrote the checkpoint.
+    more_steps
+        The number of steps of the loop then and now, if these differ and are known.
+    """
+
+    def __init__(self, state: LoopState, start: Start, more_steps: tuple[int, int] | None) -> None:
+        self._state, self._settings, self._more_steps = state, start.settings, more_steps
+        self._new = state.entries()
+        self._aliases = state.aliases(self._new)
+        self._old = {self._now(path, is_slot=True): Began(*one) for path, one in (start.values or {}).items()}
+        self._changed = [
+            path
+            for path, one in self._new.items()
+            if path in self._old and (one.digest, one.form) != self._old[path][:2] and not self._is_accidental(one)
+        ]
+        self._added = [path for path in self._new if path not in self._old]
+        self._gone = [path for path in self._old if path not in self._new]
+        self._missing: weakref.WeakValueDictionary[str, Missing] = weakref.WeakValueDictionary()
+
+    def __bool__(self) -> bool:
+        """Return whether the loop begins differently."""
+        return bool(self._changed or self._added or self._gone)
+
+    def _is_accidental(self, entry: Entry) -> bool:
+        """Return whether a value differs from run to run by its nature. Its saved value counts."""
+        return is_reading(entry.slot.value) or self._state.differs_between_processes(entry.slot.path)
+
+    def _now(self, path: str, *, is_slot: bool = False) -> str:
+        """Return the path that an object, or a slot, has now. A new variable may be a shorter way to it."""
+        for _ in range(len(self._aliases)):
+            ends = [at for at, letter in enumerate(path) if letter in ".[( "] + [len(path)] * (not is_slot)
+            end = next((at for at in ends if path[:at] in self._aliases), None)
+            if end is None or (is_slot and path in self._new):
+                break
+            path = self._aliases[path[:end]] + path[end:]
+        return path
+
+    def refuse_other_case(self, inputs: tuple[str, ...], *, only_numbers: bool = False) -> None:
+        """Raise `Unkeepable` if other inputs change a value, or a number, other than a number of steps."""
+        numbers = [path for path in self._changed if isinstance(self._new[path].slot.value, int | float | np.number)]
+        changed = numbers if only_numbers else self._shown(self._changed)
+        if changed := [path for path in changed if not self._counts_steps(path)]:
+            raise Unkeepable(
+                "the checkpoint",
+                f"perhaps from a different case: {some_of(inputs, '; ')}, and so "
+                f"{some_of(map(self._change, changed), '; ')}. Give this job another name=, or accept the new values "
+                "with resume='changed'",
+            )
+
+    def _counts_steps(self, path: str) -> bool:
+        """Return whether what differs in a value has grown as the number of steps has, as ``n`` and ``n - 1`` do."""
+        then, now = {path: self._old[path].text}, {path: text_of(self._new[path])}
+        if path in self._settings:
+            then, now = dict(self._settings[path]), dict(_settings_in(self._new[path]))
+        elif not then[path]:
+            return False
+        pairs = [(then.get(name, ""), now.get(name, "")) for name in {*then, *now} if then.get(name) != now.get(name)]
+        more = None if self._more_steps is None else self._more_steps[1] - self._more_steps[0]
+        are_counts = all(one.lstrip("-").isdigit() for pair in pairs for one in pair)
+        return are_counts and all(int(new) - int(old) == more for old, new in pairs)
+
+    def restore(self, packed: Packed, *, may_rename: bool, drawn: Literal["refuse", "keep"] | None = None) -> str:
+        """Restore a state, and give it the new values. Return what the user has to know of them.
+
+        Parameters
+        ----------
+        may_rename
+            Whether the loop may drop a value that it has changed, although it has new ones.
+        drawn
+            What to do about data that begins differently, and that the loop has not changed, if the program draws
+            numbers without a seed. None: it gets the new value.
+
+        Raises
+        ------
+        Unkeepable
+            A value that the loop has changed does not fit the program any more.
+        """
+        contents = {
+            path: kind.content(self._new[path].slot.value) for path in self._changed if (kind := self._new[path].kind)
+        }
+        self._restore(packed, may_rename=may_rename or not self._added)
+        restored = self._state.entries()
+        if drawn is not None:
+            self._keep_drawn(restored, refuses=drawn == "refuse")
+        conflicts = [path for path in self._changed if not self._take_new(path, restored, contents)]
+        added = [path for path in self._added if self._add(path, restored)]
+        for path in self._gone:
+            if path in restored:
+                self._state.delete(restored[path].slot)
+        now = self._state.entries()
+        conflicts += [path for path in self._changed if path not in conflicts and not self._has_new(path, now)]
+        report = self._report(conflicts, added, now)
+        del restored, now
+        self._refuse_missing()
+        return report
+
+    def _keep_drawn(self, restored: Mapping[str, Entry], *, refuses: bool) -> None:
+        """Let data that may have been drawn anew keep its saved value, or raise `Unkeepable`."""
+        data = [path for path in self._changed if _may_be_drawn(self._new[path], self._old[path]) and path in restored]
+        saved = {path for path in data if restored[path].digest == self._old[path].digest}
+        unsaved = [path for path in data if restored[path].digest == self._new[path].digest]  # read-only arrays
+        if named := self._shown([path for path in data if path in unsaved or (refuses and path in saved)]):
+            keep = "" if unsaved else "Keep the saved values with resume='keep', or "
+            raise Unkeepable(
+                some_of(named),
+                "different from the first run, and perhaps drawn again: the program has been edited, and draws "
+                f"random numbers without a seed. {keep}{'take' if keep else 'Take'} the new values with "
+                "resume='changed'",
+            )
+        self._changed = [path for path in self._changed if path not in saved]
+
+    def _restore(self, packed: Packed, *, may_rename: bool) -> None:
+        try:
+            saved = self._state.load(packed, self._find)
+        except Exception as error:  # such as of a class that the program no longer has
+            raise Unkeepable("the program", f"changed, and cannot read its checkpoint: {error}") from None
+        contents = {self._now(path): content for path, content in saved.contents}
+        if not may_rename:
+            self._refuse_renamed(saved, contents)
+        for path in self._changed:
+            has_other_form = self._new[path].form != self._old[path].form and path in contents
+            if has_other_form and not self._is_as_it_began(path, contents.pop(path)):
+                raise self._misfit(path)
+        self._state.apply(saved._replace(contents=list(contents.items())))
+
+    def _find(self, path: str) -> object:
+        """Return the object that a saved state means by a path that the program does not have."""
+        found = self._state.known().get(self._now(path))
+        return self._missing.setdefault(path, Missing(path)) if found is None else found
+
+    def _is_as_it_began(self, path: str, content: Any) -> bool:
+        """Return whether the saved content of an array or a list is that with which the loop began."""
+        data = content[0] if isinstance(content, tuple) else content
+        data = getattr(data, "array", data)
+        if type(data) is np.ndarray and data.base is not None:  # a view of the snapshot would have another digest
+            data = data.copy(order="K")
+        return any(one.digest == self._old[path].digest for one in entries_of([Slot(path, data)], {}).values())
+
+    def _refuse_renamed(self, saved: SavedState, contents: Mapping[str, Any]) -> None:
+        """Raise `Unkeepable` if the work of the loop is dropped while another value begins anew."""
+        for path in self._shown(self._gone):
+            value = self._saved_value(path, saved, contents)
+            if isinstance(value, Missing):
+                is_changed = path in contents and not self._is_unchanged_object(path, saved, contents)
+            else:
+                is_changed = value is not _UNKNOWN and not self._is_as_it_began(path, (value,))
+            if is_changed:
+                raise Unkeepable(
+                    path,
+                    "changed by the loop, but no longer exists in the program, while "
+                    f"{some_of(self._shown(self._added))} would start from the beginning. If you renamed it, restore "
+                    "the old name; otherwise continue with resume='changed'",
+                )
+
+    def _is_unchanged_object(self, path: str, saved: SavedState, contents: Mapping[str, Any]) -> bool:
+        return self._old[path].form in ("object", "dict") or self._is_as_it_began(path, contents[path])
+
+    @staticmethod
+    def _saved_value(path: str, saved: SavedState, contents: Mapping[str, Any]) -> object:
+        """Return the saved value of a variable or an attribute."""
+        holder, _, name = path.rpartition(".")
+        attributes = contents.get(holder)
+        return saved.variables.get(path, attributes.get(name, _UNKNOWN) if isinstance(attributes, dict) else _UNKNOWN)
+
+    def _take_new(self, path: str, restored: Mapping[str, Entry], contents: Mapping[str, Any]) -> bool:
+        """Give a path its new value, unless the loop has changed it. Return whether it has not."""
+        new, saved = self._new[path], restored.get(path)
+        if saved is None:
+            return False
+        is_same = saved.digest in (self._old[path].digest, new.digest) or self._has(saved, self._settings.get(path))
+        if not is_same and not isinstance(saved.slot.value, Missing):
+            if new.form != self._old[path].form:
+                raise self._misfit(path)
+            return False
+        if new.kind is not None and contents[path] is not None:
+            new.kind.fill(new.slot.value, contents[path])
+        self._state.assign(saved.slot, new.slot.value)
+        return True
+
+    def _has_new(self, path: str, now: Mapping[str, Entry]) -> bool:
+        new = self._new[path]
+        return path in now and (now[path].digest == new.digest or self._has(now[path], _settings_in(new)))
+
+    @staticmethod
+    def _has(entry: Entry, settings: Inputs | None) -> bool:
+        """Return whether a mapping has some entries. Its pickle may differ all the same."""
+        return bool(settings) and _settings_in(entry) == settings
+
+    def _add(self, path: str, restored: Mapping[str, Entry]) -> bool:
+        """Give the state a value that is new in the program. Return False if the loop has made this path itself."""
+        slot = self._new[path].slot
+        if path in restored:
+            return restored[path].digest == self._new[path].digest
+        if slot.parent in restored and type(restored[slot.parent].slot.value) is type(slot.holder):
+            slot = slot._replace(holder=restored[slot.parent].slot.value)  # the loop may have made it anew
+        self._state.assign(slot, slot.value)
+        return True
+
+    def _misfit(self, path: str) -> Unkeepable:
+        then, now = (one.form or "a plain value" for one in (self._old[path], self._new[path]))
+        return Unkeepable(
+            path.removesuffix(BASE), f"changed by the loop, and its initial value was {then} but is now {now}"
+        )
+
+    def _refuse_missing(self) -> None:
+        if self._missing:
+            gc.collect()
+        for path in list(self._missing):
+            raise Unkeepable(path, "a part of the saved state, but the changed program does not create it")
+
+    # ---- what the user reads ----
+
+    def _report(self, conflicts: list[str], added: list[str], now: Mapping[str, Entry]) -> str:
+        taken = self._shown([path for path in self._changed if path not in conflicts])
+        taken = [path for path in taken if path not in self._settings or not self._counts_steps(path)]
+        kept = [
+            f"{self._change(path)}, but the loop has changed it: {text_of(now[path]) or 'the saved value'} is kept"
+            for path in self._shown(conflicts)
+            if path in now
+        ]
+        lines = [*map(self._change, taken), *kept]
+        lines += [f"{path} is new" for path in self._shown(added)]
+        lines += [f"{path} is dropped" for path in self._shown(self._gone)]
+        return some_of(lines, "\n  ", 3 * _NAMED)
+
+    def _change(self, path: str) -> str:
+        now, then = text_of(self._new[path]), self._old[path].text
+        return f"{path} begins as {now}, not {then}" if now and then else f"{path} begins with different values"
+
+    def _shown(self, paths: list[str]) -> list[str]:
+        """Return those of some paths that lie within no other one, and only one path of each object."""
+        known, found = set(paths), dict[str, str]()
+        for path in paths:
+            if not path.endswith(BASE) and known.isdisjoint(_around(path)):
+                found.setdefault(self._aliases.get(path, path), path)
+        return list(found.values())
+
+
+_UNKNOWN = object()
+
+
+def _may_be_drawn(new: Entry, old: Began) -> bool:
+    """Return whether a value is data of the same form as before, such as the indices of a split."""
+    is_data = not issubclass(type(new.slot.value), ATOMS) and not text_of(new) and new.form == old.form
+    return is_data and not (new.kind is not None and new.kind.has_hidden_state) and not callable(new.slot.value)
+
+
+def _around(path: str) -> Iterator[str]:
+    return (path[:at] for at, letter in enumerate(path) if letter in ".[(")
+
+
+def some_of(texts: Any, between: str = ", ", most: int = _NAMED) -> str:
+    """Join the first few of some texts, and count the others."""
+    texts = list(texts)
+    return between.join(texts[:most] + [f"and {len(texts) - most} more"] * (len(texts) > most))

@@ -1,0 +1,9 @@
+"""What only `taskgraph.run` needs to know of other libraries.
+
+The files are loaded like those of `taskgraph.adapters.libraries`. It may import what `loops.run` may, the files of
+`loops.run`, and its other folders that do not import this one. Read `torch.py` first.
+"""
+
+from taskgraph.state.adapter import offer_package
+
+offer_package(__name__, __path__)

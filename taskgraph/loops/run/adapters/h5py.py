@@ -1,0 +1,47 @@
+"""h5py: an open file is refused, and a restarted function does not empty the files that it has created."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from taskgraph.core.system.origin import imported
+from taskgraph.loops.run.hints import hints
+from taskgraph.loops.run.sandbox.kept_files import is_kept
+from taskgraph.loops.run.sandbox.undone_files import look_at
+from taskgraph.state import patches
+from taskgraph.state.adapter import USE_STEPS
+from taskgraph.state.for_adapters import declare
+from taskgraph.state.patches import When
+
+_OPEN = "an open HDF5 file, or a part of one: open the file within each step"
+
+
+def _why_not(value: Any) -> str:
+    return f"{_OPEN}. {USE_STEPS}" if value and value.file.driver == "mpio" else _OPEN
+
+
+def _creating(create: Callable[..., Any]) -> Callable[..., Any]:
+    def creates(path: bytes, flags: int, **properties: Any) -> Any:
+        if is_kept(path):  # create one in memory instead
+            properties["fapl"].set_fapl_core(backing_store=False)
+            flags = imported("h5py.h5f.ACC_TRUNC")
+        return create(path, flags, **properties)
+
+    return creates
+
+
+def _opening(open_: Callable[..., Any]) -> Callable[..., Any]:
+    def opens(path: Any, flags: int | None = None, *arguments: Any, **keywords: Any) -> Any:
+        flags = imported("h5py.h5f.ACC_RDWR") if flags is None else flags
+        look_at(path, changes=flags != imported("h5py.h5f.ACC_RDONLY"))
+        return open_(path, flags, *arguments, **keywords)
+
+    return opens
+
+
+patches.add(When.RESTART, "h5py.h5f.create", _creating)
+patches.add(When.FAILURE, "h5py.h5f.open", _opening)
+declare(lambda cls: cls.__module__ in ("h5py._hl.files", "h5py._hl.group", "h5py._hl.dataset"), refuse=_why_not)
+hints.of_process.add("h5py")
+hints.with_own_communicators.append("set_fapl_mpio")

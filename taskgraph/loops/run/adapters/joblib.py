@@ -1,0 +1,7 @@
+"""joblib: its pools belong to the process."""
+
+from __future__ import annotations
+
+from taskgraph.loops.run.hints import hints
+
+hints.of_process.add("joblib")

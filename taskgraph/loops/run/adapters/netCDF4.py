@@ -1,0 +1,23 @@
+"""netCDF4: a restarted function does not empty the files that it has created."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from typing import Any
+
+from taskgraph.loops.run.sandbox.kept_files import is_kept
+from taskgraph.state import patches
+from taskgraph.state.patches import When
+
+
+def _opening(open_: Callable[..., None]) -> Callable[..., None]:
+    def opens(dataset: Any, filename: Any, mode: str = "r", *arguments: Any, **keywords: Any) -> None:
+        if mode != "r" and (mode[0] in "wx" or not os.path.exists(filename)) and is_kept(filename):
+            filename, mode, keywords = f"{filename}.kept", "w", keywords | {"diskless": True, "persist": False}
+        open_(dataset, filename, mode, *arguments, **keywords)
+
+    return opens
+
+
+patches.add(When.RESTART, "netCDF4.Dataset.__init__", _opening)

@@ -1,0 +1,306 @@
+"""Start a loop program."""
+
+from __future__ import annotations
+
+import os
+import types
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, ExitStack
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from taskgraph.config import Config, ProgramKind, from_environment
+from taskgraph.core.base_job import BaseJob
+from taskgraph.core.checkpoints.inputs import ARGUMENTS
+from taskgraph.core.checkpoints.loading import tasks_of_checkpoint
+from taskgraph.core.checkpoints.same_name import numbered
+from taskgraph.core.definition import Conclude, JobDefinition, UserCode
+from taskgraph.core.engine.site import conclude, together
+from taskgraph.core.protocol.checkpoints import Manifest
+from taskgraph.core.protocol.pulse import JobPosition
+from taskgraph.core.protocol.summary import Summary
+from taskgraph.core.system.launcher import Launched, detect, hidden_from_children
+from taskgraph.core.system.mpi_finalize import replace_finalize, restore_finalize
+from taskgraph.core.system.once import shared_logger
+from taskgraph.core.system.supervised import SupervisedAttempt
+from taskgraph.core.system.warning_handler import name_warnings
+from taskgraph.core.tasks.task_messenger import MOST_TASKS
+from taskgraph.core.watch.console.reporter import Reporter
+from taskgraph.errors import TaskgraphError, UsageError
+from taskgraph.ids import Epoch, TaskId
+from taskgraph.loops.definition import LoopDefinition
+from taskgraph.loops.resume.provenance import Provenance
+from taskgraph.loops.run import adapters  # noqa: F401  # it offers them
+from taskgraph.loops.run.interrupt import InterruptHandled
+from taskgraph.loops.run.process.exit_handlers import ExitHandlers, replace_register
+from taskgraph.loops.run.process.private import PrivateValues
+from taskgraph.loops.run.process.same_start import keep_differing
+from taskgraph.loops.run.program import Program
+from taskgraph.loops.run.sandbox.executors import watch_executors
+from taskgraph.loops.run.sandbox.kept_files import remove_temporary
+from taskgraph.loops.run.sandbox.recording import stop_recording
+from taskgraph.loops.run.sandbox.undone_files import allow_files
+from taskgraph.loops.run.sandbox.world import allow_world
+from taskgraph.loops.run.task import LoopTask
+from taskgraph.loops.run.watched import WatchedTasks
+from taskgraph.state import holdings, patches, random_state, seeds
+from taskgraph.state.adapter import load_adapters
+from taskgraph.state.cpython.trials import require_loops
+from taskgraph.state.patches import When
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+log = shared_logger(__name__)
+
+
+class _LoopJob(BaseJob):
+    """A job that runs loop programs. People see the steps of its loops, not the epochs."""
+
+    _kind = ProgramKind.RUN
+
+    def __init__(self, name: str, tasks: int, **options: Any) -> None:
+        super().__init__(name, tasks, **options)
+        self.made: dict[TaskId, LoopTask] = {}
+        self.code = UserCode()
+        self.private: PrivateValues | None = None
+        self.provenance: Provenance | None = None
+
+    def _define(self, build: Callable[[TaskId], object]) -> JobDefinition:
+        return _RunDefinition(self, build)
+
+    def step_of(self, task_id: TaskId) -> int | None:
+        """Return how many steps a task has done before its current one, or None outside of its loops."""
+        task = self.made[task_id]
+        return task.steps_before if task.is_in_loop else None
+
+    def _reporter(self, launched: Launched | None) -> Reporter:
+        return Reporter(self.config, launched, self._position)
+
+    def _position(self) -> JobPosition:
+        """Return how far the first task is that still runs in this process. Backups of tasks do not run."""
+        begun = [task for _, task in sorted(self.made.items()) if task.has_begun]
+        if not begun:
+            return JobPosition("step", 0, is_in_loop=False)
+        task = next((task for task in begun if not task.thread.is_done), begun[0])
+        at, beats = task.count, task.mailbox.steps
+        earlier = 0 if task.thread.is_done else task.steps_before - at.step  # at its end it counts all its steps
+        is_in_loop = task.is_in_loop and not task.is_on_its_way_back
+        return JobPosition("step", at.step, at.steps or None, at.label, earlier, beats, is_in_loop)
+
+
+class _RunDefinition(LoopDefinition):
+    """A `_LoopJob`, as the engine sees it."""
+
+    calls_mpi = "from their own threads"
+
+    def __init__(self, job: _LoopJob, build: Callable[[TaskId], object]) -> None:
+        super().__init__(job.config, build)
+        self._job, self.code, self.watched = job, job.code, WatchedTasks(job.made)
+
+    def agree(self, communicator: Intracomm | None) -> None:
+        assert self._job.private is not None
+        if communicator is not None:
+            together(communicator, partial(keep_differing, self._job.private, communicator))
+        if (stored := self._job._stored) is not None:
+            stored.evidence.watch_driver()
+            self.config = stored.number.choose(partial(conclude, communicator))
+
+    def compare(self, manifest: Manifest, summaries: Mapping[TaskId, Summary], conclude: Conclude) -> None:
+        if self._job.provenance is not None:
+            self._job.provenance.compare(summaries, conclude)
+
+    def while_running(self) -> AbstractContextManager[None]:
+        return hidden_from_children(keeps_environ=True)
+
+    def locate(self, boundary: Epoch) -> str | None:
+        """Say which step comes next at a boundary. The first boundary lies before the start of the function."""
+        known = (task.positions.get(boundary) for _, task in sorted(self._job.made.items()))
+        return next(filter(None, known), "the last saved step") if boundary else None
+
+
+def _number_of_tasks(config: Config) -> int:
+    """Return the number of tasks of the checkpoint to resume from, or else that of the processes.
+
+    If ``taskgraph run`` has launched the program again, perhaps with fewer processes, the first launch counts.
+
+    Raises
+    ------
+    UsageError
+        The launcher does not tell the number of processes.
+    CheckpointError
+        The store cannot be read.
+    """
+    launched = detect(os.environ)
+    try:
+        if tasks := tasks_of_checkpoint(numbered(config)):
+            return tasks
+    except TaskgraphError as error:
+        if launched is None or launched.size == 1:
+            raise
+        # The other ranks would wait for this one for ever. The start reads the store again, and ends all together.
+        log.warning("the number of tasks in the checkpoint is unknown: %s", error)
+    attempt = SupervisedAttempt.of(config.supervised)
+    if attempt is not None and attempt.number:
+        return attempt.first_ranks
+    if launched is None:
+        return 1
+    if launched.size is None:
+        raise UsageError(f"tasks=None: {launched.launcher} does not report the number of processes: pass tasks=")
+    return launched.size
+
+
+def _of_program(error: Exception) -> types.TracebackType | None:
+    """Return the part of the traceback that lies in the program. An error of taskgraph explains itself."""
+    found = error.__traceback__
+    while found is not None and found.tb_frame.f_globals.get("__name__", "").startswith("taskgraph."):
+        found = found.tb_next
+    return found if found is not None or isinstance(error, TaskgraphError) else error.__traceback__
+
+
+def run(
+    function: Callable[..., Any],
+    args: tuple[Any, ...] = (),
+    tasks: int | None = None,
+    name: str | None = None,
+    **options: Any,
+) -> Any:
+    """Run a function as several tasks whose loops over ``comm.steps`` survive the death of processes.
+
+    Each process calls this, as in ``mpirun -n N python driver.py``. Plain ``python driver.py`` runs all tasks in one
+    process and gives the same result.
+
+    Parameters
+    ----------
+    function
+        Called once for each task, as ``function(comm, *args)``. `comm` has the methods of mpi4py's communicators. If it
+        is a method, each task gets a copy of the object, and the original stays as it is.
+    args
+        The function's arguments. Each task gets its own copies, but read-only arrays are shared. A run that resumes
+        from a checkpoint needs the same arguments, but its loops may have more steps.
+    tasks
+        Number of tasks to spread over the processes. When a process dies, its tasks move to others. The default is
+        ``TASKGRAPH_NUM_TASKS`` if set, else the number in the checkpoint, else the number of processes.
+    name
+        Name of the job. The default is ``TASKGRAPH_NAME`` if set, else the function's name. With `checkpoint`, you must
+        set either this argument or the variable.
+    **options
+        Options such as `backups`, `checkpoint` and `strict`. One that only other kinds of program have gets a warning.
+
+    Returns
+    -------
+    object
+        The result of task 0, on the process where task 0 ran. None on the others.
+
+    Raises
+    ------
+    SystemExit
+        The job failed. The reason was printed.
+    UsageError
+        `function` is not a function, does not take `args`, or an option is invalid; or a strict job is not protected.
+
+    Examples
+    --------
+    >>> import taskgraph as tg
+    >>> def count(comm, steps):
+    ...     total = 0
+    ...     for step in comm.steps(steps):
+    ...         total += comm.allreduce(1)
+    ...     return total
+    >>> tg.run(count, args=(10,), tasks=4)
+    40
+    """
+    if "num_tasks" in options:
+        raise UsageError(f"num_tasks={options['num_tasks']}: in tg.run, use tasks= instead")
+    with ExitStack() as stack:
+        program = _load(stack, function, args)
+        job = _configure(program, tasks, name, options)
+        try:
+            status = _start(stack, job, program)
+        except Exception as error:
+            error.__traceback__ = _of_program(error)
+            raise
+    if status:
+        raise SystemExit(status)
+    if 0 in job.made and not any(task.has_looped for task in job.made.values()):
+        program.reporter.report(
+            f"{program.name} ended without a loop over comm.steps, so it was not protected: a failure or a time limit "
+            "would have cost all its work. Write `for step in comm.steps(n)` instead of `range(n)`"
+        )
+    return job.made[0].result if 0 in job.made else None
+
+
+def _load(stack: ExitStack, function: Callable[..., Any], args: tuple[Any, ...]) -> Program:
+    """Find what the tasks of this process share. `stack` undoes all that is replaced from here on."""
+    name_warnings()  # before the loggers are recorded, or each task would start without our handler
+    require_loops()
+    stack.callback(patches.undo, When.RESTART, When.FAILURE, When.JOB)
+    load_adapters()
+    # Both come first, or each task would get the originals back with its global variables.
+    replace_register()
+    replace_finalize()
+    patches.note(When.JOB, "mpi4py.MPI.Finalize", restore_finalize)
+    program = Program(function, args)
+    stack.enter_context(program.process_wide.with_globals())
+    return program
+
+
+def _configure(program: Program, tasks: int | None, name: str | None, options: dict[str, Any]) -> _LoopJob:
+    """Return the job for a program, given the other arguments of `run`."""
+    name = from_environment("name", os.environ) if name is None else name
+    tasks = from_environment("num_tasks", os.environ) if tasks is None else tasks
+    job = _LoopJob(name or program.name, 1 if tasks is None else tasks, **options)
+    if job.config.checkpoint is not None and name is None and job.config.check is None:
+        raise UsageError("checkpoint= needs name= or TASKGRAPH_NAME: the next run finds the checkpoint by that name")
+    if tasks is None or job.config.checkpoint is not None:  # options from the environment are known only now
+        job = _LoopJob(name or program.name, tasks or _number_of_tasks(job.config), **options)
+    if job.config.checkpoint is not None and options.get("inputs") is None:
+        job.config = replace(job.config, inputs=(ARGUMENTS, *program.inputs()))
+    config = job.config
+    if config.num_tasks > MOST_TASKS:
+        raise UsageError(f"tasks={config.num_tasks} is out of bounds: 1 to {MOST_TASKS}")
+    job.config = replace(config, protect_every=1)
+    return job
+
+
+def _start(stack: ExitStack, job: _LoopJob, program: Program) -> int:
+    """Run a program, and return its status. `stack` gives the process back to the script."""
+
+    def build(task_id: TaskId) -> LoopTask:
+        task = job.made[task_id] = LoopTask(task_id, program, job.config)
+        return task
+
+    job.set_task_builder(build)
+    job.private, program.reporter.is_strict = program.private, bool(job.config.strict)
+    if job.config.checkpoint is not None:
+        job.code = UserCode({"the function": program.function, **program.given})
+        job.provenance = program.provenance = Provenance(program.function, program.given.values(), job.config)
+    for forget in (stop_recording, allow_files, allow_world, remove_temporary, seeds.watch):
+        stack.callback(forget)
+    seeds.stop_watching()
+    stack.callback(random_state.restore, random_state.begin_job(seeds.is_seeded()))
+    stack.enter_context(ExitHandlers(program.private, job.step_of))
+    stack.callback(_end_tasks, job, program, holdings.take())
+    watch_executors()
+    program.standard_input.begin()
+    program.libraries.begin()
+    if detect(os.environ) is None:  # under a launcher, Ctrl-C reaches the launcher
+        program.interrupt.pass_to(lambda: [task.thread for task in job.made.values()])
+    try:
+        return job.start()
+    except InterruptHandled:
+        for task in job.made.values():
+            task.flush_logs()
+        return 0
+
+
+def _end_tasks(job: _LoopJob, program: Program, of_script: holdings.Holdings) -> None:
+    """End the threads. The script finds the variables of the first task of its process, and the figures of task 0."""
+    for task in job.made.values():
+        task.close()
+    program.libraries.end()
+    if begun := [task_id for task_id, task in job.made.items() if task.has_begun]:
+        program.private.let_run(min(begun))
+    of_task = job.made[0].holdings if 0 in job.made else {}
+    holdings.switch_to(of_script | {name: one for name, one in of_task.items() if one})

@@ -1,0 +1,160 @@
+"""Collectives of long arrays. They travel in pieces, as `taskgraph.core.protocol.piece_plan` describes.
+
+The messages depend on where the tasks run. So no task may return before all have begun the call (rule 3 of
+`loops.run.comm.collectives`): a broadcast, and a reduction to a root, follow a barrier. Only the messages of a
+scan depend on the tasks alone.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import Any, TypeVar, cast
+
+import numpy as np
+from numpy.typing import NDArray
+
+from taskgraph.core.protocol.piece_plan import PiecePlan
+from taskgraph.core.protocol.reduction_tree import middle_of
+from taskgraph.core.tasks.pieces import Send, Waiting, copy_pieces, reduce_scatter
+from taskgraph.loops.run.comm.buffers import check_buffers
+from taskgraph.loops.run.comm.collectives import Members, RankTree
+from taskgraph.loops.run.comm.operations import Combine
+
+_Result = TypeVar("_Result")
+
+VERY_LONG = 1 << 20
+"""From this number of bytes on, pieces are worth a barrier."""
+PIECE_BYTES = 1 << 18
+"""The size of the largest pieces of a scan."""
+LEAST_PIECE_BYTES = 1 << 12
+"""A scan needs a piece for each task to keep all busy. With smaller ones it takes the way of short values."""
+
+
+def is_very_long(value: Any) -> bool:
+    """Return whether a value is a plain contiguous array of at least `VERY_LONG` bytes."""
+    is_array = type(value) is np.ndarray
+    return is_array and value.nbytes >= VERY_LONG and value.flags.c_contiguous and not value.dtype.hasobject
+
+
+def form_of(value: Any, combine: Combine, least_bytes: int = VERY_LONG) -> object:
+    """Return shape and dtype of a long array that can be combined piece by piece, or else None."""
+    if type(value) is not np.ndarray or value.nbytes < least_bytes or value.dtype.kind not in "biufc":
+        return None
+    is_elementwise = combine.signature is None if isinstance(combine, np.ufunc) else combine in _OPERATORS
+    return (value.shape, value.dtype) if is_elementwise else None
+
+
+_OPERATORS = operator.add, operator.mul, operator.and_, operator.or_, operator.xor
+
+
+def scan(members: Members, tag: int, value: NDArray[Any], combine: Combine, *, is_exclusive: bool) -> Any:
+    """Return the combination of the flat arrays of the tasks up to this one, or of those before it.
+
+    Each piece passes through all tasks in their order. So a task receives one array, and sends one.
+    """
+    rank, found = members.rank, list[Any]()
+    for piece in np.array_split(value, max(members.size, value.nbytes // PIECE_BYTES)):
+        before = members._hear(tag, rank - 1) if rank else None
+        upto = combine(before, piece) if rank else piece
+        if rank + 1 < members.size:
+            members._say(tag, rank + 1, upto)
+        found.append(before if is_exclusive else upto)
+    return None if is_exclusive and not rank else np.concatenate(found)
+
+
+def broadcast(members: Members, tag: int, memory: NDArray[np.uint8], root: int, tree: RankTree) -> None:
+    """Fill the memory of all tasks with that of the root."""
+    speakers = _speakers(tree, root)
+    own = speakers[members.rank]
+    if own != members.rank:
+        memory[:] = members._hear(tag, own)
+        return
+    rounds = _plan(speakers, tuple(tree.hosts), own).spreading(memory.size, {root: [(0, memory.size)]})
+    _carry_out(members, tag, copy_pieces(rounds, own, memory, _sender(members, tag)))
+    for task in _others(speakers, own):
+        members._say(tag, task, memory)
+
+
+def allreduce(
+    members: Members, tag: int, value: NDArray[Any], combine: Combine, tree: RankTree, out: NDArray[Any]
+) -> None:
+    """Combine flat arrays of all tasks, element by element, into `out` of each task. `out` may be `value` itself."""
+    own = tree.first_task
+    if own != members.rank:
+        members._say(tag, own, value)
+        out[:] = members._hear(tag, own)
+        return
+    plan = _plan(tuple(tree.first_tasks), tuple(tree.hosts), own)
+    owned, piece = _reduce_scatter(members, tag, value, combine, plan)
+    if piece is not None:
+        out[owned] = piece
+    _carry_out(members, tag, copy_pieces(plan.returning(value.size), own, out, _sender(members, tag)))
+    for task in tree.others:
+        members._say(tag, task, out)
+
+
+def reduce(members: Members, tag: int, value: NDArray[Any], combine: Combine, tree: RankTree, root: int) -> Any:
+    """Combine flat arrays of all tasks, element by element. Return the result on the root, and None on the others."""
+    speakers = _speakers(tree, root)
+    own = speakers[members.rank]
+    if own != members.rank:
+        members._say(tag, own, value)
+        return None
+    plan = _plan(speakers, tuple(tree.hosts), own)
+    owned, piece = _reduce_scatter(members, tag, value, combine, plan)
+    out = np.empty(value.size, combine(value[:0], value[:0]).dtype)  # a logical operation makes booleans
+    if piece is not None:
+        out[owned] = piece
+    rounds = plan.returning(value.size, {root: [(0, value.size)]})
+    _carry_out(members, tag, copy_pieces(rounds, own, out, _sender(members, tag)))
+    return out if own == root else None
+
+
+def _speakers(tree: RankTree, root: int) -> tuple[int, ...]:
+    """Return for each task the task that sends and receives for its process. The root does so for its own."""
+    return tuple(root if first_task == tree.first_tasks[root] else first_task for first_task in tree.first_tasks)
+
+
+def _others(speakers: Sequence[int], own: int) -> list[int]:
+    return [task for task, speaker in enumerate(speakers) if speaker == own != task]
+
+
+@lru_cache(32)
+def _plan(speakers: tuple[int, ...], hosts: tuple[int, ...], own: int) -> PiecePlan:
+    return PiecePlan({speaker: hosts[speaker] for speaker in speakers}, speakers, own)
+
+
+def _reduce_scatter(
+    members: Members, tag: int, value: NDArray[Any], combine: Combine, plan: PiecePlan
+) -> tuple[slice, NDArray[Any] | None]:
+    """Combine the arrays of this process, then take part in `taskgraph.core.tasks.pieces.reduce_scatter`."""
+    values = {plan.own: value} | {task: members._hear(tag, task) for task in _others(plan.sources, plan.own)}
+    for other in values.values():
+        check_buffers(value, other)
+    parts = {subtree: _combined(values, *subtree, combine) for subtree in plan.subtrees}
+    work = reduce_scatter(plan, value.size, parts, lambda left, right, out: combine(left, right), _sender(members, tag))
+    return _carry_out(members, tag, work)
+
+
+def _combined(values: dict[int, NDArray[Any]], start: int, end: int, combine: Combine) -> Any:
+    if end - start == 1:
+        return values[start]
+    middle = middle_of(start, end)
+    return combine(_combined(values, start, middle, combine), _combined(values, middle, end, combine))
+
+
+def _sender(members: Members, tag: int) -> Send:
+    """Return a function that sends pieces. They need no labels, since the values of a task arrive in order."""
+    return lambda process, label, piece: members._say(tag, process, piece)
+
+
+def _carry_out(members: Members, tag: int, work: Waiting[_Result]) -> _Result:
+    """Run a generator of `taskgraph.core.tasks.pieces` to its end, and wait for each piece that it needs."""
+    try:
+        process, _ = next(work)
+        while True:
+            process, _ = work.send(members._hear(tag, process))
+    except StopIteration as stop:
+        return cast("_Result", stop.value)

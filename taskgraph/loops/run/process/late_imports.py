@@ -1,0 +1,276 @@
+"""Notice modules of the program that its function, or a step, is the first to import.
+
+Python runs a module once in each process, but each task of a process expects its effects when it imports the module,
+such as an entry in a table of plugins, or its own `comm` after ``from parallel import comm`` (`imported_names`).
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+import threading
+import types
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
+from importlib.util import resolve_name
+from typing import Any, TypeVar
+
+from taskgraph.core.system.once import shared_logger
+from taskgraph.core.system.origin import is_of_program
+from taskgraph.errors import UsageError
+from taskgraph.ids import TaskId
+from taskgraph.loops.run.process.imported_names import MISSING, ImportedName, imported_names
+from taskgraph.loops.run.process.libraries.values import LibraryValues
+from taskgraph.loops.run.process.private import PrivateValues
+from taskgraph.loops.run.process.process_wide import ProcessWide
+from taskgraph.state import patches
+from taskgraph.state.adapter import load_adapters
+from taskgraph.state.attributes import is_found_by_name
+from taskgraph.state.patches import When
+
+T = TypeVar("T")
+
+log = shared_logger(__name__)
+
+_ONCE = "Python runs a module only once for all tasks of a process, and not again after a failure"
+
+
+_Effects = Mapping[str, tuple[Any, Any]]
+"""What an import has changed outside of the new modules: contents before it and after it, by path."""
+
+
+class LateImports:
+    """Lets each task have the effects of the modules that it imports.
+
+    Parameters
+    ----------
+    share
+        Called with each new module of the program, before anybody uses it.
+    private, process_wide, libraries
+        What each task has outside of the function.
+
+    Attributes
+    ----------
+    after_import
+        Called after each import.
+    repeats_names
+        Whether each task gets its own values of imported variables. Some checkpoints have none, and are resumed so.
+    names
+        The names of these modules, and of libraries with options.
+    """
+
+    def __init__(
+        self,
+        share: Callable[[types.ModuleType], None],
+        private: PrivateValues,
+        process_wide: ProcessWide,
+        libraries: LibraryValues,
+    ) -> None:
+        self._comm_type: Any = None
+        self.after_import: Callable[[], None] = lambda: None
+        self.repeats_names = True
+        self.names: list[str] = []
+        self._share = share
+        self._private, self._process_wide, self._libraries = private, process_wide, libraries
+        self._known = set(sys.modules)
+        self._tried: set[str] = set()  # what libraries have looked for in vain, and may do so in each call
+        self._effects: dict[str, _Effects] = {}
+        self._done: dict[TaskId | None, list[_Effects]] = defaultdict(list)
+        self._imports: dict[str, list[str | ImportedName]] = defaultdict(list)  # the modules and names of each module
+        self._has_imported: dict[TaskId | None, set[str]] = defaultdict(set)
+        self._of_thread = threading.local()
+
+    def begin(self, task: TaskId, names: Iterable[str], comm_type: type) -> None:
+        """Begin to notice imports. A task starts its function, and other processes have imported these modules.
+
+        `comm_type` is the class of `comm`. A module must not depend on the `comm` of one task.
+        """
+        self._comm_type = comm_type
+        self._done.pop(task, None)
+        patches.wrap(When.JOB, "builtins.__import__", partial(self._noticing, _named_in_statement))
+        patches.wrap(When.JOB, "importlib.import_module", partial(self._noticing, _named_in_call))
+        for name in names:
+            with suppress(Exception):  # it may need what the function assigns first, which then imports it again
+                importlib.import_module(name)
+        self._done.pop(task, None)
+        self._has_imported.pop(task, None)
+        self._private.fill({})
+
+    def imported_by(self, task: TaskId) -> tuple[str, ...] | None:
+        """Return the modules in which a task has its own values of imported variables. None: see `repeats_names`."""
+        return tuple(sorted(self._has_imported[task])) if self.repeats_names else None
+
+    def restore(self, task: TaskId, modules: Iterable[str]) -> None:
+        """Note that a task has got these values back from a snapshot. Another import must not assign them again."""
+        self._has_imported[task].update(modules)
+
+    def _noticing(self, named: Callable[..., list[str]], function: Callable[..., T]) -> Callable[..., T]:
+        def import_(*arguments: Any, **keywords: Any) -> T:
+            if getattr(self._of_thread, "imports", False):  # a module imports others, and is not complete yet
+                found = function(*arguments, **keywords)
+                frame = sys._getframe(1)
+                is_module = frame.f_code.co_name == "<module>"
+                if self.repeats_names and is_module and is_of_program(frame.f_globals.get("__name__")):
+                    self._note_statement(frame, named(*arguments, **keywords), *arguments[3:4])
+                return found
+            if not (self._effects or keywords or any(arguments[3:5])) and arguments[0] in sys.modules:
+                return function(*arguments)  # as pickle does for each class
+            names, number = named(*arguments, **keywords), len(sys.modules)
+            self._of_thread.imports = True
+            before = None
+            try:
+                if any(_may_be_new(name) and name not in self._tried for name in names):
+                    before = self._private.contents()
+                with self._without_comm() if before is not None and self.repeats_names else nullcontext():
+                    return function(*arguments, **keywords)
+            finally:
+                try:
+                    if len(sys.modules) != number:
+                        self._note(self._private.contents() if before is None else before)
+                    elif before is not None and not _is_by_program(*arguments[1:2]):
+                        self._tried.update(names)
+                finally:
+                    self._of_thread.imports = False
+                for name in names if self._effects else ():
+                    self._apply(name)
+                    self._repeat_imports(name)
+
+        return import_
+
+    @contextmanager
+    def _without_comm(self) -> Iterator[None]:
+        """Refuse that a module uses `comm` while it is imported. Only its size is the same for all tasks."""
+
+        def refuse(comm: object, name: str) -> Any:
+            frame = sys._getframe(1)
+            module = frame.f_globals.get("__name__")
+            is_importing = getattr(self._of_thread, "imports", False)
+            if is_importing and name[0] != "_" and name not in ("size", "Get_size") and is_of_program(module):
+                raise UsageError(
+                    f"comm.{name} is used in line {frame.f_lineno} of {module} during an import. {_ONCE}: move this "
+                    "into a function that each task calls"
+                )
+            return object.__getattribute__(comm, name)
+
+        self._comm_type.__getattribute__ = refuse
+        try:
+            yield
+        finally:
+            with suppress(AttributeError):  # another thread has imported something too
+                del self._comm_type.__getattribute__
+
+    def _note_statement(self, frame: types.FrameType, modules: list[str], names: Sequence[str] | None = None) -> None:
+        """Note what a module of the program imports from others, given its frame."""
+        own = [name for name in modules if name in sys.modules and is_of_program(name)]
+        for name in own:
+            self._repeat_imports(name)
+        imports = self._imports[frame.f_globals["__name__"]]
+        self._has_imported[self._private.runs].add(frame.f_globals["__name__"])
+        imports += own
+        if names and modules[0] in own:
+            imports += imported_names(frame, sys.modules[modules[0]], names)
+
+    def _repeat_imports(self, module: str) -> None:
+        """Let a module have the values of the task that runs in the variables that it has imported."""
+        done = self._has_imported[self._private.runs]
+        if package := module.rpartition(".")[0]:
+            self._repeat_imports(package)
+        if module in done or module not in self._imports:
+            return
+        done.add(module)
+        for one in self._imports[module]:
+            if isinstance(one, str):
+                self._repeat_imports(one)
+            else:
+                one.repeat()
+
+    def _imported_from_task(self, modules: Iterable[str]) -> list[ImportedName]:
+        """Return the variables of new modules that have a value which the task has assigned elsewhere."""
+        found: dict[tuple[int, str], ImportedName] = {}
+        for module in modules:  # in the order in which their imports have ended, so a source comes first
+            self._imports[module] = [one for one in self._imports[module] if isinstance(one, str) or one.is_bound]
+            for one in self._imports[module]:
+                if isinstance(one, str) or is_found_by_name(one.value):
+                    continue
+                first = self._private.variables_at_start(one.source)
+                is_assigned = first is not None and first.get(one.name, MISSING) is not one.value
+                if is_assigned or (id(vars(one.source)), one.name) in found:
+                    found[id(one.variables), one.target] = one
+        return list(found.values())
+
+    def _share_modules(self, modules: Sequence[str]) -> None:
+        """Let all tasks share new modules, without what these have imported from the task that runs."""
+        of_task, known = self._imported_from_task(modules), len(self._private.objects)
+        for one in of_task:
+            one.variables[one.target] = None
+        for name in modules:
+            self._share(sys.modules[name])
+        for one in of_task:
+            one.variables[one.target] = one.value
+            if one.is_read and not isinstance(one.value, self._comm_type):
+                log.warning(
+                    "%s reads %s while it is imported, and a task has assigned %s.%s. %s: if tasks have different "
+                    "values, read it within a function",
+                    one.variables["__name__"], one.target, one.source.__name__, one.name, _ONCE,
+                )  # fmt: skip
+        for path, value in list(self._private.objects.items())[known:]:
+            if self.repeats_names and isinstance(value, self._comm_type):
+                raise UsageError(
+                    f"{path} was assigned the comm of one task during an import. {_ONCE}: assign it in a function that "
+                    "each task calls"
+                )
+
+    def _note(self, before: Mapping[str, Any]) -> None:
+        """Note the effects of an import."""
+        load_adapters()
+        new = [name for name in list(sys.modules) if name not in self._known]
+        self._known.update(new)
+        self.names += self._process_wide.add_options(new)
+        self.after_import()
+        own = [name for name in new if is_of_program(name)]
+        effects = self._private.changed_since(before)
+        self._libraries.add_imported(new, effects)
+        if not own:
+            return
+        self._done[self._private.runs].append(effects)
+        for name in own:
+            self.names.append(name)
+            self._effects[name] = effects
+        self._share_modules(own)
+
+    def _apply(self, name: str) -> None:
+        """Let the task that runs have the effects of a module that another task was the first to import."""
+        effects, done = self._effects.get(name), self._done[self._private.runs]
+        if effects is None or any(one is effects for one in done):
+            return
+        done.append(effects)
+        for path, (before, after) in effects.items():
+            self._private.repeat(path, before, after)
+
+
+def _named_in_statement(name: str, *arguments: Any, **keywords: Any) -> list[str]:
+    """Return the modules that an ``import`` may load, given the arguments of ``__import__``."""
+    given = dict(zip(("globals", "locals", "fromlist", "level"), arguments, strict=False)) | keywords
+    package = (given.get("globals") or {}).get("__package__") or ""
+    with suppress(ImportError):
+        name = resolve_name("." * given.get("level", 0) + name, package)
+    return [name, *(f"{name}.{one}" for one in given.get("fromlist") or ())]
+
+
+def _named_in_call(name: str, package: str | None = None) -> list[str]:
+    with suppress(ImportError):
+        name = resolve_name(name, package)
+    return [name]
+
+
+def _is_by_program(names: object = None, *_: object) -> bool:
+    """Return whether the program imports something, given the attributes of the module that does so, if known."""
+    return not isinstance(names, dict) or is_of_program(names.get("__name__"))
+
+
+def _may_be_new(name: str) -> bool:
+    """Return whether a name is neither a module that was imported nor another attribute of one."""
+    package, _, last = name.rpartition(".")
+    return name not in sys.modules and last not in getattr(sys.modules.get(package), "__dict__", ())

@@ -1,0 +1,273 @@
+"""Give each task its own values of what there is once in a process, as if it had a process of its own.
+
+These are the environment, the command line, `print`, warnings, loggers, and what libraries call their options.
+"""
+
+from __future__ import annotations
+
+import builtins
+import fcntl
+import io
+import logging
+import operator
+import os
+import stat
+import sys
+import tempfile
+import time
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any
+
+from taskgraph.core.system.origin import is_of_program
+from taskgraph.loops.run.hints import hints
+from taskgraph.loops.run.process.private import PrivateValues
+from taskgraph.loops.run.process.walks import reach_private
+from taskgraph.loops.run.sandbox.kept_files import loggers
+from taskgraph.state import holdings, patches
+from taskgraph.state.adapter import libraries
+from taskgraph.state.added_attributes import added_to, set_added
+from taskgraph.state.attributes import attributes_of
+from taskgraph.state.kind import Kind
+from taskgraph.state.kinds import AS_IT_IS, DICT, HANDLERS, SEQUENCE
+from taskgraph.state.patches import When
+from taskgraph.state.settings import set_filters
+
+
+class _Environment(Kind):
+    """The variables of the environment."""
+
+    levels = 1
+    has_names = True
+
+    def content(self, value: Any) -> Any:
+        return dict(value)
+
+    def fill(self, value: Any, content: Mapping[str, Any]) -> None:
+        zone = value.get("TZ")
+        for name in value.keys() - content.keys():
+            del value[name]
+        value.update(content)
+        if value.get("TZ") != zone:
+            time.tzset()
+
+    def items(self, value: Any) -> object:
+        return value._data
+
+
+class _Log(Kind):
+    """A logger. Its handlers and filters have a place of their own."""
+
+    levels = 2
+
+    def content(self, value: Any) -> Any:
+        return value.level, value.propagate, value.disabled, added_to(value)
+
+    def fill(self, value: Any, content: Any) -> None:
+        level, value.propagate, value.disabled, added = content
+        set_added(value, added)
+        if level != value.level:  # this visits all loggers
+            value.setLevel(level)
+
+    def items(self, value: Any) -> object:
+        return value
+
+
+class _Disabled(Kind):
+    """What `logging.disable` has set, given the manager of all loggers."""
+
+    levels = 1
+
+    def content(self, value: Any) -> Any:
+        return [value.disable]
+
+    def has(self, value: Any, content: Any) -> bool:
+        return bool(value._disable == content[0])
+
+    def fill(self, value: Any, content: Any) -> None:
+        (value.disable,) = content
+        value._clear_cache()
+
+
+class _Replaced(Kind):
+    """Some attributes of a module of Python that programs replace, such as `builtins.print`."""
+
+    levels = 1
+    is_made_again = True
+
+    def __init__(self, *names: str) -> None:
+        self._names = names
+
+    def content(self, value: Any) -> Any:
+        return [getattr(value, name) for name in self._names]
+
+    def has(self, value: Any, content: Any) -> bool:
+        return all(map(operator.is_, map(vars(value).get, self._names), content))
+
+    def fill(self, value: Any, content: Any) -> None:
+        for name, one in zip(self._names, content, strict=True):
+            setattr(value, name, one)
+        warnings._filters_mutated()  # type: ignore[attr-defined]
+
+
+class _Filters(Kind):
+    """The filters of warnings. They are saved with the settings, because `catch_warnings` replaces the list."""
+
+    levels = 1
+    is_made_again = True
+
+    def content(self, value: Any) -> Any:
+        return list(value)
+
+    def fill(self, value: Any, content: Any) -> None:
+        set_filters(value, content)
+
+    def items(self, value: Any) -> object:
+        return value
+
+
+FILTERS = _Filters()
+
+
+_LOG = _Log()
+
+
+def own_outputs() -> dict[str, object]:
+    """Return the handlers and filters of loggers, and the streams, that the program itself has defined, by path."""
+    found: dict[str, object] = {"sys.stdout": sys.stdout, "sys.stderr": sys.stderr}
+    for log in loggers():
+        found.update((f"logger {log.name}.handlers[{at}]", one) for at, one in enumerate(log.handlers))
+        found.update((f"logger {log.name}.filters[{at}]", one) for at, one in enumerate(log.filters))
+    return {
+        path: one for path, one in found.items() if is_of_program(type(one).__module__) or isinstance(one, io.StringIO)
+    }
+
+
+def _is_within_library(logger: logging.Logger) -> bool:
+    """Return whether a logger is that of an inner module of a library. Its import has set it up for all tasks."""
+    module = logger.name.partition(".__")[0]  # a library may have several for a module, with such endings
+    return "." in module and module in sys.modules and not is_of_program(module)
+
+
+def _in_place(remove: Callable[..., None]) -> Callable[..., None]:
+    """Let a logger keep its list of handlers, whose content each task has for itself. Newer Pythons replace it."""
+
+    def remove_handler(self: logging.Logger, hdlr: logging.Handler) -> None:
+        handlers = self.handlers
+        remove(self, hdlr)
+        if self.handlers is not handlers:
+            handlers[:] = self.handlers
+            self.handlers = handlers
+
+    return remove_handler
+
+
+def _let_append() -> None:
+    """Let the files of loggers and of the program's own streams write at their ends.
+
+    A task that moves to another process writes to the file that this one has opened. It is at the beginning there.
+    """
+    holders = [*(one for log in loggers() for one in log.handlers), *own_outputs().values()]
+    for file in (one for holder in holders for one in attributes_of(holder).values() if isinstance(one, io.IOBase)):
+        with suppress(OSError, ValueError):  # it has no descriptor
+            flags = fcntl.fcntl(file, fcntl.F_GETFL)
+            if stat.S_ISREG(os.fstat(file.fileno()).st_mode) and not flags & os.O_APPEND:
+                fcntl.fcntl(file, fcntl.F_SETFL, flags | os.O_APPEND)
+                patches.note(When.JOB, "os.O_APPEND", partial(_stop_appending, file, flags), id(file))
+
+
+def _stop_appending(file: io.IOBase, flags: int) -> None:
+    with suppress(OSError, ValueError):  # the program has closed it
+        file.flush()
+        file.seek(0, os.SEEK_END)  # behind what tasks have written in other processes
+        fcntl.fcntl(file, fcntl.F_SETFL, flags)
+
+
+class ProcessWide:
+    """Adds such values to those that each task has for itself.
+
+    Parameters
+    ----------
+    private
+        What each task has for itself.
+
+    Attributes
+    ----------
+    holdings
+        What libraries hold for the script, such as its figures. Each task begins with it.
+    new_loggers
+        The names of the loggers that were made since the job began.
+    """
+
+    def __init__(self, private: PrivateValues) -> None:
+        self._private = private
+        self._num_loggers = 0
+        self.new_loggers: list[str] = []
+        private.add([("os.environ.", os.environ, _Environment())])
+        private.add([("sys.argv", sys.argv, SEQUENCE), ("sys.path", sys.path, SEQUENCE)])
+        private.add([("builtins.print", builtins, _Replaced("print"))])
+        private.add([("warnings", warnings, _Replaced("filters", "showwarning", "_showwarnmsg_impl"))])
+        private.add([("warnings.filters", warnings.filters, FILTERS)])
+        private.add([("tempfile.tempdir", tempfile, _Replaced("tempdir"))])
+        private.add([("logging", logging, _Replaced("_logRecordFactory"))])
+        private.add([("logging.disable", logging.Logger.manager, _Disabled())])
+        names = {"_levelToName": logging._levelToName, "_nameToLevel": logging._nameToLevel}
+        private.add((f"logging.{name}", one, DICT) for name, one in names.items())
+        self._add_loggers()
+        private.add_new = self._add_loggers
+        texts = {path: one for path, one in own_outputs().items() if isinstance(one, io.StringIO)}
+        private.add((path, one, AS_IT_IS) for path, one in texts.items())  # they get what all tasks print
+        private.add(reach_private(own_outputs()))
+        _let_append()
+        patches.wrap(When.JOB, "logging.Logger.removeHandler", _in_place)
+        self.add_options(sys.modules)
+        self.holdings = {name: one.copy() for name, one in holdings.take().items()}
+        for one in libraries.holdings.values():
+            private.add(reach_private({f"{one.label} {key}": value for key, value in one.objects().items()}))
+
+    @contextmanager
+    def with_globals(self) -> Iterator[None]:
+        """Let each task have its own of what `taskgraph.register_global` was given, or is given in this context."""
+        self._add_globals()
+        libraries.on_global.append(self._add_globals)
+        try:
+            yield
+        finally:
+            libraries.on_global.remove(self._add_globals)
+
+    def _add_globals(self) -> None:
+        self._private.add((path, one, one.kind) for path, one in libraries.globals.items())
+
+    def begin_thread(self) -> None:
+        """Give a new thread the registered states that the job began with. A library may have one for each thread."""
+        for path, one in libraries.globals.items():
+            one.kind.fill(one, self._private.at_start(path))
+
+    def _add_loggers(self) -> None:
+        """Add the handlers, filters and levels of loggers that were made since the last call."""
+        number = len(logging.Logger.manager.loggerDict)
+        if number == self._num_loggers:
+            return
+        is_new, self._num_loggers = self._num_loggers > 0, number
+        for one in loggers():
+            if one in self._private:
+                continue
+            if is_new and not one.name.startswith("taskgraph."):  # the engine makes its own again
+                self.new_loggers.append(one.name)
+            is_of_task = is_new and not _is_within_library(one)
+            lists = (
+                (f"handlers of logger {one.name}", one.handlers, HANDLERS),
+                (f"filters of {one.name}", one.filters, HANDLERS),
+            )
+            self._private.add(lists, ([], {}) if is_of_task else None)
+            self._private.add([(f"logger {one.name}", one, _LOG)], (0, True, False, {}) if is_of_task else None)
+
+    def add_options(self, modules: Iterable[str]) -> list[str]:
+        """Add the options of those libraries among some modules that have been imported. Return the names of these."""
+        found = sorted(hints.settings.keys() & modules)
+        for name in found:
+            path, value, *kind = hints.settings[name](sys.modules[name])
+            self._private.add([(path, value, kind[0])] if kind else reach_private({path: value}))
+        return found

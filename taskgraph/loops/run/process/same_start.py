@@ -1,0 +1,63 @@
+"""Find what lies outside of the function and is not the same in each process when the job begins.
+
+Examples are random numbers without a seed, and the time. A task keeps these values when it moves to another process.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from taskgraph._native.objects import checksum_of_atoms
+from taskgraph.errors import UsageError
+from taskgraph.loops.run.process.private import PrivateValues
+from taskgraph.state.attributes import attributes_of
+from taskgraph.state.digest import checksum, checksum_of_data
+from taskgraph.state.iterators import ITERATOR
+from taskgraph.state.kinds import OBJECT, SCRATCH, is_data, kind_of
+
+if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
+
+def keep_differing(private: PrivateValues, communicator: Intracomm) -> None:
+    """Let tasks keep what differs between the processes of a communicator. Call this in each of them.
+
+    Raises
+    ------
+    UsageError
+        An array that differs is too large to be kept, or read-only.
+    """
+    from mpi4py import MPI
+
+    prints = _prints(private)
+    first: Mapping[str, int] = communicator.bcast(prints)
+    differs = np.array([prints.get(path) != one for path, one in first.items()], dtype=np.uint8)
+    communicator.Allreduce(MPI.IN_PLACE, differs, MPI.MAX)
+    found = [path for path, one in zip(first, differs, strict=True) if one]
+    for path in found:
+        if path in private.objects and private.objects[path] not in private:
+            raise UsageError(
+                f"{path} is not the same in each process, and a task that moves to another one would find different "
+                "data there: if it is random, seed the generator; otherwise create it in the function"
+            )
+    private.keep(frozenset(found))
+
+
+def _prints(private: PrivateValues) -> dict[str, int]:
+    """Return checksums of arrays, tables, generators, numbers and text, by path, but not those of other objects."""
+    found: dict[str, int] = {}
+    for one in private.of_program():
+        if one.kind.has_names:
+            names = ((name, checksum_of_atoms((value,))) for name, value in one.content.items() if name[:2] != "__")
+            found.update((one.path + name, number) for name, number in names if number)
+        elif one.kind.has_hidden_state and one.kind is not ITERATOR:  # such as a generator of random numbers
+            found[one.path] = checksum(one.kind.hidden(one.value))
+        elif is_data(one.value):
+            found[one.path] = checksum_of_data(one.value)
+        else:
+            found[one.path] = checksum_of_atoms(attributes_of(one.value) if one.kind is OBJECT else one.value)
+    large = {path: value for path, value in private.objects.items() if is_data(value) and private.is_shared(value)}
+    return found | {path: checksum_of_data(value) for path, value in large.items() if kind_of(value) is not SCRATCH}

@@ -1,0 +1,288 @@
+"""The function that a loop program consists of, and its arguments."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+import threading
+import time
+import types
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import cached_property, partial
+from typing import Any
+
+import numpy as np
+
+from taskgraph.config import Inputs
+from taskgraph.core.checkpoints.inputs import describe
+from taskgraph.core.protocol.paths import listed
+from taskgraph.core.system.once import shared_logger
+from taskgraph.core.system.origin import add_package_of, runs_program
+from taskgraph.errors import UsageError
+from taskgraph.ids import TaskId
+from taskgraph.loops.resume.provenance import Provenance
+from taskgraph.loops.run.comm.pkl5 import adapt_pkl5
+from taskgraph.loops.run.comm.requests import let_mpi4py_wait
+from taskgraph.loops.run.interrupt import Interrupt
+from taskgraph.loops.run.process.late_imports import LateImports
+from taskgraph.loops.run.process.libraries.values import LibraryValues
+from taskgraph.loops.run.process.private import PrivateValues
+from taskgraph.loops.run.process.process_wide import ProcessWide
+from taskgraph.loops.run.process.sharing import share, share_module
+from taskgraph.loops.run.sandbox.kept_files import LogHandlers, StartMethod, TemporaryDirectories
+from taskgraph.loops.run.sandbox.recording import Recording
+from taskgraph.loops.run.sandbox.standard_input import StandardInput
+from taskgraph.loops.run.step_counts import without_counts
+from taskgraph.loops.run.transcript import Transcript
+from taskgraph.state.gaps import GapReporter
+
+log = shared_logger(__name__)
+
+
+class Program:
+    """A function and its arguments. Each task calls it with copies of its own, because tasks may share a process.
+
+    Parameters
+    ----------
+    function
+        A function, a method, or an object that can be called. Its first argument is `comm`.
+    args
+        Its other arguments.
+
+    Attributes
+    ----------
+    function
+        The function itself, also if it was given as a method.
+    settings
+        What the function may change in the process, and does again after a restart.
+    start_method
+        How `multiprocessing` starts processes. Each task may set it once.
+    standard_input
+        What tasks find in `sys.stdin`.
+    interrupt
+        Passes Ctrl-C on to the tasks.
+    provenance
+        The source and the inputs of the program. None: it writes no checkpoints.
+    data_outside
+        Checksums of the arrays at module level, at the start of the first loop.
+    private
+        What each task has outside of the function.
+    process_wide, libraries
+        Add to these what there is once in a process, and what the program changes within libraries.
+    late_imports
+        The modules of the program that the function is the first to import.
+    began
+        When the job began, in nanoseconds.
+    restarted
+        When this process has begun to restart its tasks, in nanoseconds. Others may already run theirs again a moment
+        later. 0: it runs them.
+    num_runs
+        How often a task has started the function in this process.
+    answers
+        What tasks have found outside of their loops, also before their first snapshot.
+    transcripts
+        What each task has done in this process after the last boundaries, by their times. 0: after its start.
+    lost
+        What the loop has changed at module level of this process, as an error. No task can restart here then.
+    reporter
+        Reports what a failure would lose.
+
+    Raises
+    ------
+    UsageError
+        `function` is no function, or `args` do not fit it.
+    """
+
+    def __init__(self, function: Callable[..., Any], args: tuple[Any, ...]) -> None:
+        function, keywords = _without_partial(function)
+        plain = getattr(function, "__func__", function)
+        if not isinstance(plain, types.FunctionType):
+            raise UsageError(
+                f"function must be a plain function, not {type(function).__name__}: use def, and pass arguments in args"
+            )
+        self.function = plain
+        add_package_of(plain)
+        signature = inspect.signature(function)
+        try:
+            self._bound = signature.bind(None, *args, **keywords)
+        except TypeError as error:
+            raise UsageError(f"args={args!r} do not match {function.__name__}{signature}: {error}") from None
+        self._bound.apply_defaults()
+        self._owner = getattr(function, "__self__", None)
+        self.data_outside: dict[str, int] = {}
+        self.began, self.restarted, self.num_runs = time.time_ns(), 0, 0
+        self.answers: dict[TaskId, Recording] = {}
+        self.transcripts: dict[TaskId, dict[int, Transcript]] = {}
+        self.lost: UsageError | None = None
+        self.reporter = GapReporter(is_strict=False)
+        self._warned_of: set[str] = set()
+        self._threads = threading.enumerate()
+        self.private = PrivateValues()
+        self.process_wide = ProcessWide(self.private)
+        self.libraries = LibraryValues(self.private)
+        share(plain, [self._owner, *args, *keywords.values()], self.private, self.libraries)
+        self.late_imports = LateImports(
+            partial(share_module, plain.__module__, self.private, self.libraries),
+            self.private,
+            self.process_wide,
+            self.libraries,
+        )
+        self.late_imports.after_import = _adapt_mpi4py
+        _adapt_mpi4py()
+        self.standard_input = StandardInput()
+        self.interrupt = Interrupt()
+        self.provenance: Provenance | None = None
+        self.start_method = StartMethod()
+        self.settings = LogHandlers(), TemporaryDirectories()
+
+    @property
+    def name(self) -> str:
+        """The name of the function, or ``"program"`` for a lambda."""
+        name = type(self._owner).__name__ if self.function.__name__ == "__call__" else self.function.__name__
+        return name.strip("_") if name.strip("_").isidentifier() else "program"
+
+    def warn_of_unseen(self, objects: Iterable[str]) -> None:
+        """Warn once of each object outside of the function that a failure would reset."""
+        for one in objects:
+            self.reporter.report(
+                f"{one} cannot be copied. The tasks of a process share it, and a task that moves gets another "
+                "process's object: the loop must not change it. Use tg.register to define how it is saved, or "
+                "tg.scratch if the result does not depend on it"
+            )
+
+    def list_changes(self, task: TaskId, changes: str) -> None:
+        """Say once which values of a task begin differently than in the run that wrote its checkpoint."""
+        if new := [line for line in changes.split("\n  ") if line and line not in self._warned_of]:
+            self._warned_of.update(new)
+            log.warning("the program has changed since its checkpoint. In task %d:\n  %s", task, "\n  ".join(new))
+
+    def warn_of_old_messages(self) -> None:
+        """Warn once that an edit cannot reach the values that tasks receive before their loop."""
+        if "old messages" not in self._warned_of:
+            self._warned_of.add("old messages")
+            log.warning(
+                "the program or its inputs have changed, but the setup code receives the messages of the earlier run, "
+                "because a task has already returned or receives one of them inside its loop. To use the new values, "
+                "let each task read its own inputs"
+            )
+
+    def warn_of_times(self, paths: Iterable[str]) -> None:
+        """Warn once of each variable that has a time from before a checkpoint."""
+        if new := [one for one in paths if f"time in {one}" not in self._warned_of]:
+            self._warned_of.update(f"time in {one}" for one in new)
+            log.warning(
+                "the checkpoint restored a timestamp of an earlier run in %s, so subtracting it from the clock does "
+                "not give the running time: add up the durations of the steps instead, and use SIGUSR1 to stop before "
+                "a time limit",
+                listed(new),
+            )
+
+    def warn_of_threads(self) -> None:
+        """Warn once if a thread that a task has started runs a function of the program. Call this between two steps."""
+        for thread in threading.enumerate():
+            if thread not in self._threads and runs_program(thread):
+                self.reporter.report(
+                    f"the thread {thread.name} runs across steps. After a failure it restarts and loses its "
+                    "variables: if the result depends on it, join it in each step, or use a "
+                    "concurrent.futures.Executor, whose results are kept",
+                    key="threads",
+                )
+
+    def warn_of_difference(self, difference: str) -> None:
+        """Warn once that a repeated step differs. Even a strict job continues, since a timer may be the cause."""
+        self.reporter.ask(
+            f"the steps that were repeated after the failure differ from their first run: {difference}. Unless this "
+            "depends on the time, the result may differ from that of a run without failures: look for state that "
+            "taskgraph cannot see, such as random numbers within a compiled library, and set it in each step",
+            key="difference",
+        )
+
+    def inputs(self) -> Inputs:
+        """Describe the arguments that a run must have in common with the one that wrote its checkpoint.
+
+        Those that only say how many steps a loop has may differ, and so may those that cannot be compared.
+        """
+        found = [one for name, value in _comparable(self.given) for one in describe({name: value})]
+        return without_counts(tuple(found), self.function)
+
+    @cached_property
+    def arguments(self) -> Inputs:
+        """All arguments that can be compared, and the variables around the function."""
+        cells = zip(self.function.__code__.co_freevars, self.function.__closure__ or (), strict=True)
+        around = {name: cell.cell_contents for name, cell in cells if cell != types.CellType()}
+        return tuple(one for name, value in _comparable(around | self.given) for one in describe(value, name))
+
+    @property
+    def given(self) -> dict[str, Any]:
+        """The arguments, by name."""
+        return dict(list(self._bound.arguments.items())[1:])
+
+    def run(self, comm: object) -> object:
+        """Call the function with copies of its arguments. Read-only arrays are not copied.
+
+        Raises
+        ------
+        UsageError
+            An argument cannot be copied.
+        """
+        named = {f"args[{at}]": value for at, value in enumerate(self._bound.args[1:])}
+        named |= {f"the argument {name}": value for name, value in self._bound.kwargs.items()}
+        owner, *copies = _copies({"the object of the method": self._owner} | named, self.private)
+        function = self.function if owner is None else types.MethodType(self.function, owner)
+        positional = len(self._bound.args) - 1
+        keywords = dict(zip(self._bound.kwargs, copies[positional:], strict=True))
+        return function(comm, *copies[:positional], **keywords)
+
+
+def _adapt_mpi4py() -> None:
+    """Let the modules of mpi4py that are loaded take `comm` and its requests."""
+    let_mpi4py_wait()
+    adapt_pkl5()
+
+
+def _without_partial(function: Any) -> tuple[Callable[..., Any], dict[str, Any]]:
+    """Return the function or method behind a `functools.partial` or an object with `__call__`, and the keywords."""
+    keywords: dict[str, Any] = {}
+    while isinstance(function, partial) and not function.args:  # these would come before comm
+        function, keywords = function.func, function.keywords | keywords
+    call = getattr(type(function), "__call__", None)  # noqa: B004
+    return types.MethodType(call, function) if isinstance(call, types.FunctionType) else function, keywords
+
+
+def _is_read_only(value: object) -> bool:
+    return isinstance(value, np.ndarray) and not value.flags.writeable
+
+
+def _comparable(values: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    for name, value in values.items():
+        with suppress(UsageError):
+            describe(value)
+            yield name, value
+
+
+class _Copied(dict[int, Any]):
+    """What `copy.deepcopy` has copied, by id. Objects of which each task has its own content stay as they are."""
+
+    def __init__(self, private: PrivateValues, objects: Iterable[object]) -> None:
+        super().__init__((id(one), one) for one in objects)
+        self._private = private
+
+    def get(self, number: int, default: Any = None) -> Any:
+        """Return the copy of an object, given its id."""
+        found = self._private.with_id(number)
+        return super().get(number, default) if found is None else found
+
+
+def _copies(values: dict[str, object], private: PrivateValues) -> list[Any]:
+    """Return copies of values. What they have in common is copied once."""
+    shared = _Copied(private, (one for one in values.values() if _is_read_only(one)))
+    copies = []
+    for name, one in values.items():
+        try:
+            copies.append(copy.deepcopy(one, shared))
+        except Exception as error:
+            raise UsageError(
+                f"{name} cannot be copied for each task ({type(error).__name__}: {error}): create it in the function"
+            ) from error
+    return copies

@@ -1,0 +1,652 @@
+"""Run the function of one task in a thread of its own, and serve its `comm`, its loops and the scheduler."""
+
+from __future__ import annotations
+
+import linecache
+import logging
+import os
+import sys
+import threading
+import time
+import traceback
+import types
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import copy_context
+from functools import partial
+from itertools import dropwhile
+from typing import Any, NoReturn, TypeVar
+
+import numpy as np
+
+from taskgraph import trace
+from taskgraph._native.aligned import align_arrays
+from taskgraph._native.mailbox import Mailbox
+from taskgraph._native.steps import Count
+from taskgraph.config import Config
+from taskgraph.core.rank.threads.limit import thread_limit
+from taskgraph.core.record.activity import counts_as
+from taskgraph.core.snapshots.log import TaskLog
+from taskgraph.core.system.once import shared_logger
+from taskgraph.core.system.origin import own_work
+from taskgraph.core.tasks.context import Context
+from taskgraph.core.tasks.framework import SavedParts
+from taskgraph.errors import UsageError
+from taskgraph.ids import Rank, TaskId
+from taskgraph.loops.resume.marks import Mark
+from taskgraph.loops.resume.task_state import TaskState
+from taskgraph.loops.run.comm.communicator import Comm
+from taskgraph.loops.run.comm.methods import StepRange
+from taskgraph.loops.run.comm.missing import hint
+from taskgraph.loops.run.hints import hints
+from taskgraph.loops.run.logs import Logs, Piece
+from taskgraph.loops.run.program import Program
+from taskgraph.loops.run.replay import Phase, Replay
+from taskgraph.loops.run.sandbox.executors import wait_for_calls
+from taskgraph.loops.run.sandbox.kept_files import keep_files, release_files
+from taskgraph.loops.run.sandbox.undone_files import explain
+from taskgraph.loops.run.sandbox.world import forbid_world
+from taskgraph.loops.run.scheduler import Scheduler, working_directory
+from taskgraph.loops.run.steps import TaskSteps
+from taskgraph.loops.run.transcript import Transcript
+from taskgraph.loops.run.turns import Dropped, TurnThread
+from taskgraph.loops.variables import large_state
+from taskgraph.loops.variables.sizes import Sizes
+from taskgraph.loops.variables.zeros import zeros_for
+from taskgraph.state import holdings, random_state, settings
+from taskgraph.state.packed import Packed
+from taskgraph.state.pickling import dumps
+from taskgraph.state.snapshot import Growth
+
+T = TypeVar("T")
+
+MOST_KEPT = 256 << 20
+"""If the last states of finished loops have more bytes, the user gets a warning."""
+log = shared_logger(__name__)
+
+
+class Runner:
+    """Runs one copy of the user's function.
+
+    Parameters
+    ----------
+    program
+        The user's function and its arguments.
+    config
+        The options `seed`, `list_state` and `watch` concern the task.
+
+    Attributes
+    ----------
+    arguments
+        The arguments of the program, if it writes checkpoints.
+    waits_for_boundary
+        Whether the task waits before a step for the boundary.
+    count
+        How far its current or last loop is. When the function has returned: the number of steps of all loops.
+    mailbox
+        The values that other tasks have sent to this one.
+    random, holdings, streams
+        The states of its generators of random numbers, what libraries hold for it, `sys.stdout` and `sys.stderr`, while
+        another task runs.
+    directory
+        Its working directory, if it is not that of the process.
+    sizes
+        Those of its variables.
+    """
+
+    _ctx: Context
+    _scheduler: Scheduler
+    _num_tasks: int
+    _parts: SavedParts
+
+    def __init__(self, task_id: TaskId, program: Program, config: Config) -> None:
+        self.id = task_id
+        self._zeros = zeros_for(config, is_in_loop=False), zeros_for(config, is_in_loop=True)
+        self.arguments = program.arguments if config.checkpoint is not None else None
+        self._program = program
+        self._config, self._seed = config, config.seed
+        self.sizes, self._is_watched = Sizes(), bool(config.watch)
+        self._lists_state = bool(config.list_state) and task_id == 0
+        self._has_warned = self._has_warned_of_state = self._claims_again = False
+        if program.num_runs:  # a failure has undone all that the task has done
+            program.restarted = program.restarted or time.time_ns()
+        # Now, as the progress display may read `thread` and `count` before the engine has asked for anything.
+        self._start_again(TaskState(random_state.first(config.seed, task_id)))
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(
+            "comm, its requests and its files belong to one task: exclude them, for example with __getstate__"
+        )
+
+    def _start_again(self, then: TaskState) -> None:
+        """Let the function start again, and go back to a snapshot."""
+        self._program.private.start_again(self.id)
+        self._settings = settings.for_new_thread(self._program.private.thread_locals)
+        self._settings += [make() for make in hints.for_new_thread]
+        self.thread = TurnThread(partial(copy_context().run, self._run), f"taskgraph-task-{self.id}")
+        self.thread.is_done = then.has_returned
+        self.result = then.result
+        self._keeps_result = True
+        self.random = then.first_random
+        self.holdings = {name: one.copy() for name, one in self._program.process_wide.holdings.items()}
+        self.streams = sys.stdout, sys.stderr
+        self.directory: str | None = None
+        self.count = Count(*then.position)
+        self._first_step, self._earlier_steps = 0, then.earlier_steps
+        self.waits_for_boundary = False
+        self.mailbox = Mailbox(self.id, self)
+        self._replay = Replay(self.id, self._program, then, self.mailbox)
+        self._at_end = then.at_end
+        self.mailbox.steps, self._steps_before_loop = then.steps
+        self._refusal: UsageError | None = None
+        self._failure: UsageError | None = None
+        self._taken: Packed | None = None
+        self._is_within_call = self._is_before_step = False
+        self._step_began = time.monotonic()
+        self._logs = Logs(dict(then.logs))
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether this process runs the task, or is about to run it from a snapshot."""
+        return bool(self.thread.ident) or self.thread.is_done or self._replay.then.next_step is not None
+
+    @property
+    def steps_before(self) -> int:
+        """The number of steps before the current one, in all loops, without loops within others."""
+        return self._earlier_steps + self.count.step - self._first_step
+
+    @property
+    def innermost(self) -> TaskSteps | None:
+        """The innermost loop that runs."""
+        return self._replay.trail.steps
+
+    @property
+    def repeats_start(self) -> bool:
+        """Whether the function is on its way back to a snapshot that this run of the program has taken."""
+        return not (self._replay.is_live or self._replay.is_from_file)
+
+    @property
+    def is_in_loop(self) -> bool:
+        """Whether the task runs a loop over ``comm.steps``."""
+        return self.innermost is not None
+
+    def _run(self) -> None:
+        thread_limit.enter_thread()
+        for set_ in self._settings:
+            set_()
+        self._program.process_wide.begin_thread()
+        align_arrays(self._zeros[False])
+        random_state.seed_thread(self._replay.then.first_random, self.id)
+        self._replay.begin()
+        try:
+            self.result = self._call()
+            self._replay.end()
+            if failure := self._failure or self._program.reporter.refusal:  # the function may have caught it
+                raise failure
+            self._keeps_result = self._can_keep_result()
+            self._count_last_loop()
+            self.count = Count(self._earlier_steps, self._earlier_steps)
+        except Dropped:
+            raise
+        except BaseException as error:
+            self._logs.give_up()
+            error.add_note(", ".join(filter(None, [f"in task {self.id}", str(self.count)])))
+            if note := hint(error) or explain(error):
+                error.add_note(note)
+            raise
+        finally:
+            release_files(threading.get_ident())
+        self._register_logs()
+
+    def _call(self) -> object:
+        """Call the function of the program, and return its result."""
+        forbid_world(threading.get_ident())
+        self._program.start_method.restore()
+        if self._replay.then.modules and self._replay.then.imported is None:
+            self._program.late_imports.repeats_names = False
+        self._program.late_imports.begin(self.id, self._replay.then.modules, Comm)
+        for name in self._replay.then.loggers:
+            logging.getLogger(name)
+        comm = Comm(self, range(self._num_tasks), self.id)
+        comm.rng = np.random.default_rng(np.random.SeedSequence(self._seed, spawn_key=(self.id,)))
+        try:
+            return self._program.run(comm)
+        except SystemExit as ended:
+            if ended.code:
+                raise
+            return None  # as under MPI, a task may end early, and the others go on
+
+    def _can_keep_result(self) -> bool:
+        try:
+            dumps(self.result)
+        except Exception as error:
+            lost = f"the result of task {self.id} will be lost if this process dies"
+            self._program.reporter.report(f"{lost}, as it cannot be copied: {error}")
+            return False
+        return True
+
+    def _state(self, next_step: Mark | None, marks: Sequence[Mark]) -> TaskState:
+        """Return the state of the task in its loop."""
+        provenance = self._program.provenance
+        return TaskState(
+            first_random=self._replay.then.first_random,
+            mailbox=self.mailbox.state,
+            balance=self.mailbox.balance,
+            received=tuple(self._replay.trail.received),
+            marks=tuple(marks),
+            next_step=next_step,
+            position=(self.count.step, self.count.steps, self.count.label),
+            logs=tuple(self._logs.sizes.items()),
+            directory=self.directory,
+            # A restarted task begins its loop with this step, and does not count it.
+            steps=(self.mailbox.steps + self.waits_for_boundary, self._steps_before_loop),
+            earlier_steps=self._earlier_steps,
+            modules=tuple(self._program.late_imports.names),
+            imported=self._program.late_imports.imported_by(self.id),
+            libraries=self._program.libraries.loaded,
+            answers=self._replay.recording.to_save(),
+            loggers=tuple(self._program.process_wide.new_loggers),
+            time=time.time_ns(),
+            origin=self._replay.origin | ({} if provenance is None else {"written": provenance.written()}),
+        )
+
+    def _note_end(self, mark: Mark) -> None:
+        """Keep the state at the end of a loop, as if more steps came. A later run may give it more."""
+        _, _, numbered, communicators = self.mailbox.state
+        self._register_logs()
+        in_flight = self.mailbox.in_flight if self.count.step == self.count.steps else None
+        state = self._state(mark._replace(step=self.count.step), self._replay.trail.marks[:-1])
+        self._at_end = state._replace(
+            mailbox=([], [], numbered, communicators),
+            balance=in_flight or 0,
+            steps=(self.mailbox.steps + 1, self._steps_before_loop),
+            answers={question: list(answers) for question, answers in state.answers.items()},
+            directory=None if working_directory() == self._scheduler.directory else working_directory(),
+            origin={**state.origin, "in_flight_at_end": in_flight},
+        )
+
+    def close(self) -> None:
+        """End the function where it is, and ignore its result."""
+        for steps in self._replay.trail.all_steps:
+            steps.abandon()
+        self._logs.drop()
+        self.mailbox.is_live = False
+        streams = sys.stdout, sys.stderr
+        ident = self.thread.ident
+        keep_files(ident)  # the steps that run again may need them
+        self.thread.drop()
+        release_files(ident)
+        sys.stdout, sys.stderr = streams  # the program may have put back older ones at its end
+
+    def flush_logs(self) -> None:
+        """Write all that the task has written to its files, although the job ends without a commit."""
+        self._logs.give_up()
+
+    def commit_log(self, piece: Piece) -> None:
+        """Write a piece of a file. It can no longer be undone."""
+        self._logs.commit(piece)
+
+    # ---- for the scheduler ----
+
+    def take_variables(self) -> None:
+        """Let the variables outside of the function have the values of this task."""
+        if self._program.private.runs != self.id:
+            wait_for_calls()  # they use the variables of the other task
+        self._program.private.let_run(self.id)
+
+    @counts_as("saving")
+    def take_state(self) -> bool:
+        """Take the state for the boundary, in the thread of the task. Return False if the task cannot stop here.
+
+        Raises
+        ------
+        UsageError
+            The state cannot be kept, and this is the first boundary of the loop. Or the tasks share a part of it.
+        """
+        assert self._replay.trail.steps is not None
+        for stream in (sys.stdout, sys.stderr):  # what was printed so far is not printed again
+            with suppress(Exception):
+                stream.flush()
+        self._program.warn_of_threads()
+        if self._parts.memory.is_coming and self._puts_off():
+            return False
+        state = self._program.lost or self._replay.trail.steps.take_at_boundary()
+        if isinstance(state, UsageError):
+            if not self._has_warned_of_state:
+                price = "end the job" if self._program.lost else "cost all steps since then"
+                unsaved = f"task {self.id} cannot be saved from step {self.count.step} on"
+                self._program.reporter.report(f"{unsaved}, and a failure would {price}: {state}")
+            self._has_warned_of_state = True
+            return False
+        if self._is_watched:
+            self.sizes.update(self._replay.trail.steps.sizes)
+        self._has_warned_of_state = False
+        if self._claims_again and self.steps_before:
+            self._claims_again = False
+            self._claim(state.nbytes)
+        is_ready = large_state.is_ready(self._parts.memory, state.nbytes + self._replay.trail.size)
+        if not is_ready and self._puts_off():
+            return False
+        self._scheduler.has_warm_slot = is_ready and large_state.is_large(state)
+        self._taken = state
+        self._register_logs()
+        return True
+
+    def _puts_off(self) -> bool:
+        """Put the boundary off while the task gets the memory for its snapshot. Return False if it cannot wait."""
+        is_urgent = self._scheduler.is_always_due or self._scheduler.is_urgent or self._ctx.messenger.needs_boundary()
+        if is_urgent or time.monotonic() - self._step_began >= large_state.LONG_STEP_S:
+            return False
+        self._scheduler.put_off()
+        return True
+
+    @counts_as("saving")
+    def take_state_at_start(self) -> bool:
+        """Take the state for the boundary while the task waits. Return False if it has done anything in its step.
+
+        The scheduler calls this in its own thread.
+        """
+        steps, frame = self._replay.trail.steps, self._frame()
+        may_stop = self._replay.trail.may_stop and self._program.lost is None
+        if steps is None or frame is None or not may_stop or not steps.begins_with_receive(frame):
+            return False
+        try:
+            with self._its_variables():
+                self._taken = self.thread.call(steps.take_within_step)
+        except UsageError:  # `take_state` says why, when the task stops before a step
+            return False
+        self._register_logs()
+        return True
+
+    @contextmanager
+    def _its_variables(self) -> Iterator[None]:
+        """Let the process have the global variables and figures of this task, while another one may have a pause."""
+        other = self._program.private.runs
+        if other == self.id:
+            yield
+            return
+        of_other = holdings.take()
+        self.take_variables()
+        holdings.switch_to(self.holdings)
+        try:
+            yield
+        finally:
+            holdings.switch_to(of_other)
+            if other is not None:
+                self._program.private.let_run(other)
+
+    def _register_logs(self) -> None:
+        """Register what the program has written to files. It is part of the snapshot, and of the files afterwards."""
+        for piece in self._logs.take_new():
+            self._ctx.on_commit(self.commit_log, piece)
+
+    def count_from_loop(self) -> None:
+        """Let the count of the steps begin at the start of the current loop."""
+        self.mailbox.steps -= self._steps_before_loop
+        self._steps_before_loop = 0
+
+    def waits_for(self) -> str:
+        """Say what the task waits for, in which line and step, and with which call."""
+        awaited = dict.fromkeys(
+            ("any task" if source < 0 else f"task {source}") + ("" if tag < 0 else f" with tag {tag}")
+            for source, tag in self.mailbox.awaits
+        )
+        said = f"waits for {' or '.join(awaited)}"
+        return said + self._where()
+
+    def _where(self) -> str:
+        """Say in which line and step the task is, as the end of a sentence."""
+        frame = self._frame()
+        if frame is None:
+            return ""
+        path, step = frame.f_code.co_filename, f" in {self.count}" if self.is_in_loop else ""
+        line = linecache.getline(path, frame.f_lineno).strip()
+        return f" in line {frame.f_lineno} of {os.path.basename(path)}{step}" + (line and f", at `{line}`")
+
+    def computes(self) -> str:
+        """Say in which step the task computes, with its stack from the function of the program on."""
+        frame, top = self._frame(), self._program.function.__code__
+        stack = [] if frame is None else list(traceback.walk_stack(frame))[::-1]
+        own = traceback.StackSummary.extract(dropwhile(lambda one: one[0].f_code is not top, stack))
+        where = f"in {self.count}" if self.is_in_loop else "outside of its loops"
+        return f"computes {where}\n{''.join(own.format())}".rstrip()
+
+    def _frame(self) -> types.FrameType | None:
+        """Return the frame of the user's code that the task executes."""
+        frame = sys._current_frames().get(self.thread.ident)
+        while frame is not None and frame.f_globals.get("__name__", "").startswith("taskgraph."):
+            frame = frame.f_back
+        return frame
+
+    # ---- for the mailbox, in the thread of the task ----
+
+    def wait(self) -> None:
+        """Run other tasks, or wait for messages, until the awaited value may have arrived."""
+        self._scheduler.wait(self)
+
+    def look(self) -> None:
+        """Receive messages without waiting, and let other tasks run."""
+        self._scheduler.look(self)
+
+    def before_send(self, destination: TaskId) -> None:
+        """Wait while a task shall get no more values."""
+        self._scheduler.before_send(self, destination)
+
+    def interrupted(self, error: BaseException) -> None:
+        """Raise an error of the transport where the rank runs its tasks. This task is thrown away."""
+        self.thread.pause(error)
+
+    # ---- for `comm`, in the thread of the task ----
+
+    @property
+    def ranks(self) -> Sequence[Rank]:
+        """The rank that runs each task of the job."""
+        return self._ctx.messenger.ranks
+
+    @property
+    def hosts(self) -> Sequence[int]:
+        """The number of the host of each task of the job."""
+        return self._ctx.messenger.hosts
+
+    def sends(self, value: object) -> bool:
+        """Note a value that the task gives to others. Return False if it has done so before it was restarted."""
+        self.thread.check()
+        self._transcribe(Transcript.send, value)
+        return self._replay.phase is not Phase.REPLAYING
+
+    def once(self, function: Callable[..., T], *arguments: Any) -> T:
+        """Call a function that receives values. After a restart, return what it returned the first time."""
+        self.thread.check()
+        if self._replay.phase is Phase.REPLAYING:
+            return self._replay.receive()  # type: ignore[no-any-return]
+        if self._is_within_call:
+            return function(*arguments)
+        self._is_within_call = True
+        try:
+            found = function(*arguments)
+        finally:
+            self._is_within_call = False
+        if self._replay.trail.is_recorded:
+            self._replay.trail.add(dumps(found))
+        self._transcribe(Transcript.receive, found)
+        return found
+
+    @property
+    def _is_transcribed(self) -> bool:
+        return self._replay.transcript is not None and self._replay.transcript.is_open
+
+    def _transcribe(self, event: Callable[[Transcript, T], str | None], value: T) -> None:
+        """Add an event to the transcript, if that is open. Warn if the task has done something else the first time.
+
+        The messages within a call do not count, because they depend on where the tasks run.
+        """
+        transcript = self._replay.transcript
+        if transcript is None or not transcript.is_open or self._is_within_call:
+            return
+        began = time.monotonic()
+        if difference := event(transcript, value):
+            self._program.warn_of_difference(f"task {self.id} {difference}{self._where()}")
+        if not self._is_transcribed:
+            self._adapt()
+        self._scheduler.add_cost(time.monotonic() - began)
+
+    # ---- for its loops ----
+
+    def begin_steps(self, steps: StepRange, frame: types.FrameType) -> TaskSteps:
+        """Return the iterator of a loop in this frame."""
+        count = Count(steps.start, steps.stop, steps.label)
+        return TaskSteps(self, steps.name, count, frame, self._program)
+
+    def begin_loop(self, steps: TaskSteps, state: Packed) -> int | None:
+        """Enter a loop with a state. Return its first step, or None if the loop is over already."""
+        if self._refusal is not None:  # this loop needs the state at the end of the one before
+            raise self._refusal
+        is_outermost, is_new = self.innermost is None, self._replay.is_live
+        if is_outermost:
+            self._at_end = None
+        if is_new and not self._replay.num_loops and self._program.num_runs <= len(self._scheduler.tasks):
+            self._claim_at_start(state.nbytes, steps.growth())
+        first = self._replay.begin_loop(steps, state)
+        if is_outermost and is_new:
+            self._steps_before_loop = self.mailbox.steps
+            self._count_last_loop()
+        if is_outermost and first is not None:
+            self.count, self._first_step = steps.count, steps.first
+        if self._replay.is_live:
+            self._adapt()
+        self._step_began = time.monotonic()
+        return first
+
+    def _claim_at_start(self, nbytes: int, growth: Growth) -> None:
+        """Refuse a state that does not fit. Of some large arrays only the steps will show whether they change."""
+        self._claim(nbytes + growth.certain)
+        self._claims_again = growth.possible > growth.certain
+        try:
+            self._claim(nbytes + growth.possible, is_certain=False)
+        except UsageError as error:
+            if self._claims_again:
+                log.warning("the job will fail if its loop changes all its large arrays: %s", error)
+
+    def _claim(self, nbytes: int, *, is_certain: bool = True) -> None:
+        large_state.claim(self._parts.memory, nbytes, self._config, len(set(self.hosts)), is_certain=is_certain)
+
+    def _count_last_loop(self) -> None:
+        """Add the steps of the loop that has ended. If it was left early, its last step has begun."""
+        was_left = self.count.step != self.count.steps
+        self._earlier_steps = self.steps_before + was_left
+
+    def _adapt(self) -> None:
+        """Adapt to the innermost loop: the mailbox receives values by itself, unless they are noted or replayed."""
+        self._replay.recording.is_asked = not self.is_in_loop
+        self.mailbox.is_live = self._replay.is_live and not (self._replay.trail.is_recorded or self._is_transcribed)
+        self.mailbox.may_offer = not self._program.late_imports.names  # their arrays outlive a restart
+        align_arrays(self._zeros[self.is_in_loop])
+
+    def at_step(self) -> None:
+        """Wait before a step, if a boundary is due."""
+        self.thread.check()
+        if not self._replay.is_live:
+            return
+        steps = self._replay.trail.steps
+        assert steps is not None
+        if self._lists_state and steps.count.step == steps.first + 1:
+            print(steps.listing(), file=sys.stderr)
+        if self._replay.trail.needs_mark():
+            now = steps.take().frozen()
+            self._replay.trail.set_mark(steps.mark(now, random_state.take()))
+            self._refusal = None  # it concerned a loop within this one
+        self._transcribe(Transcript.step, steps.checksums)
+        if self._replay.trail.may_stop:
+            self._is_before_step = True
+            try:
+                self._scheduler.before_step(self)
+            finally:
+                self._is_before_step = False
+            self._taken, self._step_began = None, time.monotonic()
+            steps.ask_only(self.mailbox if trace.hook is None else None)
+        self._adapt()
+
+    def end_loop(self, steps: TaskSteps, state: Packed | UsageError) -> None:
+        """Go on after the last step, with the state as it is now, or the reason why that cannot be kept."""
+        if not self._replay.is_live:
+            self._refusal = self._replay.received_more()
+            return
+        if isinstance(state, UsageError):
+            self._refusal, state = state, Packed()
+        is_outermost = self._replay.trail.depth == 1
+        state = large_state.frozen_at_end(state, self._parts.memory) if is_outermost else state.frozen()
+        mark = steps.mark(state, random_state.take(), is_over=True)
+        self._replay.trail.end(mark)
+        if state.table:
+            self._note_end(mark)
+        self._adapt()
+        if not self._has_warned and len(self._replay.trail.marks) > 3 and self._replay.trail.size > MOST_KEPT:
+            self._has_warned = True
+            log.warning(
+                "task %d has finished %d loops over comm.steps, and keeps the last state of each, %d MB so far: if "
+                "they are inside a loop over range, use comm.steps there too",
+                self.id,
+                len(self._replay.trail.marks),
+                self._replay.trail.size >> 20,
+            )
+
+    def leave_loop(self) -> None:
+        """Go on elsewhere than after the last step."""
+        self._replay.trail.leave()
+        self._adapt()
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether no other task runs in this process."""
+        return len(self._scheduler.tasks) == 1
+
+    def forbid_restart(self, error: UsageError) -> None:
+        """Go on, but save no state any more. If this process has to restart a task, end the job with this error."""
+        self._program.lost = error
+
+    def fail(self, error: UsageError) -> None:
+        """Raise an error when the function returns."""
+        self._failure = error
+
+    def on_commit(
+        self, function: Callable[..., object], arguments: tuple[Any, ...], keywords: Mapping[str, Any]
+    ) -> None:
+        """Call a function when the current step can no longer be undone, unless this was asked for before a restart."""
+        self.thread.check()
+        if self._replay.is_live:
+            self._ctx.on_commit(function, *arguments, **keywords)
+
+    def log_numbers(self, numbers: dict[str, Any]) -> None:
+        """Record numbers for the current step, unless this was done before a restart."""
+        self.thread.check()
+        if self._replay.is_live:
+            task_log = self._ctx.task_log
+            assert isinstance(task_log, TaskLog)
+            task_log.add(self.steps_before, numbers)
+            if task_log.rank.is_due():  # the next boundary may be millions of steps away
+                with own_work():
+                    task_log.rank.write()
+
+    def open_log(self, path: str, *, append: bool) -> None:
+        """Begin to write a file, or a file anew."""
+        self.thread.check()
+        if self._replay.is_live:
+            self._logs.open(path, append=append)
+
+    def write_log(self, path: str, data: bytes) -> None:
+        """Append to a file."""
+        self.thread.check()
+        if self._replay.is_live:
+            self._logs.write(path, data)
+
+    def tell_log(self, path: str) -> int:
+        """Return the size that a file will have. A restarted function gets what it got the first time."""
+        return self.once(self._logs.tell, path)
+
+    def close_log(self, path: str) -> None:
+        """Close a file. The end of the function has done so already, if a handler of `atexit` calls this."""
+        if self.thread.is_done:
+            return
+        self.thread.check()
+        if self._replay.is_live:
+            self._logs.close(path)

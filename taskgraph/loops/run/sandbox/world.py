@@ -1,0 +1,95 @@
+"""Refuse in a loop program what belongs to a process: communicators of MPI, and the rank that the launcher has set.
+
+Tasks move to another process after a failure. A program that asks `MPI.COMM_WORLD` for its rank would get another
+answer then.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from typing import Any, NoReturn
+
+from taskgraph._native.interpreter import add_hook, remove_hook
+from taskgraph.core.system.origin import is_of_program
+from taskgraph.errors import UsageError
+from taskgraph.state import patches
+from taskgraph.state.adapter import USE_STEPS
+from taskgraph.state.patches import When
+
+RANK_VARIABLES = frozenset({"OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_RANK", "PMI_RANK", "PMIX_RANK", "SLURM_PROCID"})
+"""The variables in which launchers tell a process its rank."""
+
+_USE_COMM = "use comm, the first argument of the function, and pass it to the functions that need it"
+
+_task_threads: set[int] = set()
+
+_READ = type(os.environ).__getitem__
+
+
+def forbid_world(thread: int) -> None:
+    """From now on, raise `UsageError` if this thread uses a communicator of processes, or reads its rank."""
+    _task_threads.add(thread)
+    patches.wrap(When.JOB, "os._Environ.__getitem__", lambda _: _read_variable)
+    for cls in _types():
+        add_hook(_look_at_attribute, cls)
+        patches.note(When.JOB, f"mpi4py.MPI.{cls.__name__}", remove_hook)
+
+
+def allow_world() -> None:
+    """Forget the threads of the tasks. Call this after the job."""
+    _task_threads.clear()
+
+
+def _look_at_attribute(value: Any, name: str) -> None:
+    """Refuse a method or property. Libraries may ask any object for an attribute that it does not have."""
+    if threading.get_ident() not in _task_threads or name[:2] == "__" or not hasattr(type(value), name):
+        return
+    if is_of_processes(value):
+        owner = "COMM_WORLD" if value == _mpi().COMM_WORLD else type(value).__name__
+        _refuse(f"MPI.{owner}.{name}", "open the file with MPI.COMM_SELF" if owner == "File" else _USE_COMM)
+
+
+def _read_variable(environment: Any, name: Any) -> Any:
+    """Return a variable of the environment, but refuse a rank if the program itself reads it.
+
+    The program may look whether there is such a variable, and copy all variables for a process that it starts. Then
+    the name does not come from its code, where Python interns it.
+    """
+    value = _READ(environment, name)
+    if name in RANK_VARIABLES and sys.intern(name) is name and threading.get_ident() in _task_threads:
+        caller: Any = sys._getframe(1)
+        is_read = caller.f_code.co_name != "__contains__"
+        while caller.f_globals.get("__name__") in ("os", "collections.abc"):  # `os.getenv`, `os.environ.get`
+            caller = caller.f_back
+        if is_read and is_of_program(caller.f_globals.get("__name__")):
+            _refuse(f"{name} in os.environ", _USE_COMM)
+    return value
+
+
+def _mpi() -> Any:
+    return sys.modules.get("mpi4py.MPI")
+
+
+def _types() -> tuple[Any, ...]:
+    mpi = _mpi()
+    return () if mpi is None else (mpi.Comm, mpi.File, mpi.Win)
+
+
+def is_of_processes(value: Any) -> bool:
+    """Return whether a value is `MPI.COMM_WORLD`, or another object of MPI that connects processes."""
+    if not isinstance(value, _types()) or not value or value == _mpi().COMM_SELF:  # false: it has been freed
+        return False
+    if value == _mpi().COMM_WORLD:
+        return True
+    group = type(value).Get_group(value)
+    size = group.size
+    group.Free()
+    return bool(size > 1)
+
+
+def _refuse(name: str, instead: str) -> NoReturn:
+    raise UsageError(
+        f"{name} belongs to this process, but a task moves to another one after a failure: {instead}. {USE_STEPS}"
+    )

@@ -1,0 +1,682 @@
+"""Run the loop tasks of one rank, one at a time, from one boundary to the next.
+
+The task that runs also takes in the values that arrive for the others. When it has to wait, another task of the rank
+runs. When no task of the rank can run, the rank replies to the probes of `protocol.quiescence`.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import sys
+import time
+from enum import IntEnum
+from operator import itemgetter
+from typing import Any, Protocol, TextIO
+
+from taskgraph.config import Config
+from taskgraph.core.engine.worker.job_warnings import report_pace
+from taskgraph.core.protocol.pacing import LossLimit, Pace, retry_s
+from taskgraph.core.protocol.tree import children, parent
+from taskgraph.core.record.activity import counts_as
+from taskgraph.core.system.once import shared_logger
+from taskgraph.core.tasks.task_messenger import TaskMessenger
+from taskgraph.errors import GraphError
+from taskgraph.loops.run.comm.collectives import describe_tag
+from taskgraph.loops.run.comm.constants import ANY
+from taskgraph.loops.run.interrupt import Interrupt, InterruptHandled
+from taskgraph.loops.run.quiescence import NEVER, Probe, ProbeReply, Quiescence, QuiescenceDetector, StepLimits, Verdict
+from taskgraph.loops.run.turns import TurnThread
+from taskgraph.state import holdings, random_state
+
+FIRST = 5
+"""So many boundaries take longer than later ones."""
+SHORTEST_S = 0.01
+"""Shortest time between two boundaries, in seconds."""
+UNASKED_S = 0.05
+"""For so many seconds steps begin in compiled code, before the scheduler looks whether a checkpoint is due."""
+NEAR_STEPS = 2
+"""When a boundary is announced, a task goes on to its step if that is at least so near. Others stop where they are."""
+MOST_LOOKS = 100
+"""Tasks that poll let each other run so often, before their rank replies to a probe."""
+PATIENCE_S = 10.0
+"""Time without a boundary after which a task that prevents it is reported, in seconds."""
+
+_OUTSIDE = ", outside of a loop over comm.steps. Use comm.steps there too"
+_WITHIN_A_STEP = ", while others have stopped before a step. Move the receive to the start of each step of this loop"
+
+log = shared_logger(__name__)
+
+
+def working_directory() -> str:
+    """Return the working directory of this process, or ``/`` if it has been removed."""
+    try:
+        return os.getcwd()
+    except FileNotFoundError:
+        return "/"
+
+
+class Notice(IntEnum):
+    """What a scheduler tells another one."""
+
+    PROBE = 0
+    """Can any task run? From the leader down the tree."""
+    REPLY = 1
+    """No task of these ranks can run. Up the tree."""
+    VERDICT = 2
+    """The state of the job, which follows from all replies. Down the tree."""
+    PROBE_WANTED = 3
+    """This rank has waited for some time, and asks for a probe. To the leader."""
+    DEADLOCKED = 4
+    """What the tasks of a rank wait for, in a deadlock, and which have ended. To the leader."""
+    BOUNDARY_WANTED = 5
+    """The next boundary shall come soon, for a checkpoint. To the leader."""
+    PUT_OFF = 6
+    """A task will not stop, since the memory for its snapshot is not there yet. To the leader."""
+    URGENT = 7
+    """No task may put this boundary off: a checkpoint waits for it. From the parent, before a probe."""
+
+
+class Runnable(Protocol):
+    """One task, as the scheduler sees it."""
+
+    thread: TurnThread
+    random: random_state.States
+    holdings: holdings.Holdings
+    streams: tuple[TextIO, TextIO]
+    directory: str | None
+    """The working directory of the task, if it is not that of the process."""
+    waits_for_boundary: bool
+    """Whether the task waits before a step for the boundary."""
+
+    @property
+    def id(self) -> int:
+        """The task's number."""
+
+    @property
+    def is_in_loop(self) -> bool:
+        """Whether the task runs a loop over ``comm.steps``."""
+
+    @property
+    def mailbox(self) -> Any:
+        """The task's `taskgraph._native.mailbox.Mailbox`."""
+
+    def count_from_loop(self) -> None:
+        """Let the count of the steps begin at the start of the current loop."""
+
+    def take_variables(self) -> None:
+        """Let the variables outside of the function have the values of this task."""
+
+    def waits_for(self) -> str:
+        """Say what the task waits for, for an error message."""
+
+    def computes(self) -> str:
+        """Say where the task computes, for the report of a stall."""
+
+    def take_state(self) -> bool:
+        """Take the state for a boundary, in the thread of the task. Return False if the task cannot stop here."""
+
+    def take_state_at_start(self) -> bool:
+        """Take the state of a task that waits for a value. Return False unless this is the first thing in its step."""
+
+
+class Scheduler:
+    """Runs the loop tasks of a rank.
+
+    The leader is the rank that runs task 0. It decides when a boundary is due, and sends the probes. It may be another
+    rank than the root of the commit tree, which is the lowest live rank.
+
+    Attributes
+    ----------
+    is_always_due
+        Whether a boundary is due before every step.
+    is_timed
+        Whether boundaries come from time to time. If not, only a checkpoint asks for one.
+    is_urgent
+        Whether a checkpoint waits for the next boundary.
+    has_warm_slot
+        Whether the state that was taken last is large, and has found its memory.
+    directory
+        The working directory of the process.
+    interrupt
+        Whether the tasks handle Ctrl-C.
+    last_boundary
+        The number of the last boundary, and for how many seconds it has held this rank up.
+    """
+
+    def __init__(self, messenger: TaskMessenger) -> None:
+        self._messenger = messenger
+        self.directory = working_directory()
+        self._tasks: dict[int, Runnable] = {}
+        self._epoch = -1
+        self._polling: set[int] = set()
+        self._looks = 0
+        self._at_start: dict[int, bool] = {}
+        self._due = time.monotonic() + SHORTEST_S
+        self._cost = self._began = 0.0
+        self.has_warm_slot, self._pace = False, Pace(first=FIRST)
+        self._loss_limit: LossLimit | None = None
+        self._stopped_at: float | None = None
+        self._stops_ahead, self._is_put_off = True, False
+        self.is_urgent = False
+        self._boundaries = 0
+        self._limits = StepLimits()
+        self._allowance = NEAR_STEPS
+        self.is_always_due = False
+        self.is_timed = True
+        self.interrupt = Interrupt()
+        self.last_boundary = 0, 0.0
+        self._has_warned = False
+        self._current: Runnable | None = None
+
+    # ---- an epoch of the engine: from one boundary to the next ----
+
+    @property
+    def tasks(self) -> list[Runnable]:
+        """The tasks of this process."""
+        return list(self._tasks.values())
+
+    @property
+    def current(self) -> Runnable | None:
+        """The task that runs, or that has run last in this epoch."""
+        return self._current
+
+    def limit_loss(self, config: Config) -> None:
+        """Take boundaries as often as the option ``max_lost_s`` demands."""
+        if self._loss_limit is None and config.max_lost_s is not None:
+            has_backups = config.backups > 0 and len(set(self._messenger.hosts)) > 1
+            self._loss_limit = LossLimit(config.max_lost_s, has_backups=has_backups)
+
+    def join(self, task: Runnable, epoch: int) -> None:
+        """Add a task to an epoch. The last one of the rank calls `run`."""
+        if epoch != self._epoch:
+            self._epoch, self._tasks = epoch, {}
+        self._tasks[task.id] = task
+
+    def run(self) -> Quiescence:
+        """Run the tasks to the next boundary, or to the end of the job."""
+        self._messenger.connect()
+        first_tasks = self._messenger.first_tasks
+        self._index = first_tasks.index(min(self._tasks))
+        self._ranks = len(first_tasks)
+        self._detector = QuiescenceDetector(self._index, self._ranks)
+        self._verdict: Verdict | None = None
+        self._is_probe_wanted = False
+        self._reports: list[tuple[int, list[tuple[int, int]], str]] = []
+        self._num_reports = 0
+        self._note_boundary()
+        self._began = time.monotonic()
+        self._was_boundary_wanted = self.is_urgent = False
+        # How far the tasks had to go on for the last boundary tells how far they are apart.
+        self._allow(self._allowance // 2)
+        self._limits.clear()
+        for task in self._tasks.values():
+            task.waits_for_boundary = False
+        self._count_cost()
+        self.last_boundary = self._boundaries, self._cost
+        self._boundaries += 1
+        self._plan_next()
+        self._messenger.when_idle(self._want_probe)
+        self._messenger.open([task.mailbox for task in self._tasks.values()])
+        self._at_start.clear()
+        copying_s = self._messenger.copying_s
+        try:
+            return self._run()
+        finally:
+            self._cost += self._messenger.copying_s - copying_s  # copies arrive when the tasks run again
+            self.switch_to(None)
+            self._messenger.shut()
+
+    def _note_boundary(self) -> None:
+        """Tell the limit of the loss how the last boundary went."""
+        if self._loss_limit is not None and self._boundaries and self._index == 0:
+            self._count_cost()
+            period_s = time.monotonic() - self._began
+            if news := self._loss_limit.note(self._due - self._began, period_s, self._cost):
+                report_pace(news)
+
+    def _allow(self, more_steps: int) -> None:
+        """Set how many steps a task may still begin when the next boundary is announced.
+
+        In a single process no time is lost while such a task runs.
+        """
+        self._allowance = NEVER if self._ranks == 1 else max(NEAR_STEPS, more_steps)
+
+    def _plan_next(self) -> None:
+        """Set the time of the next boundary after one that was taken."""
+        self._count_cost()
+        self._pace.note(self._cost, is_warm=self.has_warm_slot, has_hosts=len(set(self._messenger.hosts)) > 1)
+        self.has_warm_slot = False
+        self._plan_boundary(self._pace.due_s)
+
+    def _plan_boundary(self, pause_s: float) -> None:
+        """Set the time of the next boundary. The last one, or the attempt at one, is over."""
+        pause_s = max(SHORTEST_S, pause_s)
+        if self._loss_limit is not None:
+            pause_s = min(pause_s, self._loss_limit.due_s)
+        self._due = time.monotonic() + pause_s if self.is_timed or self._was_boundary_wanted else math.inf
+        self._cost = 0.0
+
+    def add_cost(self, seconds: float) -> None:
+        """Add time that a task has spent because of the last boundary."""
+        self._cost += seconds
+
+    def _count_cost(self) -> None:
+        """Add the time for which all tasks of this rank have stopped. While some still compute, none is lost."""
+        if self._stopped_at is not None:
+            self._cost += time.monotonic() - self._stopped_at
+            self._stopped_at = None
+
+    def _run(self) -> Quiescence:
+        self._take_in()
+        while True:
+            if self.interrupt.is_active:
+                self._run_interrupted()
+            elif (ready := self._next()) is not None:
+                self._run_task(ready)
+            else:
+                state = self._settle()
+                self._polling.clear()
+                if state is not None:
+                    return state
+
+    def _run_interrupted(self) -> None:
+        """Run a task that handles Ctrl-C. If none can run, end the job."""
+        if (ready := self._next()) is not None:
+            self._run_task(ready)
+        elif self._polling:
+            self._polling.clear()
+        elif self.interrupt.uncaught is None and all(task.thread.is_done for task in self._tasks.values()):
+            raise InterruptHandled
+        else:
+            raise self.interrupt.uncaught or KeyboardInterrupt
+
+    def _run_task(self, task: Runnable) -> None:
+        """Run a task until it pauses, with its own random numbers, working directory, `sys.stdout` and `sys.stderr`."""
+        self._at_start.pop(task.id, None)
+        task.waits_for_boundary = False  # it may have been interrupted there
+        self.switch_to(task)
+        self._messenger.is_direct = self._is_direct()
+        of_process, (sys.stdout, sys.stderr) = (sys.stdout, sys.stderr), task.streams
+        self._messenger.runs(task.id)
+        if task.directory is not None:
+            os.chdir(task.directory)
+        try:
+            task.thread.resume()
+        except KeyboardInterrupt as error:
+            if not self.interrupt.is_active or not task.thread.is_done:
+                raise
+            self.interrupt.uncaught = self.interrupt.uncaught or error  # the other tasks may still handle it
+        finally:
+            directory = working_directory()
+            task.directory = None if directory == self.directory else directory
+            if task.directory is not None:
+                os.chdir(self.directory)
+            task.streams, (sys.stdout, sys.stderr) = (sys.stdout, sys.stderr), of_process
+        self._messenger.runs(None)
+
+    def switch_to(self, task: Runnable | None) -> None:
+        """Give what each task owns of the process to one, or take it back. This is slower than a switch of threads."""
+        if task is not self._current:
+            if self._current is not None:
+                self._current.random = random_state.take()
+                self._current.holdings = holdings.take()
+            if task is not None:
+                random_state.restore(task.random)
+                holdings.switch_to(task.holdings)
+                task.take_variables()
+            self._current = task
+
+    def _next(self) -> Runnable | None:
+        """Return a task that can go on."""
+        return next((task for task in self._tasks.values() if self._can_go_on(task)), None)
+
+    def _can_go_on(self, task: Runnable) -> bool:
+        if task.thread.is_interrupted:
+            return not task.thread.is_done
+        return (
+            not (task.thread.is_done or task.waits_for_boundary or task.id in self._polling) and task.mailbox.has_news
+        )
+
+    # ---- called by the task that runs ----
+
+    def wait(self, task: Runnable) -> None:
+        """Run other tasks, or wait for messages, until `task` may have got its value."""
+        self._take_in()
+        if task.mailbox.has_news:
+            return
+        if len(self._tasks) > 1 and self._next() is not None:
+            task.thread.pause()
+        elif self._ranks == 1 or self._verdict is not None or not self._receive(task):
+            task.thread.pause()  # no task of the rank can run: `_settle` continues
+
+    def _receive(self, task: Runnable) -> bool:
+        """Wait for messages. Return False if none has come soon, and there is a probe to reply to.
+
+        A pause costs two switches of threads. A task whose values follow one another does not pause for each of them.
+        """
+        try:
+            if self._detector.probe is None:
+                self._messenger.wait()
+            elif not self._messenger.wait_briefly():
+                return False
+        except BaseException as error:
+            task.thread.pause(error)
+            raise
+        self._take_in()
+        return True
+
+    @counts_as("waiting")
+    def before_send(self, task: Runnable, destination: int) -> None:
+        """Handle messages of other schedulers. Wait while the destination shall get no more values."""
+        self._take_in()
+        while destination in self._messenger.full:
+            self._polling.add(task.id)
+            task.thread.pause()
+
+    def look(self, task: Runnable) -> None:
+        """Take in the messages that have arrived, and let other tasks run: `task` may repeat this until one sends."""
+        self._poll(task)
+        self._tasks[task.id] = self._tasks.pop(task.id)  # the others come first
+        others = [other.id for other in self._tasks.values() if other is not task and self._can_go_on(other)]
+        self._looks = self._looks + 1 if self._has_to_settle() else 0
+        if self._looks > (MOST_LOOKS if others else 0):  # all of them may poll for a task that has stopped
+            self._looks = 0
+            self._polling.update([task.id, *others])
+            task.thread.pause()
+        elif others:
+            task.thread.pause()
+
+    def _has_to_settle(self) -> bool:
+        """Return whether `_settle` has to reply to a probe, or to act on the state of the job."""
+        return self._ranks == 1 or self._detector.probe is not None or self._verdict is not None
+
+    def _is_direct(self) -> bool:
+        """Return whether a task that waits only has to receive messages."""
+        return len(self._tasks) == 1 and not self._has_to_settle()
+
+    def _poll(self, task: Runnable) -> None:
+        try:
+            has_messages = self._messenger.poll()
+        except BaseException as error:
+            task.thread.pause(error)
+            raise
+        if has_messages:
+            self._take_in()
+
+    def before_step(self, task: Runnable) -> None:
+        """Stop before a step, if a boundary is due."""
+        self._looks = 0
+        if self.interrupt.is_active:
+            self._go_on_after_interrupt(task)
+        if not self._was_boundary_wanted and self._messenger.needs_boundary():
+            self._was_boundary_wanted = self.is_urgent = True
+            if self._index:
+                self._tell(0, Notice.BOUNDARY_WANTED, b"")
+            else:
+                self._due = 0.0
+        if self._index == 0 and not self._limits.are_set and (self.is_always_due or time.monotonic() >= self._due):
+            self._probe(task.mailbox.steps + 1 if self._stops_ahead and not self.is_always_due else 0)
+        elif self._ranks > 1:
+            self._poll(task)
+        if self._has_to_stop(task):
+            self._stop(task)
+        elif not self._limits.are_set:
+            until_due = self._due - time.monotonic() if self._index == 0 else UNASKED_S
+            self._messenger.let_steps_begin(min(until_due, UNASKED_S))
+        task.mailbox.steps += 1
+
+    def put_off(self) -> None:
+        """Say that the boundary fails only because a task waits for its memory."""
+        if self._index:
+            self._tell(0, Notice.PUT_OFF, b"")
+        else:
+            self._is_put_off = True
+
+    def _go_on_after_interrupt(self, task: Runnable) -> None:
+        """Let the job go on, as a task has caught the interrupt and begins another step. Not if it has ended one."""
+        if self.interrupt.uncaught is not None:
+            task.thread.pause(self.interrupt.uncaught)
+        self.interrupt.is_active = False
+
+    def _has_to_stop(self, task: Runnable) -> bool:
+        return self._limits.stops(task.id, task.mailbox.steps)
+
+    def _stop(self, task: Runnable) -> None:
+        """Wait for the boundary with the state as it is now. If it cannot be kept, wait until there is no boundary."""
+        began = time.monotonic()
+        try:
+            task.waits_for_boundary = task.take_state()
+        except BaseException as error:
+            task.thread.pause(error)
+            raise
+        self._stopped_at = time.monotonic()  # later than that of the tasks that have stopped before
+        self._cost += self._stopped_at - began
+        if task.waits_for_boundary:
+            task.thread.pause()
+            return
+        while self._has_to_stop(task):
+            self._polling.add(task.id)
+            task.thread.pause()
+
+    # ---- when no task can run ----
+
+    @counts_as("waiting")
+    def _settle(self) -> Quiescence | None:
+        """Report that no task of this rank can run. Return the state of the job, or None if a task can run again."""
+        if self._detector.probe is None and self._ranks == 1:
+            self._probe()
+        if self._limits.are_set:
+            self._take_states_at_start()
+        returned = 0
+        stopped: list[Runnable] = []
+        waiting: list[Runnable] = []
+        for task in self._tasks.values():
+            if task.thread.is_done:
+                returned += 1
+            else:
+                (stopped if task.waits_for_boundary else waiting).append(task)
+        needed = [task.mailbox.steps for task in waiting if not (self._limits.are_set and self._at_start.get(task.id))]
+        reply = self._detector.reply(
+            self._messenger.sent,
+            self._messenger.received,
+            # A task that polls, or waits before a send, counts as both: it is not at a boundary, and not in a deadlock.
+            len(stopped) + len(self._polling),
+            len(waiting),
+            returned,
+            at_start=len(waiting) - len(needed),
+            needed=max(needed, default=0),
+            fewest=min((task.mailbox.steps for task in stopped), default=NEVER),
+            unread=sum(task.mailbox.num_unread for task in stopped),
+        )
+        if reply is not None:
+            if self._index:
+                self._tell(parent(self._index), Notice.REPLY, reply.encode())
+            else:
+                self._judge(reply)
+        elif self._verdict is None:
+            self._messenger.wait()
+        self._take_in()
+        return self._act_on_verdict()
+
+    def _take_states_at_start(self) -> None:
+        """Take the states of the tasks that wait for a value at the start of their step."""
+        for task in self._tasks.values():
+            is_waiting = not (task.thread.is_done or task.waits_for_boundary or task.id in self._polling)
+            if is_waiting and task.id not in self._at_start:
+                began = time.monotonic()
+                self._at_start[task.id] = task.take_state_at_start()
+                self._cost += time.monotonic() - began
+
+    def _judge(self, reply: ProbeReply) -> None:
+        found = self._detector.judge(reply)
+        if isinstance(found, Verdict):
+            self._receive_verdict(found)
+        elif found is not None:
+            self._allowance = found.allowance
+            self._follow(found)
+
+    def _probe(self, stop_after: int = NEVER) -> None:
+        """Ask all ranks whether any task can run. Only the leader does this."""
+        self._follow(self._detector.begin(stop_after, self._allowance))
+
+    def _follow(self, probe: Probe) -> None:
+        """Stop tasks as a probe says, or let them go on, and pass the probe on."""
+        self._messenger.when_idle(self._want_probe)
+        self._messenger.let_steps_begin(0)
+        steps = {task.id: task.mailbox.steps for task in self._tasks.values()}
+        unread = {task.id: task.mailbox.num_unread for task in self._tasks.values() if probe.drains}
+        if self._limits.follow(probe, steps, unread):
+            self._let_go_on()
+        if self.is_urgent:
+            self._tell_all(Notice.URGENT, b"")
+        self._tell_all(Notice.PROBE, probe.encode())
+
+    def _let_go_on(self) -> None:
+        """Let those tasks continue that have stopped too early, or before a send."""
+        self._count_cost()
+        self._messenger.make_room()
+        for task in self._tasks.values():
+            task.waits_for_boundary = task.waits_for_boundary and self._has_to_stop(task)
+
+    def _receive_verdict(self, verdict: Verdict) -> None:
+        self._detector.probe = None
+        self._tell_all(Notice.VERDICT, verdict.encode())
+        if verdict.state is Quiescence.RESUME:  # at once, because the next probe may have arrived too
+            self._resume()
+        else:
+            self._verdict = verdict
+
+    def _resume(self) -> None:
+        """Let all tasks continue without a boundary."""
+        self._warn()
+        had_to_stop = self._limits.are_set
+        self._limits.clear()
+        self._let_go_on()
+        if not had_to_stop:  # only tasks that poll have waited for each other
+            return
+        for task in self._tasks.values():
+            task.count_from_loop()  # before this loop the tasks may have done different numbers of steps
+        self._allow(NEAR_STEPS)
+        if self._index == 0:
+            self._count_cost()
+            self._plan_boundary(retry_s(self._cost))
+            if not self._is_put_off:  # the other way may help, although it may cost the time of a step
+                self._stops_ahead = not self._stops_ahead
+            self._is_put_off = False
+
+    def _act_on_verdict(self) -> Quiescence | None:
+        """Act on the state of the job. Return it if the epoch is over."""
+        if self._verdict is None:
+            return None
+        (state,), self._verdict = self._verdict, None
+        if state is Quiescence.DEADLOCK:
+            self._report()
+        self._check_collectives()
+        if self._stopped_at is None:  # no task of this rank has stopped before a step
+            self._stopped_at = time.monotonic()
+        return state
+
+    def _check_collectives(self) -> None:
+        """Raise `GraphError` if a task has returned without a collective that others have called."""
+        for task in self._tasks.values():
+            message = task.mailbox.unread_collective if task.thread.is_done else None
+            if message is not None:
+                self._messenger.runs(task.id)
+                raise GraphError(
+                    f"task {message.source} called {describe_tag(message.tag)}, but task {task.id} ended without this "
+                    "call: all tasks have to call the same collectives, with the same root"
+                )
+
+    def _warn(self) -> None:
+        """Warn about a task of this rank that prevents boundaries, because it waits somewhere else than in a step."""
+        if self._has_warned or time.monotonic() - self._began < PATIENCE_S:
+            return
+        for task in self._tasks.values():
+            if not (task.thread.is_done or task.waits_for_boundary or task.mailbox.has_news):
+                self._has_warned = True
+                log.warning(
+                    "no state has been saved for %.0f s, because task %d %s%s",
+                    time.monotonic() - self._began,
+                    task.id,
+                    task.waits_for(),
+                    _WITHIN_A_STEP if task.is_in_loop else _OUTSIDE,
+                )
+                return
+
+    def _report(self) -> None:
+        """Collect on the leader which task waits for what, and raise the error there.
+
+        It also names those awaited tasks that have ended: they are usually the cause.
+        """
+        reports = [
+            (task.id, task.mailbox.awaits, "has ended" if task.thread.is_done else task.waits_for())
+            for task in self._tasks.values()
+        ]
+        if self._index:
+            self._tell(0, Notice.DEADLOCKED, json.dumps(reports).encode())
+            while True:  # the leader ends the job
+                self._messenger.wait()
+                self._messenger.take_scheduler_messages()
+        while self._num_reports < self._ranks - 1:
+            self._messenger.wait()
+            self._take_in()
+        reports = sorted([*reports, *self._reports], key=itemgetter(0))
+        awaited = {source for _, awaits, _ in reports for source, _ in awaits}
+        told = [
+            f"task {task} {state}" for task, awaits, state in reports if awaits or task in awaited or ANY in awaited
+        ]
+        self._messenger.runs(min(self._tasks))  # else the error would name the epoch, which people do not count
+        raise GraphError("no task can continue: each waits for a value that nobody sends: " + "; ".join(told))
+
+    def _want_probe(self) -> None:
+        """Tell the leader that this rank has waited for some time, so that the leader probes all ranks.
+
+        It may do so again after the next probe. A stream of these messages to a leader that has died would use up the
+        memory in which MPI sends short messages, and this rank could no longer send to the others.
+        """
+        if self._index:
+            self._tell(0, Notice.PROBE_WANTED, b"")
+        else:
+            self._is_probe_wanted = True
+
+    # ---- between ranks ----
+
+    def _tell(self, index: int, notice: Notice, data: bytes) -> None:
+        first_tasks = self._messenger.first_tasks
+        self._messenger.tell_scheduler(first_tasks[self._index], first_tasks[index], notice, data)
+
+    def _tell_all(self, notice: Notice, data: bytes) -> None:
+        """Send a message to all children of this rank in the tree."""
+        for index in children(self._index, self._ranks):
+            self._tell(index, notice, data)
+
+    def _take_in(self) -> None:
+        """Handle the messages of other schedulers that have arrived."""
+        for message in self._messenger.take_scheduler_messages():
+            match message.tag:
+                case Notice.PROBE:
+                    probe = Probe.decode(message.value)
+                    self._detector.receive_probe(probe)
+                    self._follow(probe)
+                case Notice.REPLY:
+                    child = self._messenger.first_tasks.index(message.source)
+                    self._detector.receive_reply(child, ProbeReply.decode(message.value))
+                case Notice.VERDICT:
+                    self._receive_verdict(Verdict.decode(message.value))
+                case Notice.PROBE_WANTED:
+                    self._is_probe_wanted = True
+                case Notice.DEADLOCKED:
+                    self._num_reports += 1
+                    self._reports += json.loads(message.value)
+                case Notice.BOUNDARY_WANTED:
+                    self._due, self.is_urgent = 0.0, True
+                case Notice.URGENT:
+                    self.is_urgent = True
+                case Notice.PUT_OFF:
+                    self._is_put_off = True
+        if self._is_probe_wanted and self._detector.probe is None and self._verdict is None:
+            self._is_probe_wanted = False
+            self._probe()
+        self._messenger.is_direct = self._is_direct()

@@ -1,0 +1,374 @@
+"""The iterator of a loop. It counts the steps, and takes and restores the state before a step."""
+
+from __future__ import annotations
+
+import types
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Protocol
+
+from taskgraph import trace
+from taskgraph._native.objects import checksum_of_atoms
+from taskgraph._native.steps import Count, StepIterator
+from taskgraph.config import Inputs
+from taskgraph.core.checkpoints.inputs import differences
+from taskgraph.core.snapshots.samples import Sample
+from taskgraph.errors import UsageError
+from taskgraph.garbage import without_collections
+from taskgraph.ids import TaskId
+from taskgraph.loops.resume.edits import Merge, Start, text_of
+from taskgraph.loops.resume.marks import Mark
+from taskgraph.loops.resume.provenance import Edit
+from taskgraph.loops.run.other_arguments import with_new_values
+from taskgraph.loops.run.process.ranks import look_for_ranks
+from taskgraph.loops.run.program import Program
+from taskgraph.loops.run.sandbox.executors import wait_for_calls
+from taskgraph.loops.run.sandbox.recording import has_repeated_time
+from taskgraph.loops.run.variables import TaskVariables
+from taskgraph.state import random_state
+from taskgraph.state.clocks import Time, is_reading, stale
+from taskgraph.state.cpython.flow import (
+    begins_with_receive,
+    is_left_as_at_its_end,
+    may_be_left_otherwise,
+    may_catch,
+    variables_of_loops,
+)
+from taskgraph.state.packed import Packed
+from taskgraph.state.snapshot import Growth
+from taskgraph.state.walk import SharedByTasks, Unkeepable
+
+
+class Looping(Protocol):
+    """The task that runs the loop."""
+
+    id: TaskId
+
+    @property
+    def steps_before(self) -> int:
+        """The number of steps before the current one, in all loops, without loops within others."""
+
+    @property
+    def innermost(self) -> TaskSteps | None:
+        """The innermost loop that runs."""
+
+    @property
+    def repeats_start(self) -> bool:
+        """Whether the function is on its way back to a snapshot that this run of the program has taken."""
+
+    def begin_loop(self, steps: TaskSteps, state: Packed) -> int | None:
+        """Enter a loop with a state. Return its first step, or None if the loop is over already."""
+
+    def at_step(self) -> None:
+        """Wait before a step, if a boundary is due."""
+
+    def end_loop(self, steps: TaskSteps, state: Packed | UsageError) -> None:
+        """Go on after the last step, with the state as it is now, or the reason why that cannot be kept."""
+
+    @property
+    def arguments(self) -> Inputs | None:
+        """The arguments of the program, or None if it writes no checkpoints."""
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether no other task runs in this process."""
+
+    def forbid_restart(self, error: UsageError) -> None:
+        """Go on, but save no state any more. If this process has to restart a task, end the job with this error."""
+
+    def fail(self, error: UsageError) -> None:
+        """Raise an error when the function returns."""
+
+    def leave_loop(self) -> None:
+        """Go on elsewhere than after the last step."""
+
+
+class TaskSteps(StepIterator):
+    """The iterator of a loop over ``comm.steps(n)``. Only the loop refers to it, so it notices when the loop is left.
+
+    Parameters
+    ----------
+    name
+        Which loop of its function this is.
+    count
+        The number of steps, and the name of the loop for people.
+    frame
+        The frame of the function that contains the loop.
+    program
+        The function that the job runs, and what it has outside of itself.
+
+    Attributes
+    ----------
+    first
+        The number of the first step.
+    start, paths
+        How the loop began (`taskgraph.loops.resume.edits.Start`), and a checksum of its paths.
+    around
+        The variables of the plain loops around this one, if they are numbers or text, when it began.
+    may_be_left
+        Whether the program may leave the loop, and go on elsewhere than after the last step.
+    """
+
+    def __init__(self, task: Looping, name: str, count: Count, frame: types.FrameType, program: Program) -> None:
+        super().__init__(count)
+        self._task = task
+        self._program = program
+        self.first = count.step
+        self._line = frame.f_lineno
+        self.name = name
+        self._frame = frame
+        self._at = 0
+        self._state: TaskVariables | None = None
+        self._is_over = False
+        self._was_kept = False
+        self._is_outermost = task.innermost is None
+        self.start, self.paths = b"", 0
+        self.around: dict[str, object] = {}
+        self.may_be_left = False
+
+    def begin_step(self) -> int:
+        """Begin the next step, and return its number. Raises StopIteration at the end of the loop."""
+        count = self.count
+        if self._state is None:
+            try:
+                first = self._begin()
+            except BaseException:
+                self.abandon()
+                raise
+            if first is None:
+                self._is_over = True
+                raise StopIteration
+            count.step = first
+        else:
+            count.step += 1
+            if count.steps is None or count.step < count.steps:
+                self._task.at_step()
+        if count.steps is not None and count.step >= count.steps:
+            self._end()
+            raise StopIteration
+        if trace.hook is not None:
+            trace.hook("state", self)
+            trace.hook("step", (count.step, self._task.steps_before))
+            trace.hook("compute.begin", "step")
+        return count.step
+
+    def _begin(self) -> int | None:
+        self._at = self._frame.f_lasti
+        names = variables_of_loops(self._frame.f_code, self._at)
+        values = {name: self._frame.f_locals.get(name) for name in names}
+        self.around = {name: one for name, one in values.items() if checksum_of_atoms((one,))}
+        with self._refusals(), without_collections():
+            outer = self._task.innermost
+            self._state = TaskVariables(
+                self._frame,
+                self._program.function,
+                self._task,
+                self._program.private,
+                None if outer is None else outer._state,
+            )
+            outside = self._state.outside
+            look_for_ranks(outside.functions, outside.assigned, self._program.private)
+            # What cannot be kept is refused before the first step. After a failure the mark has all that is needed.
+            state = Packed() if self._task.repeats_start else self._state.take(is_alone=self._task.is_alone)
+            if self._task.arguments is not None and not self._task.repeats_start:
+                start = Start.of(self._task.arguments, self._state)
+                self.start, self.paths = start.encode(), checksum_of_atoms(list(start.values or ()))
+        self._program.warn_of_unseen(self._state.outside.unseen())
+        self.may_be_left = may_be_left_otherwise(self._frame.f_code, self._at) or any(
+            may_catch(caller.f_code, caller.f_lasti) for caller in self._state.callers
+        )
+        return self._task.begin_loop(self, state)
+
+    def __del__(self) -> None:
+        if self._state is not None and not self._is_over:  # the loop was left by break, return or an exception
+            if is_left_as_at_its_end(self._frame.f_code, self._at, self._frame.f_lasti):
+                self._end()
+            else:
+                self._leave()
+                self._task.leave_loop()
+
+    def abandon(self) -> None:
+        """Do nothing when this iterator is deleted, because the function starts again."""
+        self._is_over = True
+
+    def _end(self) -> None:
+        self._leave()
+        trace.reached("state", self)
+        try:
+            state: Packed | UsageError = self.take(is_readable=self._is_outermost)
+        except UsageError as error:  # it counts only if there is another loop
+            state = error
+        self._task.end_loop(self, state)
+
+    def _leave(self) -> None:
+        self._is_over = True
+        assert self._state is not None
+        error = self.change_outside()
+        if error is not None and self._was_kept and self._task.is_alone:
+            self._task.forbid_restart(error)
+        elif error is not None:  # nobody would see it if `__del__` raised it
+            self._task.fail(error)
+
+    def growth(self) -> Growth:
+        """Return what the first step adds to the state."""
+        assert self._state is not None
+        return self._state.growth()
+
+    @property
+    def data_outside(self) -> dict[str, int]:
+        """Checksums of the arrays, tensors and tables outside of the function, at the start of the loop."""
+        assert self._state is not None
+        return self._state.outside.data()
+
+    def change_outside(self) -> UsageError | None:
+        """Return what the loop has changed outside of the function, as an error."""
+        try:
+            if self._state is not None:
+                self._state.outside.look_for_changes()
+        except Unkeepable as error:
+            return self._refusal(error)
+        return None
+
+    def take(self, *, is_readable: bool = False) -> Packed:
+        """Return the state as it is now. Its arrays are those of the program. A checkpoint needs a readable one."""
+        assert self._state is not None
+        with self._refusals():
+            is_readable = is_readable and self._task.arguments is not None
+            return self._state.take(is_alone=self._task.is_alone, is_readable=is_readable)
+
+    def take_at_boundary(self) -> Packed | UsageError:
+        """Return the state as it is now, or why it cannot be kept. At the first boundary of the loop, raise the reason.
+
+        A program should not end after hours because of an object that it has just made.
+        """
+        try:
+            state = self.take(is_readable=True)
+        except UsageError as error:
+            is_outside = isinstance(error.__context__, SharedByTasks)
+            if not self._was_kept or (is_outside and not self._task.is_alone):
+                raise
+            if is_outside:
+                self._task.forbid_restart(error)
+            return error
+        if not self._was_kept and self._state is not None:  # a step may have called a cached function
+            self._program.warn_of_unseen(self._state.outside.unseen())
+        self._was_kept = self._was_kept or self.count.step > self.first  # before that, the program has made no objects
+        return state
+
+    def sizes(self) -> dict[str, int]:
+        """Return the bytes of each variable."""
+        assert self._state is not None
+        return self._state.sizes()
+
+    def begins_with_receive(self, frame: types.FrameType) -> bool:
+        """Return whether the current step has done nothing but begin to receive a value, in this frame."""
+        return frame is self._frame and begins_with_receive(frame.f_code, self._at, frame.f_lasti)
+
+    def take_within_step(self) -> Packed:
+        """Return the state as it was at the start of the current step, which has done nothing else yet."""
+        assert self._state is not None
+        self._state.is_within_step = True
+        try:
+            return self.take(is_readable=True)
+        finally:
+            self._state.is_within_step = False
+
+    def checksums(self) -> Mapping[str, object]:
+        """Return a checksum of each variable, by name. There are none if the state cannot be kept."""
+        assert self._state is not None
+        wait_for_calls()
+        try:
+            return self._state.checksums()
+        except Exception:  # `take` says why
+            return {}
+
+    def place(self) -> tuple[TaskId, str]:
+        """Return the task, and the step that comes next, for ``taskgraph check``."""
+        where = f"step {self.count.step}" + (f" of {self.count.label}" if self.count.label else "")
+        if self._task.steps_before != self.count.step or not self._is_outermost:
+            where += f" (line {self._line}, after {self._task.steps_before} outer steps)"
+        return self._task.id, f"{where}, the end" if self._is_over else where
+
+    def samples(self) -> Mapping[str, Sample]:
+        """Return each value of the state by its path."""
+        assert self._state is not None
+        wait_for_calls()
+        return {
+            path: Sample(None if is_reading(one.slot.value) else one.digest, text_of(one), one.is_opaque)
+            for path, one in self._state.entries().items()
+        }
+
+    def copy(self) -> int:
+        """Copy the state, and return its size in bytes."""
+        return self.take(is_readable=True).frozen().nbytes
+
+    def listing(self) -> str:
+        """Return a table of what is kept."""
+        assert self._state is not None
+        return f"the loop over comm.steps in line {self._line} keeps, for each task:\n{self._state.listing()}"
+
+    def mark(self, state: Packed, random: random_state.States, *, is_over: bool = False) -> Mark:
+        """Return the mark of this loop, with its state before the current step or after the last one."""
+        return Mark(
+            None if is_over else self.count.step, self.count.steps, state, random, self.name, self.start, self.around
+        )
+
+    def restore(self, mark: Mark, edit: Edit | None) -> str:
+        """Restore a state, and return what the user has to know of its values.
+
+        Parameters
+        ----------
+        edit
+            How this run differs from the one that wrote the state to a checkpoint. None: it comes from no checkpoint.
+        """
+        assert self._state is not None
+        if self.around != mark.around and edit is None:
+            then, now = ([f"{name} = {one!r}" for name, one in way.items()] for way in (mark.around, self.around))
+            raise UsageError(
+                f"the program reaches {self.name} with {', '.join(now)}, but in the first run with {', '.join(then)}: "
+                "the setup code is repeated after a failure, and must not depend on what the program writes "
+                "to a database or a large file. Use comm.steps for the loop around this one"
+            )
+        self._was_kept = True
+        with self._refusals():
+            if edit is None:
+                self._state.restore(mark.state, needs_all=False)
+                self.start = mark.start
+                return ""
+            old, fresh = Start.decode(mark.start), _values_of(self._state)
+            fresh = {path: one for path, one in fresh.items() if old.values is None or path in old.values}
+            report = self._resume(self._state, mark, old, edit)
+        self._program.warn_of_times(stale(old.times, fresh, _values_of(self._state), is_repeated=has_repeated_time()))
+        return report
+
+    def _resume(self, state: TaskVariables, mark: Mark, old: Start, edit: Edit) -> str:
+        arguments = Start.decode(self.start).arguments
+        if old.values is None:
+            with with_new_values(state, old, arguments):
+                state.restore(mark.state, needs_all=mark.step is not None)
+            return ""
+        then, now = mark.steps, self.count.steps
+        more_steps = None if then is None or now is None else (then, now)
+        is_edited = edit.is_edited or differences(old.arguments, arguments)
+        if not is_edited or not (merge := Merge(state, old, more_steps)):
+            state.restore(mark.state, needs_all=mark.step is not None)
+            return ""
+        if edit.inputs:
+            merge.refuse_other_case(edit.inputs)
+        return merge.restore(mark.state, may_rename=edit.is_forced)
+
+    @contextmanager
+    def _refusals(self) -> Iterator[None]:
+        """Add the line of the loop to the error."""
+        try:
+            yield
+        except Unkeepable as error:
+            raise self._refusal(error) from None
+
+    def _refusal(self, error: Unkeepable) -> UsageError:
+        return UsageError(f"the loop over comm.steps in line {self._line}: {error}")
+
+
+def _values_of(state: TaskVariables) -> dict[str, object]:
+    """Return the numbers and the times of a state, by path."""
+    return {path: one.slot.value for path, one in state.entries().items() if isinstance(one.slot.value, Time)}

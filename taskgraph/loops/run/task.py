@@ -1,0 +1,157 @@
+"""One task of a loop program, as the engine sees it. An epoch lasts from one boundary to the next."""
+
+from __future__ import annotations
+
+import gc
+import time
+from collections.abc import Sequence
+from functools import partial
+
+import numpy as np
+
+from taskgraph.config import Config
+from taskgraph.core.tasks.context import Context
+from taskgraph.core.tasks.device_memory import DeviceMemory
+from taskgraph.core.tasks.framework import LARGE_STATE, Framework, SavedParts, Stored
+from taskgraph.core.tasks.task import Task
+from taskgraph.errors import UsageError
+from taskgraph.ids import Epoch, TaskId
+from taskgraph.loops.resume.task_state import from_snapshot, to_snapshot
+from taskgraph.loops.run.program import Program
+from taskgraph.loops.run.quiescence import Quiescence
+from taskgraph.loops.run.runner import Runner
+from taskgraph.loops.run.scheduler import Scheduler
+from taskgraph.loops.run.trail import Trail
+from taskgraph.state.packed import Large, Places
+
+MOST_POSITIONS = 1000
+"""A task knows its steps at so many boundaries. The job goes on while a checkpoint is written."""
+
+
+class LoopTask(Runner, Task):
+    """Saves and loads one copy of the user's function. The parameters are those of `Runner`.
+
+    Attributes
+    ----------
+    positions
+        The step that comes next at each of the last boundaries, for messages.
+    """
+
+    def __init__(self, task_id: TaskId, program: Program, config: Config) -> None:
+        super().__init__(task_id, program, config)
+        self._rehearses, self._is_timed = bool(config.rehearse), config.check is None
+        self._places = Places()
+        self.positions: dict[Epoch, str] = {}
+        self._epoch: Epoch = -1
+
+    @property
+    def has_looped(self) -> bool:
+        """Whether this task has begun a loop over ``comm.steps``, or the job has had a boundary."""
+        return self._replay.num_loops > 0 or self._epoch > 0
+
+    @property
+    def is_on_its_way_back(self) -> bool:
+        """Whether the function runs again after a failure, and has not reached the saved step."""
+        return not self._replay.is_live
+
+    @property
+    def scheduler(self) -> Scheduler | None:
+        """The scheduler of this rank, once the task has run here."""
+        return vars(self).get("_scheduler")
+
+    def init(self, framework: Framework) -> None:
+        """Declare the state."""
+        self._num_tasks = framework.num_tasks
+        framework.parts = self._parts = SavedParts(self._save, self._load, self._expect)
+
+    def set_epoch(self, ctx: Context, epoch: Epoch) -> None:
+        """Take part in the next epoch, from boundary to boundary. The last task of each rank runs all of them."""
+        if epoch and self._rehearses:
+            on_host = (part.copy() if isinstance(part, DeviceMemory) else part for part in self._save())
+            parts = [bytearray(part.tobytes("A") if isinstance(part, np.ndarray) else part) for part in on_host]
+            self._load(parts, False)
+        self._ctx, self._epoch = ctx, epoch
+        self._note_position(epoch)
+        self._scheduler = ctx.messenger.shared(Scheduler)
+        self._scheduler.is_always_due, self._scheduler.is_timed = self._rehearses, self._is_timed
+        self._scheduler.interrupt = self._program.interrupt
+        self._scheduler.limit_loss(self._config)
+        self._scheduler.join(self, epoch)
+        if self.id in ctx.messenger.last_tasks:
+            ctx.compose(self._run_rank)
+
+    def _note_position(self, boundary: Epoch) -> None:
+        self.positions[boundary] = "" if self.thread.is_done else str(self.count)
+        if len(self.positions) > MOST_POSITIONS:
+            del self.positions[next(iter(self.positions))]
+
+    def _run_rank(self, ins: object, outs: object) -> None:
+        if self._scheduler.run() is Quiescence.END:
+            self._ctx.shutdown()
+
+    def steps_of_rank(self) -> int:
+        """Return a number that changes whenever a task of the rank begins a step."""
+        return sum(task.mailbox.steps for task in self._scheduler.tasks)
+
+    def describe_rank(self, running: TaskId | None) -> str:
+        """Return the lines that a task executes, or else one line that says what the tasks of the rank wait for."""
+        tasks = [task for task in self._scheduler.tasks if not task.thread.is_done]
+        for task in tasks:
+            if task.id == running and task.mailbox.has_news:
+                return f"task {task.id} {task.computes()}"
+        waiting = [f"task {task.id} {task.waits_for()}" for task in tasks if not task.mailbox.has_news]
+        more = f"; {len(waiting) - 1} more of its tasks are waiting" if len(waiting) > 1 else ""
+        return waiting[0] + more if waiting else "its tasks are waiting for other ranks"
+
+    def _save(self) -> list[Large]:
+        if not self.thread.ident and not self.thread.is_done:  # the function has not started again yet
+            return to_snapshot(self._replay.then, self._places)
+        self._note_position(self._epoch + 1)
+        if self.thread.is_done:
+            self._replay.trail = Trail((), ())  # nobody needs to find the way again
+        steps, next_step = self._replay.trail.steps, None
+        if steps is not None:
+            assert self._taken is not None
+            next_step = steps.mark(self._taken, self.random)
+            if self._replay.trail.is_recorded:
+                self._replay.trail.set_mark(next_step.frozen())
+        now = self._state(next_step, self._replay.trail.marks)._replace(
+            has_returned=self.thread.is_done,
+            result=self.result if self._keeps_result else None,
+            at_end=self._at_end if self.thread.is_done else None,
+        )
+        transcript = self._replay.transcript
+        if self.waits_for_boundary and not (transcript is not None and transcript.has_more):
+            self._replay.begin_transcript(now.time)
+        return to_snapshot(now, self._places)
+
+    def _expect(self, nbytes: int) -> None:
+        if not self._program.num_runs:  # else the process still has the variables that it is about to drop
+            self._parts.memory.claim_to_resume(nbytes, has_variables=False)
+
+    def _load(self, parts: Sequence[Stored], from_file: bool) -> None:
+        self._program.restarted = self._program.restarted or time.time_ns()
+        for steps in self._replay.trail.all_steps:
+            self._program.lost = self._program.lost or steps.change_outside()
+        if self._program.lost is not None:
+            raise UsageError(f"a task cannot run again in this process after a failure: {self._program.lost}")
+        then = from_snapshot(parts)
+        if from_file:
+            provenance = self._program.provenance
+            edit = then.edit if provenance is None else provenance.edit_of(self.id, then.time)
+            is_extended = edit is not None and edit.is_extended
+            then = ((is_extended and then.at_end) or then)._replace(is_from_file=True, edit=edit)
+        self.take_variables()  # its loggers are among them
+        if self._is_before_step and (innermost := self.innermost) is not None:
+            self._replay.end_transcript(then.time, partial(self.thread.call, innermost.checksums))
+        for one in self._program.settings:
+            one.restore()
+        has_run = bool(self.thread.ident)
+        self.close()
+        self._start_again(then)
+        if has_run and then.nbytes > LARGE_STATE:  # the error that has ended the function keeps its variables alive
+            gc.collect()
+
+    def became_primary(self) -> None:
+        """Note that another process has run this task."""
+        self._logs.is_successor = True

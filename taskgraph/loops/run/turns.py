@@ -1,0 +1,213 @@
+"""Run each task of a rank in a thread of its own, one at a time.
+
+Libraries keep some settings for each thread, such as NumPy's ``errstate``. With a thread of
+its own a task does not change the settings of others. A switch takes some 10 us. A rank with one task switches only at
+boundaries.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import sys
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any, TypeVar
+
+from taskgraph.core.system.once import shared_logger
+from taskgraph.errors import UsageError
+from taskgraph.state.locks import line_with_lock
+
+log = shared_logger(__name__)
+
+T = TypeVar("T")
+
+_LOOK_S = 1.0
+"""Time after which a task that runs is examined, in seconds."""
+
+_PATIENCE = 20
+"""If a dropped task has caught `Dropped` so many times, its thread sleeps for ever."""
+
+
+class Dropped(BaseException):
+    """Ends the old thread of a restarted task: each call of `comm` raises it.
+
+    It is no `Exception`, so few programs catch it.
+    """
+
+
+class TurnThread:
+    """A thread that runs only during calls of `resume` and `drop`.
+
+    Parameters
+    ----------
+    function
+        The function to run.
+    name
+        The name of the thread, for a debugger.
+
+    Attributes
+    ----------
+    is_done
+        Whether the function has returned or raised.
+    is_interrupted
+        Whether `KeyboardInterrupt` still has to be raised in the function.
+    """
+
+    def __init__(self, function: Callable[[], None], name: str) -> None:
+        self._function = function
+        self._mine = threading.Lock()
+        self._others = threading.Lock()
+        self._mine.acquire()
+        self._others.acquire()
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._error: BaseException | None = None
+        self._call: tuple[Callable[[], Any], Future[Any]] | None = None
+        self._is_dropped = False
+        self._runs = False
+        self._caught = 0
+        self._ident = 0
+        self.is_done = self.is_interrupted = False
+
+    @property
+    def ident(self) -> int:
+        """Identity of the thread, or 0 before its start."""
+        return self._ident
+
+    @property
+    def runs(self) -> bool:
+        """Whether it is the thread's turn."""
+        return self._runs
+
+    def resume(self) -> None:
+        """Run the thread until it pauses or ends. Raise the error of the function, or the one given to `pause`.
+
+        Raises
+        ------
+        UsageError
+            The thread waits for a lock that another task of this process holds.
+        """
+        if self._thread.ident is None:
+            self._thread.start()
+        else:
+            self._mine.release()
+        self._runs = True
+        try:
+            self._wait_for_pause()
+        except UsageError:
+            raise
+        except Exception as of_handler:  # only a signal handler runs in this thread meanwhile
+            log.warning(
+                "a signal handler raised %s, but a handler cannot interrupt a task of tg.run: Python runs it in the "
+                "main thread, so your function cannot catch the exception. For a time limit, check the clock in your "
+                "function, or use tg.pool with call_timeout_s=",
+                type(of_handler).__name__,
+            )
+            raise
+        self._runs = False
+        error, self._error = self._error, None
+        if error is not None:
+            raise error
+
+    def _wait_for_pause(self) -> None:
+        while not self._others.acquire(timeout=_LOOK_S):
+            self._interrupt_program()
+            where = line_with_lock(self._ident)
+            if where is not None:
+                raise UsageError(
+                    f"{where} waits for a lock that another task of this process holds, and that task waits for a "
+                    "message: create the lock inside the function, or release it before you send or receive"
+                )
+
+    def interrupt(self) -> None:
+        """Raise `KeyboardInterrupt` in the function: at once if it runs code of the program, else in `check`."""
+        self.is_interrupted = True
+        self._interrupt_program()
+
+    def _interrupt_program(self) -> None:
+        frame = sys._current_frames().get(self._ident) if self.is_interrupted else None
+        if frame is not None and not frame.f_globals.get("__name__", "").startswith("taskgraph."):
+            self.is_interrupted = False
+            ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(self._ident), ctypes.py_object(KeyboardInterrupt))
+
+    def call(self, function: Callable[[], T]) -> T:
+        """Call a function in the thread during its pause. So it finds what libraries keep for this thread."""
+        result: Future[T] = Future()
+        self._call = function, result
+        self.resume()
+        return result.result()
+
+    def pause(self, error: BaseException | None = None) -> None:
+        """Pause this thread until the next `resume`. Only the thread itself calls this.
+
+        Parameters
+        ----------
+        error
+            The current call of `resume` raises this error.
+
+        Raises
+        ------
+        Dropped
+            The task was dropped during the pause.
+        """
+        self._error = error
+        self._others.release()
+        self._mine.acquire()
+        while self._call is not None:
+            (function, result), self._call = self._call, None
+            try:
+                result.set_result(function())
+            except Exception as own:
+                result.set_exception(own)
+            self._others.release()
+            self._mine.acquire()
+        self.check()
+
+    def check(self) -> None:
+        """Raise `Dropped` if the task was dropped. Sleep if the program has caught it too often.
+
+        Raises
+        ------
+        KeyboardInterrupt
+            The task was interrupted.
+        UsageError
+            Another thread has called this.
+        """
+        if threading.get_ident() != self._ident:
+            raise UsageError(
+                "comm was called from another thread, after the task's function returned, or from a comm.on_commit "
+                "callback: call it only from the task's function"
+            )
+        if self.is_interrupted:
+            self.is_interrupted = False
+            raise KeyboardInterrupt
+        if not self._is_dropped:
+            return
+        self._caught += 1
+        if self._caught > _PATIENCE:
+            self.is_done = True
+            self._others.release()
+            threading.Event().wait()
+        raise Dropped
+
+    def drop(self) -> None:
+        """End the function at its pause, and ignore its result and its error."""
+        if self._thread.ident is None or self.is_done:
+            return
+        self._is_dropped = True
+        if self._runs:  # an interrupt has ended `resume`
+            return
+        self._mine.release()
+        self._others.acquire()
+        self._error = None
+
+    def _run(self) -> None:
+        self._ident = threading.get_ident()
+        try:
+            self._function()
+        except Dropped:
+            pass
+        except BaseException as error:
+            self._error = error
+        self.is_done = True
+        self._others.release()

@@ -1,0 +1,51 @@
+"""Tell the sampler what the tasks of `taskgraph.run` do on this rank."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from types import FrameType
+
+from taskgraph.core.record.activity import OTHERS, Doing, marked_activity
+from taskgraph.core.record.model import Kind, Variable
+from taskgraph.core.record.words import several
+from taskgraph.core.watch.frames import awaited_call
+from taskgraph.ids import TaskId
+from taskgraph.loops.run.scheduler import Scheduler
+from taskgraph.loops.run.task import LoopTask
+
+
+class WatchedTasks:
+    """The `Watched` of a loop program, given the tasks that this process has made."""
+
+    kind: Kind = "tg.run"
+
+    def __init__(self, made: Mapping[TaskId, LoopTask]) -> None:
+        self._made = made
+        self._scheduler: Scheduler | None = None
+
+    @property
+    def last_boundary(self) -> tuple[int, float]:
+        """The number of the last boundary, and its cost in seconds."""
+        return (0, 0.0) if self._scheduler is None else self._scheduler.last_boundary
+
+    def doing(self, main: FrameType, frames: Mapping[int, FrameType], first: TaskId) -> Doing | None:
+        """Return what the task does that runs. If none can run, the rank waits where the last one does."""
+        self._scheduler = self._made[first].scheduler  # each generation has another one
+        current = None if self._scheduler is None else self._scheduler.current
+        if current is None or (frame := frames.get(current.thread.ident)) is None:
+            return None
+        task, runs = self._made[current.id], current.thread.runs
+        activity = marked_activity(main, frame if runs else None)
+        if runs and task.is_on_its_way_back:
+            return Doing("recovering", "", frame)
+        if activity not in ("computing", "waiting") or (activity == "computing" and not runs):
+            return Doing(activity, "", frame)
+        if not task.mailbox.has_news:
+            sources = dict.fromkeys(source for source, _ in task.mailbox.awaits)
+            return Doing("waiting", several("task", sources) if min(sources, default=-1) >= 0 else "any task", frame)
+        call = OTHERS if activity == "waiting" else awaited_call(frame)
+        return Doing("waiting", call, frame) if call else Doing("computing", "", frame)
+
+    def variables(self, task: TaskId) -> Iterable[Variable]:
+        """Return the largest variables of a task."""
+        return self._made[task].sizes.largest

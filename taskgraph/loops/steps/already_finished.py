@@ -1,0 +1,63 @@
+"""For ``resume="idempotent"``: end a program whose job has finished, if ``taskgraph run`` could not tell before.
+
+The code before the loop has run by then, so the output files go back to the end of the finished run.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from functools import partial
+
+from taskgraph.config import Config
+from taskgraph.core.checkpoints.inputs import differences
+from taskgraph.core.protocol.attempts import are_of_one_run
+from taskgraph.core.protocol.checkpoints import inputs_of, template_of
+from taskgraph.core.system.invocation import inherited_environment
+from taskgraph.core.system.mpi import open_communicator
+from taskgraph.core.system.supervised import SupervisedAttempt
+from taskgraph.loops.outputs.files import OutputFiles
+from taskgraph.loops.outputs.relocation import with_moved_files
+from taskgraph.loops.resume.finished import FinishedRun
+from taskgraph.loops.resume.task_state import read_state
+from taskgraph.loops.steps.meetings import meet_after_job
+from taskgraph.notices import say
+
+
+def finished_run(config: Config) -> FinishedRun | None:
+    """Return the run that leaves nothing to do for a job that is about to start, or None. Each rank finds the same.
+
+    Raises
+    ------
+    CheckpointError
+        The store cannot be read.
+    """
+    run = FinishedRun.find(config) if config.resume == "idempotent" else None
+    attempt = SupervisedAttempt.of(config.supervised)
+    if run is not None and attempt is not None and are_of_one_run(run.manifest.name.run, attempt.attempt_id):
+        return None  # a rank was killed after the end of the job, and the relaunch completes the program
+    return run
+
+
+def end_program(run: FinishedRun, config: Config, files: OutputFiles) -> BaseException:
+    """Take the files back, and return what the program has to raise. All ranks call this."""
+    ranks = config.num_tasks
+    rank = open_communicator().rank if ranks > 1 else 0
+    meet = partial(meet_after_job, ranks)
+    template = template_of(rank, run.manifest.num_tasks)
+    if run.manifest.final:  # an earlier state would cut the results
+        state = read_state(run.store, run.manifest, template)
+        state = with_moved_files(state if template == rank else state.for_new_rank())
+        files.start(meet, resumes=True, is_first_rank=rank == 0)
+        files.restore(state.outputs, state.files, meet, is_edited=False)
+        files.finish()
+    files.leave()
+    driver = getattr(sys.modules["__main__"], "__file__", None)
+    changes = run.changes([template], sys.orig_argv, driver and os.path.abspath(driver), inherited_environment())
+    changes += differences(run.manifest.inputs, inputs_of(config))
+    has_changed_anywhere = meet("at the end of a finished job", len(changes)) > 0
+    if changes:
+        return run.refusal(changes)
+    if not has_changed_anywhere and rank == 0:
+        say(run.describe())
+    return SystemExit(int(has_changed_anywhere))

@@ -1,5 +1,0 @@
-"""`taskgraph.run`: loop programs that recover in place.
-
-It gets no new features. A folder `run` would hide that function. It may import `adapters`, and all layers below. Read
-`api.py` first.
-"""

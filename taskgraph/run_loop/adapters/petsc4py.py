@@ -1,7 +1,0 @@
-"""PETSc: its objects connect processes, so no task can keep them."""
-
-from __future__ import annotations
-
-from taskgraph.run_loop.hints import hints
-
-hints.with_own_communicators.append(r"petsc4py\.PETSc\.")

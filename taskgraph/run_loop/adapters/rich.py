@@ -1,7 +1,0 @@
-"""Rich: its console belongs to the process."""
-
-from __future__ import annotations
-
-from taskgraph.run_loop.hints import hints
-
-hints.of_process.add("rich")

@@ -1,7 +1,0 @@
-"""zarr: its own threads write the files of the task that runs."""
-
-from __future__ import annotations
-
-from taskgraph.run_loop.hints import hints
-
-hints.pools.append("zarr")

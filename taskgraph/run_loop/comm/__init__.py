@@ -1,5 +1,0 @@
-"""`comm`, and all that speaks the language of mpi4py, so that a program for mpi4py runs as tasks.
-
-It may import what `run_loop` may, the files of `run_loop`, and its other folders that do not import this one. Read
-`communicator.py` first.
-"""

@@ -1,5 +1,0 @@
-"""What each task owns of a process that it shares: variables of modules, libraries, imports, and settings.
-
-It may import what `run_loop` may, the files of `run_loop`, and its other folders that do not import this one. Read
-`private.py` first.
-"""

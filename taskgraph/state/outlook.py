@@ -1,0 +1,112 @@
+"""Tell at the import of taskgraph whether a script without a journal is going to resume a job.
+
+Its options are not known before its loop. But by then its code may have removed the results of that job.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import traceback
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from enum import IntEnum, auto
+from pathlib import Path
+
+from taskgraph.config import from_environment
+from taskgraph.core.checkpoints.same_name import numbered
+from taskgraph.core.system.driver_source import shown_config, shows_steps
+from taskgraph.core.system.origin import is_of_program, own_work
+from taskgraph.core.system.supervised import SupervisedAttempt
+from taskgraph.errors import TaskgraphError
+
+_USES_STEPS = re.compile(r"\b(tg|taskgraph)\.(steps|protect)\b|from taskgraph import .*\b(steps|protect)\b")
+_USES_OTHERS = re.compile(r"\b(tg|taskgraph)\.(run|Job)\b|from taskgraph import .*\b(run|Job)\b")
+_CHECKPOINT = re.compile(r"""\bcheckpoint=(?:["']([^"'\\]+)["']\s*[,)])?""")
+
+
+class Outlook(IntEnum):
+    """What a launch is going to do."""
+
+    STARTS = auto()
+    MAY_RESUME = auto()
+    RESUMES = auto()
+
+
+def outlook(environ: Mapping[str, str], *, is_child: bool) -> Outlook:
+    """Return what is known. A first launch, which most are, pays only for a look at the text of its script.
+
+    `is_child` says that a rank has started this process, which has then inherited the variables of that rank.
+    """
+    attempt = SupervisedAttempt.of(from_environment("supervised", environ))
+    with own_work():
+        if attempt is not None and attempt.has_state and not is_child:
+            return Outlook.RESUMES
+        text = _importing_source()
+        uses_steps = _USES_STEPS.search(text) is not None
+
+        def shows_loop() -> bool:
+            return uses_steps or (not _USES_OTHERS.search(text) and shows_steps(sys.orig_argv))
+
+        if attempt is not None and attempt.number and shows_loop():
+            return Outlook.RESUMES
+        if from_environment("resume", environ) == "never":
+            return Outlook.STARTS
+        places = _places(text, environ)
+        if not any(map(_has_entries, places)):
+            return Outlook.MAY_RESUME if uses_steps and any(map(_is_unknown, places)) else Outlook.STARTS
+        return _of_checkpoints(environ) if shows_loop() else Outlook.STARTS
+
+
+def may_continue_graph(environ: Mapping[str, str]) -> bool:
+    """Return whether the program that is calling may be the driver of a graph that is relaunched or resumed."""
+    attempt, text = SupervisedAttempt.of(from_environment("supervised", environ)), _importing_source()
+    if _USES_STEPS.search(text):
+        return False
+    is_relaunch = attempt is not None and attempt.number > 0
+    return is_relaunch or any(_is_unknown(place) or _has_entries(place) for place in _places(text, environ))
+
+
+def _places(text: str, environ: Mapping[str, str]) -> list[str]:
+    """Return where a program may keep its checkpoints, given its source."""
+    return [*_CHECKPOINT.findall(text), *filter(None, [from_environment("checkpoint", environ)])]
+
+
+def _is_unknown(place: str) -> bool:
+    """Return whether a place is computed by the program, or far away."""
+    return not place or "://" in place
+
+
+def is_worker() -> bool:
+    """Return whether this process is a new interpreter that `multiprocessing` has started."""
+    return "-c" in sys.orig_argv and any("from multiprocessing." in word for word in sys.orig_argv)
+
+
+def _importing_source() -> str:
+    """Return the text of the program's modules that are waiting for this call."""
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    texts = []
+    for name in {one.f_code.co_filename for one in frames if is_of_program(one.f_globals.get("__name__"))}:
+        with suppress(OSError):
+            texts.append(Path(name).read_text(errors="replace"))
+    return "\n".join(texts)
+
+
+def _has_entries(place: str) -> bool:
+    with suppress(OSError), os.scandir(os.path.expanduser(os.path.expandvars(place))) as entries:
+        return any(entries)
+    return False
+
+
+def _of_checkpoints(environ: Mapping[str, str]) -> Outlook:
+    from taskgraph.core.checkpoints.loading import ranks_of_checkpoint  # only a loop with checkpoints comes here
+
+    if (config := shown_config(sys.orig_argv, environ)) is None:
+        return Outlook.MAY_RESUME
+    try:
+        ranks = ranks_of_checkpoint(numbered(replace(config, other_ranks=True, checkpoint_timeout_s=0)))
+    except TaskgraphError:  # the job says what is wrong
+        return Outlook.MAY_RESUME
+    return Outlook.STARTS if ranks is None else Outlook.RESUMES

@@ -1,0 +1,194 @@
+"""Describe the values of the driver that some code can reach: global variables, closures and default arguments."""
+
+from __future__ import annotations
+
+import datetime
+import io
+import os
+import re
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from concurrent.futures import Future
+from enum import Enum
+from pathlib import PurePath
+from types import CellType, CodeType, FunctionType, MethodType, ModuleType
+from typing import Any
+
+import numpy as np
+
+from taskgraph.core.protocol.job_facts import ReadValue
+from taskgraph.core.system.invocation import batch_job_ids, without_scratch
+from taskgraph.core.system.origin import is_of_program, is_standard
+from taskgraph.core.tasks.task import Task
+from taskgraph.state.adapter import SCRATCH_OBJECTS
+from taskgraph.state.attributes import builtin_type, class_data, lasting_attributes
+from taskgraph.state.clocks import is_reading
+from taskgraph.state.contents import INTERNAL, Cache, ContentReader
+from taskgraph.state.cpython.flow import code_within
+from taskgraph.state.digest import checksum
+from taskgraph.state.entries import is_ours
+from taskgraph.state.globals import Globals, Way, variables_used
+from taskgraph.state.kinds import is_data, reduced
+from taskgraph.state.reopened import can_be_reopened
+
+_MOST_VALUES, _MOST_ITEMS, _DEEPEST = 300, 32, 3
+"""Beyond these limits, containers are described as a whole."""
+_TEXTS = str, PurePath, Enum, datetime.date, datetime.time, datetime.timedelta, range, complex, type(None)
+_WEEK_S = 7 * 86400
+
+
+class ValueReader:
+    """Reads the values that some functions, classes or objects can reach.
+
+    Parameters
+    ----------
+    ignored
+        Objects that are compared or restored in another way.
+    complete
+        Whether to read every element of large objects, and not a sample.
+
+    Attributes
+    ----------
+    values
+        What has been read, by the expression that leads to it.
+    incomparable
+        The paths of objects whose data no digest covers, such as a data set in an open file.
+    """
+
+    def __init__(self, ignored: Iterable[object], *, complete: bool) -> None:
+        self.values: dict[str, ReadValue] = {}
+        self.incomparable: dict[str, None] = {}
+        self._ignored, self._is_complete = set(map(id, ignored)), complete
+        self._mentioned: set[object] = set()
+        self._cache = Cache()
+        self._path = ""
+
+    def add_reached(self, roots: Mapping[str, Any], *, are_parameters: bool) -> None:
+        """Read the roots, and the variables that their code uses."""
+        reached = Globals("__main__", ~Way.TEXTS)
+        reached.add(*roots.values(), *(one.__self__ for one in roots.values() if type(one) is MethodType))
+        codes = [code for function in reached.functions for code in (function, *code_within(function))]
+        self._mentioned = {name for code in codes for name in (*code.co_names, *code.co_consts) if type(name) is str}
+        for path, value in dict(_variables(reached)).items():
+            self.add(path, value, is_parameter=are_parameters)
+        for path, root in roots.items():
+            self.add(path, root, is_parameter=False)
+
+    def add(self, path: str, value: Any, *, is_parameter: bool = True, depth: int = 0) -> None:
+        """Read one value. Small containers and namespaces are read item by item, so that messages can name one."""
+        cls = type(value)
+        if self._is_left_out(value):
+            return
+        if issubclass(cls, int | float | np.integer | np.floating | np.bool_) and not issubclass(cls, Enum):
+            text = repr(float(value)) if isinstance(value, float | np.floating) else str(int(value))
+            self.values[path] = ReadValue(text, "varies" if _varies(value) else text, is_parameter)
+        elif issubclass(cls, _TEXTS):
+            self.values[path] = ReadValue(_digest(str(value)), _digest(_stable_text(str(value))), is_parameter)
+        elif (name := _name_of_code(value)) is not None:
+            self._note(path, name, is_parameter)
+        elif depth < _DEEPEST and len(self.values) < _MOST_VALUES and (parts := _parts(value)) is not None:
+            self._note(path, (cls.__name__, sorted(parts)), is_parameter and cls in (list, tuple, dict))
+            for label, part in parts.items():
+                is_read = (
+                    label[0] == "[" or label[1:] in self._mentioned
+                )  # the tasks may use few of a program's options
+                self.add(path + label, part, is_parameter=is_parameter and is_read, depth=depth + 1)
+        else:
+            self._note(
+                path, self._contents(path, value), is_parameter and (is_data(value) or cls in (list, tuple, set))
+            )
+
+    def _note(self, path: str, description: object, is_parameter: bool) -> None:
+        self.values[path] = ReadValue(_digest(description), _digest(description), is_parameter)
+
+    def _is_left_out(self, value: object) -> bool:
+        is_listed = id(value) in SCRATCH_OBJECTS or id(value) in self._ignored
+        return is_listed or issubclass(type(value), Task | Future) or is_ours(value)
+
+    def _contents(self, path: str, value: object) -> list[tuple[str, int]]:
+        self._path, tables = path, [ids for ids in (SCRATCH_OBJECTS, self._ignored) if ids]
+        reader = ContentReader(complete=self._is_complete, summary=self._summary, summarized=tables, cache=self._cache)
+        return [(label, digest) for label, _, digest in reader.by_path(value) if not label.endswith(INTERNAL)]
+
+    def _summary(self, value: Any) -> int | None:
+        if self._is_left_out(value):
+            return 0
+        if isinstance(value, io.IOBase) and can_be_reopened(value):
+            return checksum(value.tell())
+        if _is_handle_of_data(value):
+            self.incomparable[self._path] = None
+        return None
+
+
+def _is_handle_of_data(value: object) -> bool:
+    """Return whether a value is a database, or a library's container that refuses to be pickled, as HDF5's do."""
+    cls = type(value)
+    if is_of_program(cls.__module__) or is_data(value):
+        return False
+    try:
+        if hasattr(cls, "__getitem__") and not is_standard(cls):
+            reduced(value)
+    except Exception:  # classes refuse with errors of any type
+        return True
+    return hasattr(cls, "cursor") or hasattr(cls, "fetchone")
+
+
+def _variables(reached: Globals) -> Iterator[tuple[str, object]]:
+    for path, value in reached.values().items():
+        if type(value) is CellType:
+            value = value.cell_contents if value != CellType() else None
+        is_empty_part = path.endswith(("defaults__", "__dict__")) and not value
+        if path not in reached.of_libraries and not is_empty_part:
+            yield path.removeprefix("global "), value
+    for path, cls in reached.classes.items():
+        for name, value in class_data(cls).items():
+            yield f"{path.removeprefix('global ')}.{name}", value
+    for code, names in reached.functions.items():  # as in ``for scheme in (euler, heun)``
+        for variables, name, _ in variables_used(code, names):
+            if _name_of_code(variables.get(name)) is not None:
+                yield reached.path(variables.get("__name__")).removeprefix("global ") + name, variables[name]
+
+
+def _parts(value: Any) -> dict[str, object] | None:
+    """Return the parts of a small container or a namespace by their labels, or None for any other value."""
+    cls = type(value)
+    if issubclass(cls, tuple) or cls is list:
+        return {f"[{index}]": item for index, item in enumerate(value)} if len(value) <= _MOST_ITEMS else None
+    if cls is dict and len(value) <= _MOST_ITEMS and all(type(key) in (str, int) for key in value):
+        return {f"[{key!r}]": item for key, item in value.items()}
+    is_plain_object = is_of_program(cls.__module__) and builtin_type(cls) is object
+    if is_plain_object or (is_standard(cls) and cls.__name__.endswith("Namespace")):
+        return {f".{name}": part for name, part in lasting_attributes(value).items()}
+    return None
+
+
+def _name_of_code(value: Any) -> str | None:
+    """Return what tells a function, a class or a module from others. The sources tell whether it has been edited."""
+    cls = type(value)
+    if cls is FunctionType and value.__name__ == "<lambda>":
+        code = value.__code__
+        return repr(
+            (code.co_code, code.co_names, [one for one in code.co_consts if type(one) not in (CodeType, frozenset)])
+        )
+    if issubclass(cls, FunctionType | type | ModuleType | np.ufunc):
+        return str(value.__name__)
+    is_wrapper = callable(value) and cls is not MethodType and "__wrapped__" in getattr(value, "__dict__", ())
+    return _name_of_code(value.__wrapped__) if is_wrapper else None  # its own state is a cache
+
+
+def _varies(number: Any) -> bool:
+    """Return whether a number is the time, a deadline, or the id of this process or batch job."""
+    is_now = any(abs(number / unit - time.time()) < _WEEK_S for unit in (1, 10**9)) if abs(number) < 1e30 else False
+    is_id = number > 1000 and str(number) in (str(os.getpid()), *batch_job_ids(os.environ))
+    return bool(is_now or is_id or (is_reading(number) and number % 1))
+
+
+def _stable_text(text: str) -> str:
+    """Replace today's date with the time after it, the id of the batch job, and the names of temporary directories."""
+    stamp = time.strftime(r"%Y\W?%m\W?%d") + r"(\D?\d\d\D?\d\d(\D?\d\d(\.\d+)?)?)?"
+    ids = [rf"(?<![\d.]){re.escape(job)}(?!\d)" for job in batch_job_ids(os.environ)]
+    return re.sub("|".join([stamp, r"/tmp\w{8}\b", *ids]), "*", without_scratch(text))
+
+
+def _digest(value: object) -> str:
+    return f"#{checksum(ascii(value)):016x}"

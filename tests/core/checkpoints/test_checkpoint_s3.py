@@ -1,0 +1,138 @@
+"""Checkpoints in S3, through s3fs, with the latency, the errors and the rights that users meet there."""
+
+from __future__ import annotations
+
+import gc
+import itertools
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import s3fs
+from test_checkpoint_single_process import RESULTS, complete, fail_in, job
+
+from taskgraph.core.checkpoints.heartbeat import first_heartbeat
+from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.errors import CheckpointUnavailable, UsageError
+from tests.helpers.checkpointed import NAME, RUN, head_of, make, parts_of
+from tests.helpers.s3 import LoopbackS3
+
+STATES = [{"w": np.arange(3.0)}] * 2
+_numbers = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def server():
+    server = LoopbackS3()
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in server.environ.items():
+            patch.setenv(name, value)
+        patch.setattr(s3fs.S3FileSystem, "retries", 1)
+        s3fs.S3FileSystem().mkdir("bucket")
+        yield server
+    s3fs.S3FileSystem.clear_instance_cache()
+    server.close()
+
+
+@pytest.fixture
+def s3(server):
+    server.seen.clear()
+    yield server
+    server.latency_s, server.refuses = 0.0, lambda request: None
+
+
+@pytest.fixture
+def url(s3):
+    return f"s3://bucket/me/{next(_numbers)}"
+
+
+@pytest.fixture(scope="module")
+def right():
+    assert job(None).start() == 0
+    return dict(RESULTS)
+
+
+def objects(url: str) -> dict[str, str]:
+    files = s3fs.S3FileSystem().find(url, detail=True)
+    return {path: about["ETag"] for path, about in files.items() if "/live." not in path}
+
+
+@pytest.mark.soak
+def test_a_job_outlasts_a_slow_and_busy_store_and_goes_on_from_its_newest_checkpoint(s3, url, right, capfd):
+    newest = fail_in(url, 14)
+    errors = ["SlowDown"] * 3
+    s3.latency_s = 0.01
+    s3.refuses = lambda request: errors.pop() if errors and "/task-" in request.key else None
+    assert job(url).start() == 0
+    assert not errors
+    assert f"goes on at epoch {newest}," in capfd.readouterr().err
+    assert right == RESULTS
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("file", ["task-1", "manifest"])
+def test_a_store_that_stays_busy_ends_the_job_and_keeps_its_checkpoints(s3, url, file):
+    fail_in(url, 14)
+    before = objects(url)
+    s3.refuses = lambda request: "SlowDown" if request.key.endswith(file) else None
+    with pytest.raises(CheckpointUnavailable, match="cannot read.*its checkpoints were left untouched"):
+        job(url, checkpoint_every=2, checkpoint_timeout_s=0.2).start()
+    assert objects(url) == before
+
+
+def test_a_heartbeat_is_read_though_it_was_renewed_since_the_listing(s3, url):
+    store, beat = CheckpointStore(url, "job"), first_heartbeat(RUN, alone=True)
+    store.write_heartbeat(beat)
+    other_machine = s3fs.S3FileSystem(skip_instance_cache=True)
+
+    def renew_before_a_read(request):
+        if request.method == "GET" and "/live." in request.key:
+            other_machine.pipe_file(f"bucket/{request.key}", replace(beat, beat=7).encode() + b"\n")
+
+    other_machine.ls(url)
+    s3.refuses = renew_before_a_read
+    assert store.heartbeats()[RUN].beat == 7
+
+
+def test_a_misspelt_bucket_is_refused_and_not_created(s3):
+    with pytest.raises(UsageError, match="names the bucket 'buckte', which does not exist"):
+        job("s3://buckte/me").start()
+    assert s3fs.S3FileSystem().ls("", refresh=True) == ["bucket"]
+
+
+def test_rights_on_a_prefix_suffice_to_write_resume_and_prune(s3, url, right, caplog):
+    def policy(request):
+        names = [request.key] if request.key else request.query.get("prefix", [""])
+        deletes_objects = "delete" in request.query
+        return None if deletes_objects or names[0].startswith("me/") else "AccessDenied"
+
+    s3.refuses = policy
+    s3fs.S3FileSystem().invalidate_cache()
+    fail_in(url, 14)
+    assert job(url, checkpoint_every=4, resume="require").start() == 0
+    assert right == RESULTS
+    assert len(complete(url)) == 2
+    assert "NO CHECKPOINT" not in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [10, 1 << 20])
+def test_an_abandoned_file_is_never_published_and_leaves_an_earlier_one_alone(s3, url, size):
+    store, state = CheckpointStore(url, "job"), {"w": np.zeros(size)}
+    make(store, STATES)
+    before = objects(url)
+    s3.seen.clear()
+    answers = iter([True, True])
+    assert not store.write_task(head_of(state), parts_of(state), lambda: next(answers, False))
+    gc.collect()
+    assert not [request for request in s3.seen if request.method != "GET"]
+    assert objects(url) == before
+
+
+def test_names_with_colons_and_brackets_are_places_of_their_own(url):
+    stores = [CheckpointStore(f"{url}/{name}", "job") for name in ("lr[1]", "lr1", "Net::v1", "Net::v2")]
+    for store in stores:
+        make(store, STATES)
+    stores[0].remove(NAME)
+    stores[2].remove(NAME)
+    assert [store.names() for store in stores] == [[], [NAME], [], [NAME]]

@@ -1,0 +1,201 @@
+"""A graph finds its own checkpoints among those of its name by how its tasks begin."""
+
+from __future__ import annotations
+
+import os
+import signal
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+import taskgraph as tg
+from taskgraph.core.checkpoints import same_name
+from taskgraph.graph.beginning import beginning_of
+
+DIFFERS = "began with other values there"
+
+
+class Fit(tg.Task):
+    def __init__(self, rate, stop_at, begun):
+        self.rate, self.activation = rate, lambda x: x
+        self.begun, self.stops = tg.scratch(begun), tg.scratch([stop_at])
+
+    def init(self, framework):
+        self.w = framework.protect("w", 0)
+
+    def set_epoch(self, ctx, epoch):
+        self.begun.append(epoch)
+        if epoch in self.stops:
+            os.kill(os.getpid(), signal.SIGUSR1)
+        ctx.compose(lambda ins, outs: np.add(self.w, self.rate, out=self.w))
+
+    def exit(self):
+        return int(self.w)
+
+
+@pytest.fixture
+def program(tmp_path):
+    """Return a function that runs trials as a new run of a program would. It returns the first epochs and results."""
+
+    def run(*rates, stop=None, epochs=(10,) * 9, **options):
+        same_name._known.clear()
+        found, stops = [], tg.scratch([stop])  # or the stop would be a parameter
+        for rate, count in zip(rates, epochs, strict=False):
+            begun = []
+            job = tg.Job("fit", num_tasks=2, epochs=count, checkpoint=tmp_path, **options)
+            # Only the last task has the rate of the trial.
+            job.set_task_builder(lambda task, r=rate, b=begun: Fit(r * task, 4 if task and r in stops else None, b))
+            if job.start():
+                break
+            found.append((begun[0], job.results[1]))
+        return found
+
+    return run
+
+
+def test_a_sweep_that_skips_its_finished_trials_gives_each_its_own_state(program, caplog, tmp_path):
+    assert program(1, 2, stop=2) == [(0, 10)]
+    assert program(2, 3) == [(5, 20), (0, 30)]
+    assert DIFFERS not in caplog.text
+    assert sorted(path.name for path in tmp_path.iterdir() if path.name[0] != ".") == ["fit", "fit.job2", "fit.job3"]
+
+
+@pytest.mark.slow
+def test_a_trial_that_has_finished_does_not_take_the_unfinished_checkpoint_at_its_position(program):
+    program(1, 2, stop=2)
+    assert program(3, 2) == [(0, 30), (5, 20)]
+    program(3, 2, stop=2)
+    assert program(2, 3) == [(5, 20), (0, 30)]
+
+
+def test_among_equal_beginnings_the_position_decides(program):
+    program(2, 2)
+    program(2, 2, stop=2)
+    assert program(2, 2) == [(5, 20), (0, 20)]
+
+
+def test_after_an_edit_the_job_takes_the_checkpoint_at_its_position_and_names_what_differs(program, caplog):
+    program(1, stop=1)
+    assert program(3) == [(5, 5 + 15)]
+    assert caplog.text.count(f"task 1 {DIFFERS}: self.rate. ") == 1
+
+
+@pytest.mark.slow
+def test_a_longer_job_goes_on_from_the_one_that_began_alike_and_from_no_other(program, caplog):
+    assert program(1, 2, 2, 3, epochs=(10, 10, 20, 30)) == [(0, 10), (0, 20), (10, 40), (0, 90)]
+    assert caplog.text.count("job 'fit.job3' starts from the beginning") == 1
+
+
+def test_checkpoints_without_checksums_go_by_their_position(program, monkeypatch, caplog):
+    with monkeypatch.context() as patch:
+        patch.setattr("taskgraph.graph.audit.audit.beginning_of", lambda *arguments: {})
+        program(1, 2, stop=2)
+    assert program(1, 2) == [(0, 10), (5, 20)]
+    assert DIFFERS not in caplog.text
+
+
+SWEEP = """
+import os, signal, sys, time, taskgraph as tg
+
+class Fit(tg.Task):
+    def init(self, framework):
+        self.rate, self.w = rate * framework.task_id, framework.protect("w", 0)
+
+    def set_epoch(self, ctx, epoch):
+        if (self.rate, epoch, sys.argv[2]) == (2, 4, "1"):
+            os.kill(os.getpid(), signal.SIGUSR1)
+        ctx.compose(lambda ins, outs: (time.sleep(0.02), self.w.__iadd__(self.rate)))
+
+    def exit(self):
+        return int(self.w)
+
+for rate in map(int, sys.argv[2:]):
+    job = tg.Job("fit", num_tasks=2, epochs=100, checkpoint=sys.argv[1], resume="changed")
+    job.set_task_builder(lambda task_id: Fit())
+    if status := job.start():
+        sys.exit(status)
+    if job.is_main:
+        print(job.results[1])
+"""
+
+
+@pytest.mark.soak
+def test_the_ranks_of_a_job_agree_on_its_checkpoints(mpirun, tmp_path):
+    assert mpirun.run(SWEEP, ranks=2, args=[tmp_path, 1, 2]).status == 75
+    done = mpirun.run(SWEEP, ranks=2, args=[tmp_path, 2, 3])
+    assert (done.status, done.stdout) == (0, "200\n300\n") and DIFFERS not in done.stderr, done
+    assert done.stderr.count("the job goes on at epoch") == 1, done
+
+
+@pytest.fixture
+def folds(tmp_path):
+    """Return a function like that of `program`, for trials that differ only in their data or in a linkage."""
+
+    def run(*numbers, stop=None, data=lambda fold: 0, neighbor=lambda fold: 0):
+        same_name._known.clear()
+        first_epochs, stops = [], tg.scratch([stop])
+        for fold in numbers:
+            begun = []
+
+            def build(task_id, fold=fold, begun=begun):
+                task = Fit(1, 4 if fold in stops else None, begun)
+                task.data = data(fold)
+                return task
+
+            job = tg.Job("fit", num_tasks=4, epochs=10, checkpoint=tmp_path / "saved", strict=True)
+            job.add_linkage("next", lambda task, tasks, epoch, fold=fold: [neighbor(fold)])
+            job.set_task_builder(build)
+            job.start()
+            first_epochs.append(begun[0])
+        return first_epochs
+
+    return run
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "difference",
+    [{"data": lambda fold: [0] * 20_000 + [fold]}, {"data": lambda fold: np.eye(1, 3 << 20, fold)}, {"neighbor": int}],
+    ids=["long list", "large array", "linkage"],
+)
+def test_any_difference_tells_the_trials_of_a_sweep_apart(folds, difference):
+    folds(1, 2, stop=2, **difference)
+    assert folds(2, 3, **difference) == [5, 0]
+
+
+def test_a_strict_job_resumes_from_its_only_checkpoint_and_names_a_changed_file(folds, tmp_path, caplog):
+    rows = tmp_path / "rows.txt"
+    rows.write_text("1")
+    folds(1, stop=1, data=lambda fold: rows.read_text())
+    rows.write_text("100")
+    assert folds(1, data=lambda fold: rows.read_text(), neighbor=int) == [5]
+    assert all(name in caplog.text for name in (DIFFERS, "self.data", "its linkages", f"the file {rows}"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", [0, 1])
+def test_checkpoints_with_older_digests_are_still_told_apart(program, monkeypatch, caplog, version):
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            "taskgraph.graph.audit.audit.beginning_of", lambda *arguments: beginning_of(*arguments).in_version(version)
+        )
+        program(1, 2, stop=2)
+    assert program(2, 3) == [(5, 20), (0, 30)]
+    assert DIFFERS not in caplog.text
+
+
+def test_an_init_that_changes_the_driver_while_checkpoints_are_chosen_is_named(folds, caplog):
+    built = []
+    folds(1, 2, stop=2, data=int)
+    assert folds(2, data=lambda fold: built.append(fold) or fold) == [5]
+    assert "is changed by init, which taskgraph called a second time" in caplog.text
+
+
+def test_the_digests_that_releases_have_stored_stay_the_same():
+    task = Fit(0, None, [])
+    rows = [["a", "long enough", 1]] * 20_000
+    task.data = {"rate": 0.5, "rows": rows, "x": np.arange(3 << 20)[1:], "y": ({1}, np.eye(2)[0])}
+    began = beginning_of(SimpleNamespace(linkages={}), SimpleNamespace(task_id=0, replicated_states={}), task, {}, {})
+    stored = [12985480674595219465, 10037385209518294611, 13928297910061645055]
+    assert [began.in_version(version)["data"] for version in range(3)] == stored

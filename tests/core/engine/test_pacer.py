@@ -1,0 +1,128 @@
+"""How a rank of a graph votes on snapshots, on a clock that the test moves."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from types import SimpleNamespace
+
+import pytest
+
+from taskgraph.config import Config
+from taskgraph.core.engine.worker import pacer
+from taskgraph.core.protocol.pacing import CALLS_BYTES, SMALL_BYTES, SMALL_TASKS
+from taskgraph.core.protocol.snapshot_plan import SnapshotPlan, Vote
+
+LARGE = SMALL_BYTES + 1
+
+
+class Replicas(list):
+    call_bytes, unbuilt_bytes, has_delays = 0, 0, False
+
+    @property
+    def primaries(self):
+        return [replica for replica in self if replica.context is not None]
+
+
+@pytest.fixture
+def run(monkeypatch):
+    """Return a function that runs the epochs of one rank, and returns the boundary and the time of each snapshot."""
+
+    def run(
+        epochs,
+        epoch_s,
+        cost_s,
+        *,
+        nbytes=LARGE,
+        tasks=1,
+        calls=lambda epoch: 0,
+        wanted=(),
+        arrays=True,
+        backed_up=0,
+        others=Vote.PAYS,
+        **options,
+    ):
+        now = spent_s = 0.0
+        monkeypatch.setattr(pacer, "monotonic", lambda: now)
+        state = {"nbytes": nbytes, "has_only_arrays": arrays, "overrides_committed": False}
+        primaries = [SimpleNamespace(id=task, context=object(), **state) for task in range(tasks)]
+        replicas, member = (
+            Replicas([*primaries, SimpleNamespace(nbytes=backed_up, context=None)]),
+            SimpleNamespace(has_backups=False),
+        )
+        voter = pacer.Pacer(
+            Config(name="paced", num_tasks=tasks, **options), member, replicas, lambda: spent_s, wanted.__contains__
+        )
+        voter.adopted()
+        plan, snapshots = SnapshotPlan(None).resumed(-1, 0), {}
+        for epoch in range(epochs):
+            now += epoch_s
+            replicas.call_bytes += calls(epoch)
+            member.saves_next = plan.is_due(epoch + 1)
+            plan = plan.after(epoch + 2, max(others, voter.vote(epoch + 2)))
+            if member.saves_next:
+                now, spent_s, snapshots[epoch + 1] = now + cost_s, spent_s + cost_s, now + cost_s
+        return snapshots
+
+    return run
+
+
+def longest_gap_s(snapshots):
+    return max(after - before for before, after in pairwise(snapshots.values()))
+
+
+@pytest.mark.parametrize(("nbytes", "tasks"), [(LARGE, 1), (8, SMALL_TASKS + 1)])
+def test_snapshots_take_one_percent_of_the_time(run, nbytes, tasks):
+    assert 98 <= len(run(10_000, 0.01, 0.01, nbytes=nbytes, tasks=tasks)) <= 104
+
+
+def test_objects_are_paced_by_their_cost_however_small_they_are(run):
+    assert 98 <= len(run(10_000, 0.01, 0.01, nbytes=8, arrays=False)) <= 104
+
+
+def test_a_rank_that_only_stores_large_copies_paces_the_job_too(run):
+    assert 98 <= len(run(10_000, 0.01, 0.01, nbytes=0, backed_up=1 << 20)) <= 104
+
+
+def test_a_small_state_is_saved_in_each_epoch_whatever_that_costs(run):
+    assert list(run(100, 1e-5, 1.0, nbytes=SMALL_BYTES)) == list(range(1, 101))
+
+
+def test_a_call_now_and_then_leaves_it_so(run):
+    assert list(run(100, 1e-5, 1.0, nbytes=8, calls=lambda epoch: epoch % 10 == 0)) == list(range(1, 101))
+
+
+def test_calls_in_each_epoch_make_it_paced(run):
+    assert len(run(10_000, 1e-5, 1e-4, nbytes=8, calls=lambda epoch: 1)) < 20
+
+
+def test_a_large_state_is_saved_in_each_epoch_if_epochs_are_long(run):
+    assert set(run(100, 60.0, 0.1)) >= set(range(3, 101))
+
+
+def test_the_loss_is_bounded_and_the_job_says_what_that_costs(run, capsys):
+    assert 8 < longest_gap_s(run(2000, 0.1, 1.0, max_lost_s=10)) <= 10
+    assert capsys.readouterr().err.count("a failure costs at most 10 s of work") == 1
+
+
+def test_a_limit_that_cannot_be_met_is_a_warning(run, caplog):
+    run(20, 60.0, 1.0, max_lost_s=10)
+    assert caplog.text.count("max_lost_s=10 cannot be met") == 1
+
+
+@pytest.mark.parametrize(("nbytes", "cost_s"), [(8, 100.0), (LARGE, 0.01)])
+def test_a_call_waits_for_a_second_if_the_state_is_small_or_cheap(run, nbytes, cost_s):
+    snapshots = run(600, 1 / 64, cost_s, nbytes=nbytes, calls=lambda epoch: epoch == 500, others=Vote.LATER)
+    assert list(snapshots) in ([1, 500 + 64], [1, 501 + 64])
+
+
+@pytest.mark.parametrize("who", [{"calls": lambda epoch: 1}, {"others": Vote.WANTED}], ids=["this rank", "another"])
+def test_calls_in_each_epoch_let_a_large_state_take_two_percent_of_the_time(run, who):
+    assert 98 <= len(run(10_000, 0.25, 0.5, **who)) <= 105
+
+
+def test_large_calls_do_not_wait(run):
+    assert list(run(100, 0.001, 100.0, calls=lambda epoch: CALLS_BYTES * (epoch == 50))) == [1, 52]
+
+
+def test_a_checkpoint_gets_its_boundary(run):
+    assert list(run(100, 0.001, 100.0, wanted=(40, 41))) == [1, 40, 41]

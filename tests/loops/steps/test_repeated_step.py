@@ -1,0 +1,136 @@
+"""After a failure a job says whether the first repeated step gives the same values, and ends with a verdict."""
+
+from __future__ import annotations
+
+import re
+
+import numpy as np
+import pytest
+
+from taskgraph.loops.steps.repeated_step import NOTES, StepNotes
+from taskgraph.state.excerpts import excerpts_of
+from tests.helpers.scripts import run, stopped_and_resumed, write
+from tests.loops.variables.test_enclosed import ENV, with_library
+
+# The only boundary after the first one is that before step 4, and the kill comes in step 6.
+SELDOM = """
+    from taskgraph.loops.steps.steps_member import StepsMember
+    from taskgraph.loops.steps import api
+    StepsMember.due_s = property(lambda self: 0 if api._process.session.progress.count.step == 4 else 1e9)
+"""
+MOMENTUM = """
+    import learn
+    weights = np.zeros(20)
+    train = learn.trainer(weights, learn.Momentum())
+    for step in tg.steps(8):
+        comm.Barrier()
+        step == 6 and die_once()
+        train()
+    say(weights[0])
+"""
+WITHOUT_CLOSURES = """
+    from taskgraph.loops.variables import enclosed
+    enclosed._has_state = lambda function: False
+"""
+
+
+def verdicts(done):
+    assert done.status == 0, done
+    return re.findall(r"taskgraph: (.*(?:was repeated|be compared|may be wrong|verified).*)", done.stderr)
+
+
+@pytest.mark.soak
+def test_a_step_with_all_its_state_gives_the_same_values(tmp_path):
+    readable = MOMENTUM.replace("learn.Momentum())", "momentum := learn.Momentum()); del momentum.lock")
+    done = run(with_library(tmp_path, SELDOM + readable), env=ENV)
+    assert verdicts(done) == [f"{start}step 4 was repeated and gave the same values" for start in ("", "verified: ")]
+    assert done.stderr.splitlines()[-1].startswith("taskgraph: verified")
+
+
+@pytest.mark.soak
+def test_the_comparison_alone_names_lost_momentum_at_once_and_in_the_last_line(tmp_path):
+    done = run(with_library(tmp_path, SELDOM + WITHOUT_CLOSURES + MOMENTUM), env=ENV, strict=1)
+    at_once, summary, last = verdicts(done)
+    assert "1 failure survived" in summary and "The result may be wrong" in summary
+    assert at_once.startswith("NOT PROTECTED: step 4 was repeated and gave different values for weights. ")
+    assert last.endswith("without the state of whatever has changed weights: the result may be wrong")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("step", "said"),
+    [
+        ("total += libc.rand() * comm.rank", r"NOT PROTECTED: .* whatever has changed total on rank 1: "),
+        (
+            "began = time.time(); comm.Barrier(); total += time.time() - began",
+            r"not verified, and in doubt: .* different values for total\. .* taskgraph check -n 2 \S+script.py$",
+        ),
+        (
+            "u += 1 + 1e-15 * os.path.exists('once.')",
+            r"verified: .* differs only by rounding in u, ",
+        ),
+        ("u = [[step + 0.5] for _ in range(200)]", r"verified: .* same values \(some values were only sampled\)$"),
+        ("total += 1", r"not verified: step 4 was repeated, but changed no numbers"),
+    ],
+    ids=["a hidden generator", "a timer", "rounding", "a sample", "a counter"],
+)
+def test_lost_state_is_told_from_times_and_rounding(tmp_path, step, said):
+    source = f"""
+    import ctypes
+    libc, total, u = ctypes.CDLL(None), 0, np.zeros(20)
+    for step in tg.steps(8):
+        comm.Barrier()
+        step == 6 and die_once()
+        {step}
+    say(total, u)
+    """
+    assert re.match(said, verdicts(run(write(tmp_path, SELDOM + source)))[-1])
+
+
+@pytest.mark.soak
+def test_a_failure_right_after_a_snapshot_leaves_nothing_to_compare(tmp_path):
+    done = run(with_library(tmp_path, MOMENTUM), ranks=1, faults="kill rank=0 step=3", env=ENV)
+    assert [one.partition(":")[0] for one in verdicts(done)] == [
+        "the repeated steps could not be compared with their first run",
+        "not verified",
+    ]
+
+
+@pytest.mark.soak
+def test_a_stop_repeats_no_step_so_its_resume_is_not_verified(tmp_path):
+    source = "for step in tg.steps(6):\n    say(step)\n    stop_at(2, step)"
+    first, second = stopped_and_resumed(write(tmp_path, source), ranks=2)
+    assert ((first.stdout + second.stdout).split(), "verified" in first.stderr) == (list("012345"), False)
+    assert verdicts(second) == [
+        "not verified: no step was repeated and compared after the resume. To check the program, run: "
+        f"taskgraph check -n 2 --checkpoint saved {tmp_path}/script.py"
+    ]
+
+
+@pytest.mark.soak
+def test_a_step_that_has_agreed_does_not_verify_a_later_resume(tmp_path):
+    source = """
+    rate, u = 0.5, np.ones(20)
+    for step in tg.steps(12):
+        step == 6 and die_once(rank=0)
+        step == 8 and once("stop") and os.kill(os.getpid(), signal.SIGUSR1)
+        u *= rate
+        time.sleep(0.1 * (step > 7))
+    """
+    script = write(tmp_path, SELDOM + source)
+    first = run(script, ranks=1, checkpoint="saved")
+    assert (first.status, "taskgraph: verified" in first.stderr) == (75, True), first
+    (last,) = verdicts(run(script, ranks=1, checkpoint="saved"))
+    assert last.startswith("not verified: no step was repeated")
+
+
+def test_a_note_is_found_by_its_snapshot_until_newer_ones_replace_it_or_a_kill_cuts_it_short(tmp_path):
+    notes, excerpts = StepNotes(tmp_path, 0), excerpts_of({"u": np.arange(5.0), "name": "a"})
+    for snapshot in range(NOTES + 1):
+        notes.write(snapshot, excerpts)
+    assert StepNotes(tmp_path, 0).read(0) is None
+    assert [StepNotes(tmp_path, 0).read(one)[0] for one in (1, NOTES)] == [excerpts, excerpts]
+    assert StepNotes(tmp_path, 1).read(1) is None
+    for path in tmp_path.iterdir():
+        path.write_bytes(path.read_bytes()[:-9])
+    assert notes.read(NOTES) is None
