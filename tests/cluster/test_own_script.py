@@ -239,7 +239,7 @@ def test_a_gigabyte_is_rescued_and_the_next_run_waits_for_it(lab, script):
     assert re.findall(r"^epoch (\d+)", output, re.MULTILINE)[0] == "20", first.text()
     assert set(re.findall(r"result.*", output)) == plain.results(EPOCHS, GIGABYTE[2])
     first.cancel()
-    assert MISSING not in first.text()  # the result is there
+    assert "job 'cells' did not finish" not in first.text()  # another command has finished it
     assert_nothing_left(lab, lab.names)
     shutil.rmtree(script.place)
 
