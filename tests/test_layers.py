@@ -168,11 +168,12 @@ def test_the_folders_within_a_folder_form_no_circle(folder):
     assert len(list(graphlib.TopologicalSorter(graph).static_order())) == len(graph)
 
 
-def test_each_folder_says_what_it_may_import_and_which_file_to_read_first():
+def test_each_folder_says_which_file_to_read_first_and_each_layer_what_it_may_import():
     for path in PACKAGE.glob("*/**/__init__.py"):
         text = " ".join((ast.get_docstring(ast.parse(path.read_text(encoding="utf-8"))) or "").split())
-        first = re.search(r"It may import .* Read `(\S+)` first\.", text)
+        first = re.search(r"Read `(\S+)` first\.", text)
         assert first and (path.parent / first[1]).exists(), path
+        assert "It may import" in text or path.parents[1] not in (PACKAGE, PACKAGE / "core"), path
 
 
 @pytest.mark.essential

@@ -13,20 +13,11 @@ from typing import Any, Generic, NamedTuple, TypeVar
 import xxhash
 
 from taskgraph.errors import UsageError
+from taskgraph.pools import pickling
 from taskgraph.pools.keys import KeyPickler, digest_of_numbers
 from taskgraph.pools.memmaps import stands_for_file
 from taskgraph.pools.messages import POSITION, UNCOUNTED, ModuleSettings, PackedCall, ProcessChanges, Traits
 from taskgraph.pools.parts import CallPart, links_of, objects_in, shared_data
-from taskgraph.pools.pickling import (
-    LARGE_BYTES,
-    CallContents,
-    CallPickler,
-    LinkingPickler,
-    bytes_of,
-    classes_among,
-    digest_of_array,
-    load_parts,
-)
 from taskgraph.pools.process_state import ProcessBaseline
 from taskgraph.pools.traits import combined, trait
 
@@ -177,7 +168,7 @@ class CallSeries:
                 definitions += part.contents.definitions
                 generators += part.contents.generators
         call = PackedCall(key, tuple([part.pickled for part in parts]), blobs, self._changes)
-        return Submission(call, name, classes_among(definitions), generators, traits)
+        return Submission(call, name, pickling.classes_among(definitions), generators, traits)
 
     def _describe_process(self) -> tuple[bytes, Traits]:
         baseline = self._origin.baseline
@@ -252,12 +243,12 @@ class CallSeries:
         # A call with one list in two places differs from a call with two equal lists.
         sharing = sorted((part.places[key], links[key][0], earlier[links[key][0]].places.get(key, -1)) for key in data)
         digest = xxhash.xxh3_128_digest(part.digest + repr(sharing).encode()) if sharing else part.digest
-        linked = self._pickled(part.value, partial(LinkingPickler, links))
+        linked = self._pickled(part.value, partial(pickling.LinkingPickler, links))
         return replace(
             linked, digest=digest, traits=part.traits, places=part.places, assigns_globals=part.assigns_globals
         )
 
-    def _pickled(self, value: object, make: Callable[..., CallPickler] = CallPickler) -> CallPart:
+    def _pickled(self, value: object, make: Callable[..., pickling.CallPickler] = pickling.CallPickler) -> CallPart:
         pickler = make(self._blob, self._namespaces, self._origin.shares_files)
         pickled = pickler.dumps(value)
         return CallPart(value, pickled, blobs=pickler.blobs, contents=pickler.contents, objects=objects_in(pickler))
@@ -274,12 +265,12 @@ class CallSeries:
     def _key_pickler(self) -> KeyPickler:
         def digest(array: Any) -> int:
             travels = array in self._arrays or array in self._mapped  # those of an imported module do not
-            return self._blob(array)[0] if travels else self._digests.get(array, digest_of_array)
+            return self._blob(array)[0] if travels else self._digests.get(array, pickling.digest_of_array)
 
         return KeyPickler(digest, self._origin.imported)
 
     def _move_to_blob(self, part: CallPart) -> None:
-        if isinstance(part.pickled, bytes) and len(part.pickled) >= LARGE_BYTES:
+        if isinstance(part.pickled, bytes) and len(part.pickled) >= pickling.LARGE_BYTES:
             digest = xxhash.xxh3_128_intdigest(part.pickled)
             part.blobs[digest] = self._origin.keep(digest, part.pickled)
             part.pickled = digest
@@ -289,13 +280,13 @@ class CallSeries:
         return (self._mapped if stands_for_file(array) else self._arrays).get(array, self._read)
 
     def _read(self, array: Any) -> tuple[int, Any]:
-        content = bytes_of(array)
+        content = pickling.bytes_of(array)
         digest = xxhash.xxh3_128_intdigest(content)
         return digest, self._origin.keep(digest, content.data)
 
 
 def _is_large(part: CallPart) -> bool:
-    return isinstance(part.pickled, int) or len(part.pickled) >= LARGE_BYTES
+    return isinstance(part.pickled, int) or len(part.pickled) >= pickling.LARGE_BYTES
 
 
 def name_of(function: object) -> str:
@@ -307,12 +298,12 @@ def name_of(function: object) -> str:
 
 def digest_of(value: object) -> bytes:
     """Return the digest of a value."""
-    return KeyPickler(digest_of_array).digest(value)
+    return KeyPickler(pickling.digest_of_array).digest(value)
 
 
-def unpack(call: PackedCall) -> tuple[partial[Any], CallContents]:
+def unpack(call: PackedCall) -> tuple[partial[Any], pickling.CallContents]:
     """Return a call with one new copy of its function and arguments, and the contents of that copy."""
-    (function, *large, (values, keywords, positions)), contents = load_parts(call.pickles, call.blobs)
+    (function, *large, (values, keywords, positions)), contents = pickling.load_parts(call.pickles, call.blobs)
     for position, value in zip(positions, large, strict=True):
         values[position] = value
     if not keywords:

@@ -11,26 +11,11 @@ from collections.abc import Mapping, Sequence
 from taskgraph.errors import TaskgraphError
 from taskgraph.ids import TaskId
 from taskgraph.notices import write_lines
+from taskgraph.pools import messages
 from taskgraph.pools.blobs import BlobCache, size_in_transit
 from taskgraph.pools.bookkeeper import Bookkeeper
 from taskgraph.pools.connection import PoolChild, wait_for
 from taskgraph.pools.host_blobs import BlobCopies, HostBlobs, files_of
-from taskgraph.pools.messages import (
-    CallKey,
-    CallOutcome,
-    CallsCancelled,
-    CallsEnded,
-    CallsStarted,
-    CancelCalls,
-    FromMain,
-    MainEnded,
-    MainSetup,
-    PackedCall,
-    StationOrders,
-    StationReport,
-    SubmitCalls,
-    ToMain,
-)
 from taskgraph.pools.program import PoolProgram
 from taskgraph.pools.schedule import CallSchedule
 
@@ -61,9 +46,9 @@ class Dealer:
         self, program: PoolProgram, books: Bookkeeper, blobs: HostBlobs, ranks: int, emptied: Sequence[str]
     ) -> None:
         self._program, self._books, self._blobs, self._ranks = program, books, blobs, ranks
-        self.child: PoolChild[ToMain, FromMain] | None = None
-        self._ending: PoolChild[ToMain, FromMain] | None = None
-        self.failure: CallOutcome | None = None
+        self.child: PoolChild[messages.ToMain, messages.FromMain] | None = None
+        self._ending: PoolChild[messages.ToMain, messages.FromMain] | None = None
+        self.failure: messages.CallOutcome | None = None
         self._starts = 0
         self.begin_generation()
         self._forget_calls()
@@ -77,10 +62,10 @@ class Dealer:
 
     def _forget_calls(self) -> None:
         self._schedule, self._from_main = CallSchedule(), BlobCache()
-        self._open: dict[CallKey, PackedCall] = {}
-        self._started: set[CallKey] = set()
-        self._cancels, self._cancelled_at = deque[CancelCalls](), 0.0
-        self._crashes, self._interruptions = Counter[CallKey](), Counter[CallKey]()
+        self._open: dict[messages.CallKey, messages.PackedCall] = {}
+        self._started: set[messages.CallKey] = set()
+        self._cancels, self._cancelled_at = deque[messages.CancelCalls](), 0.0
+        self._crashes, self._interruptions = Counter[messages.CallKey](), Counter[messages.CallKey]()
         self._submitted, self._last_key, self._active_at = 0, b"", time.monotonic()
 
     def _start_main(self, emptied: Sequence[str] = ()) -> None:
@@ -88,7 +73,7 @@ class Dealer:
         self._blobs.remove_orphans()
         main, settings = program.pack_main(self._blobs.keep)
         self._files_of_main = files_of(main.call)  # they exist as long as these objects
-        setup = MainSetup(
+        setup = messages.MainSetup(
             argv=sys.argv,
             blob_directory=self._blobs.directory,
             call=main.call,
@@ -108,19 +93,19 @@ class Dealer:
         for message in child.exchange():
             self._active_at = time.monotonic()
             match message:
-                case SubmitCalls():
+                case messages.SubmitCalls():
                     self._books.note_submission(message)
                     self._answer([outcome for call in message.calls if (outcome := self._accept(call))])
-                case CancelCalls():
+                case messages.CancelCalls():
                     self._cancels.append(message)
                     self._cancel()
-                case MainEnded(outcome, causes):
+                case messages.MainEnded(outcome, causes):
                     self._books.forget_failures(causes)
                     self._end_main(outcome)
         if child.is_closed:
             self._restart_main(child.end(1.0))
 
-    def deal(self, reports: Mapping[TaskId, StationReport]) -> dict[TaskId, StationOrders]:
+    def deal(self, reports: Mapping[TaskId, messages.StationReport]) -> dict[TaskId, messages.StationOrders]:
         """Return the orders for each rank."""
         answers = []
         for report in reports.values():
@@ -141,13 +126,15 @@ class Dealer:
         now = time.monotonic()
         recalls, tick = self._schedule.recalls(), self._schedule.tick(now, now - self._active_at)
         progress = self._submitted - len(self._open), self._submitted
-        return {rank: StationOrders(calls[rank], recalls[rank], copies[rank], tick, progress) for rank in reports}
+        return {
+            rank: messages.StationOrders(calls[rank], recalls[rank], copies[rank], tick, progress) for rank in reports
+        }
 
     def _assign(
-        self, reports: Mapping[TaskId, StationReport]
-    ) -> tuple[dict[TaskId, list[PackedCall]], dict[TaskId, dict[str, bytes | None]]]:
+        self, reports: Mapping[TaskId, messages.StationReport]
+    ) -> tuple[dict[TaskId, list[messages.PackedCall]], dict[TaskId, dict[str, bytes | None]]]:
         """Return the `calls` and the `copies` of each rank's orders."""
-        calls, size = defaultdict[TaskId, list[PackedCall]](list), 0
+        calls, size = defaultdict[TaskId, list[messages.PackedCall]](list), 0
         copies = defaultdict[TaskId, dict[str, bytes | None]](dict)
         for rank, name in self._copies.expired():
             copies[rank][name] = None
@@ -175,13 +162,13 @@ class Dealer:
                 self._remove(key)
             self._cancels.popleft()
             self._cancelled_at = time.monotonic()
-            self.child.send(CallsCancelled(keys))
+            self.child.send(messages.CallsCancelled(keys))
 
     def _note_started(self) -> None:
         if (keys := self._schedule.running() - self._started) and self.child is not None:
             self._started |= keys
             self._books.note_start(max(keys))
-            self.child.send(CallsStarted(list(keys)))
+            self.child.send(messages.CallsStarted(list(keys)))
 
     def raise_failure(self) -> None:
         """End the job with the failure of ``main``."""
@@ -198,7 +185,7 @@ class Dealer:
         if self._ending is not None:
             self._ending.end(10.0)
 
-    def _accept(self, call: PackedCall) -> CallOutcome | None:
+    def _accept(self, call: messages.PackedCall) -> messages.CallOutcome | None:
         """Return the recorded outcome of a new call, or schedule it."""
         call = self._from_main.fill(call)
         self._submitted += 1
@@ -209,7 +196,7 @@ class Dealer:
         self._schedule.add(call.key)
         return None
 
-    def _settle(self, outcome: CallOutcome) -> CallOutcome | None:
+    def _settle(self, outcome: messages.CallOutcome) -> messages.CallOutcome | None:
         """Record an outcome. Return what ``main`` should be told, if anything."""
         key, self._active_at = outcome.key, time.monotonic()
         if key not in self._open:
@@ -232,16 +219,16 @@ class Dealer:
         self._remove(key, outcome.seconds or None)
         return outcome
 
-    def _remove(self, key: CallKey, seconds: float | None = None) -> None:
+    def _remove(self, key: messages.CallKey, seconds: float | None = None) -> None:
         del self._open[key]
         self._started.discard(key)
         self._schedule.remove(key, seconds)
 
-    def _answer(self, outcomes: list[CallOutcome]) -> None:
+    def _answer(self, outcomes: list[messages.CallOutcome]) -> None:
         if outcomes and self.child is not None:
-            self.child.send(CallsEnded(outcomes))
+            self.child.send(messages.CallsEnded(outcomes))
 
-    def _end_main(self, outcome: CallOutcome) -> None:
+    def _end_main(self, outcome: messages.CallOutcome) -> None:
         self._ending, self.child = self.child, None
         if outcome.kind == "returned":
             self._books.records.result = outcome.value
@@ -253,7 +240,7 @@ class Dealer:
     def _restart_main(self, cause: str) -> None:
         cause += f" in attempt {self._starts} of {self._program.attempts}"
         if self._starts >= self._program.attempts:
-            self._end_main(CallOutcome(b"", "crashed", text=cause))
+            self._end_main(messages.CallOutcome(b"", "crashed", text=cause))
             return
         log.warning("main %s; restarting it", cause)
         self._forget_calls()

@@ -34,6 +34,7 @@ import xxhash
 
 from taskgraph._native.objects import PerType
 from taskgraph.core.system.origin import is_at_module_level, is_class_of_function, is_of_library, is_of_program
+from taskgraph.state import files
 from taskgraph.state.adapter import SCRATCH_OBJECTS, Adapter, adapter_of, full_name, is_for_steps, libraries
 from taskgraph.state.added_attributes import WITH_ADDED
 from taskgraph.state.attributes import (
@@ -53,18 +54,6 @@ from taskgraph.state.comparison import is_same
 from taskgraph.state.cpython.itertools_fields import HAVE_PICKLES, reduce_iterator
 from taskgraph.state.cpython.sets import fill_set, layout_of
 from taskgraph.state.draws import plain_pickle, reduce_without_draws
-from taskgraph.state.files import (
-    CSV_READER,
-    FILE_TO_READ,
-    MEMORY_FILE,
-    READER,
-    STANDARD_IDS,
-    WRITER,
-    is_closed_file,
-    is_file,
-    is_for_reading,
-    path_of,
-)
 from taskgraph.state.generators import SUSPENDED
 from taskgraph.state.iterators import ITERATOR
 from taskgraph.state.kind import Kind, Memory, Parts
@@ -472,7 +461,7 @@ class _Opaque(Kind):
 
 def _progress_of(value: Any) -> bytes:
     """Return what shows that an object has changed which pickle refuses: a checksum, a database, a compressor."""
-    if isinstance(value, sqlite3.Connection) and path_of(value):
+    if isinstance(value, sqlite3.Connection) and files.path_of(value):
         return b""  # the changes are in its file
     if hasattr(value, "digest"):
         return bytes(value.digest())
@@ -629,9 +618,9 @@ _KINDS: tuple[tuple[Any, Kind], ...] = (
     (functools.partial, _Partial()),
     ((json.JSONDecoder, type(functools.cmp_to_key(max)), np.vectorize, np.ufunc), CALLER),
     (futures.Future, _Future()),
-    ((io.StringIO, io.BytesIO), MEMORY_FILE),
+    ((io.StringIO, io.BytesIO), files.MEMORY_FILE),
     (type, _Class()),
-    (type(csv.writer(io.StringIO())), WRITER),
+    (type(csv.writer(io.StringIO())), files.WRITER),
     (np.ndarray, _Array()),
     (decimal.Context, DECIMALS),
     (random.Random, PYTHON_GENERATOR),
@@ -663,14 +652,14 @@ def kind_of(value: object) -> Kind | None:
         return None if known is _REPLACED else known
     if _is_copied_by_program(type(value)) and not any(map(is_refused_by_pickle, attributes_of(value).values())):
         return OBJECT
-    if is_file(type(value)) and is_for_reading(value):
-        return FILE_TO_READ
-    if is_file(type(value)) and is_for_steps() and can_be_reopened(value):
+    if files.is_file(type(value)) and files.is_for_reading(value):
+        return files.FILE_TO_READ
+    if files.is_file(type(value)) and is_for_steps() and can_be_reopened(value):
         return FILE_TO_WRITE
-    if id(value) in STANDARD_IDS or (is_file(type(value)) and is_closed_file(value)):
+    if id(value) in files.STANDARD_IDS or (files.is_file(type(value)) and files.is_closed_file(value)):
         return AS_IT_IS
-    if isinstance(value, CSV_READER):  # of other iterators the position would be lost
-        return READER if all(kind_of(source) is not None for _, source in READER.parts(value)) else None
+    if isinstance(value, files.CSV_READER):  # of other iterators the position would be lost
+        return files.READER if all(kind_of(source) is not None for _, source in files.READER.parts(value)) else None
     steps = getattr(type(value), "__next__", None)
     if steps is not None and not isinstance(steps, types.FunctionType):
         return None  # `__setstate__` may not restore the position of an iterator

@@ -26,15 +26,8 @@ from taskgraph.core.protocol.paths import differing
 from taskgraph.core.tasks.framework import LARGE_STATE
 from taskgraph.errors import TaskgraphError
 from taskgraph.garbage import without_collections
-from taskgraph.state import holdings, random_state, settings
+from taskgraph.state import cached_results, holdings, pickling, random_state, settings
 from taskgraph.state.adapter import adapter_of, full_name, libraries, load_adapters
-from taskgraph.state.cached_results import (
-    Result,
-    cached_functions,
-    restore_results,
-    results_for,
-    uses_variables_around,
-)
 from taskgraph.state.cpython.flow import code_within, rebound_after
 from taskgraph.state.digest import Prints, checksum, fingerprint
 from taskgraph.state.entries import Entry, LeftOut, Slot, assign, delete
@@ -44,14 +37,6 @@ from taskgraph.state.listing import sizes_of
 from taskgraph.state.locks import is_held
 from taskgraph.state.outside import Outside
 from taskgraph.state.packed import Packed
-from taskgraph.state.pickling import (
-    NO_TASK,
-    CannotCopy,
-    StatePickler,
-    StateUnpickler,
-    kept_alive,
-    may_fail_to_load,
-)
 from taskgraph.state.register import check_registrations
 from taskgraph.state.remedies import how_to_save
 from taskgraph.state.shared import in_memory_of
@@ -104,7 +89,7 @@ class SavedState(NamedTuple):
     classes: list[tuple[str, type]]
     variables: dict[str, Any]
     deleted: list[str]
-    results: list[Result]
+    results: list[cached_results.Result]
     prints: Prints
     outside: list[tuple[str, Any]]
     names: list[tuple[str, Any]]
@@ -155,12 +140,12 @@ class LoopState:
     """Takes the scratch objects without a pickle, if this kind of loop can go without them."""
 
     def __init__(
-        self, frames: Sequence[types.FrameType], task: object = NO_TASK, outer: LoopState | None = None
+        self, frames: Sequence[types.FrameType], task: object = pickling.NO_TASK, outer: LoopState | None = None
     ) -> None:
         load_adapters()
         check_registrations()
         self._frames, self._task = frames, task
-        self._leave_out: tuple[type, ...] = () if task is NO_TASK else (type(task),)
+        self._leave_out: tuple[type, ...] = () if task is pickling.NO_TASK else (type(task),)
         self._is_deep = False
         self._loaded: set[type] = set()
         self._pickled: set[type] = set()  # the classes within the snapshots so far
@@ -175,8 +160,8 @@ class LoopState:
         self._hooks = _FirstHooks(self._tensors())
         self._paths = {id(value): path for path, value in self.known().items()}
         self._paths.update((id(value), path) for path, (value, _) in self._found.items())
-        inner = cached_functions({path: value for path, (value, _) in self._found.items()}, {})
-        self._inner_cached = {path: one for path, one in inner.items() if uses_variables_around(one)}
+        inner = cached_results.cached_functions({path: value for path, (value, _) in self._found.items()}, {})
+        self._inner_cached = {path: one for path, one in inner.items() if cached_results.uses_variables_around(one)}
         constant = None if outer is None else {id(outer._found[path][0]) for path in outer._first}
         self._first: dict[str, int | None] = {  # a restore needs no checksums of what it fills
             path: None
@@ -317,16 +302,16 @@ class LoopState:
             if (shared := adapter_of(type(value)).shared) is not None:
                 yield from shared(value, [one for one, _ in self._found.values()])
 
-    def _results(self) -> list[Result]:
+    def _results(self) -> list[cached_results.Result]:
         """Return what cached functions have returned, and would return otherwise after a restart.
 
         A result that cannot be pickled is left out, such as the factors of a matrix. The function computes it again.
         """
         if not (self._inner_cached or self.outside.cached):
             return []
-        found = results_for(self._inner_cached, None)
+        found = cached_results.results_for(self._inner_cached, None)
         if self.outside.cached:
-            found += results_for(self.outside.cached, {id(value) for value, _ in self._found.values()})
+            found += cached_results.results_for(self.outside.cached, {id(value) for value, _ in self._found.values()})
         return [one for one in found if self._can_be_kept(one.result)]
 
     def _can_be_kept(self, result: object) -> bool:
@@ -338,7 +323,7 @@ class LoopState:
     def _look_at_weak(self, state: object) -> None:
         """Raise `Unkeepable` if an object lives that would end after a restart. No name here may keep it alive."""
         new = [one for one in self._weak if id(one()) not in self._paths and not adapter_of(type(one())).is_whole]
-        kept = kept_alive(state, self._paths, self._task, self._is_deep) if new else set()
+        kept = pickling.kept_alive(state, self._paths, self._task, self._is_deep) if new else set()
         ended = [type(one()).__name__ for one in new if id(one()) not in kept]
         if ended:
             raise RefusedPart(
@@ -399,7 +384,9 @@ class LoopState:
     def _dump(self, value: object) -> Packed:
         stream = io.BytesIO()
         memory = [self._found[path][0] for path in self._memory]
-        pickler = StatePickler(stream, self._all_paths(), self._task, [], memory, is_state=True, is_deep=self._is_deep)
+        pickler = pickling.StatePickler(
+            stream, self._all_paths(), self._task, [], memory, is_state=True, is_deep=self._is_deep
+        )
         pickler.left_out = self._left_out
         for frame in self._frames:
             rebound = rebound_after(frame.f_code, frame.f_lasti)
@@ -417,9 +404,9 @@ class LoopState:
         self._weak += pickler.weak
         self._pickled |= pickler.types
         state = Packed(stream.getvalue(), tuple(pickler.large or ()))
-        own = set(filter(may_fail_to_load, pickler.types))
+        own = set(filter(pickling.may_fail_to_load, pickler.types))
         if own - self._loaded:
-            StateUnpickler(state, self.known(), self._task, copies=False).load()
+            pickling.StateUnpickler(state, self.known(), self._task, copies=False).load()
             self._loaded |= own
         return state
 
@@ -441,7 +428,7 @@ class LoopState:
                 self._dump(content)
             except Exception as own:
                 value = variables.get(path, self._found.get(path, (None,))[0])
-                if isinstance(own, CannotCopy):
+                if isinstance(own, pickling.CannotCopy):
                     return Unkeepable(path, f"an object that cannot be saved: {own}")
                 instead = _LIST if hasattr(type(value), "__next__") else INSTEAD
                 return Refused(path, f"an object that cannot be saved: {str(own).rstrip('.')}. {instead}")
@@ -503,7 +490,7 @@ class LoopState:
 
     def load(self, state: Packed, find: Callable[[str], object] | None = None) -> SavedState:
         """Unpickle a state. `find` returns the object for a path that the program does not have."""
-        unpickler = StateUnpickler(state, self.known(), self._task, find=find)
+        unpickler = pickling.StateUnpickler(state, self.known(), self._task, find=find)
         parts = unpickler.load()
         fixed = SavedState._fields.index("hooks")
         return SavedState._make((*parts[:fixed], parts[fixed:], unpickler.iterators))
@@ -519,7 +506,7 @@ class LoopState:
             self._first[path] = checksum(self._found[path][0])
         for tensor, tables in saved.hooks:
             (kind_of(tensor) or Kind()).set_hooks(tensor, tables)
-        restore_results(self.outside.cached | self._inner_cached, saved.results)
+        cached_results.restore_results(self.outside.cached | self._inner_cached, saved.results)
         self._restore_holdings(saved)
         for of, frame in self._named_frames():
             local = frame.f_code.co_varnames + frame.f_code.co_cellvars + frame.f_code.co_freevars

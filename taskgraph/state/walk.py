@@ -43,16 +43,7 @@ from taskgraph.state.files import is_closed_file, is_file, is_for_reading, is_st
 from taskgraph.state.generators import why_not
 from taskgraph.state.iterators import ITERATOR, is_of_python
 from taskgraph.state.kind import Kind
-from taskgraph.state.kinds import (
-    AS_IT_IS,
-    LOWEST_ADDRESS,
-    OBJECT,
-    OPAQUE,
-    REDUCED,
-    TUPLE,
-    is_filled_once,
-    kind_of,
-)
+from taskgraph.state.kinds import AS_IT_IS, LOWEST_ADDRESS, OBJECT, OPAQUE, REDUCED, TUPLE, is_filled_once, kind_of
 from taskgraph.state.reopened import can_be_reopened
 from taskgraph.state.views import address_of, base_of
 

@@ -16,24 +16,12 @@ from typing import Any
 
 from taskgraph._native.objects import PerType
 from taskgraph.core.system.origin import is_of_program
+from taskgraph.state import kinds
 from taskgraph.state.adapter import adapter_of
 from taskgraph.state.attributes import attributes_of, builtin_type, defines
 from taskgraph.state.kind import Kind
-from taskgraph.state.kinds import (
-    AS_IT_IS,
-    DICT,
-    LOCK,
-    OBJECT,
-    SEQUENCE,
-    SET,
-    can_be_pickled,
-    consists_of_lists,
-    is_refused_by_pickle,
-    kind_of,
-    reduced,
-)
 
-_KINDS: dict[type, Kind] = {object: OBJECT, dict: DICT, list: SEQUENCE, set: SET}
+_KINDS: dict[type, Kind] = {object: kinds.OBJECT, dict: kinds.DICT, list: kinds.SEQUENCE, set: kinds.SET}
 _COPYING = (
     "__getstate__", "__setstate__", "__reduce__", "__reduce_ex__", "__getnewargs__", "__getnewargs_ex__", "__new__",
 )  # fmt: skip
@@ -69,7 +57,7 @@ _kept_whole: PerType[list[bool]] = PerType(lambda cls: [])
 
 def _has_to_be_whole(value: object) -> bool:
     cls = type(value)
-    if consists_of_lists(value):
+    if kinds.consists_of_lists(value):
         return True
     if hasattr(cls, "__getattr__") and _is_copied_by_default(cls):
         return True  # pickle would call it for slots without a value, and that may change the object
@@ -97,14 +85,14 @@ def _is_copied_by_default(cls: type, but: str = "") -> bool:
 def reduce_plain(value: Any) -> tuple[Any, ...] | None:
     """Return the same as `reduce_whole` for an object whose class does not say how to copy it. None: it does."""
     cls = type(value)
-    is_plain = _is_copied_by_default(cls) and kind_of(value) is OBJECT and cls not in copyreg.dispatch_table
-    return (_bare, (cls,), OBJECT.content(value), None, None, fill_whole) if is_plain else None
+    is_plain = _is_copied_by_default(cls) and kinds.kind_of(value) is kinds.OBJECT and cls not in copyreg.dispatch_table
+    return (_bare, (cls,), kinds.OBJECT.content(value), None, None, fill_whole) if is_plain else None
 
 
 def _is_variable(value: object) -> bool:
     """Return whether an object says that it is the value of a global variable, or cannot say how to copy it."""
     try:
-        return isinstance(reduced(value), str)
+        return isinstance(kinds.reduced(value), str)
     except Exception:  # pickle will say it
         return True
 
@@ -113,9 +101,9 @@ def _cannot_be_copied(value: object) -> bool:
     """Return whether an attribute belongs to the process, such as a lock. Then the class has to say what to do."""
     if type(value) is weakref.ref or type(value) in weakref.ProxyTypes:
         return False
-    if is_refused_by_pickle(value):
+    if kinds.is_refused_by_pickle(value):
         return True
-    return kind_of(value) in (LOCK, AS_IT_IS) and not can_be_pickled(value)
+    return kinds.kind_of(value) in (kinds.LOCK, kinds.AS_IT_IS) and not kinds.can_be_pickled(value)
 
 
 def _bare(cls: type) -> object:

@@ -1,8 +1,7 @@
 """All that taskgraph knows of other libraries.
 
 Each file is named after one, and is loaded when that is imported. Those that begin with an underscore are shared by
-several. It may import what `adapters` may, the files of `adapters`, and its other folders that do not import this one.
-Read `emcee.py` first.
+several. Read `emcee.py` first.
 """
 
 from taskgraph.state.adapter import load_with, offer, offer_package

@@ -8,15 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from typing import Any
 
-from taskgraph.adapters import (
-    declare,
-    declare_parts,
-    instances_of,
-    require,
-    without_drawing,
-    wrap,
-    wrapped,
-)
+from taskgraph.adapters import declare, declare_parts, instances_of, require, without_drawing, wrap, wrapped
 from taskgraph.errors import UsageError
 from taskgraph.state.register import Marker, register, scratch
 

@@ -30,21 +30,12 @@ from taskgraph.core.checkpoints.sharing import TaskFile, write_tasks
 from taskgraph.core.checkpoints.stop_signals import StopSignals
 from taskgraph.core.checkpoints.task_files import CheckpointReader
 from taskgraph.core.protocol import messages as do
+from taskgraph.core.protocol import stopping
 from taskgraph.core.protocol.checkpoints import Name
 from taskgraph.core.protocol.ending import Ending, JobEnded
 from taskgraph.core.protocol.etcd_keys import StopRequested
 from taskgraph.core.protocol.inventory import NO_END
 from taskgraph.core.protocol.pacing import Pace
-from taskgraph.core.protocol.stopping import (
-    PATIENCE_S,
-    Amend,
-    Locate,
-    Stop,
-    after_signal,
-    as_it_is,
-    epoch_at,
-    saved_before_error,
-)
 from taskgraph.core.replicas import Replicas
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.snapshots.snapshot_interface import NoSnapshots
@@ -80,7 +71,7 @@ class SingleProcessCheckpoints(NoSnapshots):
         catalog: CheckpointCatalog,
         first: Epoch,
         clock: Callable[[], float] = time.monotonic,
-        locate: Locate = epoch_at,
+        locate: stopping.Locate = stopping.epoch_at,
     ) -> None:
         self._config = config
         self._run = run
@@ -106,8 +97,8 @@ class SingleProcessCheckpoints(NoSnapshots):
         self._greenlet = getcurrent()
         self._signals = StopSignals(self._on_signal)
         self._num_signals = 0
-        self._stop: Stop | None = None
-        self._amend: Amend = as_it_is
+        self._stop: stopping.Stop | None = None
+        self._amend: stopping.Amend = stopping.as_it_is
         self._prepare: Callable[[], None] = lambda: None
         self._asked_for: Epoch | None = None
         self._watcher: threading.Thread | None = None
@@ -121,7 +112,7 @@ class SingleProcessCheckpoints(NoSnapshots):
 
     # ---- the `Requests` of a program ----
 
-    def amend_stops(self, amend: Amend) -> None:
+    def amend_stops(self, amend: stopping.Amend) -> None:
         """See `Requests`."""
         self._amend = amend
 
@@ -144,17 +135,19 @@ class SingleProcessCheckpoints(NoSnapshots):
 
     # ---- stopping early ----
 
-    def _end_with_recent(self, stop: Stop, why: str) -> NoReturn:
+    def _end_with_recent(self, stop: stopping.Stop, why: str) -> NoReturn:
         with self._at_boundary:
             self._closed.set()
             newest = self._catalog.newest if self._write_recent() else None
         raise JobEnded(stop.ending(newest) if newest else stop.ending_without_checkpoint(why, self._catalog.newest))
 
-    def _begin_stop(self, request: StopRequested) -> Stop:
+    def _begin_stop(self, request: StopRequested) -> stopping.Stop:
         def amend(ending: Ending, boundary: Epoch) -> Ending:
             return self._amend(ending, boundary)  # a signal may come before the program has set it
 
-        return Stop(request, self._clock(), self._config.stop_timeout_s, self._locate, amend, self._config.needs)
+        return stopping.Stop(
+            request, self._clock(), self._config.stop_timeout_s, self._locate, amend, self._config.needs
+        )
 
     def _on_signal(self, number: signal.Signals, is_damaged: bool) -> None:
         """Request a checkpoint of the next boundary, and the end of the job.
@@ -173,7 +166,7 @@ class SingleProcessCheckpoints(NoSnapshots):
             return
         self._num_signals += 1
         self._is_damaged |= is_damaged
-        request = after_signal(0, number, self._num_signals, is_damaged=is_damaged)
+        request = stopping.after_signal(0, number, self._num_signals, is_damaged=is_damaged)
         self._schedule.due = 0.0
         if self._stop is None:
             self._stop = self._begin_stop(request)
@@ -182,9 +175,9 @@ class SingleProcessCheckpoints(NoSnapshots):
         else:
             self._forced = self._stop.hear(request, self._clock(), self._catalog.newest) or self._forced
 
-    def _watch(self, stop: Stop, number: signal.Signals) -> None:
+    def _watch(self, stop: stopping.Stop, number: signal.Signals) -> None:
         """Stop a job whose next boundary takes long."""
-        while not self._closed.wait(PATIENCE_S):
+        while not self._closed.wait(stopping.PATIENCE_S):
             with self._at_boundary:
                 if self._closed.is_set():
                     return
@@ -193,7 +186,7 @@ class SingleProcessCheckpoints(NoSnapshots):
                 self._is_overdue = True
                 signal.pthread_kill(threading.main_thread().ident or 0, number)
 
-    def _ending_within_epoch(self, stop: Stop) -> Ending | None:
+    def _ending_within_epoch(self, stop: stopping.Stop) -> Ending | None:
         """Write the recent copy. Return the ending of the job if it must not wait for its next boundary any more."""
         if stop.has_failed or self._last is not None or self._to_mark is not None:
             return None
@@ -437,7 +430,7 @@ class SingleProcessCheckpoints(NoSnapshots):
             self._closed.set()
             self._catalog.is_after_error = self._wait()  # a write that has begun is a regular one
             if self._recent is not None and self._write_recent():
-                log.warning("%s", saved_before_error(self._recent[0], self._locate))
+                log.warning("%s", stopping.saved_before_error(self._recent[0], self._locate))
 
     def close(self, *, finished: bool) -> None:
         """Wait until the last checkpoint is written. If the job has finished, write its final state."""

@@ -33,14 +33,6 @@ from taskgraph.core.protocol import etcd_keys
 from taskgraph.core.protocol.checkpoints import Name
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.ending import Ending
-from taskgraph.core.protocol.etcd_keys import (
-    CheckpointComplete,
-    CheckpointFailed,
-    Checkpoints,
-    CheckpointWanted,
-    SaveRequested,
-    StopRequested,
-)
 from taskgraph.core.protocol.history import History
 from taskgraph.core.protocol.stopping import Amend, after_signal, saved_before_error
 from taskgraph.core.snapshots.commit_record import CommitRecords
@@ -108,17 +100,17 @@ class CheckpointThread:
         self._history: History = {}
         self._restoring: tuple[Decision, History] | None = None
         self._save_generation = -1
-        self._requested: CheckpointWanted | None = None
-        self._wanted: CheckpointWanted | None = None
-        self._written: CheckpointWanted | None = None
+        self._requested: etcd_keys.CheckpointWanted | None = None
+        self._wanted: etcd_keys.CheckpointWanted | None = None
+        self._written: etcd_keys.CheckpointWanted | None = None
         self._whole: Name | None = None
-        self._reports: deque[CheckpointFailed | StopRequested | SaveRequested] = deque()
+        self._reports: deque[etcd_keys.CheckpointFailed | etcd_keys.StopRequested | etcd_keys.SaveRequested] = deque()
         self._complete = rounds.newest
-        self._failed: CheckpointFailed | None = None
+        self._failed: etcd_keys.CheckpointFailed | None = None
         self._writing_s = 0.0
         self._discard_epoch: Callable[[], None] = lambda: None
         self._signals = StopSignals(self._request_stop)
-        self._stop_request: StopRequested | None = None
+        self._stop_request: etcd_keys.StopRequested | None = None
         self._stops_requested = 0
         self._is_asked = self._closing = False
         self._finished = self._was_shut_down = False
@@ -209,7 +201,7 @@ class CheckpointThread:
 
     def stop(self, why: str) -> None:
         """See `Requests`."""
-        self._stop_request = StopRequested(self._rank, why, wait_s=0.0)
+        self._stop_request = etcd_keys.StopRequested(self._rank, why, wait_s=0.0)
         self._news.set()
 
     def save_before_error(self, is_current: Callable[[], bool]) -> str | None:
@@ -233,7 +225,7 @@ class CheckpointThread:
             decision, boundary = self._restoring[0], self._restoring[0].boundary
         if decision is None or boundary is None or commit_point.end_boundary >= 0:
             return None
-        asked = SaveRequested(max(boundary, commit_point.safe), decision.generation)
+        asked = etcd_keys.SaveRequested(max(boundary, commit_point.safe), decision.generation)
         if asked.boundary == 0:
             return None
         write = etcd_keys.request_save(asked)
@@ -243,7 +235,7 @@ class CheckpointThread:
             return f"the last state was not saved: {error}"
         return self._wait_until_saved(asked, is_current)
 
-    def _wait_until_saved(self, asked: SaveRequested, is_current: Callable[[], bool]) -> str | None:
+    def _wait_until_saved(self, asked: etcd_keys.SaveRequested, is_current: Callable[[], bool]) -> str | None:
         self._moved_at = time.monotonic()
         while is_current():
             complete, failed = self._complete, self._failed
@@ -285,28 +277,28 @@ class CheckpointThread:
 
     # ---- called by the sidecar ----
 
-    def on_event(self, event: Checkpoints) -> None:
+    def on_event(self, event: etcd_keys.Checkpoints) -> None:
         """Handle an event from etcd that concerns checkpoints."""
         match event:
-            case CheckpointWanted():
+            case etcd_keys.CheckpointWanted():
                 with self._changing:
                     self._requested = event
                     if self._decision is not None and event.generation == self._decision.generation:
                         self._want(event)
-            case CheckpointComplete():
+            case etcd_keys.CheckpointComplete():
                 self._complete = event.name
                 with self._changing:
                     if self._slots.held_back == event.name.boundary:
                         self._slots.hold_back(-1)
-            case CheckpointFailed():
+            case etcd_keys.CheckpointFailed():
                 self._failed = event
                 self._reports.append(event)
-            case SaveRequested():
+            case etcd_keys.SaveRequested():
                 with self._changing:
                     self._save_generation = event.generation
                     self._adopt_to_save()
                 self._reports.append(event)
-            case StopRequested():
+            case etcd_keys.StopRequested():
                 self._reports.append(event)
         self._news.set()
 
@@ -315,7 +307,7 @@ class CheckpointThread:
         self._is_asked = True
         self._news.set()
 
-    def _want(self, wanted: CheckpointWanted | None) -> None:
+    def _want(self, wanted: etcd_keys.CheckpointWanted | None) -> None:
         self._wanted = wanted
         self._slots.hold_back(-1 if wanted is None else wanted.boundary)
 
@@ -370,7 +362,7 @@ class CheckpointThread:
             return True
         return False
 
-    def _write(self, decision: Decision, wanted: CheckpointWanted) -> float:
+    def _write(self, decision: Decision, wanted: etcd_keys.CheckpointWanted) -> float:
         """Write the files of this rank's tasks, once the boundary is safe."""
         commit_point, _ = self._commits.read()
         is_current = commit_point.generation == wanted.generation
@@ -388,7 +380,7 @@ class CheckpointThread:
         self._whole = name if why is None else None
         if why is not None and self._is_wanted(wanted):
             log.info("rank=%d boundary=%d is not written: %s", self._rank, wanted.boundary, why or "it is gone")
-            self._rounds.report(CheckpointFailed(wanted.boundary, wanted.generation, self._rank, why))
+            self._rounds.report(etcd_keys.CheckpointFailed(wanted.boundary, wanted.generation, self._rank, why))
         return 0.0
 
     def _still_has(self, name: Name, tasks: Sequence[TaskId]) -> bool:
@@ -463,7 +455,7 @@ class CheckpointThread:
         self._stop_request = after_signal(self._rank, number, self._stops_requested, is_damaged=is_damaged)
         self._news.set()
 
-    def _send_stop_request(self, asked: StopRequested) -> float:
+    def _send_stop_request(self, asked: etcd_keys.StopRequested) -> float:
         write = etcd_keys.request_stop(asked)
         try:
             self._coordinator.write(write.entries, absent=write.absent)
@@ -474,7 +466,7 @@ class CheckpointThread:
             self._stop_request = None
         return math.inf
 
-    def _is_wanted(self, wanted: CheckpointWanted) -> bool:
+    def _is_wanted(self, wanted: etcd_keys.CheckpointWanted) -> bool:
         """Return True while the files of a request are needed, and note that the store makes progress."""
         if not self._closing:
             self._moved_at = time.monotonic()

@@ -21,16 +21,8 @@ from taskgraph.core.protocol.memory import Level, Room
 from taskgraph.core.protocol.shared_pieces import Digest
 from taskgraph.core.protocol.snapshot_plan import ON_DISK, SLOTS
 from taskgraph.core.replicas import Replicas
-from taskgraph.core.snapshots import copies
+from taskgraph.core.snapshots import copies, notes
 from taskgraph.core.snapshots.commit_record import CommitRecords
-from taskgraph.core.snapshots.notes import (
-    END_BITS,
-    REFERENCES,
-    committed_called_of,
-    exit_status_of,
-    has_references,
-    note,
-)
 from taskgraph.core.snapshots.packs import Packs, as_piece
 from taskgraph.core.snapshots.pieces import StoredPiece, references_of
 from taskgraph.core.snapshots.replica import Replica
@@ -181,7 +173,7 @@ class HostSnapshots:
             self._drop_orphans()
         for snapshot, committed_called in zip(action.snapshots, action.committed_called, strict=True):
             task, boundary, generation, exit_status = snapshot
-            writer, noted = self._snapshot_writers[task], note(committed_called, exit_status)
+            writer, noted = self._snapshot_writers[task], notes.note(committed_called, exit_status)
             replica = replicas[task]
             if self._is_large and not (self._level.has_spare and self._checkpoints and self._checkpoints.is_needed()):
                 self._free_held_back(task)
@@ -193,7 +185,7 @@ class HostSnapshots:
                         digests = self._packs.add(boundary, generation, list(map(as_piece, new.values())), known)
                         stored.update(zip(new, zip(digests, new.values(), strict=True), strict=True))
                     parts = without_pieces(parts, {at: stored[key][0] for at, key in shared.items()})
-                    noted |= REFERENCES
+                    noted |= notes.REFERENCES
                 self._write(writer, snapshot, noted, parts)
                 if replica.has_only_arrays and not self._is_large:  # compiled code sends no long copies
                     writer.prepare(replica.arrays)
@@ -230,7 +222,7 @@ class HostSnapshots:
 
     def committer(self, transport: Transport | None, queue: Sized) -> Committer | None:
         """Return the object that commits epochs on the fast path, or None if the transport does not support it."""
-        committer = Committer(transport, self._slots.table, self._line, queue, END_BITS)
+        committer = Committer(transport, self._slots.table, self._line, queue, notes.END_BITS)
         return committer if transport is None or transport.attach_committer(committer) else None
 
     def writers(self, tasks: Iterable[TaskId]) -> list[SlotWriter] | None:
@@ -264,11 +256,11 @@ class HostSnapshots:
             )
         replica.load(content, self._slots.table.calls_done(found.slot), from_file=False)
         self._resumed[snapshot.task] = found
-        return committed_called_of(found.note)
+        return notes.committed_called_of(found.note)
 
     def _read(self, snapshot: StoredSnapshot, replica: Replica) -> Sequence[Stored] | Refusal:
         """Fill the arrays of a task, and return its other parts. Large ones are views, to be copied only once."""
-        if not has_references(snapshot.note) and (not replica.has_unnamed_parts or snapshot.size <= LARGE_STATE):
+        if not notes.has_references(snapshot.note) and (not replica.has_unnamed_parts or snapshot.size <= LARGE_STATE):
             return self._slots.read(snapshot, replica.arrays)
         contents = contents_of(self._slots, snapshot)
         if isinstance(contents, Refusal):
@@ -310,7 +302,7 @@ class HostSnapshots:
         Returns None if the snapshot has been freed: the receiver then gets a later one.
         """
         copy = self._delta(action.snapshot, action.base)
-        if copy is not None and not has_references(copy.head.note):
+        if copy is not None and not notes.has_references(copy.head.note):
             return copies.encode_copy(copy, action.commit_point)
         found = None if copy is None else self._slots.find(*action.snapshot[:3])
         if copy is not None and found is not None and (references := references_of(self._slots, found)):
@@ -392,4 +384,4 @@ class HostSnapshots:
 
 def id_of(stored: StoredSnapshot) -> SnapshotId:
     """Return the identity of a snapshot in the protocol."""
-    return SnapshotId(stored.task, stored.boundary, stored.generation, exit_status_of(stored.note))
+    return SnapshotId(stored.task, stored.boundary, stored.generation, notes.exit_status_of(stored.note))

@@ -40,11 +40,7 @@ from taskgraph.core.rank.threads.agreement import JobThreads
 from taskgraph.core.rank.warning_claims import WarningClaims
 from taskgraph.core.snapshots.slot_space import room_of_host
 from taskgraph.core.system.file_digests import list_changes
-from taskgraph.core.system.launcher import (
-    survives,
-    warn_of_lost_daemons,
-    warn_of_mortality,
-)
+from taskgraph.core.system.launcher import survives, warn_of_lost_daemons, warn_of_mortality
 from taskgraph.core.system.mpi import require_threads
 from taskgraph.core.system.network import fast_devices, lost_to_ulfm
 from taskgraph.core.system.once import share_among_hosts

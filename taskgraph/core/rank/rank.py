@@ -17,20 +17,11 @@ from taskgraph.core.engine.host.start_cleanup import starting
 from taskgraph.core.engine.site import StartFailed, is_cut_off, lost_ranks
 from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.rank.error_ending import ending_of_error
-from taskgraph.core.rank.exit import (
-    done_with_job,
-    end_all_ranks,
-    exit_without_mpi,
-    note_job,
-)
+from taskgraph.core.rank.exit import done_with_job, end_all_ranks, exit_without_mpi, note_job
 from taskgraph.core.rank.observer import Observer
 from taskgraph.core.rank.phases import RankStart
 from taskgraph.core.rank.running import run_job
-from taskgraph.core.system.launcher import (
-    launchers,
-    rank_in,
-    survives,
-)
+from taskgraph.core.system.launcher import launchers, rank_in, survives
 from taskgraph.core.system.mpi import open_communicator
 from taskgraph.core.system.mpi_files import remove_own_segments
 from taskgraph.core.system.network import forced_transport

@@ -18,26 +18,16 @@ from taskgraph.core.engine.worker.worker import Worker
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.ending import Ending, JobEnded
 from taskgraph.core.protocol.strides import stride_length
+from taskgraph.core.rank import exit
 from taskgraph.core.rank.admission import Admission
 from taskgraph.core.rank.after_job import PROGRAM_END
 from taskgraph.core.rank.background import BackgroundThreads, Shared
 from taskgraph.core.rank.control import RankControl
 from taskgraph.core.rank.end_requests import EndRequests
-from taskgraph.core.rank.exit import (
-    end_all_ranks,
-    exit_through_mpi,
-    exit_without_mpi,
-    final_barrier,
-    note_finished,
-    tell_at_exit,
-)
 from taskgraph.core.rank.phases import RankStart
 from taskgraph.core.rank.start.skipped_jobs import note_beginning
 from taskgraph.core.rank.triage import Triage
-from taskgraph.core.system.launcher import (
-    launchers,
-    survives,
-)
+from taskgraph.core.system.launcher import launchers, survives
 from taskgraph.core.system.mpi import open_transport
 from taskgraph.core.system.processes import Process, alive
 from taskgraph.core.system.transport import Handlers, Transport
@@ -145,7 +135,7 @@ def _worker(
         background.sidecar,
         background.listener,
         observer,
-        abort=partial(end_all_ranks, communicator),
+        abort=partial(exit.end_all_ranks, communicator),
         must_write=background.must_write,
     )
     control = RankControl(
@@ -204,7 +194,7 @@ def _leave(start: RankStart, ending: Ending, worker: Worker, background: Backgro
     if not ending.message and not survived:
         # A rank may have died so late that no tombstone was written. Under ULFM the launcher lets the others run on,
         # and they would hang in MPI_Finalize. The barrier fails instead.
-        survived = survives(os.environ) and not final_barrier(communicator)
+        survived = survives(os.environ) and not exit.final_barrier(communicator)
 
     if main is not None and not ending.message:
         main.choose(background.decision, background, has_results=worker.has_results)
@@ -215,17 +205,17 @@ def _leave(start: RankStart, ending: Ending, worker: Worker, background: Backgro
             if main.is_main and worker.has_values and background.has_died(ROOT):
                 PROGRAM_END.unread = True
             worker.hand_results_over(is_main=main.is_main)
-            note_finished(ending.status, communicator, is_main=main.is_main)
+            exit.note_finished(ending.status, communicator, is_main=main.is_main)
 
     PROGRAM_END.end_job(ending, is_main=main is not None and main.is_main)
     trace.reached("end", ending)
     waiter.leave_job()
     if site.attempt is not None and not ending.lost:  # the job must not be launched again
-        tell_at_exit(site.attempt, survived=survived, has_result=main is not None and main.answers_for_results)
+        exit.tell_at_exit(site.attempt, survived=survived, has_result=main is not None and main.answers_for_results)
         site.attempt.ended(ending)
     if not ending.is_cut_short:
         directory.mark_over()
 
     if ending.message or survived:
-        return exit_without_mpi(ending.status)
-    return exit_through_mpi(ending.status, directory)
+        return exit.exit_without_mpi(ending.status)
+    return exit.exit_through_mpi(ending.status, directory)

@@ -49,15 +49,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from types import FrameType
 
 from taskgraph.core.protocol.stopping import WARNINGS
-from taskgraph.core.system import processes
-from taskgraph.core.system.launcher import (
-    LAUNCHERS_OWN,
-    LOCAL_RANK_OF_PARENT,
-    LONE_RANK,
-    launchers,
-    local_rank_in,
-    usable_cpus,
-)
+from taskgraph.core.system import launcher, processes
 from taskgraph.core.system.processes import Process
 from taskgraph.core.system.thread_variables import USUAL
 from taskgraph.core.system.warning_filters import current_filters, set_filters
@@ -93,7 +85,7 @@ class ChildProcess:
     """
 
     def __init__(self, *, shares_cpus: bool) -> None:
-        self._cpus = sorted(os.sched_getaffinity(0) if shares_cpus else usable_cpus())
+        self._cpus = sorted(os.sched_getaffinity(0) if shares_cpus else launcher.usable_cpus())
         self._rank, self._mark = os.getpid(), uuid.uuid4().hex
         self._process: Process | None = None
         self._ours, self._theirs = (end.detach() for end in socket.socketpair())
@@ -202,19 +194,19 @@ def has_received_sigterm() -> bool:
 
 def child_environment(of_rank: Mapping[str, str], of_launcher: Mapping[str, str], threads: int) -> dict[str, str]:
     """Return the variables of a new interpreter. Settings of MPI stay if the launcher was started with them."""
-    hidden = (*LAUNCHERS_OWN, LONE_RANK, "TASKGRAPH_")
+    hidden = (*launcher.LAUNCHERS_OWN, launcher.LONE_RANK, "TASKGRAPH_")
     environ = {
         name: value
         for name, value in of_rank.items()
         if not name.startswith(hidden) or (_MPI_SETTING.match(name) and of_launcher.get(name) == value)
     }
     environ.setdefault("PYTHONHASHSEED", "0")  # or the order of a set would depend on the rank
-    environ[LOCAL_RANK_OF_PARENT] = str(local_rank_in(of_rank))
+    environ[launcher.LOCAL_RANK_OF_PARENT] = str(launcher.local_rank_in(of_rank))
     return environ | dict.fromkeys(USUAL, str(threads))
 
 
 def _environment_of_launcher() -> Mapping[str, str]:
-    found = launchers(Process.current())
+    found = launcher.launchers(Process.current())
     try:
         return processes.environment_of(found[-1]) if found else os.environ
     except OSError:  # Slurm's daemon belongs to root

@@ -12,15 +12,9 @@ import shutil
 import tempfile
 from pathlib import Path
 
+from taskgraph.core.system import user_directory
 from taskgraph.core.system.files import write_process
 from taskgraph.core.system.processes import Process
-from taskgraph.core.system.user_directory import (
-    SHARED_MEMORY,
-    check_private,
-    is_private,
-    make_in_user_directory,
-    remove_if_empty,
-)
 from taskgraph.errors import UsageError
 from taskgraph.frozen import frozen
 
@@ -161,7 +155,7 @@ class HostDir:
                 raise UsageError(f"{path} already exists: if the run that created it has ended, remove it") from None
             return path
 
-        directory = cls(make_in_user_directory(make, base))
+        directory = cls(user_directory.make_in_user_directory(make, base))
         write_process(directory.owner, Process.current(), machine())
         directory.ranks.mkdir(mode=0o700)
         os.mkfifo(directory.bell, 0o600)
@@ -176,7 +170,7 @@ class HostDir:
         UsageError
             It does not exist, is a link, belongs to another user, or is accessible to others.
         """
-        check_private(Path(path))
+        user_directory.check_private(Path(path))
         return cls(Path(path))
 
     def exists(self) -> bool:
@@ -190,10 +184,10 @@ class HostDir:
         space: a container may have only 64 MB of it.
         """
         data = self.path.with_name(f"{self.run_prefix}etcd")
-        if self.base == SHARED_MEMORY and not data.exists():
+        if self.base == user_directory.SHARED_MEMORY and not data.exists():
             space = os.statvfs(self.base)
             if space.f_bavail * space.f_frsize < _ETCD_BYTES:
-                return make_in_user_directory(lambda user: user / data.name, Path(tempfile.gettempdir()))
+                return user_directory.make_in_user_directory(lambda user: user / data.name, Path(tempfile.gettempdir()))
         return data
 
     def mark_over(self) -> None:
@@ -218,9 +212,9 @@ class HostDir:
 def remove_private(path: Path) -> None:
     """Remove a directory and its contents, if it is private (see `check_private`). Idempotent."""
     for _ in range(3):  # another process may still be adding files
-        if is_private(path):
+        if user_directory.is_private(path):
             shutil.rmtree(path, ignore_errors=True)
-    remove_if_empty(path.parent)
+    user_directory.remove_if_empty(path.parent)
 
 
 def machine() -> str:

@@ -27,13 +27,7 @@ from taskgraph.loops.run.sandbox.recording import has_repeated_time
 from taskgraph.loops.run.variables import TaskVariables
 from taskgraph.state import random_state
 from taskgraph.state.clocks import Time, is_reading, stale
-from taskgraph.state.cpython.flow import (
-    begins_with_receive,
-    is_left_as_at_its_end,
-    may_be_left_otherwise,
-    may_catch,
-    variables_of_loops,
-)
+from taskgraph.state.cpython import flow
 from taskgraph.state.packed import Packed
 from taskgraph.state.snapshot import Growth
 from taskgraph.state.walk import SharedByTasks, Unkeepable
@@ -154,7 +148,7 @@ class TaskSteps(StepIterator):
 
     def _begin(self) -> int | None:
         self._at = self._frame.f_lasti
-        names = variables_of_loops(self._frame.f_code, self._at)
+        names = flow.variables_of_loops(self._frame.f_code, self._at)
         values = {name: self._frame.f_locals.get(name) for name in names}
         self.around = {name: one for name, one in values.items() if checksum_of_atoms((one,))}
         with self._refusals(), without_collections():
@@ -174,14 +168,14 @@ class TaskSteps(StepIterator):
                 start = Start.of(self._task.arguments, self._state)
                 self.start, self.paths = start.encode(), checksum_of_atoms(list(start.values or ()))
         self._program.warn_of_unseen(self._state.outside.unseen())
-        self.may_be_left = may_be_left_otherwise(self._frame.f_code, self._at) or any(
-            may_catch(caller.f_code, caller.f_lasti) for caller in self._state.callers
+        self.may_be_left = flow.may_be_left_otherwise(self._frame.f_code, self._at) or any(
+            flow.may_catch(caller.f_code, caller.f_lasti) for caller in self._state.callers
         )
         return self._task.begin_loop(self, state)
 
     def __del__(self) -> None:
         if self._state is not None and not self._is_over:  # the loop was left by break, return or an exception
-            if is_left_as_at_its_end(self._frame.f_code, self._at, self._frame.f_lasti):
+            if flow.is_left_as_at_its_end(self._frame.f_code, self._at, self._frame.f_lasti):
                 self._end()
             else:
                 self._leave()
@@ -262,7 +256,7 @@ class TaskSteps(StepIterator):
 
     def begins_with_receive(self, frame: types.FrameType) -> bool:
         """Return whether the current step has done nothing but begin to receive a value, in this frame."""
-        return frame is self._frame and begins_with_receive(frame.f_code, self._at, frame.f_lasti)
+        return frame is self._frame and flow.begins_with_receive(frame.f_code, self._at, frame.f_lasti)
 
     def take_within_step(self) -> Packed:
         """Return the state as it was at the start of the current step, which has done nothing else yet."""

@@ -28,30 +28,8 @@ from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.protocol.pacing import LossLimit, Pace
 from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Rank
+from taskgraph.loops.steps import steps_actions as do
 from taskgraph.loops.steps.loop_stride import Stride
-from taskgraph.loops.steps.steps_actions import (
-    AbandonResume,
-    CommitBoundary,
-    DeliverSignal,
-    EndCheck,
-    FailJob,
-    Finish,
-    FlushFiles,
-    Heard,
-    LocalView,
-    MeasureCost,
-    Meet,
-    NextStep,
-    Refuse,
-    ReportStale,
-    ReportUnsaved,
-    Say,
-    ShareGaps,
-    StepsAction,
-    StepsVote,
-    StopJob,
-    TakeState,
-)
 
 MOST_FAILURES = 3
 """A job is not protected once this many boundaries in a row have failed."""
@@ -130,7 +108,7 @@ class StepsMember:
     def __init__(self, rank: Rank, options: StepsOptions, epoch: Epoch = 0, *, is_resuming: bool = False) -> None:
         self.phase = StepsPhase.IN_PROGRAM
         self.is_resuming = is_resuming
-        self.tally = StepsVote()
+        self.tally = do.StepsVote()
         self.has_calls = False
         self._rank, self._options = rank, options
         self._first_boundary = epoch if is_resuming else epoch + 1
@@ -138,7 +116,7 @@ class StepsMember:
         self._failures = 0
 
         # The boundary that is being taken
-        self._heard = Heard.NOTHING
+        self._heard = do.Heard.NOTHING
         self._is_urgent = self._is_end = self._is_written = False
 
         # When the next one is due
@@ -148,31 +126,31 @@ class StepsMember:
 
     # ---- the loops ----
 
-    def loop_begins(self, place: str, nbytes: int) -> list[StepsAction]:
+    def loop_begins(self, place: str, nbytes: int) -> list[do.StepsAction]:
         """Note that the program enters a loop with a state of this size."""
         self.phase = StepsPhase.ENTERING
-        return [Meet(place, StepsVote(nbytes=nbytes))]
+        return [do.Meet(place, do.StepsVote(nbytes=nbytes))]
 
-    def steps_begin(self, step: NextStep, *, is_first_loop: bool) -> list[StepsAction]:
+    def steps_begin(self, step: do.NextStep, *, is_first_loop: bool) -> list[do.StepsAction]:
         """Note that a loop is about to make its step 0. The job's first boundary lies there."""
         if self.is_resuming or not is_first_loop:
             return []
         self._is_urgent, self._is_end, self._is_written = True, False, self._wants_checkpoint(step)
         self.phase = StepsPhase.SAVING
-        return [TakeState()]
+        return [do.TakeState()]
 
-    def saved_step_reached(self, *, has_stale_values: bool) -> list[StepsAction]:
+    def saved_step_reached(self, *, has_stale_values: bool) -> list[do.StepsAction]:
         """Note that the program has reached the step at which it was saved."""
         self.is_resuming, self.phase = False, StepsPhase.ARRIVING
-        return [Meet("at the saved step", StepsVote(stale=-self._rank) if has_stale_values else StepsVote())]
+        return [do.Meet("at the saved step", do.StepsVote(stale=-self._rank) if has_stale_values else do.StepsVote())]
 
-    def stride_begins(self, stride: Stride, step: NextStep) -> None:
+    def stride_begins(self, stride: Stride, step: do.NextStep) -> None:
         """Shorten a stride, so that the ranks meet before each step that the option ``checkpoint_steps`` names."""
         every = self._options.checkpoint_steps
         if every and step.is_outermost:
             stride.end_within(every - step.number % every)
 
-    def stride_ends(self, place: str, stride: Stride, step: NextStep, seen: LocalView) -> list[StepsAction]:
+    def stride_ends(self, place: str, stride: Stride, step: do.NextStep, seen: do.LocalView) -> list[do.StepsAction]:
         """Note that a loop has made the steps of a stride, and has more. `plan_stride` follows."""
         if self.is_resuming:
             return []
@@ -184,7 +162,7 @@ class StepsMember:
             saves_inner=pays_for_inner or self._uses_calls or self._options.is_checked,
         )
         self.phase, self._is_end, self._is_written = StepsPhase.PROPOSING, False, self._wants_checkpoint(step)
-        return [Meet(place, vote)]
+        return [do.Meet(place, vote)]
 
     def plan_stride(self, stride: Stride, now: float) -> bool:
         """Set the length of the next stride. Return whether the loops within its step are saved."""
@@ -197,7 +175,7 @@ class StepsMember:
             stride.next(self.tally.took_s, now, self._loss_limit.period_s)
         return self.tally.saves_inner and stride.steps == 1
 
-    def loop_ends(self, place: str, step: NextStep, seen: LocalView) -> list[StepsAction]:
+    def loop_ends(self, place: str, step: do.NextStep, seen: do.LocalView) -> list[do.StepsAction]:
         """Note that a loop has made all its steps."""
         if self.is_resuming:
             return []
@@ -208,12 +186,12 @@ class StepsMember:
             is_paused=seen.has_left if step.is_outermost else seen.is_paused,
         )
         self.phase, self._is_end, self._is_written = StepsPhase.PROPOSING, True, False
-        return [Meet(place, vote)]
+        return [do.Meet(place, vote)]
 
-    def program_continues(self) -> list[StepsAction]:
+    def program_continues(self) -> list[do.StepsAction]:
         """Note that the actions of an event are done, or that an exception has interrupted them."""
-        heard, self._heard, self.phase = self._heard, Heard.NOTHING, StepsPhase.IN_PROGRAM
-        return [DeliverSignal()] if heard else []
+        heard, self._heard, self.phase = self._heard, do.Heard.NOTHING, StepsPhase.IN_PROGRAM
+        return [do.DeliverSignal()] if heard else []
 
     def call_added(self) -> None:
         """Note that a call of ``on_commit`` waits for the next boundary."""
@@ -228,13 +206,13 @@ class StepsMember:
         """How long after the last boundary this rank wants the next one."""
         return min(self._pace.due_s, self._loss_limit.due_s)
 
-    def _proposal(self, step: NextStep, seen: LocalView) -> StepsVote:
+    def _proposal(self, step: do.NextStep, seen: do.LocalView) -> do.StepsVote:
         is_early = self._options.is_checked or seen.awaits_memory or seen.now - self._saved_at < self.due_s
-        return StepsVote(
+        return do.StepsVote(
             needs_boundary=seen.is_asked or self._wants_checkpoint(step), is_early=is_early, heard=seen.heard
         )
 
-    def _wants_checkpoint(self, step: NextStep) -> bool:
+    def _wants_checkpoint(self, step: do.NextStep) -> bool:
         if step.is_wanted_by_check is not None:
             return step.is_wanted_by_check
         every = self._options.checkpoint_steps
@@ -242,16 +220,16 @@ class StepsMember:
 
     # ---- meetings ----
 
-    def met(self, tally: StepsVote) -> list[StepsAction]:
+    def met(self, tally: do.StepsVote) -> list[do.StepsAction]:
         """Take the tally of the meeting that the last `Meet` has asked for."""
-        actions: list[StepsAction] = [ShareGaps()] if tally.has_new_gaps else []
+        actions: list[do.StepsAction] = [do.ShareGaps()] if tally.has_new_gaps else []
         match self.phase:
             case StepsPhase.ENTERING:
                 self.tally = tally
                 return actions
             case StepsPhase.ARRIVING:
                 # Only the first rank reports: a timer is stale on each of a thousand ranks.
-                return [*actions, ReportStale()] if tally.stale == -self._rank else actions
+                return [*actions, do.ReportStale()] if tally.stale == -self._rank else actions
             case StepsPhase.PROPOSING:
                 return actions + self._decide_boundary(tally)
             case StepsPhase.SAVING:
@@ -259,41 +237,41 @@ class StepsMember:
             case StepsPhase.FINISHING:
                 self.phase = StepsPhase.OVER
                 # All steps are done, so a gap found this late does not fail even a strict job.
-                return [ShareGaps(may_raise=False), Finish()] if tally.has_new_gaps else [Finish()]
+                return [do.ShareGaps(may_raise=False), do.Finish()] if tally.has_new_gaps else [do.Finish()]
         raise AssertionError(f"a tally in the phase {self.phase.name}")
 
-    def _decide_boundary(self, tally: StepsVote) -> list[StepsAction]:
+    def _decide_boundary(self, tally: do.StepsVote) -> list[do.StepsAction]:
         self.tally, self._heard = tally, tally.heard
-        if tally.is_paused or tally.heard is Heard.HANDLED:
+        if tally.is_paused or tally.heard is do.Heard.HANDLED:
             return []
-        is_needed = tally.needs_boundary or tally.heard is Heard.WAITING
+        is_needed = tally.needs_boundary or tally.heard is do.Heard.WAITING
         if tally.is_early and not is_needed:
             return []
         self._is_urgent = is_needed or self._is_end or tally.took_s >= self._options.long_step_s
         self.phase = StepsPhase.SAVING
-        return [TakeState()]
+        return [do.TakeState()]
 
     # ---- a boundary ----
 
-    def state_taken(self, clock: int, *, has_failed: bool, has_memory: bool) -> list[StepsAction]:
+    def state_taken(self, clock: int, *, has_failed: bool, has_memory: bool) -> list[do.StepsAction]:
         """Take the outcome of `TakeState`."""
-        vote = StepsVote(
+        vote = do.StepsVote(
             has_failed=has_failed,
             lacks_memory=not (has_memory or self._is_urgent),
             has_calls=self.has_calls,
             clock=clock,
         )
-        meet = Meet("at a boundary", vote)
-        return [ReportUnsaved(), meet] if has_failed and self._failures + 1 >= MOST_FAILURES else [meet]
+        meet = do.Meet("at a boundary", vote)
+        return [do.ReportUnsaved(), meet] if has_failed and self._failures + 1 >= MOST_FAILURES else [meet]
 
-    def _decide_commit(self, tally: StepsVote) -> list[StepsAction]:
+    def _decide_commit(self, tally: do.StepsVote) -> list[do.StepsAction]:
         self._failures = self._failures + 1 if tally.has_failed else 0
         if tally.lacks_memory:
             return []  # Without a cost the boundary stays due, so the next meeting tries again.
         if tally.has_failed:
-            return [MeasureCost()]
+            return [do.MeasureCost()]
         self.phase = StepsPhase.COMMITTING
-        commit = CommitBoundary(
+        commit = do.CommitBoundary(
             tally.clock,
             is_written=self._is_written or bool(self._heard),
             defers_stop=bool(self._heard),
@@ -302,26 +280,26 @@ class StepsMember:
             is_end=self._is_end,
             is_current=not tally.has_calls,
         )
-        return [commit, MeasureCost()]
+        return [commit, do.MeasureCost()]
 
     def committed(self) -> None:
         """Note that `CommitBoundary` is done. Only the end of a loop proves that all calls have been made."""
         if self._is_end:
             self.has_calls = False
 
-    def cost_measured(self, now: float, cost_s: float, *, is_warm: bool) -> list[StepsAction]:
+    def cost_measured(self, now: float, cost_s: float, *, is_warm: bool) -> list[do.StepsAction]:
         """Take what a boundary has cost. `is_warm`: a large state has found its memory ready."""
         news = self._loss_limit.note(self.due_s, now - self._saved_at, cost_s) if self._saved_at else None
         # Work outside boundaries at most doubles the time to the next one, since more of it accrues in that time.
         self._pace.note(cost_s + min(self._spent_s, cost_s), is_warm=is_warm, has_hosts=self._options.has_hosts)
         self._saved_at, self._spent_s = now, 0.0
-        return [Say(news)] if news and self._rank == 0 else []
+        return [do.Say(news)] if news and self._rank == 0 else []
 
     # ---- the end ----
 
     def program_ends(
         self, status: int, *, has_raised: bool = False, has_left: bool = False, is_refused: bool = False
-    ) -> list[StepsAction]:
+    ) -> list[do.StepsAction]:
         """Note that the program has ended with an exit status.
 
         Parameters
@@ -334,22 +312,22 @@ class StepsMember:
             All ranks have refused a checkpoint of another number of ranks.
         """
         self.phase = StepsPhase.OVER
-        actions: list[StepsAction] = []
+        actions: list[do.StepsAction] = []
         if self.is_resuming and (status or is_refused):
-            actions.append(AbandonResume(is_refused))
+            actions.append(do.AbandonResume(is_refused))
         if self._options.is_checked and not status and not self.is_resuming:
-            return [EndCheck()]
+            return [do.EndCheck()]
         if has_left and not has_raised:
             # With another status it has called `sys.exit`, perhaps within a step in which other ranks wait for it.
             # `StopJob` returns only if its time has run out.
             self.phase = StepsPhase.STOPPING
-            return [*actions, StopJob(waits=not status), Refuse(NOT_STOPPED)]
+            return [*actions, do.StopJob(waits=not status), do.Refuse(NOT_STOPPED)]
         if status:
-            return [*actions, FailJob(status, self.is_resuming)]
+            return [*actions, do.FailJob(status, self.is_resuming)]
         if self.is_resuming:
-            return [*actions, Refuse(ENDED_EARLY)]
+            return [*actions, do.Refuse(ENDED_EARLY)]
         self.phase = StepsPhase.FINISHING
-        return [FlushFiles(), Meet(AT_THE_END, StepsVote())]
+        return [do.FlushFiles(), do.Meet(AT_THE_END, do.StepsVote())]
 
     def amend_stop(self, ending: Ending, boundary: Epoch, reason: str | None) -> Ending:
         """Return how a job ends that is stopped at a boundary. Any thread may call this.

@@ -1,7 +1,6 @@
 """PyTorch: tensors, modules, optimizers, loaders, shards, devices and random numbers.
 
-Tested with 2.13. It may import what `adapters` may, the files of `adapters`, and its other folders that do not import
-this one. Read `tensors.py` first.
+Tested with 2.13. Read `tensors.py` first.
 """
 
 from __future__ import annotations

@@ -12,15 +12,6 @@ from taskgraph import trace
 from taskgraph.core.etcd.coordinator import Coordinator, Deleted, KeyEvent, Put, Resync
 from taskgraph.core.protocol import etcd_keys, failover
 from taskgraph.core.protocol.decision import Decision
-from taskgraph.core.protocol.etcd_keys import (
-    Checkpoints,
-    JobEvent,
-    JobRequest,
-    RankDead,
-    Write,
-    decode_deleted_key,
-    decode_key,
-)
 from taskgraph.core.protocol.failover import DelayedWork, Failover, FailoverActions, HostState
 from taskgraph.core.protocol.history import History
 from taskgraph.core.protocol.reasons import Reason
@@ -51,10 +42,10 @@ class RecoveryListener(Protocol):
     def exit_as_dead(self, tombstone: Tombstone, status: int) -> None:
         """Make the sidecar's own rank exit with this status: it has been declared dead."""
 
-    def on_checkpoint(self, record: Checkpoints) -> None:
+    def on_checkpoint(self, record: etcd_keys.Checkpoints) -> None:
         """Receive a record about checkpoints."""
 
-    def on_request(self, request: JobRequest) -> None:
+    def on_request(self, request: etcd_keys.JobRequest) -> None:
         """Receive a request of the supervisor. etcd may repeat it."""
 
 
@@ -90,7 +81,7 @@ class Recovery:
         self._listener = listener
         self._all_stopped = all_stopped
         self._clock = clock
-        self._writes: deque[Write] = deque()
+        self._writes: deque[etcd_keys.Write] = deque()
         self._timers: list[tuple[float, DelayedWork]] = []
         self._reported: deque[tuple[tuple[Rank, ...], Evidence, str, float, RunningCode | None]] = deque()
         self._moves: deque[tuple[Generation, Reason]] = deque()
@@ -158,29 +149,29 @@ class Recovery:
         """Process a change in etcd."""
         match event:
             case Resync(entries):
-                records = [decode_key(key, value) for key, value in entries.items()]
+                records = [etcd_keys.decode_key(key, value) for key, value in entries.items()]
                 self._notify(records)
                 self._execute(self._failover.resync(record for record in records if record is not None))
             case Put(key, value):
-                record = decode_key(key, value)
+                record = etcd_keys.decode_key(key, value)
                 self._notify([record])
                 if record is not None:
                     self._execute(self._failover.process([record]))
             case Deleted(key):
-                record = decode_deleted_key(key)
+                record = etcd_keys.decode_deleted_key(key)
                 if record is not None:
                     self._execute(self._failover.process([record]))
 
-    def _notify(self, events: Iterable[JobEvent | None]) -> None:
+    def _notify(self, events: Iterable[etcd_keys.JobEvent | None]) -> None:
         for record in events:
-            if isinstance(record, RankDead):
+            if isinstance(record, etcd_keys.RankDead):
                 # The key of each rank of a lost host has the same tombstone.
                 if record.tombstone != self._told and not self._failover.has_tombstone(record.rank):
                     self._told = record.tombstone
                     self._listener.on_tombstone(record.tombstone)
-            elif isinstance(record, Checkpoints):
+            elif isinstance(record, etcd_keys.Checkpoints):
                 self._listener.on_checkpoint(record)
-            elif isinstance(record, JobRequest):
+            elif isinstance(record, etcd_keys.JobRequest):
                 self._listener.on_request(record)
 
     def run_once(self, coordinator: Coordinator) -> float:

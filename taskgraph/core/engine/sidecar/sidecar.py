@@ -11,15 +11,8 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import Future
 
+from taskgraph.core.engine.sidecar import job_end
 from taskgraph.core.engine.sidecar.etcd_state import EtcdState, Patience
-from taskgraph.core.engine.sidecar.job_end import (
-    EndEvent,
-    JobEnd,
-    RunIsAnothers,
-    SidecarFailed,
-    decode_event,
-    hosts_after,
-)
 from taskgraph.core.engine.sidecar.periodic import RETRY_S, PeriodicTask, Schedule
 from taskgraph.core.engine.sidecar.recovery import Recovery
 from taskgraph.core.etcd.coordinator import Coordinator, KeyEvent, Reachable, Unreachable
@@ -95,7 +88,7 @@ class Sidecar:
         self._clock = clock
         self._ran_at = clock()
         self._etcd = EtcdState(patience, rank_status)
-        self._end = JobEnd(coordinator, self._etcd, sidecar_id, on_end, on_failure, rank_status)
+        self._end = job_end.JobEnd(coordinator, self._etcd, sidecar_id, on_end, on_failure, rank_status)
         self._schedule = Schedule(periodic, clock, time_of_day)
         self._hosts: frozenset[Host] | None = None
         self._closing = threading.Event()
@@ -227,7 +220,7 @@ class Sidecar:
             self._etcd.lose(str(error))
         except RunReplaced as error:
             self._etcd.wiped = True
-            self._end.process(SidecarFailed(Ending(status=1, message=str(error))))
+            self._end.process(job_end.SidecarFailed(Ending(status=1, message=str(error))))
         if self.over and self._rank_status is not None:
             self._rank_status.abort_all(OVER)  # again: see RankStatusTable.set_abort
 
@@ -235,12 +228,12 @@ class Sidecar:
         """Process changes in etcd. If they show that the run is gone, recovery ignores them."""
         self._note_time()
         for event in events:
-            before, self._hosts = self._hosts, hosts_after(self._hosts, event)
+            before, self._hosts = self._hosts, job_end.hosts_after(self._hosts, event)
             if before and self._sidecar_id.host in before and self._sidecar_id.host not in (self._hosts or ()):
                 self._schedule.hurry()  # this host was suspended: renew its lease before others report it as silent
             if isinstance(event, Unreachable | Reachable):
                 self._note_outage(event)
-            for end_event in decode_event(event, self._sidecar_id.attempt_id):
+            for end_event in job_end.decode_event(event, self._sidecar_id.attempt_id):
                 self._process_end_event(end_event)
         for event in events:
             if self._recovery is not None and not self._end.joining and not self._etcd.wiped:
@@ -258,8 +251,8 @@ class Sidecar:
         else:
             log.warning("etcd is responding again")
 
-    def _process_end_event(self, event: EndEvent) -> None:
-        if isinstance(event, RunIsAnothers):
+    def _process_end_event(self, event: job_end.EndEvent) -> None:
+        if isinstance(event, job_end.RunIsAnothers):
             self._etcd.wiped = not self._end.joining
         self._end.process(event)
 

@@ -14,15 +14,7 @@ from taskgraph._native.channel import EpochRunner
 from taskgraph.config import Config
 from taskgraph.core.engine.worker.control import Control
 from taskgraph.core.engine.worker.task_timer import TaskTimer
-from taskgraph.core.protocol.balance import (
-    WAITS_SHARE,
-    CommitWaits,
-    Imbalance,
-    Judge,
-    Report,
-    joined,
-    shortest_sample_s,
-)
+from taskgraph.core.protocol import balance
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.member import Member
 from taskgraph.core.protocol.messages import Topic
@@ -75,10 +67,10 @@ class Balancing:
         self._transport, self._control = transport, control
         self.due = NEVER
         self._timer: TaskTimer | None = None
-        self._judge: Judge | None = None
-        self._reports: dict[Epoch, list[Report]] = {}  # with a lookahead a child may be a window ahead
+        self._judge: balance.Judge | None = None
+        self._reports: dict[Epoch, list[balance.Report]] = {}  # with a lookahead a child may be a window ahead
         self._waited_s, self._reported_wait_s = waited_s, 0.0
-        self._waits: CommitWaits | None = None
+        self._waits: balance.CommitWaits | None = None
         self._has_named_lookahead = False
         self._setup_s = 0.0
         self._moves = 0
@@ -106,7 +98,7 @@ class Balancing:
             return
         decision, config = self._decision, self._config
         self._setup_s = max(self._setup_s, setup_s)
-        self._reported_wait_s, self._waits = self._waited_s(), CommitWaits(time.monotonic())
+        self._reported_wait_s, self._waits = self._waited_s(), balance.CommitWaits(time.monotonic())
         self._timer = TaskTimer(self._runner, decision.boundary)
         self.due = self._timer.due if self._after is None else decision.boundary
         if self._place.parent is None and self._move is None and not self._lacks_room:
@@ -114,8 +106,8 @@ class Balancing:
             ranks = [rank for rank in decision.live if not is_dedicated or decision.layout.primaries_of(rank)]
             if len(ranks) > 1:
                 primaries = decision.layout.primaries
-                self._judge = Judge(primaries, ranks, config.epochs, decision.boundary, time.monotonic())
-                self._judge.sample_s = shortest_sample_s(self._moves, 0.0)
+                self._judge = balance.Judge(primaries, ranks, config.epochs, decision.boundary, time.monotonic())
+                self._judge.sample_s = balance.shortest_sample_s(self._moves, 0.0)
 
     def task_seconds(self) -> Mapping[TaskId, float]:
         """Return the recent time of each task of this rank in an epoch; from any thread."""
@@ -135,7 +127,7 @@ class Balancing:
             before_s, self._reported_wait_s = self._reported_wait_s, self._waited_s()
             waited_s = self._reported_wait_s - before_s if self._replicas.primaries else math.inf
             is_protected = not self._replicas.why_unprotected
-            self._add(epoch, Report(list(seconds), list(seconds.values()), is_protected, setup_s, waited_s))
+            self._add(epoch, balance.Report(list(seconds), list(seconds.values()), is_protected, setup_s, waited_s))
         if self._move is not None and self._after is not None and self._member.safe > self._after:
             self._after = None
             self._control.ask_move(self._decision.generation, self._move)
@@ -143,13 +135,13 @@ class Balancing:
 
     def receive(self, epoch: Epoch, data: bytes) -> None:
         """Handle the report of a child on the window that ends with an epoch."""
-        self._add(epoch, Report.decode(data))
+        self._add(epoch, balance.Report.decode(data))
 
-    def _add(self, epoch: Epoch, report: Report) -> None:
+    def _add(self, epoch: Epoch, report: balance.Report) -> None:
         self._reports.setdefault(epoch, []).append(report)
         if len(self._reports[epoch]) <= len(self._place.children):
             return
-        report = joined(self._reports.pop(epoch))
+        report = balance.joined(self._reports.pop(epoch))
         if self._place.parent is None:
             self._name_lookahead(report)
         if self._place.parent is not None:
@@ -160,7 +152,7 @@ class Balancing:
         elif self._judge is not None:
             began = time.monotonic()
             imbalance = self._judge.add(report, epoch + 1, began)
-            self._judge.sample_s = shortest_sample_s(self._moves, time.monotonic() - began)
+            self._judge.sample_s = balance.shortest_sample_s(self._moves, time.monotonic() - began)
             if imbalance is not None:
                 self._act(imbalance, epoch, is_protected=report.is_protected)
             elif self._config.balance and self._judge.why_no_move and not (self._has_explained or self._moves):
@@ -168,10 +160,14 @@ class Balancing:
                 why = self._judge.why_no_move
                 self._control.advise(f"the ranks have uneven work, but balance=True moves no task for now: {why}")
 
-    def _name_lookahead(self, report: Report) -> None:
+    def _name_lookahead(self, report: balance.Report) -> None:
         """Say once that the job would gain from a lookahead."""
         share = 0.0 if self._waits is None else self._waits.add(report, time.monotonic())
-        if share >= WAITS_SHARE and report.is_protected and not (self._config.lookahead or self._has_named_lookahead):
+        if (
+            share >= balance.WAITS_SHARE
+            and report.is_protected
+            and not (self._config.lookahead or self._has_named_lookahead)
+        ):
             self._has_named_lookahead = True
             self._control.advise(
                 f"each rank spends at least {percent(share)} of its time waiting for the others to finish the epoch: "
@@ -179,7 +175,7 @@ class Balancing:
                 "result"
             )
 
-    def _act(self, imbalance: Imbalance, epoch: Epoch, *, is_protected: bool) -> None:
+    def _act(self, imbalance: balance.Imbalance, epoch: Epoch, *, is_protected: bool) -> None:
         excess = f"{imbalance.busiest_s / imbalance.mean_s:.1f} times the mean work"
         gain = f"{percent(imbalance.saved_s / imbalance.epoch_s)} of the {duration(imbalance.epoch_s)} of an epoch"
         if self._config.balance and is_protected:

@@ -21,14 +21,8 @@ from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.etcd_keys import host_of
 from taskgraph.core.protocol.placement import Layout, Placed, assign, workers_among
 from taskgraph.core.protocol.resume_after_relaunch import InheritedSnapshots
+from taskgraph.core.rank.start import inheritance
 from taskgraph.core.rank.start.etcd import own_etcd
-from taskgraph.core.rank.start.inheritance import (
-    inherit,
-    pass_on,
-    remove_cancelled,
-    remove_of_job,
-    remove_of_other_ranks,
-)
 from taskgraph.core.rank.start.skipped_jobs import forget_if_displaced
 from taskgraph.core.snapshots.commit_record import CommitRecords
 from taskgraph.core.snapshots.slots import SlotDir
@@ -100,7 +94,7 @@ def prepare_host(
         if site.rank != first:
             return ""
         if site.attempt is not None and site.attempt.number:
-            remove_cancelled(site.host, site.attempt)
+            inheritance.remove_cancelled(site.host, site.attempt)
         directory = HostDir.create(config.name, site.attempt_id, site.host_index)
         RankStatusTable.create(directory.rank_status, len(site.local)).close()
         start_keeper(directory, _spec(config, site, launch_id))
@@ -122,15 +116,15 @@ def prepare_host(
             return None
         directory = HostDir.open(path)
         if site.attempt is not None and site.attempt.number and config.other_ranks:
-            remove_of_other_ranks(site.host, site.attempt, len(site.hosts))
+            inheritance.remove_of_other_ranks(site.host, site.attempt, len(site.hosts))
         if site.attempt is not None and is_displaced:
-            remove_of_job(site.host, site.attempt)
-        found = None if site.attempt is None else inherit(directory, site.host, site.attempt)
+            inheritance.remove_of_job(site.host, site.attempt)
+        found = None if site.attempt is None else inheritance.inherit(directory, site.host, site.attempt)
         if not directory.slots.exists():
             SlotDir.create(directory.slots)
         CommitRecords.create(directory.commits, len(site.local))
         if found is not None:
-            pass_on(directory, found.commit_point)
+            inheritance.pass_on(directory, found.commit_point)
         return found
 
     is_displaced = False

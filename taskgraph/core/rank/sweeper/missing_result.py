@@ -11,13 +11,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from taskgraph.core.checkpoints.series import note_requeue
-from taskgraph.core.protocol.requeue import (
-    EndedBatchJob,
-    is_of_requeue,
-    shows_cancellation,
-    shows_lost_daemon,
-    why_not_requeue,
-)
+from taskgraph.core.protocol import requeue
 from taskgraph.core.rank.sweeper.step import SweeperSpec
 from taskgraph.core.system import slurm
 from taskgraph.errors import TaskgraphError
@@ -147,14 +141,14 @@ class MissingResult:
     def _requeue(self, loss: str, state: slurm.RequeueState, was_cut_off: bool | None, rescue: Rescue | None) -> str:
         """Requeue the job if that is right. Return what happens next, or what the user has to do."""
         number, again = slurm.job_id(self._environ), "Submit it again"
-        job = EndedBatchJob(
+        job = requeue.EndedBatchJob(
             loss=loss,
             restarts=slurm.restarts(self._environ),
             is_queued=state.is_queued,
             allows_requeue=state.is_allowed,
             was_cut_off=was_cut_off,
         )
-        if (why_not := why_not_requeue(job)) is None:
+        if (why_not := requeue.why_not_requeue(job)) is None:
             slurm.requeue(number, self._environ)
             for url in {one.url for one in (self._spec.series, rescue) if one is not None}:
                 note_requeue(url, loss)
@@ -171,8 +165,10 @@ class MissingResult:
             self._outputs.insert(0, _Output(paths[0], is_whole=True))
         with suppress(OSError):
             output = self._outputs[0]
-            notices = (line for line in output.lines() if shows_cancellation(line, self._environ["SLURM_JOB_ID"]))
-            return any(not (output.is_whole and is_of_requeue(line)) for line in notices)
+            notices = (
+                line for line in output.lines() if requeue.shows_cancellation(line, self._environ["SLURM_JOB_ID"])
+            )
+            return any(not (output.is_whole and requeue.is_of_requeue(line)) for line in notices)
         return None
 
     def _lost_hosts(self) -> str:
@@ -183,7 +179,7 @@ class MissingResult:
     def _lost_daemon(self) -> str:
         for output in self._outputs:
             with suppress(OSError):
-                if not output.is_whole and any(map(shows_lost_daemon, output.lines())):
+                if not output.is_whole and any(map(requeue.shows_lost_daemon, output.lines())):
                     return "mpirun lost its daemon on another host"
         return ""
 

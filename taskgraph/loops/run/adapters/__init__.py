@@ -1,7 +1,6 @@
 """What only `taskgraph.run` needs to know of other libraries.
 
-The files are loaded like those of `taskgraph.adapters.libraries`. It may import what `loops.run` may, the files of
-`loops.run`, and its other folders that do not import this one. Read `torch.py` first.
+The files are loaded like those of `taskgraph.adapters.libraries`. Read `torch.py` first.
 """
 
 from taskgraph.state.adapter import offer_package
