@@ -1,4 +1,4 @@
-# An image with taskgraph, Open MPI 5 and etcd, to build your own on. See docs/kubernetes.md.
+# An image with taskgraph, Open MPI 5 and etcd, to build your own on. See docs/running/kubernetes.md.
 #
 #     docker build --tag taskgraph .
 

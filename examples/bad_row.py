@@ -1,4 +1,4 @@
-"""Fit house prices to their areas, until one of eight shards has a bad row. docs/replay.md shows how to find it.
+"""Fit house prices to their areas, until one of eight shards has a bad row. docs/graphs/replay.md shows how to find it.
 
 taskgraph run -n 8 examples/bad_row.py
 """

@@ -1,4 +1,4 @@
-"""What ``import taskgraph`` does to a process. docs/patches.md explains each step to users."""
+"""What ``import taskgraph`` does to a process. docs/reference/patches.md explains each step to users."""
 
 import atexit
 import os

@@ -116,7 +116,7 @@ class Config:
     """The options of one job. Creating a `Config` checks them, and raises `UsageError` for an invalid one.
 
     An option is annotated with the values that it takes, and with the kinds of program that have it unless all do.
-    ``docs/site/option_tables.py`` writes the tables of ``docs/options.md`` from these declarations.
+    ``docs/site/option_tables.py`` writes the tables of ``docs/reference/options.md`` from these declarations.
     """
 
     # Tasks

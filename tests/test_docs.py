@@ -12,7 +12,7 @@ from tests.simulator.mutations import MUTATIONS
 
 ROOT = Path(__file__).resolve().parent.parent
 ARCHITECTURE, PROTOCOL = (
-    (ROOT / "docs" / name).read_text(encoding="utf-8") for name in ("architecture.md", "protocol.md")
+    (ROOT / "docs" / "internals" / name).read_text(encoding="utf-8") for name in ("architecture.md", "protocol.md")
 )
 PAGES = pytest.mark.parametrize("page", [ARCHITECTURE, PROTOCOL], ids=["architecture", "protocol"])
 
@@ -65,7 +65,7 @@ def test_the_page_of_the_protocol_has_every_rule_of_the_simulator(name):
 
 @pytest.mark.parametrize("phase", PHASES)
 def test_the_page_of_faults_has_every_point(phase):
-    page = (ROOT / "docs" / "faults.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/running/faults.md").read_text(encoding="utf-8")
     (row,) = [line for line in page.splitlines() if line.startswith(f"| `{phase}` |")]
     assert not [point for point in PHASES[phase] if f"`{point}`" not in row]
 
@@ -76,7 +76,7 @@ def anchors(page: Path) -> list[str]:
     return [re.sub(r"[^\w -]", "", heading.strip().lower()).replace(" ", "-") for heading in headings]
 
 
-@pytest.mark.parametrize("path", [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")], ids=lambda path: path.name)
+@pytest.mark.parametrize("path", [*ROOT.glob("*.md"), *ROOT.glob("docs/*/*.md")], ids=lambda path: path.name)
 def test_every_link_within_the_project_leads_somewhere(path):
     broken = []
     for link in re.findall(r"\]\((?!https?:)([^)\s]+)\)", path.read_text(encoding="utf-8")):

@@ -17,7 +17,7 @@ from tests.helpers.pages import ROOT, blocks
 
 LOOPS, GRAPHS, OPTIONS, GRAPH_TUTORIAL = (
     (Path(__file__).resolve().parent.parent / "docs" / name).read_text(encoding="utf-8")
-    for name in ("loops.md", "graphs.md", "options.md", "graph-tutorial.md")
+    for name in ("loops/loops.md", "graphs/graphs.md", "reference/options.md", "start/graph-tutorial.md")
 )
 FROM_MPI4PY = LOOPS.partition("\n## From mpi4py\n")[2]
 
@@ -81,7 +81,7 @@ def test_the_tutorial_for_graphs_shows_what_its_program_prints_with_a_kill_and_a
 
 @pytest.mark.soak
 def test_the_three_kinds_of_one_program_print_the_number_that_the_page_shows(tmp_path):
-    page = ROOT / "docs" / "kinds.md"
+    page = ROOT / "docs/start/kinds.md"
     shown = re.search(r"prints `(.*?)`", page.read_text(encoding="utf-8"))[1] + "\n"
     graph, function, script = (block.code for block in blocks(page))
     assert in_one_process(graph, tmp_path) == in_one_process(function, tmp_path) == shown

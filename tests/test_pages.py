@@ -305,13 +305,13 @@ def test_the_table_in_the_readme_has_every_page():
 
 def test_the_page_of_examples_has_every_example():
     scripts = [path for path in ROOT.glob("examples/**/*.py") if path.parent.name not in ("mpi4py", "original")]
-    shown = re.findall(r"\]\(\.\./(examples/\S+\.py)\)", text_of("docs/examples.md"))
+    shown = re.findall(r"\]\(\.\./\.\./(examples/\S+\.py)\)", text_of("docs/start/examples.md"))
     assert sorted(shown) == sorted(str(script.relative_to(ROOT)) for script in scripts)
 
 
 def sections_of_the_api():
     """Yield the page, name, visible text and Sphinx markup of each section."""
-    for page in ROOT.glob("docs/api-*.md"):
+    for page in ROOT.glob("docs/reference/api-*.md"):
         for section in re.findall(r"(?s)\n## `tg\.(\w+)`\n\n(.*?)<!-- site(.*?)-->", text_of(page)):
             yield page.name, *section
 
@@ -319,7 +319,7 @@ def sections_of_the_api():
 def test_each_section_of_the_reference_has_its_docstring_and_a_link_from_the_index():
     for page, name, _, markup in sections_of_the_api():
         assert re.search(rf"\.\. (auto\w+|py:data):: taskgraph\.{name}\b", markup)
-        assert f"[`tg.{name}`]({page}#tg{name.lower()})" in text_of("docs/api.md")
+        assert f"[`tg.{name}`]({page}#tg{name.lower()})" in text_of("docs/reference/api.md")
 
 
 def test_the_site_has_the_docstring_of_each_method_that_the_reference_names():
@@ -368,7 +368,7 @@ def commands_of(command, words=("taskgraph",)):
 def test_the_reference_has_each_command_with_its_options_without_sphinx():
     shown = {
         command: sorted(re.findall(r"`(-[-\w]+)`", entry.partition("Options:")[2]))
-        for entry in entries_of("docs/commands.md")
+        for entry in entries_of("docs/reference/commands.md")
         for command in re.findall(r"`(taskgraph(?: [a-z][-a-z]*)+)", entry)
     }
     assert shown == dict(commands_of(main))
@@ -381,7 +381,9 @@ def test_each_message_on_the_page_is_in_the_source():
     source = "\n".join(str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings)
     source += "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("taskgraph/_native/journal/*.c"))
     source += (ROOT / "taskgraph/cli/taskgraph-prterun").read_text(encoding="utf-8")
-    quoted = re.findall(r"`(.+?)`", " ".join(re.findall(r"^\| (.*?) \|", text_of("docs/messages.md"), re.MULTILINE)))
+    quoted = re.findall(
+        r"`(.+?)`", " ".join(re.findall(r"^\| (.*?) \|", text_of("docs/reference/messages.md"), re.MULTILINE))
+    )
     assert len(quoted) > 30
     assert not [part for part in quoted if part not in source]
 

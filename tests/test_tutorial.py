@@ -17,7 +17,7 @@ from taskgraph.testing.leftovers import MARKER
 from taskgraph.testing.spmd import RunningJob
 from tests.helpers.pages import ROOT, blocks
 
-BLOCKS = blocks(ROOT / "docs" / "tutorial.md")
+BLOCKS = blocks(ROOT / "docs/start/tutorial.md")
 SESSION = "".join(block.code for block in BLOCKS if block.language == "console")
 COMMANDS = re.findall(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", SESSION, re.MULTILINE)
 LIMIT_S = 600

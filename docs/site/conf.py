@@ -12,7 +12,7 @@ author = "The taskgraph developers"
 release = taskgraph.__version__
 
 root_doc = "README"
-include_patterns = ["*.md", "docs", "docs/*.md", "tests/**/README.md"]
+include_patterns = ["*.md", "docs", "docs/*", "docs/*/*.md", "tests/**/README.md"]
 exclude_patterns = ["build", ".*"]
 extensions = [
     "myst_parser",

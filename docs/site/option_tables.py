@@ -1,11 +1,13 @@
-"""Write the tables of ``docs/options.md`` from the declarations in `taskgraph.config.Config`.
+"""Write the tables of ``docs/reference/options.md`` from the declarations in `taskgraph.config.Config`.
 
 A comment in that class begins a table. A docstring ends a row, which has the options since the previous docstring.
+Its links name a page without its folder.
 """
 
 from __future__ import annotations
 
 import inspect
+import os
 import re
 from collections.abc import Iterator
 from dataclasses import MISSING, fields
@@ -14,7 +16,8 @@ from pathlib import Path
 from taskgraph.config import KINDS, VALUES, Config, ProgramKind
 from taskgraph.option_values import FLAG
 
-PAGE = Path(__file__).resolve().parent.parent / "options.md"
+DOCS = Path(__file__).resolve().parent.parent
+PAGE = DOCS / "reference" / "options.md"
 MARK = "<!-- docs/site/option_tables.py writes the rest. -->\n"
 DEFAULTS = {field.name: "" if field.default is MISSING else f"`{field.default!r}`" for field in fields(Config)}
 UNLIMITED = 1e9
@@ -39,6 +42,11 @@ def _only(option: str) -> str:
     return f"Only for {' and '.join(kinds)}."
 
 
+def _with_folder(link: re.Match[str]) -> str:
+    (target,) = DOCS.glob(f"*/{link[0]}")
+    return os.path.relpath(target, PAGE.parent)
+
+
 def _table(source: str) -> Iterator[str]:
     rows = [
         (re.findall(r"^    (\w+): ", declarations, re.MULTILINE), meaning)
@@ -51,7 +59,7 @@ def _table(source: str) -> Iterator[str]:
     for options, meaning in rows:
         names, first = ", ".join(f"`{option}`" for option in options), options[0]
         row = f"| {names} | {DEFAULTS[first]} | {_values(first)} | {meaning} {'' if common else _only(first)} |"
-        yield " ".join(row.split())
+        yield re.sub(r"(?<=\]\()[\w-]+\.md", _with_folder, " ".join(row.split()))
 
 
 def page() -> str:

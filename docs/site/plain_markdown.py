@@ -16,7 +16,7 @@ from sphinx.application import Sphinx
 _FOR_THE_SITE = re.compile(r"^<!-- site\n(.*?)^-->$", re.MULTILINE | re.DOTALL)
 _ROW = re.compile(r"^\|([^|]*)\|([^|]*\][^|]*)\|", re.MULTILINE)
 _LINK = re.compile(r"\[([^]]+)\]\(([^)]+)\.md\)")
-_EXAMPLE = re.compile(r"\]\((\.\./examples/\S+\.py)\)")
+_EXAMPLE = re.compile(r"\]\((\.\./\.\./examples/\S+\.py)\)")
 
 
 def navigation(readme: str) -> dict[str, list[tuple[str, str]]]:
@@ -44,7 +44,7 @@ def _prepare(app: Sphinx, page: str, source: list[str]) -> None:
     source[0] = _FOR_THE_SITE.sub(r"\1", source[0])
     if page == app.config.root_doc:
         source[0] += "".join(_toctree(part, pages) for part, pages in navigation(source[0]).items())
-    if page == "docs/examples":
+    if page == "docs/start/examples":
         source[0] += "\n## The programs\n" + "".join(map(_listing, _EXAMPLE.findall(source[0])))
 
 

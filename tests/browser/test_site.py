@@ -20,15 +20,19 @@ def test_a_page_opens_without_a_network_and_fits_the_window(visit, source):
 
 
 def test_the_reference_has_each_public_name_and_command(visit):
-    pages = [visit(path, SITE) for path in SITE.glob("docs/api-*.html")]
+    pages = [visit(path, SITE) for path in SITE.glob("docs/reference/api-*.html")]
     names = [name for page in pages for name in page.locator("dt.sig").evaluate_all("all => all.map(one => one.id)")]
     assert {name.split(".")[1] for name in names if name} >= set(tg.__all__) - {"__version__"}
-    usages = visit(SITE / "docs" / "commands.html", SITE).locator("article").inner_text()
+    usages = visit(SITE / "docs" / "reference" / "commands.html", SITE).locator("article").inner_text()
     assert not [name for name in main.commands if f"taskgraph {name} [OPTIONS]" not in usages]
 
 
 def test_the_page_of_examples_shows_each_program(visit):
-    shown = visit(SITE / "docs" / "examples.html", SITE).locator("article details:has(pre) summary").all_inner_texts()
+    shown = (
+        visit(SITE / "docs" / "start" / "examples.html", SITE)
+        .locator("article details:has(pre) summary")
+        .all_inner_texts()
+    )
     assert sorted(shown) == sorted(
         path.name for path in ROOT.glob("examples/**/*.py") if path.parent.name not in ("mpi4py", "original")
     )

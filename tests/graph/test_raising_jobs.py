@@ -46,7 +46,7 @@ def assert_as_undisturbed(directory, stdout):
 
 @pytest.mark.soak
 def test_the_manual_leads_from_a_bad_row_to_the_debugger_and_to_the_result(mpirun, tmp_path):
-    page = (ROOT / "docs/replay.md").read_text().replace("/home/me", str(tmp_path))
+    page = (ROOT / "docs/graphs/replay.md").read_text().replace("/home/me", str(tmp_path))
     program = Path(shutil.copy(ROOT / "examples/bad_row.py", tmp_path))
     failed = mpirun.run(program, ranks=8, cwd=tmp_path, timeout_s=120)
     assert failed.status == 1, failed

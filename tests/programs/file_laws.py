@@ -1,4 +1,4 @@
-"""Run a job among neighbours, and print each seed with which it breaks a law of docs/outputs.md.
+"""Run a job among neighbours, and print each seed with which it breaks a law of docs/loops/outputs.md.
 
 file_laws.py FIRST LAST [disk]
 

@@ -19,7 +19,7 @@ NOT_KEPT = {path.stem: _UNNOTICED for path in PROGRAMS if path.parent.name == "w
     # The first optimizer of the process is made in a step.
     "a_model_without_shapes_and_a_new_optimizer": (1, "optimizer.step closure func is different after the restart"),
 }
-"""What docs/steps.md names as not saved: the status of the resumed run, and what it says, by program."""
+"""What docs/loops/steps.md names as not saved: the status of the resumed run, and what it says, by program."""
 
 _FOR_TASKS = ("leave_in_different_steps", "compiled_by_numba")
 _PEERS = re.compile(r"comm\.(?!(steps|allreduce|rank|gather|barrier|size|allgather|bcast)\b)")

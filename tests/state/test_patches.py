@@ -15,7 +15,7 @@ import pytest
 
 from taskgraph.state.patches import TABLE
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "patches.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/reference/patches.md"
 
 
 def output_of(code, directory):

@@ -134,7 +134,7 @@ def test_the_contrastive_graph_has_the_weights_of_a_loop_over_whole_batches():
     torch.testing.assert_close(contrastive.job.results[0], encoder.state_dict())
 
 
-@pytest.mark.parametrize("block", blocks(ROOT / "docs" / "recipes.md"), ids=lambda block: block.name)
+@pytest.mark.parametrize("block", blocks(ROOT / "docs/ready-made/recipes.md"), ids=lambda block: block.name)
 def test_a_recipe_of_the_manual_trains_without_a_warning(block, caplog, capsys):
     x = torch.randn(70, 4)
     data, model = (

@@ -28,7 +28,7 @@ def _protect(sampler: Any, steps: Callable[..., Marker]) -> None:
         raise UsageError(
             f"tg.protect cannot protect a sampler whose pool is an {type(sampler.pool).__name__}: all ranks have to "
             "run the loop, but the workers of this pool only wait for tasks. Run the program with tg.run instead "
-            "(docs/loops.md), or use a multiprocessing pool on a single rank"
+            "(docs/loops/loops.md), or use a multiprocessing pool on a single rank"
         )
     vars(sampler).setdefault("_previous_state", None)  # where `run_mcmc` goes on
     if sampler.pool is not None:

@@ -78,7 +78,7 @@ def test_files_of_the_same_names_in_the_users_own_descriptor_pool_do_not_collide
 def test_no_variable_is_set_and_the_implementation_of_protobuf_stays_the_fast_one():
     code = """
         import os
-        import threadpoolctl  # it sets KMP_DUPLICATE_LIB_OK, see docs/patches.md
+        import threadpoolctl  # it sets KMP_DUPLICATE_LIB_OK, see docs/reference/patches.md
         before = dict(os.environ)
         from google.protobuf.internal import api_implementation
         kind = api_implementation.Type()

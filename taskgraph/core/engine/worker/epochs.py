@@ -175,7 +175,7 @@ class Epochs:
     def run(self, action: do.RunEpoch) -> RankActions:
         """Run an epoch or a stride, and further ones as long as compiled code commits them.
 
-        An epoch has five steps: compose, compute, check, snapshot and commit (docs/architecture.md).
+        An epoch has five steps: compose, compute, check, snapshot and commit (docs/internals/architecture.md).
 
         Returns the actions that the member returns for the last one. Going through the member and the worker is
         slow next to a short epoch, so this loop stays with the committer until something unusual happens.
