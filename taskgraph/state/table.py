@@ -17,10 +17,11 @@ from numpy.lib.array_utils import byte_bounds
 from numpy.lib.format import dtype_to_descr
 from numpy.typing import NDArray
 
-from taskgraph.core.checkpoints.values import Node, label_of
+from taskgraph.core.checkpoints.values import MASKED, Node, label_of
+from taskgraph.core.protocol.paths import listed
 from taskgraph.core.tasks.device_memory import DeviceMemory
 from taskgraph.state.adapter import adapter_of
-from taskgraph.state.attributes import ATOMS, attributes_without_caches
+from taskgraph.state.attributes import ATOMS, array_attributes, attributes_without_caches
 from taskgraph.state.entries import is_ours
 from taskgraph.state.kind import Memory
 from taskgraph.state.kinds import OBJECT, REDUCED, SCRATCH, kind_of
@@ -111,7 +112,7 @@ class _Table:
     def _object(self, path: str, value: Any) -> Node:
         kind = kind_of(value)
         if kind is not None and (memory := kind.memory(value)) is not None:
-            return self._array(memory)
+            return self._ndarray(path, value, memory) if isinstance(value, np.ndarray) else self._array(memory)
         if kind is not None and (place := kind.place_on_device(value)) is not None:
             node = {"array": self._on_devices[place.key], "offset": place.offset, "dtype": dtype_to_descr(place.dtype)}
             return node | {"shape": place.shape, "strides": place.strides, "type": place.type, "element": place.element}
@@ -173,6 +174,16 @@ class _Table:
         self._todo.append((path, value, lambda node: nodes.__setitem__(at, node)))
 
     # ---- arrays ----
+
+    def _ndarray(self, path: str, value: NDArray[Any], memory: Memory) -> Node:
+        """Describe an array. The numbers of a subclass may mean something else without its attributes."""
+        node, attributes = self._array(memory), array_attributes(value)
+        if isinstance(value, np.ma.MaskedArray):
+            rest = [[name, self._node(f"{path}.{name}", attributes[f"_{name}"])] for name in ("mask", "fill_value")]
+            return {"object": [["data", node], *rest], "type": MASKED}
+        if attributes:
+            node["subclass"] = f"a {type(value).__name__}, without its attributes {listed(attributes)}"
+        return node
 
     def _array(self, memory: Memory, *, is_new: bool = False) -> Node:
         array = memory.array

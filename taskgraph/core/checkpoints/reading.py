@@ -13,12 +13,15 @@ from numpy.typing import NDArray
 
 from taskgraph.core.checkpoints.file import LOOP, OBJECTS, WAITING, Reader
 from taskgraph.core.checkpoints.store import CheckpointStore
-from taskgraph.core.checkpoints.values import SEQUENCES, Node, children, dtype_of, form_of, leaves, numbers_in
+from taskgraph.core.checkpoints.values import MASKED, SEQUENCES, Node, children, dtype_of, form_of, leaves, numbers_in
 from taskgraph.core.protocol.checkpoints import Manifest, few
 from taskgraph.core.protocol.summary import Summary
 from taskgraph.core.snapshots.object_index import MARK, ObjectIndex
+from taskgraph.core.system.once import shared_logger
 from taskgraph.errors import CheckpointDamaged, CheckpointError
 from taskgraph.ids import TaskId
+
+log = shared_logger(__name__)
 
 _GLOBAL = "global "
 
@@ -158,9 +161,11 @@ class Values(Mapping[str, Any]):
                 yield from self._below(children(self._follow(node)), path[len(label) :])
 
     def _follow(self, node: Node) -> Node:
-        if form_of(node) != "same":
-            return node
-        return next(self._below(self.table.items(), node["same"]))
+        if form_of(node) == "same":
+            node = next(self._below(self.table.items(), node["same"]))
+        parts = children(node) if form_of(node) == "object" and node["type"] == MASKED else ()
+        # A masked array is absent as a whole if its numbers or its mask are.
+        return next((found for _, one in parts if form_of(found := self._follow(one)) == "absent"), node)
 
     def _reading(self, read: Callable[[Reader], Any]) -> Any:
         def attempt() -> Any:
@@ -187,6 +192,10 @@ class Values(Mapping[str, Any]):
 
         if form == "array":
             made[id(node)] = convert(self._whole(node) if "whole" in node else self._array(node, reader), node)
+            if "subclass" in node:
+                log.warning("the checkpoint returns only the numbers of %s", node["subclass"])
+        elif node.get("type") == MASKED:
+            made[id(node)] = np.ma.MaskedArray(**{name: inner(one) for name, one in node[form]})
         elif form == "complex":
             made[id(node)] = complex(*node[form])
         elif form in SEQUENCES:

@@ -12,6 +12,7 @@ node for each variable:
 ``{"array": 3, "offset": 0, ...}``          an array within one of `Summary.parts`, with ``"dtype"``, ``"shape"`` and
                                             ``"strides"``. ``"type"`` says what it was: ``"array"``, ``"tensor"`` (whose
                                             dtype is ``"element"``), ``"scalar"``, ``"list"`` or ``"bytes"``
+``{"array": 3, ..., "subclass": "a ..."}``  the numbers of a subclass of `numpy.ndarray`, and what they lack
 ``{"array": 3, ..., "whole": {...}}``       a shard of an array with this ``"shape"``: its ``"indices"`` in each
                                             dimension, and the ``"tasks"`` that have the others, under ``"path"``
 ``{"same": "model.w"}``                     the object that has this path
@@ -32,6 +33,8 @@ from taskgraph.errors import CheckpointDamaged
 Node: TypeAlias = Any
 
 SEQUENCES: Mapping[str, type] = {"list": list, "tuple": tuple, "set": set}
+MASKED = "numpy.ma.MaskedArray"
+"""The type of the object that stands for a masked array. Its attributes are the arguments of that class."""
 
 
 def form_of(node: Node) -> str:
