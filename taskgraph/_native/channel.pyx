@@ -360,7 +360,8 @@ cdef object composed_twice(id, Processor earlier, Processor later, int64_t epoch
     first, last = sorted((earlier.index, later.index))
     by = f"processors {first} and {last}" if earlier is not later else f"processor {first}"
     return GraphError(
-        f"channel {id} was composed twice, by {by} of task {earlier.task}: a channel end belongs to one processor",
+        f"channel {id} was composed twice, by {by} of task {earlier.task}: a channel end belongs to one processor. "
+        "If two tasks exchange several values, as the two ends of a ring of two do, use a tag for each direction",
         task=earlier.task, epoch=epoch, channel=id,
     )
 

@@ -240,7 +240,7 @@ def test_a_processor_has_a_channel_end_once():
     def compose(ctx, epoch):
         ctx.compose(nothing, ins=[ctx.inbound(0, "a")] * 2)
 
-    with pytest.raises(tg.GraphError, match=r"channel 0 -> 0 'a' was composed twice, by processor 0 of task 0"):
+    with pytest.raises(tg.GraphError, match=r"channel 0 -> 0 'a' was composed twice, by processor 0 of task 0.* a tag"):
         run(compose)
 
 
