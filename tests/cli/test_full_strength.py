@@ -13,6 +13,8 @@ from supervised import LIMIT_S, RING, results, supervised
 
 from taskgraph.core.protocol.ending import STOPPED_EARLY
 from taskgraph.testing import spmd
+from tests.cli.test_watching import top_when
+from tests.core.watch.test_few_messages import messages
 
 PROGRAM = RING.with_name("strength.py")
 REPLACES = "starting 2 new ranks"
@@ -27,7 +29,7 @@ def driver(tmp_path, before="", steps=1_000_000):
     """Write a loop that goes on until the file `enough` exists, and that prints the steps and processes of task 0."""
     path = tmp_path / "driver.py"
     path.write_text(
-        f"import os, time, taskgraph as tg\n{before}\n"
+        f"import os, sys, time, taskgraph as tg\n{before}\n"
         "def main(comm):\n"
         "    total = 0\n"
         f"    for step in comm.steps({steps}):\n"
@@ -35,6 +37,7 @@ def driver(tmp_path, before="", steps=1_000_000):
         "        total += comm.allreduce(step)\n"
         "        processes = len(set(comm.allgather(os.getpid())))\n"
         "        if comm.rank == 0: print('step', step, 'on', processes, flush=True)\n"
+        "        if comm.rank and os.environ['TASKGRAPH_SUPERVISED'][0] != '0': print('relaunched', file=sys.stderr)\n"
         f"        if comm.bcast(os.path.exists({str(tmp_path / 'enough')!r})): break\n"
         "    print('right:', total == step * (step + 1), flush=True)\n"
         "tg.run(main, tasks=2, name='main')\n"
@@ -50,7 +53,7 @@ def kill_and_wait(job, pattern):
 
 def end_after_relaunch(job, tmp_path):
     """End the loop of `driver`. A file from before its tasks are back would count as the work of an undone step."""
-    job.wait_for_line("relaunch 1 goes on", LIMIT_S)
+    job.wait_for_line("^relaunched", LIMIT_S)
     last = max(map(int, re.findall(r"^step (\d+)", job.stdout, re.MULTILINE)))
     job.wait_for_line(f"^step {last + 2} on 2", LIMIT_S)
     (tmp_path / "enough").touch()
@@ -67,6 +70,7 @@ def test_a_lost_rank_is_replaced_while_the_job_computes_and_no_step_is_lost_by_t
     assert int(first_together) == int(last_alone) + 1
     assert done.stdout.count("on 1") > alone_at_launch + 2
     assert "steps take up to 2 times as long" in done.stderr and "1 failure survived (rank 1 lost)" in done.stderr
+    assert len(messages(done.stderr)) == 3, done.stderr
 
 
 @pytest.mark.soak
@@ -97,7 +101,7 @@ def test_a_graph_spreads_out_when_its_hostfile_gets_more_slots_and_snapshots_rea
     with supervised([3, 1_000_000, 20], ranks=None, options=options, env=env) as job:
         job.wait_for_line("epoch 20$")
         hostfile.write_text("localhost slots=4\n")
-        epoch = int(job.wait_for_line(r"relaunch 1 goes on at epoch (\d+)", LIMIT_S)[1])
+        epoch = top_when(tmp_path / "kept", lambda seen: len(seen["ranks"]) == 3)["step"]
         job.wait_for_line(f"^epoch {epoch + 2}$")
         job.kill(signal.SIGUSR1)
         done = job.finish(LIMIT_S)
@@ -149,7 +153,7 @@ def test_a_rank_that_outlives_a_failed_launch_does_not_decide_how_the_next_one_e
         broken.touch()
         kill_and_wait(job, "the job continues unchanged")
         broken.unlink()
-        job.wait_for_line("relaunch 1 goes on", LIMIT_S)
+        job.wait_for_line("^relaunched", LIMIT_S)
         orphan = psutil.Process(int(late.read_text()))
         late.unlink()
         orphan.wait(LIMIT_S)

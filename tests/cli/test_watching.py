@@ -119,7 +119,7 @@ def test_the_record_and_the_progress_line_go_on_after_a_relaunch(kind, tmp_path,
     with supervised([kind, ENDLESS, "--tasks", 3], ranks=3, program=PROGRAM, env=env) as job:
         before = top_when(name, lambda seen: seen["step"] > 40)
         kill_launcher(job)
-        job.wait_for_line("the failure caused a pause of", LIMIT_S)
+        job.wait_for_line("goes on", LIMIT_S)
         after = top_when(name, lambda seen: seen["failures"] and seen["step"] > before["step"])
         job.wait_for_line(rf"(?:step|epoch) [1-9]\d\d+ of {ENDLESS}", LIMIT_S)
         job.kill(signal.SIGTERM)

@@ -92,7 +92,7 @@ def test_an_imbalance_that_stays_is_named_once(mpirun, env, options, remedy):
 def test_weights_count_when_the_tasks_of_a_dead_rank_are_shared_out(mpirun):
     done = mpirun.run(PROGRAM, ranks=3, args=[EPOCHS, 0, "weighted=1"], env={"TASKGRAPH_FAULTS": "kill rank=0 epoch=9"})
     assert (done.status, sorted(set(done.stdout.splitlines()))) == (0, undisturbed()), done
-    assert slow_tasks_by_rank(done) == [2, 2] and "a process now has more work" in done.stderr, done
+    assert slow_tasks_by_rank(done) == [2, 2] and "A process now has more work" in done.stderr, done
 
 
 def groups(ranks: int, num_tasks: int, **options) -> list[list[int]]:

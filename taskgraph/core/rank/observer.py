@@ -52,7 +52,7 @@ class Observer(Protocol):
         """Show how the job could be faster."""
 
     def noticed(self, event: Event, record: Record) -> None:
-        """Show a long boundary, or what a relaunch has cost."""
+        """Show a long boundary."""
 
     def sums_up(self, record: Record) -> bool:
         """Return True if the last record of a job will be shown or kept."""

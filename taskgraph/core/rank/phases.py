@@ -72,7 +72,7 @@ class RankStart:
         obstacle = None if attempt is not None else waiter.agree(from_all(communicator, waiter.report()))
         if site.rank == ROOT:
             warn_of_mortality(communicator.size, os.environ, sys.orig_argv, config.needs, obstacle)
-            if config.needs.recovers_in_place:  # the others have just been sent to `taskgraph run`
+            if config.needs.recovers_in_place and not job:  # the others have just been sent to `taskgraph run`
                 has_option = not waiter.is_plain_launch()
                 warn_of_lost_daemons(
                     communicator.size, site.machine_count, os.environ, sys.orig_argv, has_ft_option=has_option
@@ -169,8 +169,10 @@ class RankStart:
         self.definition.joined(JoinedRanks(communicator, site.local, directory.path, directory.rank_status, self.board))
 
         self.decision = begin(communicator, config, site, directory, self.coordinator, first, self.resume_point.newest)
-        if site.attempt is not None and site.attempt.number and site.rank == ROOT:
-            self.observer.relaunched(site.attempt.number, self.decision)
+        attempt = site.attempt if site.rank == ROOT else None
+        # The supervisor has announced the relaunch after a pause, which repeats nothing.
+        if attempt is not None and attempt.number and not replace(attempt, number=attempt.number - 1).is_paused:
+            self.observer.relaunched(attempt.number, self.decision)
 
     def arrange_rescue(self) -> None:
         """Let sweepers or keepers save the snapshots if the launch ends early, and explain an earlier requeue."""

@@ -415,14 +415,14 @@ class Watch:
             pass
 
 
-def open_stderr(process: Process) -> int:
+def open_stderr(process: Process, descriptor: int = 2) -> int:
     """Return a descriptor of the standard error of another process."""
     flags = os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
-    return os.open(f"/proc/{process.pid}/fd/2", flags)
+    return os.open(f"/proc/{process.pid}/fd/{descriptor}", flags)
 
 
-def print_for(process: Process, line: str) -> None:
+def print_for(process: Process, line: str, descriptor: int = 2) -> None:
     """Print a line on the standard error of another process, unless that is a socket, which cannot be opened."""
-    with contextlib.suppress(OSError), open(open_stderr(process), "wb", buffering=0) as stderr:
-        start = line_start(f"/proc/{process.pid}/fd/2") or ""
+    with contextlib.suppress(OSError), open(open_stderr(process, descriptor), "wb", buffering=0) as stderr:
+        start = line_start(f"/proc/{process.pid}/fd/{descriptor}") or ""
         stderr.write(f"{start}{line}\n".encode())

@@ -87,7 +87,7 @@ class Recorder:
         How this attempt has begun, if not afresh: a relaunch or a resume. It is over when the job is back at its steps,
         and its time and step are those at which the job was last seen.
     noticed
-        Called with a long boundary, and with a failure that a relaunch has survived.
+        Called with a long boundary.
     """
 
     def __init__(
@@ -255,24 +255,16 @@ class Recorder:
             begun, self._begun = self._begun, None
             details = (*begun.details, ("reached", str(begun.step - position.earlier))) if begun.step else begun.details
             begun = replace(begun, step=position.done, where=position.where, details=details)
-            begun = replace(begun, at=now, cost_s=max(now - begun.at, 0.0))
-            if position.is_in_loop or position.done or position.earlier:
-                self._add(begun)
-            else:  # the job has ended on the way back to its steps, so there is no recovery to announce
-                journal.add(begun)
+            journal.add(replace(begun, at=now, cost_s=max(now - begun.at, 0.0)))
         while self._events:
             journal.add(self._events.popleft())
         journal.advance(now, position, sources.ledger)
         epoch, since = sources.reached() or (self._decision.boundary, now)
         journal.note_snapshots(sources.plan().count(epoch), since)
-        if (boundary := self._sampler.take_boundary()) is not None:
-            self._add(boundary)
-
-    def _add(self, event: Event) -> None:
-        if self._journal.add(event) or event.kind == "failure":
+        if (boundary := self._sampler.take_boundary()) is not None and journal.add(boundary):
             self._sampler.tell()
             self._take_in(self._gathering.gather(self._decision.ranks_of))  # for the variables
-            self._noticed(event, self._journal.record)
+            self._noticed(boundary, journal.record)
 
     def _take_in(self, status: Status) -> None:
         self.doubts = self.doubts.union(status.doubts)

@@ -78,7 +78,7 @@ class Sampler:
         self._surveyed: Generation = 0
         self._survey_at = 0.0
         self._seconds = dict.fromkeys(_SECOND, 0.0)
-        self._samples = self._told_samples = 0
+        self._samples = self._untold_samples = 0
         self._sampled = self._recent = Times()
         self._doing: tuple[Activity, str, str] = "computing", "", ""
         self._boundaries, self._saving_s = 0, 0.0
@@ -129,7 +129,9 @@ class Sampler:
                     activity = self._look(was_held=was_held, in_detail=now >= tell_at)
                 if now - due > _LATE_S:  # the samples that were due meanwhile would have been the same
                     due = now
-                self._seconds[activity] += due - before
+                if self._worker.primaries:  # a spare waits, but for nobody who is slow
+                    self._seconds[activity] += due - before
+                    self._untold_samples += 1
                 self._samples += 1
                 self._time_boundary(activity, due - before)
                 if now >= tell_at:
@@ -197,7 +199,7 @@ class Sampler:
             self._survey_at = time.monotonic() + WORK_PER_COST * (time.thread_time() - cpu_s)
 
     def _add_up(self) -> None:
-        samples, self._told_samples = self._samples - self._told_samples, self._samples
+        samples, self._untold_samples = self._untold_samples, 0
         seconds, self._seconds = self._seconds, dict.fromkeys(_SECOND, 0.0)
         more = sum((_SECOND[activity] * one for activity, one in seconds.items()), Times(samples=samples))
         self._sampled += more

@@ -300,6 +300,10 @@ class Supervisor:
         # A batch job that is ending can start no step for the errand, so its sweepers save the snapshots.
         is_left = self._wish.at_once or (self._wish.end and len(self._hosts_of_sweepers) > 1)
         saved = None if self._running is None or is_left else self._aftermath.save(self._running)
+        if self._wish.end and self._stop_request.is_refused:
+            self._say("the work is not saved, because the job has no checkpoints: pass --checkpoint")
+        elif is_left and self._attempts[-1].boundary is not None:
+            self._say(f"the last snapshots are {'left to the sweepers' if self._hosts_of_sweepers else 'not saved'}")
         if is_of_hardware and not self._wish.end:
             return self._aftermath.status_after_fault(self._attempts, saved)
         return outcome.status

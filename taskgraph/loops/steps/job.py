@@ -26,9 +26,9 @@ from taskgraph.core.system.driver_source import default_name
 from taskgraph.core.system.launcher import Launched, detect
 from taskgraph.core.system.mpi import open_communicator
 from taskgraph.core.system.supervised import SupervisedAttempt
-from taskgraph.core.watch.console.reporter import Reporter
+from taskgraph.core.watch.console.reporter import Reporter, survival
 from taskgraph.errors import UsageError
-from taskgraph.notices import notice
+from taskgraph.notices import PREFIX
 from taskgraph.state.layouts import Rule, checked_rules
 
 
@@ -45,6 +45,8 @@ class StepsJob(BaseJob):
         The number of outermost steps between two checkpoints. None: a time decides.
     rules
         What the user has said of values for another number of ranks, by path.
+    survival
+        What its failures have cost, for its last line. Empty if it had none.
     has_kept_steps
         Whether this launch has resumed from a state that has the work of any step.
     """
@@ -70,7 +72,7 @@ class StepsJob(BaseJob):
         self.checkpoint_steps = None if config.checkpoint_every == "auto" else config.checkpoint_every
         if self.checkpoint_steps is not None or config.check is not None:  # the engine would count boundaries
             self.config = replace(self.config, checkpoint_every="auto", checkpoint_every_s=NEVER_S)
-        self.has_kept_steps = False
+        self.has_kept_steps, self.survival = False, ""
         self.position: Callable[[], JobPosition] | None = None
 
     def program(self) -> JobDefinition:
@@ -87,12 +89,12 @@ class _Reporter(Reporter):
     job: StepsJob
 
     def survived(self, ledger: Ledger, position: JobPosition) -> None:
-        """Print how many failures the job has survived, or that it had to begin again."""
+        """Note how many failures the job has survived, or that it had to begin again."""
         if self.job.has_kept_steps:
-            super().survived(ledger, position)
+            self.job.survival = survival(ledger, position).removeprefix(PREFIX)
         else:
             again = "all repeated after the last failure, since none had been saved"
-            self._print(notice(f"{position.done} steps, {again}; {ledger.lost_s:.2f} s of time lost"))
+            self.job.survival = f"{position.done} steps, {again}; {ledger.lost_s:.2f} s of time lost"
 
     def failed(self, ending: Ending) -> None:
         """Print why the job has ended, unless ``taskgraph run`` says so when it launches the job again."""

@@ -288,7 +288,7 @@ class Session:
             with suppress(JobOver, ProgramFailed, SystemExit):
                 self._execute(actions, _Boundary())
         self.files.report.sum_up()
-        self.verdict.sum_up(self.verification.last_line())
+        self.verdict.sum_up(self.job.survival, self.verification.last_line(self.job.survival))
 
     def step(self, *, is_outermost: bool) -> NextStep:
         """Return the step that comes next, for an event of a loop."""

@@ -101,9 +101,10 @@ class Protection:
         """Return a line for each gap, without its remedy."""
         return [*self._reporter.reasons, *self._why_wrong()]
 
-    def sum_up(self, verification: str | None) -> None:
+    def sum_up(self, survival: str, verification: str) -> None:
         """Print the last lines of the job. The line on its verification counts only if nothing is known to be lost."""
-        self._say([*map(labeled, self.brief())] or filter(None, [verification]))
+        lost = [*map(labeled, self.brief())]
+        self._say(filter(None, [survival, *lost] if lost else [verification]))
 
     def _why_wrong(self) -> list[str]:
         without = f"the job has resumed without the state of {', '.join(self.lost)}: the result may be wrong"

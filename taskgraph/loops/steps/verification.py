@@ -97,17 +97,18 @@ class Verification:
         """Note why a repeated step is no evidence."""
         self._update(replace(self._evidence, lack=why))
 
-    def last_line(self) -> str | None:
-        """Return the verdict for the user, or None if the job has not resumed."""
+    def last_line(self, survival: str) -> str:
+        """Return the verdict for the user, if the job has resumed, and then what its failures have cost."""
         if self._verdict is None:
-            return None
+            return survival
+        line = f"{self._verdict}. {survival}" if survival else str(self._verdict)
         if self._verdict.assurance not in (Assurance.NOT_VERIFIED, Assurance.IN_DOUBT):
-            return str(self._verdict)
+            return line
         if self._verdict == self._evidence.unseen.verdict(self.excused):  # a check would only say the same
-            return f"{self._verdict}. Compare the result with that of an uninterrupted run"
+            return f"{line}. Compare the result with that of an uninterrupted run"
         if self._verdict.assurance is Assurance.NOT_VERIFIED and self._evidence.has_passed_check:
-            return f"{self._verdict}. The program has passed a check, but that covers only its first steps"
-        return f"{self._verdict}. To check the program, run: {check_line(self.config)}"
+            return f"{line}. The program has passed a check, but that covers only its first steps"
+        return f"{line}. To check the program, run: {check_line(self.config)}"
 
     def _update(self, evidence: ResumeEvidence) -> None:
         self._evidence, self.encoded = evidence, evidence.encode()

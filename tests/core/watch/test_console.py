@@ -409,6 +409,6 @@ def test_a_recovery_without_a_spare_says_how_much_slower_the_job_is_and_what_avo
     before, after = before_and_after()
     recovered = Timeline(0, before).resumed(after, agreed_at=1.0, now=2.0)
     assert slowdown(recovered, is_supervised=False) == (
-        "taskgraph: a process now runs 2 tasks in place of 1, and the others wait for it: steps take up to 2 times as "
-        "long. 'taskgraph run' replaces lost processes; under mpirun, start more processes than tasks"
+        "A process now runs 2 tasks in place of 1, so steps take up to 2 times as long. 'taskgraph run' replaces lost "
+        "processes, and so do spare ranks"
     )

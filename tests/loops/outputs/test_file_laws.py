@@ -1,4 +1,4 @@
-"""The four laws of docs/loops/outputs.md: a job does no harm to files, and names those that may differ."""
+"""The four laws of docs/reference/output-rules.md: a job does no harm to files, and names those that may differ."""
 
 from __future__ import annotations
 

@@ -99,7 +99,6 @@ def test_a_lazy_listing_that_has_shrunk_is_refused_with_the_remedy(tmp_path):
     source = INBOX.format(items="inbox.glob('*')", path="item").replace("seen[-1] == 5", "len(seen) == 7")
     done = run(write(tmp_path, source.replace("die_once()", "die_once(rank=0)")), ranks=1)
     assert done.status == 1 and "has only 2 items now. Loop over a list, for example from sorted()" in done.stderr, done
-    assert "caused a pause" not in done.stderr
 
 
 @pytest.mark.soak

@@ -32,6 +32,7 @@ from taskgraph.core.engine.keeper.etcd_keeping import EtcdKeeping
 from taskgraph.core.engine.keeper.host_view import HostView
 from taskgraph.core.engine.keeper.key_cleanup import remove_keys
 from taskgraph.core.engine.keeper.last_rank import LastRank, counts_as_success
+from taskgraph.core.engine.keeper.launcher_output import LauncherOutput
 from taskgraph.core.engine.keeper.listener import KeeperListener
 from taskgraph.core.engine.keeper.rank_watch import Death
 from taskgraph.core.engine.keeper.relaunch_wait import RelaunchWait
@@ -106,6 +107,8 @@ class Keeper:
         self._access: EtcdAccess | None = None
         self._failover: Failover | None = None
         self._has_rescued = False
+        speaks = spec.launcher and spec.supervised is None and 0 in spec.ranks
+        self._output = LauncherOutput(spec.launcher[-1] if speaks else None)
 
     def run(self) -> None:
         """Run until the host is no longer needed, then clean up."""
@@ -179,6 +182,7 @@ class Keeper:
         return self._directory.etcd_access.exists() and commits.exists() and commits.stat().st_size > 0
 
     def _on_death(self, death: Death) -> None:
+        self._output.hold()
         self._deaths.append(death)
         self._died.append(death)
         self._update_last_rank()
@@ -407,6 +411,10 @@ class Keeper:
         if not self._may_be_cut_short():
             self._directory.mark_over()
         if not self._directory.over.exists():
+            if RescueOrder.found_in(self._directory) is not None:
+                self._tell(f"the launch has ended before job {self._spec.job!r}: saving its last snapshots")
+            elif not self._spec.writes_checkpoints:
+                self._tell(f"the launch has ended before job {self._spec.job!r}. Without checkpoint=, no work is saved")
             if (sweeper := read_process(self._directory.sweeper)) is not None and alive(sweeper):
                 return
             self._rescue()
@@ -415,6 +423,11 @@ class Keeper:
             attempt.close()
         remove_dead_siblings(self._directory)
         self._directory.remove()
+
+    def _tell(self, text: str) -> None:
+        """Tell the user, if the ranks have died with their launcher. A rank that leaves says by itself how it ends."""
+        if self._host.launcher_gone() and not any(entry.left for entry in self._host.roster):
+            self._output.say(text)
 
     def _may_be_cut_short(self) -> bool:
         """Return False if the job has ended in order, or goes on without this host."""
@@ -442,8 +455,11 @@ class Keeper:
         try:
             if (rescue := _rescue_of(self._directory, order)).wait_for_end():
                 rescue.write()
+            newest = rescue.outcome() if 0 in self._spec.ranks else None
+            self._tell(f"the newest checkpoint is now {newest.name}" if newest else "the job has no checkpoint")
         except (TaskgraphError, OSError) as error:
             log.warning("the last snapshots could not be saved: %s", error)
+            self._tell(f"the last snapshots could not be saved: {error}")
 
     def _remove_keys(self, access: EtcdAccess) -> None:
         """Remove the keys of the run from the user's etcd, if this is the last host.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import time
 from collections.abc import Callable
@@ -30,7 +29,6 @@ from taskgraph.ids import Epoch, Rank, TaskId
 if TYPE_CHECKING:
     from taskgraph.core.checkpoints.live_writer import LiveWriter
 
-log = logging.getLogger(__name__)
 
 CALLS_NOTICE_S = 60.0
 """When calls of ``on_commit`` have waited so long, the user is told why."""

@@ -1,4 +1,4 @@
-"""The lines that follow from the record of a run: a long boundary, the cost of a relaunch, and where the time went."""
+"""The lines that follow from the record of a run: a long boundary, and where the time went."""
 
 from __future__ import annotations
 
@@ -17,8 +17,11 @@ def shares(times: Times) -> str:
 
 
 def summary(record: Record) -> list[str]:
-    """Return the closing lines of a job: where its time went, and who has kept the others waiting."""
-    if not record.time.samples:
+    """Return the closing lines of a job: where its time went, and who has kept the others waiting.
+
+    A job with failures ends with their cost instead. Its samples stem from several placements of its tasks.
+    """
+    if record.failures or not record.time.samples:
         return []
     stragglers = find_stragglers(record.ranks)
     lines = [
@@ -39,12 +42,3 @@ def long_boundary(event: Event, record: Record) -> str:
         "graph": "Protect only what a later epoch needs",
     }
     return f"{line}; the largest variables are {largest}. {advice[record.kind]}" if largest else line
-
-
-def cost_of_relaunch(event: Event, record: Record) -> str:
-    """Return the message for a job that is back at its steps, after a failure that has ended all its ranks."""
-    reached = int(dict(event.details).get("reached", 0))
-    again = f", and the {record.position.unit}s up to about {reached} are repeated" if reached > event.step else ""
-    if again and event.where:
-        again = f", and the work from {printable(event.where)} on is repeated"
-    return notice(f"the failure caused a pause of {duration(event.cost_s)}{again}")

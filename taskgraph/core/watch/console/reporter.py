@@ -27,7 +27,7 @@ from taskgraph.core.record.words import MOST, counted, duration, printable, seve
 from taskgraph.core.system.launcher import Launched, launchers, terminal
 from taskgraph.core.system.processes import Process
 from taskgraph.core.system.waiter.fork import outlives_ranks
-from taskgraph.core.watch.console.closing import cost_of_relaunch, long_boundary, summary
+from taskgraph.core.watch.console.closing import long_boundary, summary
 from taskgraph.core.watch.console.progress import Progress
 from taskgraph.core.watch.timeline import Recovered, moved
 from taskgraph.ids import Epoch, Rank
@@ -144,11 +144,8 @@ def slowdown(recovered: Recovered, *, is_supervised: bool) -> str:
     if after <= before * (1.05 if weights else 1):
         return ""
     more = "has more work" if weights else f"runs {after} tasks in place of {before}"
-    others = ", and the others wait for it" if len(recovered.decision.live) > 1 else ""
-    slower = notice(f"a process now {more}{others}: steps take up to {after / before:.2g} times as long")
-    if is_supervised:
-        return slower
-    return f"{slower}. 'taskgraph run' replaces lost processes; under mpirun, start more processes than tasks"
+    remedy = "" if is_supervised else ". 'taskgraph run' replaces lost processes, and so do spare ranks"
+    return f"A process now {more}, so steps take up to {after / before:.2g} times as long{remedy}"
 
 
 def survival(ledger: Ledger, position: JobPosition) -> str:
@@ -269,10 +266,10 @@ class Reporter:
         position = self._resume_position(recovered.decision)
         if retry := _retry(recovered, position):
             self._print(notice(retry))
-        self._print(recovery(recovered, position) + warning)
         slower = slowdown(recovered, is_supervised=self._config.supervised is not None)
         if slower and position.done != position.total:
-            self._print(slower)
+            warning += f". {slower}"
+        self._print(recovery(recovered, position) + warning)
 
     def event_of(self, recovered: Recovered) -> Event | None:
         """Return a recovery or a move as the record has it. None: it has only prepared a move."""
@@ -294,12 +291,9 @@ class Reporter:
             self._print(notice(text))
 
     def noticed(self, event: Event, record: Record) -> None:
-        """Print that a boundary was long, or what a relaunch has cost."""
-        record = replace(record, position=self._named(record.position))
-        if event.kind == "failure":
-            self._print(cost_of_relaunch(event, record))
-        elif self._mode != "off":
-            self._print(long_boundary(event, record))
+        """Print that a boundary was long."""
+        if self._mode != "off":
+            self._print(long_boundary(event, replace(record, position=self._named(record.position))))
 
     def sums_up(self, record: Record) -> bool:
         """Return True if the last record of a job will be printed or kept."""
