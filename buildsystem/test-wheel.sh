@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Install the wheel of dist/ without a compiler or etcd, and let the programs of the README survive a kill with each MPI.
+# Install the wheel of dist/ without a compiler or etcd, and let the programs of the demo survive a kill with each MPI.
 # The argument is a directory for the Pythons. Debian's Open MPI is unpacked for this test alone, and not installed.
 set -euo pipefail
 mkdir -p "$1"
@@ -9,8 +9,7 @@ home=$(realpath "$1")
 WEIGHTS='[0.986635 1.964232 2.945103 3.932194]'
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-awk '/^```python/ { within = 1; next } within && /^```/ { exit } within' README.md >"$work/descent.py"
-awk '/^```python/ { within = ++blocks == 2; next } within && /^```/ { exit } within' README.md >"$work/relax.py"
+cp examples/descent.py examples/steps/relax.py "$work"
 cat >"$work/lines.py" <<'END'
 import os, time
 from mpi4py import MPI

@@ -54,7 +54,7 @@ def lines(script: Path) -> int:
 
 
 def test_every_example_is_run_here():
-    others = {"regression", "dropout", "local_sgd", "descent", "shards", "bad_row", "search"}
+    others = {"regression", "dropout", "local_sgd", "descent", "shards", "bad_row", "search", "study", "implicit"}
     assert {script.stem for script in EXAMPLES.glob("*.py")} == {*GRAPHS, *others}
     assert {script.stem for script in RUN.glob("*.py")} == {*LOOPS, "train"}
 
@@ -165,21 +165,21 @@ def test_training_on_files_logs_the_loss_of_scikit_learn_and_the_same_after_a_ki
     assert log.read_text() == logged
 
 
-def from_readme(name: str, directory: Path) -> tuple[Path, str, list[str]]:
-    """Save a program of the README. Return it, the fault of the run that follows it there, and what that prints."""
-    found = blocks(ROOT / "README.md")
+def from_manual(name: str, directory: Path) -> tuple[Path, str, list[str]]:
+    """Save the first program of a page. Return it, the fault of the run that follows it, and what that prints."""
+    found = blocks(ROOT / {"descent.py": "README.md", "relax.py": "docs/loops/steps.md"}[name])
     launcher = {"relax.py": "taskgraph run -n 2 ", "descent.py": "mpirun -n 4 python examples/"}[name]
     session = "".join(block.code for block in found if block.language == "console")
     ((fault, output),) = re.findall(rf'\$ TASKGRAPH_FAULTS="(.*)" {launcher}{name}\n((?:[^$].*\n)*)', session)
     programs = [block.code for block in found if block.language == "python"]
-    (directory / name).write_text(programs[["descent.py", "relax.py"].index(name)], encoding="utf-8")
+    (directory / name).write_text(programs[0], encoding="utf-8")
     return directory / name, fault, [line for line in output.splitlines() if not line.startswith("taskgraph: ")]
 
 
 @pytest.mark.soak
 @pytest.mark.usefixtures("new_account")
-def test_the_script_of_the_readme_keeps_its_work_and_prints_what_the_readme_shows(tmp_path):
-    script, fault, shown = from_readme("relax.py", tmp_path)
+def test_the_script_of_the_guide_to_steps_keeps_its_work_and_prints_what_the_guide_shows(tmp_path):
+    script, fault, shown = from_manual("relax.py", tmp_path)
     shares_cores = {"OMPI_MCA_mpi_yield_when_idle": "1"}  # with the tests beside this one
     done = scripts.run(script, ranks=2, faults=fault, env=shares_cores)
     printed = done.stdout.splitlines()
@@ -190,8 +190,8 @@ def test_the_script_of_the_readme_keeps_its_work_and_prints_what_the_readme_show
 
 
 @pytest.mark.parametrize("path", ["examples/descent.py", "examples/steps/relax.py"])
-def test_the_demo_and_the_test_of_wheels_run_a_program_of_the_readme(path, tmp_path):
-    script, _, printed = from_readme(Path(path).name, tmp_path)
+def test_the_demo_and_the_test_of_wheels_run_a_program_of_the_manual(path, tmp_path):
+    script, _, printed = from_manual(Path(path).name, tmp_path)
     shown, example = (ast.parse(file.read_text(encoding="utf-8")) for file in (script, ROOT / path))
     assert list(map(ast.dump, shown.body)) == list(map(ast.dump, example.body[1:]))
     assert path in (ROOT / "Makefile").read_text(encoding="utf-8")
@@ -201,7 +201,7 @@ def test_the_demo_and_the_test_of_wheels_run_a_program_of_the_readme(path, tmp_p
 @pytest.mark.essential
 @pytest.mark.usefixtures("new_account")
 def test_the_graph_of_the_readme_survives_its_kill_and_prints_what_the_readme_shows(mpirun, tmp_path):
-    script, fault, shown = from_readme("descent.py", tmp_path)
+    script, fault, shown = from_manual("descent.py", tmp_path)
     assert in_one_process(script).splitlines() == killed(mpirun, script, fault).stdout.splitlines() == shown
 
 

@@ -313,7 +313,9 @@ def test_the_engine_does_not_know_the_trainer():
 
 
 def test_each_library_on_the_page_has_an_adapter():
-    page = (ROOT / "docs/loops/libraries.md").read_text(encoding="utf-8").partition("| library | adapter |")[2]
+    page = (
+        (ROOT / "docs/reference/tested-libraries.md").read_text(encoding="utf-8").partition("| library | adapter |")[2]
+    )
     named = set(re.findall(r"`(\w+)`", " ".join(re.findall(r"^\| (.*?) \|", page, re.MULTILINE))))
     assert "torch" in named
     assert named <= ADAPTERS

@@ -90,13 +90,6 @@ assert (list(results), list(results["x"])) == (["x"], [0, 1, 2])
 
 # A fragment takes the place of BLOCK in a program that checks what the page says of it. Other blocks run as they are.
 AROUND = {
-    "README.md: trainer = tg.Trainer(model, optimizer, dataset, loss, batch_size=64, tasks=8, passes=3)": """
-import torch
-model, dataset, loss = torch.nn.Linear(2, 1), torch.ones(200, 2), lambda model, x: model(x).square().mean()
-optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-BLOCK
-assert status == 0 and loss(model, dataset) < 1e-6
-""",
     'checkpoints.md: tg.run(fit, tasks=8, name="fit", checkpoint="/scratch/me")': FIT
     + """
 BLOCK
@@ -135,7 +128,7 @@ assert job.start() == 0
 assert np.load("weights-2.npy").tolist() == [1, 1]
 """,
     "libraries.md: tg.register(Solver, save=Solver.get_state, restore=Solver.set_state)": SOLVER,
-    "libraries.md: def protect(solver, steps):": """
+    "adapters.md: def protect(solver, steps):": """
 class Solver:
     def __init__(self):
         self.time, self.callbacks = 0, []
@@ -158,7 +151,7 @@ solver = Solver()
 BLOCK
 assert solver.done == 10_000
 """,
-    "libraries.md: def adapt():": """
+    "adapters.md: def adapt():": """
 import pathlib
 pathlib.Path("mysolver.py").write_text('''
 class Solver:
@@ -301,6 +294,11 @@ def text_of(name):
 def test_the_table_in_the_readme_has_every_page():
     listed = re.findall(r"\]\((\S+\.md)\)", text_of("README.md").partition("\n## Documentation\n")[2])
     assert sorted([*listed, "README.md"]) == sorted(str(page.relative_to(ROOT)) for page in PAGES)
+
+
+def test_the_manual_recommends_one_batch_script():
+    shown = [(block.page, block.code) for block in BLOCKS if "#SBATCH" in block.code]
+    assert shown == [(page, text_of("examples/study.sh")) for page in ("README.md", "slurm.md")]
 
 
 def test_the_page_of_examples_has_every_example():

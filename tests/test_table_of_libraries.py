@@ -8,7 +8,8 @@ from tests.helpers.pages import ROOT
 from tests.libraries.test_programs import CASES, PROGRAMS
 
 ROWS = re.findall(
-    r"(?m)^\| `(\w+)` \| `(\w+)` \| (.+?) \| (\d+): .* \| (.+?) \|$", (ROOT / "docs/loops/libraries.md").read_text()
+    r"(?m)^\| `(\w+)` \| `(\w+)` \| (.+?) \| (\d+): .* \| (.+?) \|$",
+    (ROOT / "docs/reference/tested-libraries.md").read_text(),
 )
 
 
@@ -25,7 +26,7 @@ def test_a_row_has_the_installed_version_the_changed_lines_and_the_verdict():
 
 
 def test_a_recipe_on_the_page_has_the_lines_of_its_tested_program():
-    recipes = re.findall(r"(?s)```diff\n(.*?)```", (ROOT / "docs/loops/libraries.md").read_text())
+    recipes = re.findall(r"(?s)```diff\n(.*?)```", (ROOT / "docs/reference/tested-libraries.md").read_text())
     for name, recipe in zip(["meep_waveguide", "neuron_cell"], recipes, strict=True):
         added = re.findall(r"(?m)^(?!import)(.*)  # added$", (PROGRAMS / f"{name}.py").read_text())
         assert [line[1:] for line in recipe.splitlines()] == added

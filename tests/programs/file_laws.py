@@ -1,4 +1,4 @@
-"""Run a job among neighbours, and print each seed with which it breaks a law of docs/loops/outputs.md.
+"""Run a job among neighbours, and print each seed with which it breaks a law of docs/reference/output-rules.md.
 
 file_laws.py FIRST LAST [disk]
 
