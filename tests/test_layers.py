@@ -137,6 +137,10 @@ def test_every_module_has_its_layer():
     assert {layer(module) for module in modules() if "." in module} <= set(LEVEL)
 
 
+def test_no_folder_hides_a_module_of_its_name():
+    assert not [path for path in PACKAGE.rglob("__init__.py") if path.parent.with_suffix(".py").exists()]
+
+
 def files_of_loops() -> list[Path]:
     return [path for folder in OF_LOOPS for path in (PACKAGE / folder).rglob("*.py")]
 
