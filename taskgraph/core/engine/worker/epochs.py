@@ -159,7 +159,8 @@ class Epochs:
 
     def waits_for_values(self, code: CodeType) -> bool:
         """Return True if an epoch is under way, but no processor runs."""
-        return code in _WITHIN_EPOCH and self._runner.running is None
+        steps = (step.__code__ for step in (Epochs.run, Epochs._run_stride, Epochs._compose, Epochs._check))
+        return code in steps and self._inbox.is_computing and self._runner.running is None
 
     def activity(self, code: CodeType, *, was_held: bool) -> Activity | None:
         """Return what compiled code does between two epochs, or None if the main thread is elsewhere."""
@@ -205,7 +206,10 @@ class Epochs:
                 if not self._control.begins(epoch, epoch):
                     self._wait_to_begin(epoch)
                 idle = self._compose(epoch)  # step 1
-                self._compute()  # step 2
+                try:
+                    self._runner.run()  # step 2, compute: run the processors, and wait for their values
+                except Exception as error:
+                    self._on_error(error)
                 balance = self._check(epoch)  # step 3
                 boundary, following = epoch + 1, epoch + 2
 
@@ -260,7 +264,10 @@ class Epochs:
                 break
             if self._compose(epoch):
                 idle |= 1 << (epoch - start)
-            self._compute()
+            try:
+                self._runner.run()
+            except Exception as error:
+                self._on_error(error)
             balance += self._check(epoch)
             lookahead.reached = epoch + 1
             if lookahead.needs_each_epoch or replicas.shutdowns.asked != NO_END:
@@ -289,18 +296,14 @@ class Epochs:
             self._replicas.before_audit()
         return self.composing.compose(epoch)
 
-    def _compute(self) -> None:
-        """Run the processors, and wait for the values that they need."""
-        try:
-            self._runner.run()
-        except Exception as error:
-            if not self._control.discards_epoch:
-                self._errors.run_other_tasks(error)
-        if self._control.discards_epoch:
-            self._wait_for_stop()
+    def _on_error(self, error: Exception) -> None:
+        if not self._control.discards_epoch:
+            self._errors.run_other_tasks(error)
 
     def _check(self, epoch: Epoch) -> int:
         """Make sure that a snapshot would hold the tasks' state. Return the balance of the epoch's `Contribution`."""
+        if self._control.discards_epoch:
+            self._wait_for_stop()
         replicas, balance = self._replicas, self._runner.balance
         if replicas.has_delays and self._delays is not None:
             balance = (balance + self._delays.finish(epoch)) % 2**64
@@ -394,6 +397,3 @@ class Epochs:
             self._transport.pump()
             self._inbox.handle_all()  # after a commit, copies may ask for their pieces
         self._inbox.is_computing = False
-
-
-_WITHIN_EPOCH = Epochs._compose.__code__, Epochs._compute.__code__, Epochs._check.__code__
