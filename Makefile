@@ -1,4 +1,4 @@
-# make demo   set up .venv, then kill a rank of each program of the README: the graph, and the script with tg.steps
+# make demo   set up .venv, then kill a rank of two programs: a graph, and a script with tg.steps
 # make test   set up .venv, then pass the linters, the types and the quick tests; needs neither root nor PyTorch
 # make test-rest     the other tests: most MPI jobs, and those with PyTorch
 # make test-all      both of these
