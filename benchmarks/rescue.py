@@ -21,8 +21,8 @@ from launch import report
 from taskgraph.testing import spmd
 
 TESTS = Path(__file__).resolve().parents[1] / "tests"
-sys.path.append(str(TESTS))
-from s3 import LoopbackS3  # noqa: E402
+sys.path.append(str(TESTS.parent))
+from tests.helpers.s3 import LoopbackS3  # noqa: E402
 
 GRAPH, TASKS = TESTS / "programs" / "batch" / "as_graph.py", 6
 LIMIT_S = 300

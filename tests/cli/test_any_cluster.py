@@ -8,11 +8,11 @@ import sys
 
 import pytest
 from click.testing import CliRunner
-from supervised import LIMIT_S, RING, results, supervised
 
 from taskgraph.cli.main import main
 from taskgraph.core.system.network import Device, fast_devices, lost_to_ulfm
 from taskgraph.testing import spmd
+from tests.helpers.supervised import LIMIT_S, RING, results, supervised
 
 
 def undisturbed():

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from supervised import RING
 
 from taskgraph.cli.main import main
+from tests.helpers.supervised import RING
 
 
 def written(*words: str, system: str = "slurm") -> str:

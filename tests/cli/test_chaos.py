@@ -16,7 +16,8 @@ import pytest
 from taskgraph.core.snapshots.samples import ProvenContent
 from taskgraph.testing.chaos import draws
 from taskgraph.testing.mpirun import command
-from taskgraph.testing.proofs import Comparison, judge, read
+from taskgraph.testing.proofs import Comparison, read
+from tests.helpers.proofs import judge
 
 ROOT = Path(__file__).parents[2]
 GOSSIP = ROOT / "tests" / "programs" / "gossip.py"

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import psutil
 import pytest
-from supervised import LIMIT_S, RING, results, supervised
 
 from taskgraph.core.protocol.ending import STOPPED_EARLY
 from taskgraph.testing import spmd
 from tests.cli.test_watching import top_when
 from tests.core.watch.test_few_messages import messages
+from tests.helpers.supervised import LIMIT_S, RING, results, supervised
 
 PROGRAM = RING.with_name("strength.py")
 REPLACES = "starting 2 new ranks"

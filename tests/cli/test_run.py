@@ -10,10 +10,10 @@ from functools import lru_cache
 from pathlib import Path
 
 import pytest
-from supervised import LIMIT_S, RING, kill_launcher, launcher, results, supervised
 
 from taskgraph.core.protocol.ending import STOPPED_EARLY
 from taskgraph.testing import spmd
+from tests.helpers.supervised import LIMIT_S, RING, kill_launcher, launcher, results, supervised
 
 TASKS, EPOCHS = 5, 60
 

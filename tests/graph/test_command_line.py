@@ -5,9 +5,9 @@ from __future__ import annotations
 import sys
 
 import pytest
-from jobs import job_of
 
 import taskgraph as tg
+from tests.helpers.jobs import job_of
 
 
 @pytest.fixture

@@ -6,11 +6,11 @@ import sys
 
 import numpy as np
 import pytest
-from jobs import Composed, get_into, job_of, on_any_ranks, put
 
 import taskgraph as tg
 from taskgraph.core.engine.site import Site
 from taskgraph.core.rank.start.prepare import lay_out
+from tests.helpers.jobs import Composed, get_into, job_of, on_any_ranks, put
 
 
 def nothing(ins, outs):

@@ -7,10 +7,10 @@ import threading
 
 import numpy as np
 import pytest
-from jobs import get_into, job_of, on_any_ranks, put, run
 
 import taskgraph as tg
 from taskgraph.core.engine.worker import composing
+from tests.helpers.jobs import get_into, job_of, on_any_ranks, put, run
 
 
 def nothing(ins, outs):

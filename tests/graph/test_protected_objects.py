@@ -10,11 +10,11 @@ from fractions import Fraction
 import numpy as np
 import pytest
 import scipy.sparse
-from jobs import job_of
 
 import taskgraph as tg
 from taskgraph.core.snapshots.packs import as_piece
 from taskgraph.graph.objects import ProtectedObjects
+from tests.helpers.jobs import job_of
 
 
 def squares():

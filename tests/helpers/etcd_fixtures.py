@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from etcds import LIMIT_S, Connecting, Etcds, OwnEtcd, UsersEtcd
 
 from taskgraph.core.etcd.access import EtcdAccess
 from tests.helpers.coordinators.contract import Connect
+from tests.helpers.etcds import LIMIT_S, Connecting, Etcds, OwnEtcd, UsersEtcd
 
 
 @pytest.fixture(scope="session")

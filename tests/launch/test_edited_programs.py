@@ -7,7 +7,8 @@ import subprocess
 import sys
 
 import pytest
-from supervised import LIMIT_S, kill_launcher, supervised
+
+from tests.helpers.supervised import LIMIT_S, kill_launcher, supervised
 
 CELLS = """
 import os, sys, time

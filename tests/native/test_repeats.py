@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from jobs import run
 
 import taskgraph as tg
 from taskgraph._native.channel import EpochRunner
@@ -17,6 +16,7 @@ from taskgraph.core.engine.worker.composing import ChannelEnds
 from taskgraph.core.tasks.codec import Codec
 from taskgraph.core.tasks.context import Context
 from taskgraph.graph.topology import Static
+from tests.helpers.jobs import run
 from tests.helpers.selection import scaled
 
 TASKS, ME = 4, 1

@@ -5,9 +5,9 @@ from __future__ import annotations
 import threading
 
 import pytest
-from jobs import on_any_ranks, run
 
 import taskgraph as tg
+from tests.helpers.jobs import on_any_ranks, run
 
 PLACES = ("init", "set_epoch", "compute", "committed", "exit")
 

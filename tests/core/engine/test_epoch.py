@@ -12,10 +12,10 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from jobs import Composed, get_into, job_of, on_any_ranks, put, run
 from programs import drawn
 
 import taskgraph as tg
+from tests.helpers.jobs import Composed, get_into, job_of, on_any_ranks, put, run
 
 
 def nothing(ins, outs):

@@ -11,14 +11,14 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from etcds import LIMIT_S as ETCD_LIMIT_S
-from etcds import Etcds, OwnEtcd, free_port, wait_until_serving
-from fates import LIMIT_S, PROGRAM, assert_right, failure_line
 
 from taskgraph.core.etcd.access import EtcdAccess
 from taskgraph.core.etcd.channel import EtcdChannel
 from taskgraph.errors import CoordinatorFull
 from taskgraph.testing.leftovers import processes
+from tests.helpers.etcds import LIMIT_S as ETCD_LIMIT_S
+from tests.helpers.etcds import Etcds, OwnEtcd, free_port, wait_until_serving
+from tests.helpers.fates import LIMIT_S, PROGRAM, assert_right, failure_line
 
 
 @pytest.fixture

@@ -7,11 +7,11 @@ import signal
 import time
 
 import pytest
-from fates import LIMIT_S, PROGRAM, assert_right
 
 from taskgraph.core.etcd.channel import EtcdChannel
+from tests.helpers.fates import LIMIT_S, PROGRAM, assert_right
 
-pytest_plugins = ["etcd_fixtures"]
+pytest_plugins = ["tests.helpers.etcd_fixtures"]
 
 GONE_S = 15.0  # a lease and some
 

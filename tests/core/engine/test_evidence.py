@@ -7,9 +7,9 @@ import re
 import signal
 
 import pytest
-from fates import LIMIT_S, PROGRAM, assert_right, failure_line, known_at, met_at
 
 from taskgraph.testing.leftovers import processes
+from tests.helpers.fates import LIMIT_S, PROGRAM, assert_right, failure_line, known_at, met_at
 
 LEASE_S = 2.0
 SHORT_LEASE = {"TASKGRAPH_LEASE_S": str(LEASE_S)}

@@ -19,10 +19,10 @@ from taskgraph.core.engine.host.stale_runs import remove_dead_siblings, remove_s
 from taskgraph.core.system import host_directory as hostdir
 from taskgraph.core.system import user_directory
 from taskgraph.core.system.files import lock, read_process, write_process
-from taskgraph.core.system.host_directory import SHARED_MEMORY, HostDir
+from taskgraph.core.system.host_directory import HostDir
 from taskgraph.core.system.mpi_files import LeftFile
 from taskgraph.core.system.processes import Process
-from taskgraph.core.system.user_directory import make_in_user_directory
+from taskgraph.core.system.user_directory import SHARED_MEMORY, make_in_user_directory
 from taskgraph.errors import UsageError
 
 RUN = "0123456789abcdef"
@@ -119,7 +119,7 @@ def test_the_data_of_etcd_lie_beside_it_and_elsewhere_where_room_is_scarce(
     directory: HostDir, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert directory.etcd_data() == directory.path.with_name("job-01234567-etcd")
-    monkeypatch.setattr(hostdir, "SHARED_MEMORY", tmp_path)
+    monkeypatch.setattr("taskgraph.core.system.user_directory.SHARED_MEMORY", tmp_path)
     monkeypatch.setattr(hostdir, "_ETCD_BYTES", 2**62)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "roomy"))
     (tmp_path / "roomy").mkdir()

@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from kept_machine import LIMIT_S, RUN, Machine, expect, tell, until
 
 from taskgraph.core.engine.host.etcd_file import wait_for_etcd
 from taskgraph.core.engine.host.keeper_spec import KeeperSpec
@@ -23,6 +22,7 @@ from taskgraph.core.system.files import read_process
 from taskgraph.core.system.host_directory import HostDir
 from taskgraph.core.system.processes import Watch, alive, kill
 from taskgraph.core.system.rank_status import OVER, RankStatusTable
+from tests.helpers.kept_machine import LIMIT_S, RUN, Machine, expect, tell, until
 
 
 @pytest.fixture

@@ -10,7 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from kept_machine import LIMIT_S, RUN, Machine, expect, tell, until, wait_for_end
 
 from taskgraph.core.engine.host.etcd_file import share_etcd_access, wait_for_etcd
 from taskgraph.core.engine.keeper.etcd_keeping import EtcdKeeping
@@ -21,6 +20,7 @@ from taskgraph.core.system.files import write_process
 from taskgraph.core.system.host_directory import HostDir, machine
 from taskgraph.core.system.processes import Process, Watch, kill
 from taskgraph.errors import UsageError
+from tests.helpers.kept_machine import LIMIT_S, RUN, Machine, expect, tell, until, wait_for_end
 
 
 @pytest.fixture

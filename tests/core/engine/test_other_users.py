@@ -17,7 +17,6 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from other_users import USERADD, User, add_user, remove_user
 
 from taskgraph.core.engine.host.stale_runs import remove_stale_runs
 from taskgraph.core.engine.host.start_cleanup import starting
@@ -27,6 +26,7 @@ from taskgraph.core.system.mpi_files import LeftFile
 from taskgraph.launch.supervisor.attempt import Attempt
 from taskgraph.testing import mpirun as launcher
 from taskgraph.testing.leftovers import processes
+from tests.helpers.other_users import USERADD, User, add_user, remove_user
 
 RUN = "0123456789abcdef"
 ROOT = User("root", 0)

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
-from sidecar_bench import ME, RUN, Bench
 
 from taskgraph.core.engine.sidecar.periodic import TICK_S, HostLease, Schedule, Show
 from taskgraph.core.protocol.tombstone import STOPPED_S
 from taskgraph.core.watch.sampler import next_sample_s
 from taskgraph.errors import UsageError
 from tests.helpers.coordinators.memory import MemoryCoordinator
+from tests.helpers.sidecar_bench import ME, RUN, Bench
 
 
 @pytest.fixture

@@ -9,13 +9,13 @@ import sys
 from collections.abc import Iterator
 
 import pytest
-from kept_machine import until
 
 from taskgraph.core.engine.host.roster import RosterEntry
 from taskgraph.core.engine.keeper.rank_watch import JUMP_S, RankWatch
 from taskgraph.core.protocol.tombstone import STOPPED_S, Evidence
 from taskgraph.core.system.process_handle import ProcessHandle
 from taskgraph.core.system.processes import Condition, Process, condition
+from tests.helpers.kept_machine import until
 
 
 class Clock:

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from sidecar_bench import BROKEN, DONE, LIMIT_S, ME, RUN, Bench
 
 from taskgraph.core.engine.sidecar.etcd_state import Patience
 from taskgraph.core.engine.sidecar.periodic import HostLease
@@ -19,6 +18,7 @@ from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.system.rank_status import OVER, RankStatusTable
 from taskgraph.errors import CoordinatorError, CoordinatorUnreachable
 from tests.helpers.coordinators.memory import MemoryCoordinator
+from tests.helpers.sidecar_bench import BROKEN, DONE, LIMIT_S, ME, RUN, Bench
 
 
 @pytest.fixture

@@ -6,15 +6,15 @@ import os
 import signal
 
 import pytest
-from fates import LIMIT_S, PROGRAM, assert_right
-from kept_machine import until
 
 from taskgraph.core.etcd.client import EtcdCoordinator
 from taskgraph.core.protocol import etcd_keys
 from taskgraph.core.protocol.tombstone import Evidence, Tombstone
 from taskgraph.testing.leftovers import processes
+from tests.helpers.fates import LIMIT_S, PROGRAM, assert_right
+from tests.helpers.kept_machine import until
 
-pytest_plugins = ["etcd_fixtures"]
+pytest_plugins = ["tests.helpers.etcd_fixtures"]
 
 
 def in_etcd(own_etcd, **env):

@@ -9,7 +9,7 @@ from taskgraph.errors import CoordinatorUnreachable, RunWiped
 from tests.helpers.coordinators.contract import Connect, CoordinatorContract
 from tests.helpers.coordinators.memory import MemoryCoordinator, MemoryStore
 
-pytest_plugins = ["etcd_fixtures"]
+pytest_plugins = ["tests.helpers.etcd_fixtures"]
 
 
 class TestEtcd(CoordinatorContract):

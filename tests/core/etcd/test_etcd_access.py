@@ -8,8 +8,6 @@ import subprocess
 from contextlib import closing
 
 import pytest
-from certificates import Authority
-from etcds import LIMIT_S, Connecting, Etcds, OwnEtcd, free_port, wait_until_serving
 
 from taskgraph.config import Config
 from taskgraph.core.etcd.access import EtcdAccess
@@ -18,9 +16,11 @@ from taskgraph.core.etcd.client import EtcdCoordinator
 from taskgraph.core.etcd.coordinator import Put, Reachable, Resync, Unreachable
 from taskgraph.core.etcd.server import find_etcd
 from taskgraph.errors import CoordinatorUnreachable, UsageError
+from tests.helpers.certificates import Authority
 from tests.helpers.coordinators.contract import collect
+from tests.helpers.etcds import LIMIT_S, Connecting, Etcds, OwnEtcd, free_port, wait_until_serving
 
-pytest_plugins = ["etcd_fixtures"]
+pytest_plugins = ["tests.helpers.etcd_fixtures"]
 
 
 def test_it_is_made_of_the_options_with_the_contents_of_their_files(tmp_path):

@@ -8,14 +8,14 @@ import threading
 from collections.abc import Callable, Iterator
 
 import pytest
-from etcds import LIMIT_S, Connecting, Etcds, Proxy, free_port, wait_until_serving
 
 from taskgraph.core.etcd.access import EtcdAccess
 from taskgraph.core.etcd.client import EtcdCoordinator
 from taskgraph.core.etcd.coordinator import Put, Reachable, Resync, Unreachable
 from tests.helpers.coordinators.contract import Connect, CoordinatorContract, collect
+from tests.helpers.etcds import LIMIT_S, Connecting, Etcds, Proxy, free_port, wait_until_serving
 
-pytest_plugins = ["etcd_fixtures"]
+pytest_plugins = ["tests.helpers.etcd_fixtures"]
 
 
 class Cluster:

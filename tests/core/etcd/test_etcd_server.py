@@ -15,12 +15,12 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
-from etcds import LIMIT_S
 
 from taskgraph.core.etcd import server as etcd_server
 from taskgraph.core.etcd.client import EtcdCoordinator
 from taskgraph.core.etcd.server import EtcdServer
 from taskgraph.errors import CoordinatorError, UsageError
+from tests.helpers.etcds import LIMIT_S
 
 OUTSIDE = "127.0.0.2"
 """Stands for an address of this machine on a network."""

@@ -16,8 +16,6 @@ from pathlib import Path
 from urllib.error import URLError
 
 import pytest
-from certificates import Authority
-from etcds import LIMIT_S
 
 from taskgraph.core.engine.keeper.etcd_keeping import EtcdKeeping
 from taskgraph.core.etcd import server as etcd_server
@@ -27,6 +25,8 @@ from taskgraph.core.etcd.server import EtcdServer
 from taskgraph.core.etcd.tls import TlsFiles
 from taskgraph.core.system.addresses import endpoint, own_addresses, reachable
 from taskgraph.errors import CoordinatorUnreachable
+from tests.helpers.certificates import Authority
+from tests.helpers.etcds import LIMIT_S
 
 OUTSIDE = "127.0.0.2"
 

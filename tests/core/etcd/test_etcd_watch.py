@@ -10,7 +10,6 @@ from dataclasses import replace
 
 import psutil
 import pytest
-from etcds import LIMIT_S, Connecting, OwnEtcd, Proxy
 
 from taskgraph.core.etcd.client import EtcdCoordinator
 from taskgraph.core.etcd.coordinator import Deleted, KeyEvent, Put, Reachable, Resync, Unreachable
@@ -18,8 +17,9 @@ from taskgraph.core.etcd.watch import EventQueue
 from taskgraph.core.protocol.etcd_keys import STARTED, inventory_key
 from taskgraph.errors import CoordinatorUnreachable, RunWiped, UsageError
 from tests.helpers.coordinators.contract import collect
+from tests.helpers.etcds import LIMIT_S, Connecting, OwnEtcd, Proxy
 
-pytest_plugins = ["etcd_fixtures"]
+pytest_plugins = ["tests.helpers.etcd_fixtures"]
 
 
 @pytest.fixture

@@ -12,9 +12,10 @@ from hypothesis import strategies as st
 import taskgraph as tg
 from taskgraph.core.protocol.faults import Draw, Fault, draw, expand, parse
 from taskgraph.testing import exit_at, kill_at, kill_host, kill_keeper, raise_at, stop_at
-from taskgraph.testing.proofs import Comparison, judge, read
+from taskgraph.testing.proofs import Comparison, read
 from taskgraph.trace import PHASES, POINTS
 from tests.helpers.jobs import job_of
+from tests.helpers.proofs import judge
 
 TREE = """
 import sys, numpy as np, taskgraph as tg

@@ -5,11 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from supervised import LIMIT_S, supervised
 
 from taskgraph.core.protocol.decision import initial_decision
 from taskgraph.core.protocol.ending import LONGEST_LINE, line_of_succession
 from taskgraph.core.protocol.placement import assign
+from tests.helpers.supervised import LIMIT_S, supervised
 
 PROGRAM = Path(__file__).parents[2] / "programs" / "main_rank.py"
 RESULT = "results [5, 5, 5]\n"

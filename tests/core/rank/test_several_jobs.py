@@ -8,7 +8,8 @@ import signal
 from pathlib import Path
 
 import pytest
-from supervised import LIMIT_S, kill_launcher, supervised
+
+from tests.helpers.supervised import LIMIT_S, kill_launcher, supervised
 
 PROGRAM = Path(__file__).parents[2] / "programs" / "several.py"
 RESULTS = ["loop 760", "graph 20000", "loop 1520"]

@@ -11,11 +11,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from kept_machine import until
-from supervised import LIMIT_S, supervised
 
 from taskgraph.core.etcd import server as etcd_server
 from taskgraph.core.etcd.tls import TlsFiles
+from tests.helpers.kept_machine import until
+from tests.helpers.supervised import LIMIT_S, supervised
 
 SHORT = """
     import taskgraph as tg

@@ -10,7 +10,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from kept_machine import until
 
 from taskgraph.core.engine.host.stale_runs import remove_stale_runs
 from taskgraph.core.engine.host.start_cleanup import starting, wait_for_orphans
@@ -20,6 +19,7 @@ from taskgraph.core.system.mpi_files import LeftFile
 from taskgraph.core.system.processes import Process, alive, kill
 from taskgraph.core.system.user_directory import make_in_user_directory, user_files
 from taskgraph.testing.leftovers import shared_by
+from tests.helpers.kept_machine import until
 
 HALF_STARTED = """
     import os, signal, sys

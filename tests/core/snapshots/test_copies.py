@@ -81,6 +81,7 @@ def test_a_commit_that_comes_with_a_copy_frees_room_before_the_copy_is_written()
     snapshots, sent = Full(), Sent()
     program = JobDefinition(Config.from_env({}, name="copies", num_tasks=1, backups=1, epochs=9), lambda task: Idle())
     decision = initial_decision({0: "a", 1: "b"}, Layout(((0, 1),)))
+    program.calls_mpi = "from the main thread"  # so that no thread sends the copies
     worker = Worker(
         program,
         1,

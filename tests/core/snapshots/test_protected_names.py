@@ -10,10 +10,10 @@ from types import ModuleType
 
 import numpy as np
 import pytest
-from jobs import run as run_job
 
 import taskgraph as tg
 from taskgraph.errors import UsageError
+from tests.helpers.jobs import run as run_job
 
 EPOCHS = 4
 

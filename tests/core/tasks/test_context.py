@@ -7,9 +7,9 @@ from contextlib import nullcontext
 
 import numpy as np
 import pytest
-from jobs import get_into, job_of, put, run
 
 import taskgraph as tg
+from tests.helpers.jobs import get_into, job_of, put, run
 
 
 def nothing(ins, outs):

@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis.extra import numpy as hnp
-from jobs import Composed, job_of, run
 
 from taskgraph import Framework, Task, UsageError
 from taskgraph.testing import run as run_job
+from tests.helpers.jobs import Composed, job_of, run
 
 
 def framework() -> Framework:

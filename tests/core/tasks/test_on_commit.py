@@ -9,10 +9,10 @@ import sys
 
 import numpy as np
 import pytest
-from jobs import job_of, on_any_ranks, run
 
 import taskgraph as tg
 from taskgraph.errors import UsageError
+from tests.helpers.jobs import job_of, on_any_ranks, run
 from tests.helpers.supervised import LIMIT_S, supervised
 
 MADE: list[object] = []

@@ -7,9 +7,9 @@ from functools import partial
 
 import numpy as np
 import pytest
-from jobs import get_into, on_any_ranks, put, run
 
 import taskgraph as tg
+from tests.helpers.jobs import get_into, on_any_ranks, put, run
 
 
 def notes(order: list, name: object):

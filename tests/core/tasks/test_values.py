@@ -13,13 +13,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
-from jobs import get_into, put, run
 from programs import objects
 from programs.arrays import LAYOUTS, Recipe, assert_arrived, build
 from programs.carry import carrying
 
 import taskgraph as tg
 from taskgraph._native.message import eager_bytes
+from tests.helpers.jobs import get_into, put, run
 from tests.helpers.selection import scaled
 
 PROGRAMS = Path(__file__).parents[2] / "programs"

@@ -13,7 +13,6 @@ import sys
 import threading
 
 import pytest
-from jobs import job_of
 
 import taskgraph as tg
 from taskgraph.core.protocol.decision import initial_decision
@@ -33,6 +32,7 @@ from taskgraph.core.watch.console.reporter import (
     survival,
 )
 from taskgraph.core.watch.timeline import Recovered, Timeline
+from tests.helpers.jobs import job_of
 
 
 class Clock:

@@ -5,7 +5,6 @@ from contextlib import ExitStack
 from dataclasses import replace
 
 import pytest
-from etcds import LIMIT_S
 
 from taskgraph.core.engine.host.statuses import write_status
 from taskgraph.core.engine.keeper.status_relay import StatusRelay
@@ -14,9 +13,10 @@ from taskgraph.core.record.status import Status
 from taskgraph.core.system.host_directory import HostDir
 from taskgraph.core.watch.gathering import Gathering
 from tests.helpers.coordinators.contract import collect
+from tests.helpers.etcds import LIMIT_S
 from tests.helpers.records import simulated_record
 
-pytest_plugins = ["etcd_fixtures"]
+pytest_plugins = ["tests.helpers.etcd_fixtures"]
 
 
 @pytest.mark.slow
