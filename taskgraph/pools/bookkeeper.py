@@ -10,17 +10,7 @@ from taskgraph.core.protocol.paths import listed
 from taskgraph.core.record.words import counted
 from taskgraph.core.system.invocation import temporary_directories
 from taskgraph.notices import say
-from taskgraph.pools import sources
-from taskgraph.pools.messages import (
-    KEY_DIGEST,
-    KEY_POSITION,
-    KEY_TRAITS,
-    CallEffects,
-    CallKey,
-    CallOutcome,
-    ExecutorSetup,
-    SubmitCalls,
-)
+from taskgraph.pools import messages, sources
 from taskgraph.pools.program import PoolProgram
 from taskgraph.pools.records import BOUND, FAILED, OUTDATED, SEEDED, CallRecord, RecordedResults
 from taskgraph.pools.traits import differences, names_in
@@ -29,7 +19,7 @@ from taskgraph.state.gaps import Gap, GapReporter
 
 _MOST_TRAITS = 64
 """A run of ``main`` stores the traits of this many kinds of call, since each snapshot has them all."""
-_NO_EFFECTS = CallEffects()
+_NO_EFFECTS = messages.CallEffects()
 
 
 class Bookkeeper:
@@ -50,17 +40,17 @@ class Bookkeeper:
         self._inherited = self._reused = self._replayed = 0
         self._room_for_traits = _MOST_TRAITS
         self._written: set[str] = set()
-        self._at_position: dict[bytes, CallKey] = {}
+        self._at_position: dict[bytes, messages.CallKey] = {}
         self._unasked: set[bytes] = set()
         """The digests of the inherited records that no call of this run has had."""
-        self._displaced: dict[CallKey, CallKey] = {}
+        self._displaced: dict[messages.CallKey, messages.CallKey] = {}
         """For calls without a record, the recorded call at their position, if it differs only in its data."""
         self._moved: set[bytes] = set()
         """The digests of calls that had a record, but not for their position."""
-        self._seeded: set[CallKey] = set()
+        self._seeded: set[messages.CallKey] = set()
         self._compared: dict[tuple[bytes, bytes], bool] = {}
 
-    def begin(self, emptied: Sequence[str] = ()) -> ExecutorSetup:
+    def begin(self, emptied: Sequence[str] = ()) -> messages.ExecutorSetup:
         """Prepare for a run of ``main``, given the files that the script has emptied."""
         records, program = self.records, self._program
         self._warn_of_taken_seeds()
@@ -75,13 +65,15 @@ class Bookkeeper:
                 records.update(record._replace(flags=record.flags | OUTDATED))
                 continue
             records.update(record._replace(flags=record.flags & ~OUTDATED))
-            self._at_position[record.key[KEY_POSITION]] = record.key
-            self._unasked.add(record.key[KEY_DIGEST])
+            self._at_position[record.key[messages.KEY_POSITION]] = record.key
+            self._unasked.add(record.key[messages.KEY_DIGEST])
             if record.flags & SEEDED:
                 self._seeded.add(record.key)
         if changes and self._inherited:
             self._explain_outdated(listed(changes, "; "))
-        return ExecutorSetup(program.salt, records.width, program.is_strict, dict(records.files), list(emptied))
+        return messages.ExecutorSetup(
+            program.salt, records.width, program.is_strict, dict(records.files), list(emptied)
+        )
 
     def _explain_outdated(self, changes: str) -> None:
         if self._program.keeps_outdated:
@@ -93,7 +85,7 @@ class Bookkeeper:
                 changes,
             )
 
-    def note_submission(self, submitted: SubmitCalls) -> None:
+    def note_submission(self, submitted: messages.SubmitCalls) -> None:
         """Take in what accompanies new calls."""
         for key, traits in submitted.traits.items():
             self._functions[key] = min(names_in(traits, "function")), names_in(traits, "seeds")
@@ -111,34 +103,34 @@ class Bookkeeper:
                 why = "in use in two versions: it was edited while the job ran, and a new process has imported it"
                 self._findings.report(Gap(f"the module {name}", why, "Run the job again, and edit a copy meanwhile"))
 
-    def answer(self, key: CallKey) -> CallOutcome | None:
+    def answer(self, key: messages.CallKey) -> messages.CallOutcome | None:
         """Return the recorded outcome of a new call, or None."""
         records = self.records
-        is_known = key[KEY_DIGEST] in self._unasked
-        self._unasked.discard(key[KEY_DIGEST])
+        is_known = key[messages.KEY_DIGEST] in self._unasked
+        self._unasked.discard(key[messages.KEY_DIGEST])
         if (record := records.find(key)) is None:
             if is_known:
-                self._moved.add(key[KEY_DIGEST])
+                self._moved.add(key[messages.KEY_DIGEST])
             self._explain_miss(key)
             return None
-        outcome = CallOutcome(key, "returned", records.read(record), is_reused=True)
+        outcome = messages.CallOutcome(key, "returned", records.read(record), is_reused=True)
         if record.flags & FAILED:
             kind, value, text, limits = pickle.loads(outcome.value)
             if self._program.retry_failed or (kind == "crashed" and limits != self._limits):
                 records.remove(record)
                 return None
-            outcome = CallOutcome(key, kind, value, text, is_reused=True)
+            outcome = messages.CallOutcome(key, kind, value, text, is_reused=True)
             self._replayed += 1
         else:
             self._reused += 1
         records.update(record._replace(key=key, run=records.run))
         return outcome
 
-    def note_start(self, key: CallKey) -> None:
+    def note_start(self, key: messages.CallKey) -> None:
         """Note that a call is about to be computed."""
-        self.records.passed = max(self.records.passed, key[KEY_POSITION])
+        self.records.passed = max(self.records.passed, key[messages.KEY_POSITION])
 
-    def note_outcome(self, outcome: CallOutcome) -> None:
+    def note_outcome(self, outcome: messages.CallOutcome) -> None:
         """Record a call's result, and warn of what the call has done."""
         self.note_start(outcome.key)
         if outcome.effects is not None:
@@ -149,12 +141,12 @@ class Bookkeeper:
         if outcome.kind == "returned":
             self._record(outcome, outcome.value, 0)
 
-    def inherit(self, outcome: CallOutcome) -> None:
+    def inherit(self, outcome: messages.CallOutcome) -> None:
         """Record the result of a call that an earlier run of ``main`` has submitted."""
         if outcome.kind == "returned" and self.records.find(outcome.key) is None:
             self._inherited += self._record(outcome, outcome.value, 0)
 
-    def forget_failures(self, causes: Sequence[CallOutcome]) -> None:
+    def forget_failures(self, causes: Sequence[messages.CallOutcome]) -> None:
         """Remove the failures that have ended ``main``, since the user will try to mend their cause.
 
         If one of them was replayed, it had only seemed to be handled, as in `asyncio.gather`. So may all others.
@@ -169,7 +161,9 @@ class Bookkeeper:
         self._warn_of_taken_seeds()
         if self._inherited:
             say(f"the pool has reused {self._reused} of {self._inherited} recorded results")
-        if other := {self._name(new) for new, old in self._displaced.items() if old[KEY_DIGEST] in self._unasked}:
+        if other := {
+            self._name(new) for new, old in self._displaced.items() if old[messages.KEY_DIGEST] in self._unasked
+        }:
             say(f"calls of {listed(sorted(other))} had other arguments or data than the recorded calls")
         if self._moved and (moved := sum(self._has_moved(record) for record in self.records)):
             say(f"{counted(moved, 'recorded call')} came at another position, and thus with another seed")
@@ -181,9 +175,9 @@ class Bookkeeper:
 
     def _has_moved(self, record: CallRecord) -> bool:
         is_unused = record.run < self.records.run and record.flags & (BOUND | OUTDATED) == BOUND
-        return is_unused and record.key[KEY_DIGEST] in self._moved
+        return is_unused and record.key[messages.KEY_DIGEST] in self._moved
 
-    def _record(self, outcome: CallOutcome, value: bytes, flags: int) -> bool:
+    def _record(self, outcome: messages.CallOutcome, value: bytes, flags: int) -> bool:
         effects = outcome.effects or _NO_EFFECTS
         if effects.wrote_to_map:  # a replay would not write it
             return False
@@ -194,22 +188,22 @@ class Bookkeeper:
         for path in effects.files:
             if path not in self._written and (path in self.records.files or len(self.records.files) < MOST_FILES):
                 self._written.add(path)
-                self.records.files[path] = outcome.key[KEY_DIGEST].hex()
+                self.records.files[path] = outcome.key[messages.KEY_DIGEST].hex()
         for name, directory in self._scratch.items():
             is_returned = not flags & FAILED and os.fsencode(directory) in value
             if is_returned or any(path.startswith(directory + os.sep) for path in effects.files):
                 self.records.sources[f"${name}"] = directory
         return True
 
-    def _name(self, key: CallKey) -> str:
-        return self._functions[key[KEY_TRAITS]][0]
+    def _name(self, key: messages.CallKey) -> str:
+        return self._functions[key[messages.KEY_TRAITS]][0]
 
-    def _drawn_from_seed(self, outcome: CallOutcome) -> set[str]:
+    def _drawn_from_seed(self, outcome: messages.CallOutcome) -> set[str]:
         """Return the global generators that a call has used without seeding them by itself."""
-        _, seeded = self._functions.get(outcome.key[KEY_TRAITS], ("", set()))
+        _, seeded = self._functions.get(outcome.key[messages.KEY_TRAITS], ("", set()))
         return set((outcome.effects or _NO_EFFECTS).drew) - seeded
 
-    def _check_seed(self, key: CallKey, drawn: set[str]) -> None:
+    def _check_seed(self, key: messages.CallKey, drawn: set[str]) -> None:
         program = self._program
         if key in self._displaced:
             self._seeded.add(key)
@@ -231,7 +225,7 @@ class Bookkeeper:
     def _warn_of_taken_seeds(self) -> None:
         # Only the end of a run shows that a recorded call was skipped, and has not merely moved.
         for new, old in self._displaced.items():
-            if new in self._seeded and old in self._seeded and old[KEY_DIGEST] in self._unasked:
+            if new in self._seeded and old in self._seeded and old[messages.KEY_DIGEST] in self._unasked:
                 self._of_seeds.ask(
                     f"a call of {self._name(new)} got the seed that a call with other arguments had in an earlier run, "
                     "so both drew the same random numbers. If main skips finished items, submit them all, or draw "
@@ -240,20 +234,20 @@ class Bookkeeper:
                 )
                 return
 
-    def _explain_miss(self, key: CallKey) -> None:
-        old = self._at_position.get(key[KEY_POSITION])
-        if old is not None and old[KEY_DIGEST] != key[KEY_DIGEST]:
-            pair = old[KEY_TRAITS], key[KEY_TRAITS]
+    def _explain_miss(self, key: messages.CallKey) -> None:
+        old = self._at_position.get(key[messages.KEY_POSITION])
+        if old is not None and old[messages.KEY_DIGEST] != key[messages.KEY_DIGEST]:
+            pair = old[messages.KEY_TRAITS], key[messages.KEY_TRAITS]
             if pair not in self._compared:
                 self._compared[pair] = self._compare(old, key)
             if self._compared[pair]:
                 self._displaced[key] = old
 
-    def _compare(self, old: CallKey, new: CallKey) -> bool:
+    def _compare(self, old: messages.CallKey, new: messages.CallKey) -> bool:
         """Say how the traits of two calls of one function differ. Return True if they are known not to."""
-        before, now = (self.records.traits.get(key[KEY_TRAITS]) for key in (old, new))
+        before, now = (self.records.traits.get(key[messages.KEY_TRAITS]) for key in (old, new))
         if before is None or now is None or names_in(before, "function") != names_in(now, "function"):
-            return old[KEY_TRAITS] == new[KEY_TRAITS]
+            return old[messages.KEY_TRAITS] == new[messages.KEY_TRAITS]
         if found := differences(before, now):
             name = self._name(new)
             self._findings.ask(f"a call of {name} differs from the recorded one in {listed(found)}", ("miss", name))

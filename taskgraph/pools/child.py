@@ -15,25 +15,12 @@ from typing import Any
 
 from taskgraph.core.system.child_process import has_received_sigterm
 from taskgraph.core.system.warning_handler import name_warnings
+from taskgraph.pools import messages
 from taskgraph.pools.blobs import BlobCache
 from taskgraph.pools.calls import unpack
 from taskgraph.pools.connection import MessageSocket
 from taskgraph.pools.host_blobs import HostBlobs
 from taskgraph.pools.memmaps import explain_write
-from taskgraph.pools.messages import (
-    BatchEnded,
-    CallBatch,
-    CallBegan,
-    CallOutcome,
-    FromMain,
-    FromWorker,
-    MainEnded,
-    MainSetup,
-    NewSources,
-    PackedCall,
-    ToMain,
-    WorkerSetup,
-)
 from taskgraph.pools.pickling import CallContents, classes_among
 from taskgraph.pools.program import call_main
 from taskgraph.pools.remote import RemoteExecutor
@@ -53,24 +40,28 @@ def serve(descriptor: int) -> None:
     os.set_inheritable(descriptor, False)
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]  # this process may be killed at any time
     rank = MessageSocket[Any, Any](socket.socket(fileno=descriptor))
-    messages = chain.from_iterable(iter(rank.receive, []))
-    if (setup := next(messages, None)) is not None:
+    arrived = chain.from_iterable(iter(rank.receive, []))
+    if (setup := next(arrived, None)) is not None:
         sys.argv[:] = setup.argv
-        if isinstance(setup, MainSetup):
+        if isinstance(setup, messages.MainSetup):
             _run_main(rank, setup)
             return  # a thread of its executor still reads from the socket
-        _run_calls(rank, messages, setup)
+        _run_calls(rank, arrived, setup)
     rank.socket.detach()
 
 
-def _run_calls(rank: MessageSocket[FromWorker, CallBatch], batches: Iterator[CallBatch], setup: WorkerSetup) -> None:
+def _run_calls(
+    rank: MessageSocket[messages.FromWorker, messages.CallBatch],
+    batches: Iterator[messages.CallBatch],
+    setup: messages.WorkerSetup,
+) -> None:
     with suppress(OSError):  # if memory runs out, the kernel should kill a call rather than a rank
         Path("/proc/self/oom_score_adj").write_text("500", encoding="ascii")
 
     def begins() -> None:
         imports.begin_call()
         if setup.is_timed:
-            rank.send(CallBegan())
+            rank.send(messages.CallBegan())
 
     with sequential_joblib():
         imports, blobs, host = ImportWatch(), BlobCache(), HostBlobs(setup.blob_directory)
@@ -79,29 +70,31 @@ def _run_calls(rank: MessageSocket[FromWorker, CallBatch], batches: Iterator[Cal
             for call in list(map(blobs.fill, calls)):
                 outcome = _run_call(runner, host, call, begins)
                 if sources := imports.news():
-                    rank.send(NewSources(sources))
+                    rank.send(messages.NewSources(sources))
                 rank.send(outcome)
                 if outcome.kind == "interrupted" or time.monotonic() > expires:  # after the send: see `Station`
                     break
             if len(calls) > 1:
-                rank.send(BatchEnded())
+                rank.send(messages.BatchEnded())
 
 
-def _run_call(runner: CallRunner, host: HostBlobs, call: PackedCall, begins: Callable[[], None]) -> CallOutcome:
+def _run_call(
+    runner: CallRunner, host: HostBlobs, call: messages.PackedCall, begins: Callable[[], None]
+) -> messages.CallOutcome:
     try:
         call = host.opened(call)
     except OSError as error:  # a recovery removes the files
-        return CallOutcome(call.key, "interrupted", text=f"could not read a large argument ({error})")
+        return messages.CallOutcome(call.key, "interrupted", text=f"could not read a large argument ({error})")
     if not has_received_sigterm():
         outcome = runner.run(call, begins)
         if not has_received_sigterm():  # or it may have killed a subprocess, whose failure would pass for a result
             return outcome
-    return CallOutcome(call.key, "interrupted", text="received SIGTERM")
+    return messages.CallOutcome(call.key, "interrupted", text="received SIGTERM")
 
 
-def _run_main(rank: MessageSocket[FromMain, ToMain], setup: MainSetup) -> None:
+def _run_main(rank: MessageSocket[messages.FromMain, messages.ToMain], setup: messages.MainSetup) -> None:
     host, contents = HostBlobs(setup.blob_directory), CallContents([], [], [])
-    end: Callable[[MainEnded], None] = rank.send
+    end: Callable[[messages.MainEnded], None] = rank.send
     try:
         main, contents = unpack(host.opened(setup.call))
         setup.call.blobs.clear()
@@ -110,9 +103,9 @@ def _run_main(rank: MessageSocket[FromMain, ToMain], setup: MainSetup) -> None:
             executor = RemoteExecutor(rank, setup, host)
             end = executor.end
             result = call_main(main, executor, setup.generators)
-            message = MainEnded(outcome_of(b"", result, classes_among(contents.definitions)), [])
+            message = messages.MainEnded(outcome_of(b"", result, classes_among(contents.definitions)), [])
     except BaseException as error:
         explain_write(error, contents.mapped)
-        message = MainEnded(outcome_of_error(b"", error, ()), failures_behind(error))
+        message = messages.MainEnded(outcome_of_error(b"", error, ()), failures_behind(error))
     sys.stdout.flush()
     end(message)

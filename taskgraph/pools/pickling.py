@@ -19,7 +19,7 @@ import cloudpickle
 import numpy as np
 import xxhash
 
-from taskgraph.core.system.origin import is_at_module_level
+from taskgraph.core.tasks.pickled_names import is_at_module_level
 from taskgraph.pools.generators import is_own_generator
 from taskgraph.pools.host_blobs import OpenBlob
 from taskgraph.pools.memmaps import PlaceInFile, lock_copy, place_of, reopen, stands_for_file

@@ -14,23 +14,13 @@ from collections.abc import Callable, Sequence
 from queue import SimpleQueue
 from typing import Any, NamedTuple
 
+from taskgraph.pools import messages
 from taskgraph.pools.blobs import BlobCache, size_in_transit
 from taskgraph.pools.calls import Submission
 from taskgraph.pools.connection import MessageSocket
 from taskgraph.pools.executor import PoolExecutor
 from taskgraph.pools.futures import CallFuture
 from taskgraph.pools.host_blobs import HostBlobs
-from taskgraph.pools.messages import (
-    CallKey,
-    CallsCancelled,
-    CallsEnded,
-    CallsStarted,
-    CancelCalls,
-    FromMain,
-    MainEnded,
-    MainSetup,
-    ToMain,
-)
 from taskgraph.pools.settings import SettingsOfCalls
 
 _MOST_CALLS, _MOST_BYTES = 1 << 16, 256 << 20
@@ -61,17 +51,19 @@ def _start_thread(loop: Callable[[], None], name: str) -> threading.Thread:
 class RemoteExecutor(PoolExecutor):
     """Gets calls computed by the ranks."""
 
-    def __init__(self, dealer: MessageSocket[FromMain, ToMain], setup: MainSetup, host: HostBlobs) -> None:
+    def __init__(
+        self, dealer: MessageSocket[messages.FromMain, messages.ToMain], setup: messages.MainSetup, host: HostBlobs
+    ) -> None:
         settings = SettingsOfCalls(has_initializer=setup.has_initializer)
         super().__init__(setup.executor, keep=self._keep, reads=settings.compare)
         self._dealer, self._ranks, self._host = dealer, setup.ranks, host
         self._blobs = BlobCache()
-        self._open: dict[CallKey, _Open] = {}
+        self._open: dict[messages.CallKey, _Open] = {}
         self._size = 0
         self._has_ended = False
         self._changed = threading.Condition()
-        self._answers = deque[SimpleQueue[list[CallKey]]]()
-        self._to_complete = SimpleQueue[CallsEnded | CancelCalls]()
+        self._answers = deque[SimpleQueue[list[messages.CallKey]]]()
+        self._to_complete = SimpleQueue[messages.CallsEnded | messages.CancelCalls]()
         self._completer = _start_thread(self._complete_all, "taskgraph-futures")
         _start_thread(self._receive, "taskgraph-pool")
 
@@ -94,11 +86,11 @@ class RemoteExecutor(PoolExecutor):
             future.is_wanted = False
         keys = [future.key for future in futures if not future.done() and (even_if_running or not future.has_started)]
         if not even_if_running:
-            self._withdraw(CancelCalls(keys, even_if_running))
+            self._withdraw(messages.CancelCalls(keys, even_if_running))
             for future in futures:  # the outcome of one that was not cancelled may still be on its way
                 future.has_started = True
         elif keys:  # the garbage collector may close a map in any thread at any time, so this must not wait or send
-            self._to_complete.put(CancelCalls(keys, even_if_running))
+            self._to_complete.put(messages.CancelCalls(keys, even_if_running))
 
     def wait_for_room(self) -> None:
         """Wait while the unfinished calls take much memory."""
@@ -131,7 +123,7 @@ class RemoteExecutor(PoolExecutor):
         with self._changed:
             self._changed.wait_for(lambda: not any(entry.future.is_wanted for entry in self._open.values()))
 
-    def end(self, message: MainEnded) -> None:
+    def end(self, message: messages.MainEnded) -> None:
         """Send the last message."""
         with self._changed:
             self._has_ended = True
@@ -140,8 +132,8 @@ class RemoteExecutor(PoolExecutor):
     def _keep(self, digest: int, content: Any) -> Any:
         return self._blobs.get(digest) or self._host.keep(digest, content)
 
-    def _withdraw(self, request: CancelCalls) -> None:
-        answer = SimpleQueue[list[CallKey]]()
+    def _withdraw(self, request: messages.CancelCalls) -> None:
+        answer = SimpleQueue[list[messages.CallKey]]()
         with self._changed:
             self._changed.notify_all()
             if not request.keys or self._has_ended:
@@ -154,32 +146,32 @@ class RemoteExecutor(PoolExecutor):
         self._close(keys)
 
     def _receive(self) -> None:
-        while messages := self._dealer.receive():
-            for message in messages:
+        while arrived := self._dealer.receive():
+            for message in arrived:
                 match message:
-                    case CallsStarted(keys):
+                    case messages.CallsStarted(keys):
                         for key in keys:
                             self._open[key].future.has_started = True
-                    case CallsCancelled(keys):
+                    case messages.CallsCancelled(keys):
                         self._answers.popleft().put(keys)
-                    case CallsEnded():
+                    case messages.CallsEnded():
                         self._to_complete.put(message)
 
     def _complete_all(self) -> None:
         while True:
             message = self._to_complete.get()
-            if isinstance(message, CancelCalls):
+            if isinstance(message, messages.CancelCalls):
                 self._withdraw(message)
             else:
                 self._finish(message)
 
-    def _finish(self, message: CallsEnded) -> None:
+    def _finish(self, message: messages.CallsEnded) -> None:
         for outcome in message.outcomes:
             future, submission, _ = self._open[outcome.key]
             self._complete(future, outcome, submission)
         self._close([outcome.key for outcome in message.outcomes])
 
-    def _close(self, keys: list[CallKey]) -> None:
+    def _close(self, keys: list[messages.CallKey]) -> None:
         with self._changed:
             for key in keys:
                 self._size -= self._open.pop(key).size

@@ -8,22 +8,10 @@ import time
 from collections import deque
 
 from taskgraph.ids import Epoch
+from taskgraph.pools import messages
 from taskgraph.pools.blobs import BlobCache
 from taskgraph.pools.connection import PoolChild
 from taskgraph.pools.host_blobs import HostBlobs
-from taskgraph.pools.messages import (
-    BatchEnded,
-    CallBatch,
-    CallBegan,
-    CallKey,
-    CallOutcome,
-    FromWorker,
-    NewSources,
-    PackedCall,
-    StationOrders,
-    StationReport,
-    WorkerSetup,
-)
 from taskgraph.pools.program import PoolProgram
 
 _EXIT_S = 2.0
@@ -45,20 +33,20 @@ class Station:
 
     def __init__(self, program: PoolProgram, blobs: HostBlobs, host: int, emptied: list[str]) -> None:
         self._program, self._blobs, self._host, self._emptied = program, blobs, host, emptied
-        self.child: PoolChild[CallBatch, FromWorker] | None = None
+        self.child: PoolChild[messages.CallBatch, messages.FromWorker] | None = None
         self._from_dealer, self._to_child = BlobCache(), BlobCache()
-        self._queue = deque[PackedCall]()
-        self._early: set[CallKey] = set()
+        self._queue = deque[messages.PackedCall]()
+        self._early: set[messages.CallKey] = set()
         """The calls of the last orders whose files another rank of this host may still be writing."""
-        self._sent = deque[PackedCall]()
+        self._sent = deque[messages.PackedCall]()
         """The running call, and the rest of its batch."""
         self._expires: float | None = None
         """Set until a batch of several calls has ended."""
         self._durations = deque([math.inf], maxlen=4)
         self._deadline = math.inf
         self._served = 0
-        self._unreported: list[CallOutcome] = []
-        self._unsaved = deque[tuple[Epoch, CallOutcome]]()
+        self._unreported: list[messages.CallOutcome] = []
+        self._unsaved = deque[tuple[Epoch, messages.CallOutcome]]()
         self._sources: set[tuple[str, str]] = set()
         self._has_new_sources = self._is_dismissed = False
 
@@ -86,7 +74,7 @@ class Station:
         self._has_new_sources = True
         self._started_child()
 
-    def report(self, epoch: Epoch) -> StationReport:
+    def report(self, epoch: Epoch) -> messages.StationReport:
         """Return the news. The outcomes are kept until a safe snapshot has them."""
         outcomes, self._unreported = self._unreported, []
         emptied, self._emptied = self._emptied, []
@@ -94,14 +82,14 @@ class Station:
         sources = list(self._sources) if self._has_new_sources else []
         self._has_new_sources = False
         held = [call.key for call in (*self._sent, *self._queue)]
-        return StationReport(self._host, held, outcomes, sources, emptied)
+        return messages.StationReport(self._host, held, outcomes, sources, emptied)
 
     def committed(self, epoch: Epoch) -> None:
         """Forget the outcomes that can no longer be lost."""
         while self._unsaved and self._unsaved[0][0] <= epoch:
             self._unsaved.popleft()
 
-    def obey(self, orders: StationOrders) -> None:
+    def obey(self, orders: messages.StationOrders) -> None:
         """Change the queue."""
         if recalled := set(orders.recalled):
             self._queue = deque(call for call in self._queue if call.key not in recalled)
@@ -123,32 +111,32 @@ class Station:
         if self.child is not None:
             self.child.end(_EXIT_S if self.is_idle and self._served else 0.0)
 
-    def _started_child(self) -> PoolChild[CallBatch, FromWorker]:
+    def _started_child(self) -> PoolChild[messages.CallBatch, messages.FromWorker]:
         if self.child is None:
             program, is_timed = self._program, self._program.call_timeout_s is not None
-            setup = WorkerSetup(sys.argv, self._blobs.directory, program.seed, program.initializer, is_timed)
+            setup = messages.WorkerSetup(sys.argv, self._blobs.directory, program.seed, program.initializer, is_timed)
             self.child, self._to_child, self._served = PoolChild(setup), BlobCache(), 0
         return self.child
 
-    def _send_batch(self, child: PoolChild[CallBatch, FromWorker]) -> None:
+    def _send_batch(self, child: PoolChild[messages.CallBatch, messages.FromWorker]) -> None:
         seconds, most = min(self._durations), self._program.max_tasks_per_child
         count = min(_MOST_IN_BATCH, int(_BATCH_S / 2 / seconds)) if seconds < _SHORT_CALL_S and not self._early else 1
         count = min(count, len(self._queue), count if most is None else most - self._served)
         self._sent += [self._queue.popleft() for _ in range(count)]
         expires = time.monotonic() + _BATCH_S
         self._expires = expires if count > 1 else None
-        child.send(CallBatch(list(map(self._to_child.strip, self._sent)), expires))
+        child.send(messages.CallBatch(list(map(self._to_child.strip, self._sent)), expires))
 
     def _take_back(self, keep: int) -> None:
         while len(self._sent) > keep:
             self._queue.appendleft(self._sent.pop())
 
-    def _listen(self, child: PoolChild[CallBatch, FromWorker]) -> None:
+    def _listen(self, child: PoolChild[messages.CallBatch, messages.FromWorker]) -> None:
         has_expired = len(self._sent) > 1 and time.monotonic() > (self._expires or 0.0)
-        messages = child.exchange()
+        arrived = child.exchange()
         while has_expired and (more := child.exchange()):
-            messages += more
-        for message in messages:
+            arrived += more
+        for message in arrived:
             self._hear(child, message)
         if has_expired:
             self._take_back(keep=1)
@@ -158,9 +146,9 @@ class Station:
             child.end()
             self._lose_child(f"exceeded call_timeout_s={self._program.call_timeout_s or 0:g}")
 
-    def _hear(self, child: PoolChild[CallBatch, FromWorker], message: FromWorker) -> None:
+    def _hear(self, child: PoolChild[messages.CallBatch, messages.FromWorker], message: messages.FromWorker) -> None:
         match message:
-            case CallOutcome():
+            case messages.CallOutcome():
                 self._finish(message)
                 self._served += 1
                 is_small = message.kind == "returned" and len(message.value) < _SMALL_RESULT
@@ -168,12 +156,12 @@ class Station:
                 if self._served == self._program.max_tasks_per_child or message.kind == "interrupted":
                     child.dismiss()
                     self._is_dismissed, self._deadline = True, time.monotonic() + _EXIT_S
-            case BatchEnded():
+            case messages.BatchEnded():
                 self._take_back(keep=0)
                 self._expires = None
-            case CallBegan():
+            case messages.CallBegan():
                 self._deadline = time.monotonic() + (self._program.call_timeout_s or math.inf)
-            case NewSources(sources):
+            case messages.NewSources(sources):
                 self._sources.update(sources.items())
                 self._has_new_sources = True
 
@@ -182,9 +170,9 @@ class Station:
         self._expires = None
         self._take_back(keep=1)
         if self._sent:
-            self._finish(CallOutcome(self._sent[0].key, "crashed", text=cause))
+            self._finish(messages.CallOutcome(self._sent[0].key, "crashed", text=cause))
 
-    def _finish(self, outcome: CallOutcome) -> None:
+    def _finish(self, outcome: messages.CallOutcome) -> None:
         self._unreported.append(outcome)
         self._sent.popleft()
         self._deadline = math.inf

@@ -15,7 +15,7 @@ from taskgraph.state.kind import Reduced
 def reduce_constant(value: Any) -> Reduced | None:
     """Return how to make an object again. None: pickle knows how."""
     cls = type(value)
-    if id(value) in _names and (isinstance(value, type) or _is_sentinel(value)):
+    if id(value) in _names and (isinstance(value, type) or is_sentinel(value)):
         return _constant, _names[id(value)]
     if isinstance(value, type) and cls in copyreg.dispatch_table:  # cloudpickle does not ask the metaclass
         found = copyreg.dispatch_table[cls](value)
@@ -29,7 +29,7 @@ def _as_attribute(cls: type) -> Reduced | None:
     return next(((getattr, (one, cls.__name__)) for one in owners if vars(one).get(cls.__name__) is cls), None)
 
 
-def _is_sentinel(value: object) -> bool:
+def is_sentinel(value: object) -> bool:
     """Return whether an object has nothing but its identity, such as `dataclasses.MISSING`."""
     return builtin_type(type(value)) is object and not attributes_of(value)
 

@@ -24,8 +24,9 @@ from taskgraph.core.system.origin import is_of_program, is_standard, own_work
 from taskgraph.garbage import without_collections
 from taskgraph.state import random_state
 from taskgraph.state.adapter import full_name
-from taskgraph.state.attributes import attributes_of, builtin_type, named, telling_attributes
+from taskgraph.state.attributes import builtin_type, named, telling_attributes
 from taskgraph.state.budget import BUDGET, SHARE
+from taskgraph.state.constants import is_sentinel
 from taskgraph.state.digest import Prints, fingerprint
 from taskgraph.state.draws import plain_pickle, takes_part_in_saving
 from taskgraph.state.entries import Entry
@@ -88,7 +89,7 @@ class DryRun:
         """Yield a gap for each class whose own pickle cannot be loaded."""
         for entry in entries:
             value, cls = entry.slot.value, type(entry.slot.value)
-            if not (entry.is_opaque and has_own_pickle(cls)) or _is_constant(value):
+            if not (entry.is_opaque and has_own_pickle(cls)) or is_sentinel(value):
                 continue
             if entry.kind is REDUCED and cls not in self._at_start and BUDGET.has_time():
                 with BUDGET.spending():
@@ -122,7 +123,7 @@ class DryRun:
         chosen: dict[tuple[type, bool], Entry] = {}
         for entry in entries:
             value, is_old = entry.slot.value, id(entry.slot.value) in self._paths
-            if _is_of_library(type(value)) and (entry.kind is REDUCED or not is_old) and not _is_constant(value):
+            if _is_of_library(type(value)) and (entry.kind is REDUCED or not is_old) and not is_sentinel(value):
                 chosen.setdefault((type(value), is_old), entry)
         return chosen
 
@@ -219,10 +220,6 @@ def _is_of_library(cls: type) -> bool:
     is_compiled = not is_standard(builtin_type(cls))
     is_foreign = not (is_of_program(cls.__module__) or str(cls.__module__).startswith("taskgraph."))
     return (says_how or is_compiled) and is_foreign and has_own_pickle(cls) and not issubclass(cls, type)
-
-
-def _is_constant(value: object) -> bool:
-    return builtin_type(type(value)) is object and not attributes_of(value)
 
 
 def _prints_of(value: object, others: Mapping[str, object] | None = None) -> Prints:

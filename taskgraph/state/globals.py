@@ -17,7 +17,8 @@ from contextlib import suppress
 from itertools import islice
 from typing import Any
 
-from taskgraph.core.system.origin import is_at_module_level, is_of_library, is_of_program
+from taskgraph.core.system.origin import is_of_library, is_of_program
+from taskgraph.core.tasks.pickled_names import is_at_module_level
 from taskgraph.state.adapter import adapter_of
 from taskgraph.state.attributes import ATOMS, class_data, dict_of, is_dead_proxy, is_found_by_name
 from taskgraph.state.cpython.flow import code_within

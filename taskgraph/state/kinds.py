@@ -33,7 +33,8 @@ import numpy as np
 import xxhash
 
 from taskgraph._native.objects import PerType
-from taskgraph.core.system.origin import is_at_module_level, is_class_of_function, is_of_library, is_of_program
+from taskgraph.core.system.origin import is_class_of_function, is_of_library, is_of_program
+from taskgraph.core.tasks.pickled_names import is_at_module_level
 from taskgraph.state import files
 from taskgraph.state.adapter import SCRATCH_OBJECTS, Adapter, adapter_of, full_name, is_for_steps, libraries
 from taskgraph.state.added_attributes import WITH_ADDED

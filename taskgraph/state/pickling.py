@@ -28,10 +28,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph._native.objects import PerType, SkipsAtoms, checksum_of_atoms
-from taskgraph.core.system.origin import REPLACEMENTS, is_at_module_level, is_class_of_function, is_of_program
+from taskgraph.core.system.origin import REPLACEMENTS, is_class_of_function, is_of_program
 from taskgraph.core.tasks.device_memory import DeviceMemory
 from taskgraph.core.tasks.framework import Stored
-from taskgraph.core.tasks.pickled_names import Unpickler, reduce_ours
+from taskgraph.core.tasks.pickled_names import Unpickler, is_at_module_level, reduce_ours
 from taskgraph.core.tasks.pickled_names import find as find_ours
 from taskgraph.state.adapter import SCRATCH_OBJECTS, adapter_of, libraries, mark_as_scratch
 from taskgraph.state.attributes import array_attributes

@@ -15,8 +15,9 @@ from contextlib import contextmanager
 from typing import Any, Self
 
 from taskgraph.core.system.memory import available_memory
-from taskgraph.core.system.origin import is_at_module_level, is_standard
+from taskgraph.core.system.origin import is_standard
 from taskgraph.core.tasks.device_memory import DeviceMemory
+from taskgraph.core.tasks.pickled_names import is_at_module_level
 from taskgraph.state.adapter import SCRATCH_OBJECTS, Adapter, adapter_of, libraries
 from taskgraph.state.attributes import ATOMS, builtin_type
 from taskgraph.state.budget import BUDGET

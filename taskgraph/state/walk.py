@@ -22,13 +22,7 @@ import numpy as np
 import xxhash
 
 from taskgraph._native.objects import checksum_of_atoms, integers_above
-from taskgraph.core.system.origin import (
-    ORIGINALS,
-    is_class_of_function,
-    is_made_by_function,
-    is_of_library,
-    runs_program,
-)
+from taskgraph.core.system import origin
 from taskgraph.state.adapter import SCRATCH_OBJECTS, adapter_of, is_for_steps
 from taskgraph.state.attributes import (
     ATOMS,
@@ -198,7 +192,7 @@ def walk(
                 numbers[value] = path
             continue
         if type(value) is types.FunctionType:
-            value = ORIGINALS.get(value, value)
+            value = origin.ORIGINALS.get(value, value)
         cls, number = type(value), id(value)
         if number in seen or value in known:
             continue
@@ -266,7 +260,9 @@ def _kind_outside(path: str, value: object) -> Kind:
 def _parts_of(value: Any, kind: Kind, rules: Rules) -> list[tuple[str, object]]:
     """Return the objects that one refers to. Of numbers and text only those that may be addresses."""
     cls = type(value)
-    if cls is types.FunctionType and is_of_library(value):  # such as a decorator, around a function of the program
+    if cls is types.FunctionType and origin.is_of_library(
+        value
+    ):  # such as a decorator, around a function of the program
         inner = [(label, getattr(one, "cell_contents", one)) for label, one in kind.parts(value) if one != _EMPTY]
         return [(label, one) for label, one in inner if isinstance(one, types.FunctionType)]
     content = rules.attributes(value) if kind is OBJECT else value
@@ -276,7 +272,7 @@ def _parts_of(value: Any, kind: Kind, rules: Rules) -> list[tuple[str, object]]:
         parts += zip(itertools.repeat(""), integers_above(items, LOWEST_ADDRESS))
     if not checksum_of_atoms(content):
         parts += named(content) if kind is OBJECT else kind.parts(value)
-    if kind is OBJECT and is_made_by_function(cls):
+    if kind is OBJECT and origin.is_made_by_function(cls):
         parts.append((".__class__", cls))
     if not kind.has_attributes and cls.__dictoffset__:
         parts.append((".__dict__", vars(value)))
@@ -313,7 +309,7 @@ def _has_own_state(value: object) -> bool:
     """Return whether one of `ATOMS` has a state: a class or module that the program has made, or attributes."""
     if isinstance(value, types.ModuleType):
         return not is_found_by_name(value)
-    return is_class_of_function(value) or has_attributes(value)
+    return origin.is_class_of_function(value) or has_attributes(value)
 
 
 _BUILTINS = vars(builtins)
@@ -358,7 +354,7 @@ def refuse(path: str, value: object) -> None:
     """Raise `Unkeepable` if an object can neither be restored in place nor pickled."""
     if isinstance(value, np.void) and isinstance(value.base, np.ndarray):
         raise RefusedPart(path, "a row of a structured array: keep its index, or a part such as array[3:4]")
-    if isinstance(value, queue.Queue) and any(map(runs_program, threading.enumerate())):
+    if isinstance(value, queue.Queue) and any(map(origin.runs_program, threading.enumerate())):
         raise Refused(
             path,
             "a queue that a running thread may be using, and the thread would restart after a failure: use a "

@@ -166,13 +166,6 @@ def read(directory: Path) -> Proof:
 _EVENTS = ("start", "generation", "state", "fault", "end")
 
 
-def judge(reference: Proof, proof: Proof) -> tuple[Comparison, str]:
-    """Compare a run with failures bit for bit with one without. Return the verdict and what is wrong."""
-    verdict, why = judge_end(reference, proof)
-    wrong = in_states(reference, proof).wrong if verdict is Comparison.RIGHT else ()
-    return (Comparison.WRONG, wrong[0]) if wrong else (verdict, why)
-
-
 def judge_end(reference: Proof, proof: Proof | None) -> tuple[Comparison, str]:
     """Compare how a run with failures ended with how one without did. Return the verdict and what is wrong."""
     if proof is None:

@@ -11,16 +11,7 @@ from taskgraph.config import Config
 from taskgraph.core.checkpoints.inputs import command_line
 from taskgraph.core.checkpoints.place import without_login
 from taskgraph.core.checkpoints.store import CheckpointStore
-from taskgraph.core.protocol.checkpoints import (
-    LARGE_BASE,
-    Manifest,
-    Name,
-    base_for_next,
-    in_order,
-    inputs_of,
-    number_of,
-    to_remove,
-)
+from taskgraph.core.protocol import checkpoints
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.history import History
 from taskgraph.core.protocol.inventory import NO_END
@@ -62,10 +53,10 @@ class ResumePoint:
 
     decision: Decision
     run: str
-    newest: Name | None = None
+    newest: checkpoints.Name | None = None
     verdict: StartVerdict = field(default_factory=StartVerdict)
     is_over: bool = False
-    useless: tuple[Name, ...] = ()
+    useless: tuple[checkpoints.Name, ...] = ()
     origin: str
     numerics: Numerics | None = None
     facts: JobFacts | None = None
@@ -73,10 +64,10 @@ class ResumePoint:
     @classmethod
     def after(
         cls,
-        manifest: Manifest,
+        manifest: checkpoints.Manifest,
         decision: Decision,
         run: str,
-        useless: tuple[Name, ...],
+        useless: tuple[checkpoints.Name, ...],
         verdict: StartVerdict,
         config: Config,
     ) -> ResumePoint:
@@ -132,11 +123,11 @@ class CheckpointCatalog:
         self._run = run
         self._resume_point = resume_point
         self._number: int | None = None
-        self._complete: dict[Name, Manifest] = {}
+        self._complete: dict[checkpoints.Name, checkpoints.Manifest] = {}
         self._written = self._before = resume_point.newest
-        self._unreadable: set[Name] = set()
+        self._unreadable: set[checkpoints.Name] = set()
         self._reported: set[str] = set()
-        self._failed: set[Name] = set()
+        self._failed: set[checkpoints.Name] = set()
 
     @property
     def is_over(self) -> bool:
@@ -144,7 +135,7 @@ class CheckpointCatalog:
         return self._resume_point.is_over
 
     @property
-    def newest(self) -> Name | None:
+    def newest(self) -> checkpoints.Name | None:
         """The newest complete checkpoint in the history of this run."""
         return self._written
 
@@ -152,18 +143,18 @@ class CheckpointCatalog:
         """Return True if a checkpoint of this boundary, or of a later one, is complete."""
         return self._written is not None and self._written.boundary >= boundary
 
-    def base(self, *, final: bool = False) -> Name | None:
+    def base(self, *, final: bool = False) -> checkpoints.Name | None:
         """Return the checkpoint that the next one may build on."""
         if self._written is None:
             return None
         is_first = self._written.run != self._run
         newest = self._resumed() if is_first else self._complete.get(self._written)
-        base = None if newest is None else base_for_next(newest, self._complete, time.time())
-        if base is not None and (is_first or final) and sum(self._complete[base].sizes) <= LARGE_BASE:
+        base = None if newest is None else checkpoints.base_for_next(newest, self._complete, time.time())
+        if base is not None and (is_first or final) and sum(self._complete[base].sizes) <= checkpoints.LARGE_BASE:
             return None
         return base
 
-    def _resumed(self) -> Manifest | None:
+    def _resumed(self) -> checkpoints.Manifest | None:
         """Return the checkpoint that the run started from, if it is safe to build on.
 
         It must belong to this user and be the newest, which nobody removes. Damage to another one may lie in its base.
@@ -172,25 +163,25 @@ class CheckpointCatalog:
             self._look()
         except CheckpointError:
             return None
-        ordered = in_order(self._complete.values(), frozenset())
+        ordered = checkpoints.in_order(self._complete.values(), frozenset())
         if not ordered or ordered[0].name != self._written or self._resume_point.useless:
             return None
         return ordered[0] if ordered[0].num_tasks == self._config.num_tasks else None
 
     def complete(
         self,
-        name: Name,
+        name: checkpoints.Name,
         history: History,
         sizes: tuple[int, ...],
         *,
-        base: Name | None = None,
+        base: checkpoints.Name | None = None,
         final: bool = False,
         exit_status: int = NO_END,
     ) -> None:
         """Complete a checkpoint whose files are all written: write its manifest."""
         if self._number is None:
             self._look()
-            self._number = number_of(self._run, self._complete.values())
+            self._number = checkpoints.number_of(self._run, self._complete.values())
         manifest = replace(
             self.blank_manifest(),
             name=name,
@@ -207,16 +198,16 @@ class CheckpointCatalog:
         self._complete[name] = manifest
         self._before, self._written = self._written, name
 
-    def blank_manifest(self) -> Manifest:
+    def blank_manifest(self) -> checkpoints.Manifest:
         """Return what all manifests of this run have in common, with the boundary of the checkpoint it started from."""
         start = self._resume_point.newest
-        return Manifest(
+        return checkpoints.Manifest(
             job=self.store.job,
             num_tasks=self._config.num_tasks,
-            name=Name(0 if start is None else start.boundary, self._run, 0),
+            name=checkpoints.Name(0 if start is None else start.boundary, self._run, 0),
             origin=self._resume_point.origin,
             number=0,
-            inputs=inputs_of(self._config),
+            inputs=checkpoints.inputs_of(self._config),
             epochs=self._config.epochs,
             final=False,
             history={},
@@ -227,7 +218,7 @@ class CheckpointCatalog:
             facts=self._resume_point.facts,
         )
 
-    def resumes_from(self, name: Name) -> None:
+    def resumes_from(self, name: checkpoints.Name) -> None:
         """Note the checkpoint from which a generation resumes."""
         self._written = name
 
@@ -240,13 +231,13 @@ class CheckpointCatalog:
         self.store.complete(manifest)
         self._complete[manifest.name] = manifest
 
-    def take_back(self, name: Name) -> None:
+    def take_back(self, name: checkpoints.Name) -> None:
         """Remove the checkpoint that was completed last."""
         self._written = self._before
         self._complete.pop(name, None)
         self.store.remove(name)
 
-    def _look(self) -> list[Name]:
+    def _look(self) -> list[checkpoints.Name]:
         """Read new manifests. Return the names of all checkpoints of this user."""
         there = self.store.names(own=True)
         for name in there:
@@ -261,7 +252,7 @@ class CheckpointCatalog:
         self._complete = {name: manifest for name, manifest in self._complete.items() if name in there}
         return there
 
-    def prune(self, busy: Name | None) -> None:
+    def prune(self, busy: checkpoints.Name | None) -> None:
         """Remove checkpoints that are no longer needed, except `busy`, which is being written."""
         there = self._look()
         others = self.store.heartbeats(lambda run: run != self._run)
@@ -276,7 +267,7 @@ class CheckpointCatalog:
             )
         self._reported |= begun
         finished, keep = self.store.finished(own=True), self._config.keep_checkpoints
-        old = to_remove(there, self._complete.values(), self._run, busy, others.keys(), keep, finished)
+        old = checkpoints.to_remove(there, self._complete.values(), self._run, busy, others.keys(), keep, finished)
         if self._config.resume == "never" and self._number is not None:  # they would keep the next run from starting
             old += [name for name in self._unreadable.intersection(there) - {*old} if name.run not in others]
         for name in old:
@@ -288,7 +279,7 @@ class CheckpointCatalog:
         if old:
             self.store.keep_notes({*origins, *others})
 
-    def discard(self, failed: Name | None = None) -> None:
+    def discard(self, failed: checkpoints.Name | None = None) -> None:
         """Remove the files of a checkpoint that has failed, and those that slow ranks have added to earlier ones."""
         self._failed |= {failed} if failed else set()
         with suppress(CheckpointError):
@@ -296,7 +287,7 @@ class CheckpointCatalog:
                 if self.store.manifest(name) is None:
                     self.store.remove(name)
 
-    def end(self, busy: Name | None) -> None:
+    def end(self, busy: checkpoints.Name | None) -> None:
         """Mark the job as finished. Call this only once its final state is stored."""
         self.discard(busy)
         if self.store.names():

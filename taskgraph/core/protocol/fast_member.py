@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Protocol
 
+from taskgraph.core.protocol import messages as do
 from taskgraph.core.protocol import replication
 from taskgraph.core.protocol.commit import Contribution, Watermarks
 from taskgraph.core.protocol.decision import Decision
@@ -20,17 +21,6 @@ from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.protocol.history import History
 from taskgraph.core.protocol.inventory import NO_END, CommitPoint, SnapshotId
 from taskgraph.core.protocol.member import NOTHING, Member, RankPhase
-from taskgraph.core.protocol.messages import (
-    CallCommitted,
-    RankAction,
-    RankActions,
-    RecordCommit,
-    Replicate,
-    RunEpoch,
-    Send,
-    TakeSnapshot,
-    Topic,
-)
 from taskgraph.core.protocol.replication import arrived
 from taskgraph.core.protocol.snapshot_plan import SnapshotPlan, Vote
 from taskgraph.core.protocol.strides import may_finish
@@ -237,7 +227,7 @@ class FastMember(Member):
         self._stop_fast_path()
         super().interrupted()
 
-    def adopt(self, decision: Decision, history: History, held: Iterable[SnapshotId]) -> RankActions:
+    def adopt(self, decision: Decision, history: History, held: Iterable[SnapshotId]) -> do.RankActions:
         """Enter a generation."""
         self._stop_fast_path()
         return super().adopt(decision, history, held)
@@ -250,7 +240,7 @@ class FastMember(Member):
         vote: int = Vote.LATER,
         reached: Epoch | None = None,
         needs_lockstep: bool = False,
-    ) -> RankActions:
+    ) -> do.RankActions:
         """Continue after `RunEpoch`.
 
         On the fast path, the actions that follow a snapshot come in the same tuple as `TakeSnapshot`.
@@ -274,14 +264,14 @@ class FastMember(Member):
         if not due:
             return actions
         snapshots = tuple([SnapshotId(task, boundary, self.generation) for task in due])
-        take = TakeSnapshot(boundary, snapshots, (called,) * len(due))
+        take = do.TakeSnapshot(boundary, snapshots, (called,) * len(due))
         return (take, *self._copies(boundary, commit_point), *actions)
 
-    def snapshot_taken(self) -> RankActions:
+    def snapshot_taken(self) -> do.RankActions:
         """Continue after `TakeSnapshot`."""
         return super().snapshot_taken() if self.fast_commit is None else NOTHING
 
-    def receive(self, source: Rank, topic: Topic, data: bytes) -> RankActions:
+    def receive(self, source: Rank, topic: do.Topic, data: bytes) -> do.RankActions:
         """Handle a control message of this rank's generation, or one of `messages.ALWAYS` of any generation."""
         fast = self.fast_commit
         if fast is not None:
@@ -300,7 +290,7 @@ class FastMember(Member):
         base: SnapshotId | None,
         commit_point: CommitPoint,
         held: Collection[SnapshotId],
-    ) -> RankActions:
+    ) -> do.RankActions:
         """Handle a copy of a snapshot that a primary has sent to this backup."""
         if self.takes_at_once(commit_point):
             return (arrived(source, snapshot, base, held),)
@@ -308,7 +298,7 @@ class FastMember(Member):
             self._catch_up(self.fast_commit)
         return super().copy_arrived(source, snapshot, base, commit_point, held)
 
-    def copy_announced(self, commit_point: CommitPoint) -> RankActions:
+    def copy_announced(self, commit_point: CommitPoint) -> do.RankActions:
         """Handle the commit that goes ahead of a long copy."""
         if self.takes_at_once(commit_point):
             return NOTHING
@@ -320,35 +310,35 @@ class FastMember(Member):
         """Return True if a copy that came with `commit_point` only needs storing."""
         return self.fast_commit is not None and commit_point.safe <= self.fast_commit.safe
 
-    def copies(self, boundary: Epoch) -> RankActions:
+    def copies(self, boundary: Epoch) -> do.RankActions:
         """Return the actions that copy the snapshots of `boundary`, which compiled code has taken."""
         return () if self.fast_commit is None else self._copies(boundary, self._commit_point(self.fast_commit))
 
-    def ended(self, ending: Ending, *, everywhere: bool = True) -> RankActions:
+    def ended(self, ending: Ending, *, everywhere: bool = True) -> do.RankActions:
         """Leave because the job has ended."""
         self._stop_fast_path()
         return super().ended(ending, everywhere=everywhere)
 
     # ---- actions of the fast path ----
 
-    def _after(self, fast: CommitState, event: Callable[[], int]) -> RankActions | None:
+    def _after(self, fast: CommitState, event: Callable[[], int]) -> do.RankActions | None:
         """Give the fast path an event, and return the actions. If `Member` must handle it, catch up and return None."""
         place, called, begun = self._tree.place, fast.called, fast.begun
         step = event()
-        actions: list[RankAction] = []
+        actions: list[do.RankAction] = []
         if step == _UP:
             assert place.parent is not None
-            actions.append(Send(place.parent, Topic.CONTRIBUTION, fast.message))
+            actions.append(do.Send(place.parent, do.Topic.CONTRIBUTION, fast.message))
         elif step == _DOWN:
-            actions += [Send(child, Topic.COMMIT, fast.message) for child in place.children]
-            actions.append(RecordCommit(self._commit_point(fast)))
+            actions += [do.Send(child, do.Topic.COMMIT, fast.message) for child in place.children]
+            actions.append(do.RecordCommit(self._commit_point(fast)))
         elif step != _NOTED:
             self._catch_up(fast)
             return None
         if fast.called > called:
-            actions += [CallCommitted(task, called, fast.called) for task in self._tasks]
+            actions += [do.CallCommitted(task, called, fast.called) for task in self._tasks]
         if fast.begun > begun:
-            actions.append(RunEpoch(fast.begun))
+            actions.append(do.RunEpoch(fast.begun))
         self.boundary = fast.reached
         self.phase = RankPhase.RUNNING if fast.begun == fast.reached else RankPhase.WAITING
         return tuple(actions)
@@ -356,15 +346,15 @@ class FastMember(Member):
     def _commit_point(self, fast: CommitState) -> CommitPoint:
         return CommitPoint(self.generation, fast.safe, min(fast.committed_called, fast.safe))
 
-    def _copies(self, boundary: Epoch, commit_point: CommitPoint) -> RankActions:
+    def _copies(self, boundary: Epoch, commit_point: CommitPoint) -> do.RankActions:
         if not self._sends_copies:
             return ()
         sendings = self._snapshots.copies_of(boundary, self.generation, self.plan)
-        return tuple([Replicate(to, snapshot, base, commit_point) for to, snapshot, base in sendings])
+        return tuple([do.Replicate(to, snapshot, base, commit_point) for to, snapshot, base in sendings])
 
     # ---- on and off the fast path ----
 
-    def _advance(self, actions: list[RankAction]) -> RankActions:
+    def _advance(self, actions: list[do.RankAction]) -> do.RankActions:
         advanced = super()._advance(actions)
         if self.phase is RankPhase.RUNNING:
             self._try_fast_path()

@@ -19,6 +19,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from enum import Enum, auto
 
+from taskgraph.core.protocol import messages as do
 from taskgraph.core.protocol import on_disk, replication
 from taskgraph.core.protocol.agreement import ReplicaAgreement
 from taskgraph.core.protocol.commit import Commit, CommitProgress, Contribution, Watermarks
@@ -27,26 +28,6 @@ from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.protocol.history import History
 from taskgraph.core.protocol.inventory import NO_END, CommitPoint, SnapshotId
-from taskgraph.core.protocol.messages import (
-    AwaitNewerDecision,
-    CallCommitted,
-    CallExit,
-    Conclude,
-    Copy,
-    DigestReplicas,
-    DiskOutcome,
-    Leave,
-    MarkOver,
-    Purge,
-    RankAction,
-    RankActions,
-    Replicate,
-    RunEpoch,
-    Send,
-    TakeSnapshot,
-    Topic,
-    WriteCheckpoint,
-)
 from taskgraph.core.protocol.replication import OwnSnapshots, Sending, arrived
 from taskgraph.core.protocol.snapshot_plan import ON_DISK, SLOTS, SnapshotPlan, Vote
 from taskgraph.core.protocol.strides import UNBOUNDED, Strides, may_finish
@@ -95,14 +76,14 @@ class CommitCallbacks:
         self._next[task] = resumes_at(recorded, known_safe)
         self.lowest = min(self.lowest, self._next[task])
 
-    def due(self, safe: Epoch) -> list[CallCommitted]:
+    def due(self, safe: Epoch) -> list[do.CallCommitted]:
         """Return the calls for all epochs below `safe`, and count them as made."""
         if self.lowest >= safe:
             return []
         calls = []
         for task, first in self._next.items():
             if first < safe:
-                calls.append(CallCommitted(task, first, safe))
+                calls.append(do.CallCommitted(task, first, safe))
                 self._next[task] = safe
         self.lowest = min(self._next.values())
         return calls
@@ -137,7 +118,7 @@ def resumes_at(recorded: Epoch, known_safe: Epoch) -> Epoch:
     return recorded
 
 
-NOTHING: RankActions = ()
+NOTHING: do.RankActions = ()
 
 
 class Member:
@@ -248,7 +229,7 @@ class Member:
         if self.phase is not RankPhase.LEFT:
             self.phase = RankPhase.AWAY
 
-    def adopt(self, decision: Decision, history: History, held: Iterable[SnapshotId]) -> RankActions:
+    def adopt(self, decision: Decision, history: History, held: Iterable[SnapshotId]) -> do.RankActions:
         """Enter a generation.
 
         Parameters
@@ -283,18 +264,18 @@ class Member:
         self._finishing = False
 
         restore = self._snapshots.restore
-        if isinstance(restore, AwaitNewerDecision):
+        if isinstance(restore, do.AwaitNewerDecision):
             return (restore,)
 
         # A rank that was declared dead may be alive and cut off from etcd. Unless it is told over MPI, it waits forever
         # for a decision. `Purge` frees the snapshots of abandoned histories, whose slots the new generation needs.
         fenced = replication.to_fence(decision, self._rank, self.contacts)
         self.contacts = layout_contacts(decision, self._rank)
-        return (*(Send(rank, Topic.FENCED) for rank in fenced), Purge(history), restore)
+        return (*(do.Send(rank, do.Topic.FENCED) for rank in fenced), do.Purge(history), restore)
 
     def restored(
         self, committed_called: Mapping[TaskId, Epoch], replicated: Collection[ReplicatedId] = (), slots: int = SLOTS
-    ) -> RankActions:
+    ) -> do.RankActions:
         """Continue after `Restore`.
 
         Parameters
@@ -336,7 +317,7 @@ class Member:
         vote: int = Vote.LATER,
         reached: Epoch | None = None,
         needs_lockstep: bool = False,
-    ) -> RankActions:
+    ) -> do.RankActions:
         """Continue after `RunEpoch`.
 
         Parameters
@@ -371,11 +352,11 @@ class Member:
         self._snapshots.reached(self.boundary, self._progress.plan)
         return self._advance([])
 
-    def digested(self, digests: Mapping[ReplicatedId, Mapping[str, int]]) -> RankActions:
+    def digested(self, digests: Mapping[ReplicatedId, Mapping[str, int]]) -> do.RankActions:
         """Continue after `DigestReplicas`."""
         return self._advance(self._agreement.report(self.boundary, digests))
 
-    def snapshot_taken(self) -> RankActions:
+    def snapshot_taken(self) -> do.RankActions:
         """Continue after `TakeSnapshot`."""
         actions = self._replicate(self._snapshots.taken())
 
@@ -385,16 +366,16 @@ class Member:
             self._send_watermarks(actions)
         return self._advance(actions)
 
-    def written(self, *, is_complete: bool) -> RankActions:
+    def written(self, *, is_complete: bool) -> do.RankActions:
         """Continue after `WriteCheckpoint`. Only the root knows whether the checkpoint is complete."""
         self._snapshots.taken()
-        actions: list[RankAction] = []
+        actions: list[do.RankAction] = []
         if self._tree.is_root:
             is_safe = on_disk.is_safe(is_complete=is_complete, is_last=self.boundary == self._progress.end_boundary)
-            self._on_written(self._rank, DiskOutcome(self.boundary, is_safe).encode(), actions)
+            self._on_written(self._rank, do.DiskOutcome(self.boundary, is_safe).encode(), actions)
         return self._advance(actions)
 
-    def _advance(self, actions: list[RankAction]) -> RankActions:
+    def _advance(self, actions: list[do.RankAction]) -> do.RankActions:
         """Add the next actions between two epochs, as far as they are possible now."""
         snapshots, progress = self._snapshots, self._progress
 
@@ -426,10 +407,10 @@ class Member:
         else:
             self.phase = RankPhase.RUNNING
             actions += self._callbacks.due(progress.final)
-            actions.append(RunEpoch(self.boundary))
+            actions.append(do.RunEpoch(self.boundary))
         return tuple(actions)
 
-    def _awaits_agreement(self, actions: list[RankAction]) -> bool:
+    def _awaits_agreement(self, actions: list[do.RankAction]) -> bool:
         """Return True if a snapshot that is due has to wait until its replicas agree. Begin to compare them."""
         if not self._snapshots.are_pending or not (objects := self._agreement.awaited(self.boundary)):
             return False
@@ -437,21 +418,23 @@ class Member:
             self.phase = RankPhase.WAITING
         else:
             self.phase = RankPhase.SAVING
-            actions.append(DigestReplicas(tuple(objects)))
+            actions.append(do.DigestReplicas(tuple(objects)))
         return True
 
-    def _take_snapshot(self) -> TakeSnapshot | WriteCheckpoint:
+    def _take_snapshot(self) -> do.TakeSnapshot | do.WriteCheckpoint:
         progress = self._progress
         if progress.plan.slots == ON_DISK:
             status = on_disk.recorded_status(progress.exit_status, ran_out=progress.ran_out)
-            return WriteCheckpoint(self.boundary, self._tasks, tuple(map(self._callbacks.next_of, self._tasks)), status)
+            return do.WriteCheckpoint(
+                self.boundary, self._tasks, tuple(map(self._callbacks.next_of, self._tasks)), status
+            )
 
         # The snapshot records a request to end the job. The task will not repeat that request after a restore from this
         # boundary, and the job would run on.
         exit_status = progress.exit_status if self.boundary == progress.end_boundary else self._asked
         snapshots = self._snapshots.begin(self.generation, exit_status)
         committed_called = tuple(self._callbacks.next_of(snapshot.task) for snapshot in snapshots)
-        return TakeSnapshot(self.boundary, snapshots, committed_called)
+        return do.TakeSnapshot(self.boundary, snapshots, committed_called)
 
     def _watermarks(self) -> Watermarks:
         # The watermarks of the job are minima over all ranks, and a spare rank must not hold them back.
@@ -459,12 +442,12 @@ class Member:
             return Watermarks(UNBOUNDED, UNBOUNDED)
         return Watermarks(self._snapshots.safe, self._callbacks.lowest)
 
-    def _contribute(self, actions: list[RankAction]) -> None:
+    def _contribute(self, actions: list[do.RankAction]) -> None:
         self._contributed = True
         safe, called = self._watermarks()
         self._progress.contribute(self._report._replace(safe=safe, committed_called=called), actions)
 
-    def _send_watermarks(self, actions: list[RankAction]) -> None:
+    def _send_watermarks(self, actions: list[do.RankAction]) -> None:
         self._progress.send_watermarks(self._watermarks, actions)
 
     # ---- the end ----
@@ -474,7 +457,7 @@ class Member:
     # one. If it could leave earlier, they might start a recovery of a finished job. As it is, every host knows the
     # status and answers a tombstone with it (`taskgraph.core.protocol.failover.answers_with_status`).
 
-    def _end_epochs(self, actions: list[RankAction]) -> None:
+    def _end_epochs(self, actions: list[do.RankAction]) -> None:
         """Call ``committed`` and ``exit`` after the last epoch, once it is safe, and report it."""
         progress = self._progress
         actions += self._callbacks.due(progress.final)
@@ -485,40 +468,40 @@ class Member:
             self._finishing = True
             tasks = tuple(task for task in self._tasks if task not in self._exited)
             if tasks:
-                actions.append(CallExit(tasks))
+                actions.append(do.CallExit(tasks))
                 return
             self._callbacks.exited(self._tasks, progress.end_boundary)
         self._send_watermarks(actions)
         if progress.is_over and self._tree.is_root:
             self._end_job(actions)
 
-    def exited(self) -> RankActions:
+    def exited(self) -> do.RankActions:
         """Continue after `CallExit`. ``exit`` is not called again in this process."""
         self._exited.update(self._tasks)
         self._callbacks.exited(self._tasks, self._progress.end_boundary)
         return self._continue([])
 
-    def _end_job(self, actions: list[RankAction]) -> None:
+    def _end_job(self, actions: list[do.RankAction]) -> None:
         """Record on the host that the job is over, then inform the children."""
         self.phase = RankPhase.OVER
         status = self._progress.exit_status
-        actions.append(MarkOver(status))
-        self._tree.down(Topic.OVER, bytes([status]), actions)
+        actions.append(do.MarkOver(status))
+        self._tree.down(do.Topic.OVER, bytes([status]), actions)
         self._acknowledge_end(actions)
 
-    def _acknowledge_end(self, actions: list[RankAction]) -> None:
+    def _acknowledge_end(self, actions: list[do.RankAction]) -> None:
         if not self._tree.all_acknowledged:
             return
         if self._tree.is_root:
-            actions.append(Conclude(self._progress.exit_status))
+            actions.append(do.Conclude(self._progress.exit_status))
         else:
-            self._tree.up(Topic.OVER_ACK, b"", actions)
+            self._tree.up(do.Topic.OVER_ACK, b"", actions)
 
-    def concluded(self) -> RankActions:
+    def concluded(self) -> do.RankActions:
         """Continue after `Conclude`: leave the job."""
         return self.ended(Ending(status=self._progress.exit_status))
 
-    def ended(self, ending: Ending, *, everywhere: bool = True) -> RankActions:
+    def ended(self, ending: Ending, *, everywhere: bool = True) -> do.RankActions:
         """Leave because the job has ended.
 
         Parameters
@@ -529,34 +512,34 @@ class Member:
             without it.
         """
         self.phase = RankPhase.LEFT
-        actions: list[RankAction] = []
+        actions: list[do.RankAction] = []
         if everywhere and self.generation >= 0:
-            self._tree.around(Topic.LEAVE, ending.encode(), actions)
-        return (*actions, Leave(ending))
+            self._tree.around(do.Topic.LEAVE, ending.encode(), actions)
+        return (*actions, do.Leave(ending))
 
     # ---- messages ----
 
-    def receive(self, source: Rank, topic: Topic, data: bytes) -> RankActions:
+    def receive(self, source: Rank, topic: do.Topic, data: bytes) -> do.RankActions:
         """Handle a control message of this rank's generation, or one of `messages.ALWAYS` of any generation."""
         if self.phase is RankPhase.LEFT:
             return NOTHING
 
         # The job has gone on without this rank. It must not tell its neighbors, since the job has not ended.
-        if topic is Topic.FENCED:
+        if topic is do.Topic.FENCED:
             self.phase = RankPhase.LEFT
-            return (Leave(Ending(status=1)),)
-        if topic is Topic.LEAVE:
+            return (do.Leave(Ending(status=1)),)
+        if topic is do.Topic.LEAVE:
             return self.ended(Ending.decode(data))
         if self.phase is RankPhase.AWAY:
             return NOTHING
-        actions: list[RankAction] = []
+        actions: list[do.RankAction] = []
         if topic in _HANDLERS:
             _HANDLERS[topic](self, source, data, actions)
         else:
             actions += self._agreement.receive(topic, data)
         return self._continue(actions)
 
-    def _continue(self, actions: list[RankAction]) -> RankActions:
+    def _continue(self, actions: list[do.RankAction]) -> do.RankActions:
         """Add what has become possible after an event, if this rank was waiting for one."""
         if self.phase is RankPhase.WAITING:
             return self._advance(actions)
@@ -564,30 +547,30 @@ class Member:
             self._end_epochs(actions)
         return tuple(actions)
 
-    def _on_contribution(self, source: Rank, data: bytes, actions: list[RankAction]) -> None:
+    def _on_contribution(self, source: Rank, data: bytes, actions: list[do.RankAction]) -> None:
         if not self._progress.contributed(source, Contribution.decode(data), self._watermarks, actions):
             self._send_watermarks(actions)
 
-    def _on_commit(self, source: Rank, data: bytes, actions: list[RankAction]) -> None:
+    def _on_commit(self, source: Rank, data: bytes, actions: list[do.RankAction]) -> None:
         self._progress.decided(Commit.decode(data), actions)
 
-    def _on_watermarks_up(self, source: Rank, data: bytes, actions: list[RankAction]) -> None:
+    def _on_watermarks_up(self, source: Rank, data: bytes, actions: list[do.RankAction]) -> None:
         self._tree.update_child(source, Watermarks.decode(data))
         self._send_watermarks(actions)
 
-    def _on_watermarks_down(self, source: Rank, data: bytes, actions: list[RankAction]) -> None:
+    def _on_watermarks_down(self, source: Rank, data: bytes, actions: list[do.RankAction]) -> None:
         self._progress.reached(Watermarks.decode(data), actions)
 
-    def _on_written(self, source: Rank, data: bytes, actions: list[RankAction]) -> None:
+    def _on_written(self, source: Rank, data: bytes, actions: list[do.RankAction]) -> None:
         assert isinstance(self._snapshots, on_disk.SnapshotsOnDisk)
-        boundary, is_safe = DiskOutcome.decode(data)
-        self._tree.down(Topic.WRITTEN, data, actions)
+        boundary, is_safe = do.DiskOutcome.decode(data)
+        self._tree.down(do.Topic.WRITTEN, data, actions)
         self._snapshots.settle(boundary, is_safe=is_safe)
         if is_safe:
             self._progress.advance(boundary, self._progress.committed_called, actions)
 
-    def _on_ack(self, source: Rank, data: bytes, actions: list[RankAction]) -> None:
-        for copy in Copy.decode_all(data):
+    def _on_ack(self, source: Rank, data: bytes, actions: list[do.RankAction]) -> None:
+        for copy in do.Copy.decode_all(data):
             self._acked(source, *copy)
         self._send_watermarks(actions)
 
@@ -595,16 +578,16 @@ class Member:
         assert self.decision is not None
         self._snapshots.acked(task, self.decision.host_of[backup], boundary)
 
-    def _on_want_full_copy(self, source: Rank, data: bytes, actions: list[RankAction]) -> None:
+    def _on_want_full_copy(self, source: Rank, data: bytes, actions: list[do.RankAction]) -> None:
         # If the snapshot has been freed meanwhile, a later boundary is safe and the backup does not need this one.
-        snapshot = self._snapshots.find(*Copy.decode(data))
+        snapshot = self._snapshots.find(*do.Copy.decode(data))
         if snapshot is not None:
-            actions.append(Replicate(source, snapshot, None, self._progress.commit_point))
+            actions.append(do.Replicate(source, snapshot, None, self._progress.commit_point))
 
-    def _on_over(self, source: Rank, data: bytes, actions: list[RankAction]) -> None:
+    def _on_over(self, source: Rank, data: bytes, actions: list[do.RankAction]) -> None:
         self._end_job(actions)
 
-    def _on_over_ack(self, source: Rank, data: bytes, actions: list[RankAction]) -> None:
+    def _on_over_ack(self, source: Rank, data: bytes, actions: list[do.RankAction]) -> None:
         self._tree.acknowledged(source)
         self._acknowledge_end(actions)
 
@@ -617,7 +600,7 @@ class Member:
         base: SnapshotId | None,
         commit_point: CommitPoint,
         held: Collection[SnapshotId],
-    ) -> RankActions:
+    ) -> do.RankActions:
         """Handle a copy of a snapshot that a primary has sent to this backup.
 
         Parameters
@@ -635,14 +618,14 @@ class Member:
         actions.append(arrived(source, snapshot, base, held))
         return self._continue(actions)
 
-    def copy_announced(self, commit_point: CommitPoint) -> RankActions:
+    def copy_announced(self, commit_point: CommitPoint) -> do.RankActions:
         """Handle the commit that goes ahead of a long copy, so that the copy finds its slot free."""
         if self.phase in (RankPhase.AWAY, RankPhase.LEFT):
             return NOTHING
         return self._continue(self._act_on(commit_point))
 
-    def _act_on(self, commit_point: CommitPoint) -> list[RankAction]:
-        actions: list[RankAction] = []
+    def _act_on(self, commit_point: CommitPoint) -> list[do.RankAction]:
+        actions: list[do.RankAction] = []
 
         # The copy comes straight from the primary and may overtake the commit, which travels down the tree. Without
         # that commit, this host might still hold the old snapshot whose slot the copy needs.
@@ -650,23 +633,23 @@ class Member:
             self._progress.advance(commit_point.safe, commit_point.committed_called, actions)
         return actions
 
-    def stored(self, source: Rank, snapshot: SnapshotId) -> RankActions:
+    def stored(self, source: Rank, snapshot: SnapshotId) -> do.RankActions:
         """Continue after `Store`: acknowledge the copy. Only now may it count toward a safe boundary."""
-        return (Send(source, Topic.ACK, Copy(snapshot.task, snapshot.boundary).encode()),)
+        return (do.Send(source, do.Topic.ACK, do.Copy(snapshot.task, snapshot.boundary).encode()),)
 
-    def _replicate(self, sendings: Iterable[Sending]) -> list[RankAction]:
+    def _replicate(self, sendings: Iterable[Sending]) -> list[do.RankAction]:
         commit_point = self._progress.commit_point
-        return [Replicate(to, snapshot, base, commit_point) for to, snapshot, base in sendings]
+        return [do.Replicate(to, snapshot, base, commit_point) for to, snapshot, base in sendings]
 
 
 _HANDLERS = {
-    Topic.CONTRIBUTION: Member._on_contribution,
-    Topic.COMMIT: Member._on_commit,
-    Topic.WATERMARKS_UP: Member._on_watermarks_up,
-    Topic.WATERMARKS_DOWN: Member._on_watermarks_down,
-    Topic.WRITTEN: Member._on_written,
-    Topic.ACK: Member._on_ack,
-    Topic.WANT_FULL_COPY: Member._on_want_full_copy,
-    Topic.OVER: Member._on_over,
-    Topic.OVER_ACK: Member._on_over_ack,
+    do.Topic.CONTRIBUTION: Member._on_contribution,
+    do.Topic.COMMIT: Member._on_commit,
+    do.Topic.WATERMARKS_UP: Member._on_watermarks_up,
+    do.Topic.WATERMARKS_DOWN: Member._on_watermarks_down,
+    do.Topic.WRITTEN: Member._on_written,
+    do.Topic.ACK: Member._on_ack,
+    do.Topic.WANT_FULL_COPY: Member._on_want_full_copy,
+    do.Topic.OVER: Member._on_over,
+    do.Topic.OVER_ACK: Member._on_over_ack,
 }

@@ -293,11 +293,6 @@ class Record:
         return [rank for rank in self.ranks if rank.is_live]
 
     @property
-    def speeds(self) -> list[tuple[float, float]]:
-        """The steps per second between each two points of the history, with the time of the second one."""
-        return [(b.at, max(b.steps - a.steps, 0) / (b.at - a.at)) for a, b in pairwise(self.history) if b.at > a.at]
-
-    @property
     def speed(self) -> float | None:
         """The recent steps per second, since the last interruption. None: not known yet."""
         since = max((one.at for one in self.events if one.kind not in ("boundary", "checkpoint")), default=0.0)

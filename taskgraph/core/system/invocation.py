@@ -79,3 +79,11 @@ def with_moves(text: str, moves: Mapping[str, str]) -> str:
 def without_scratch(text: str) -> str:
     """Replace the batch job's temporary directory by the name of its variable, since each job has another."""
     return with_moves(text, {path: f"${name}" for name, path in temporary_directories(os.environ).items()})
+
+
+def working_directory() -> str:
+    """Return the working directory of this process, or ``/`` if it has been removed."""
+    try:
+        return os.getcwd()
+    except FileNotFoundError:
+        return "/"

@@ -16,6 +16,7 @@ from urllib.parse import unquote, urlsplit
 from weakref import WeakKeyDictionary
 
 from taskgraph._native.objects import PerType
+from taskgraph.core.tasks.pickled_names import is_at_module_level
 
 REPLACEMENTS: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 """Our functions that a job puts in place of others, each with the name of that place. The program may hold them."""
@@ -68,14 +69,6 @@ def is_of_library(value: object) -> bool:
 def is_standard(cls: type) -> bool:
     """Tell whether a class belongs to Python itself."""
     return str(cls.__module__).partition(".")[0] in sys.stdlib_module_names
-
-
-def is_at_module_level(value: Any) -> bool:
-    """Tell whether a class or function is found by its name. Every process has run the same modules."""
-    found: Any = sys.modules.get(value.__module__)
-    for name in value.__qualname__.split("."):
-        found = getattr(found, name, None)
-    return found is value
 
 
 def is_class_of_function(value: object) -> bool:

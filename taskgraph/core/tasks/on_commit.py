@@ -28,7 +28,7 @@ import numpy as np
 
 from taskgraph.core.tasks.codec import reduced
 from taskgraph.core.tasks.device_memory import portable_reducers
-from taskgraph.core.tasks.pickled_names import Unpickler, find, reduce_ours
+from taskgraph.core.tasks.pickled_names import Unpickler, find, is_at_module_level, reduce_ours
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch
 
@@ -109,7 +109,7 @@ class CommitCalls:
         if type(function) is MethodType:
             name = getattr(function, "__name__", "")
             return function.__self__ is self._task and getattr(self._task, name, None) == function
-        return _can_be_imported(function)
+        return is_at_module_level(function)
 
     def _pickled(self, function: Callable[..., object], value: object) -> bytes:
         if type(function) is MethodType and function.__self__ is self._task:
@@ -247,7 +247,7 @@ class _Pickler(pickle.Pickler):
             return ours
         if type(thing) is ModuleType:
             return importlib.import_module, (thing.__name__,)
-        if type(thing) is FunctionType and not _can_be_imported(thing):
+        if type(thing) is FunctionType and not is_at_module_level(thing):
             return _reduced_function(thing)
         if type(thing) is MethodType and getattr(thing.__self__, thing.__name__, None) != thing:  # a private name
             return _bind, (thing.__func__, thing.__self__)
@@ -265,13 +265,6 @@ class _Unpickler(Unpickler):
 
 def _bind(function: FunctionType, to: object) -> MethodType:
     return MethodType(function, to)
-
-
-def _can_be_imported(function: FunctionType) -> bool:
-    found: Any = sys.modules.get(function.__module__)
-    for name in function.__qualname__.split("."):
-        found = getattr(found, name, None)
-    return found is function
 
 
 def _reduced_function(function: FunctionType) -> Any:

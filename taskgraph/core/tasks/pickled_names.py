@@ -172,3 +172,11 @@ class Unpickler(pickle.Unpickler):
                 return find(_NAMES_OF_FORMAT_2[old] + dot + rest)
             module, name = _REPLACED_IN_FORMAT_2.get(old, (module, name))
         return super().find_class(module, name)
+
+
+def is_at_module_level(value: Any) -> bool:
+    """Tell whether a class or function is found by its name. Every process has run the same modules."""
+    found: Any = sys.modules.get(value.__module__)
+    for name in value.__qualname__.split("."):
+        found = getattr(found, name, None)
+    return found is value

@@ -13,6 +13,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
 
 from taskgraph.config import from_environment
+from taskgraph.core.system.invocation import working_directory
 from taskgraph.core.system.mpi_finalize import is_job_running
 from taskgraph.core.system.origin import own_work
 from taskgraph.errors import UsageError
@@ -45,7 +46,7 @@ class ProgramStart:
     """
 
     def __init__(self) -> None:
-        self.root = _working_directory()
+        self.root = working_directory()
         self.written = WrittenFiles()
         self.temporaries = Temporaries(self.follows)
         self.on_write: Callable[[str], None] | None = None
@@ -160,10 +161,3 @@ class ProgramStart:
             with self.unrecorded(), suppress(OSError):
                 if not (self.places.has_journals or ChangeLogs(self.places.start).spans()):
                     self.places.end_start()
-
-
-def _working_directory() -> str:
-    try:
-        return os.getcwd()
-    except FileNotFoundError:
-        return "/"

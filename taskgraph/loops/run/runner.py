@@ -27,6 +27,7 @@ from taskgraph.config import Config
 from taskgraph.core.rank.threads.limit import thread_limit
 from taskgraph.core.record.activity import counts_as
 from taskgraph.core.snapshots.log import TaskLog
+from taskgraph.core.system.invocation import working_directory
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.system.origin import own_work
 from taskgraph.core.tasks.context import Context
@@ -46,7 +47,7 @@ from taskgraph.loops.run.sandbox.executors import wait_for_calls
 from taskgraph.loops.run.sandbox.kept_files import keep_files, release_files
 from taskgraph.loops.run.sandbox.undone_files import explain
 from taskgraph.loops.run.sandbox.world import forbid_world
-from taskgraph.loops.run.scheduler import Scheduler, working_directory
+from taskgraph.loops.run.scheduler import Scheduler
 from taskgraph.loops.run.steps import TaskSteps
 from taskgraph.loops.run.transcript import Transcript
 from taskgraph.loops.run.turns import Dropped, TurnThread

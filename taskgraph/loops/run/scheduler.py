@@ -20,6 +20,7 @@ from taskgraph.core.engine.worker.job_warnings import report_pace
 from taskgraph.core.protocol.pacing import LossLimit, Pace, retry_s
 from taskgraph.core.protocol.tree import children, parent
 from taskgraph.core.record.activity import counts_as
+from taskgraph.core.system.invocation import working_directory
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.tasks.task_messenger import TaskMessenger
 from taskgraph.errors import GraphError
@@ -47,14 +48,6 @@ _OUTSIDE = ", outside of a loop over comm.steps. Use comm.steps there too"
 _WITHIN_A_STEP = ", while others have stopped before a step. Move the receive to the start of each step of this loop"
 
 log = shared_logger(__name__)
-
-
-def working_directory() -> str:
-    """Return the working directory of this process, or ``/`` if it has been removed."""
-    try:
-        return os.getcwd()
-    except FileNotFoundError:
-        return "/"
 
 
 class Notice(IntEnum):

@@ -18,7 +18,8 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
 
-from taskgraph.core.system.origin import is_at_module_level, is_of_library, is_of_program
+from taskgraph.core.system.origin import is_of_library, is_of_program
+from taskgraph.core.tasks.pickled_names import is_at_module_level
 from taskgraph.state.adapter import adapter_of, full_name, libraries, parts_saved_with, registered_by_program
 from taskgraph.state.attributes import ATOMS, dict_of, named
 from taskgraph.state.cpython.flow import code_within

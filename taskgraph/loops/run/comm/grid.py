@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from math import prod
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -35,12 +35,6 @@ def balanced(size: int, dims: Sequence[int]) -> tuple[int, ...]:
         rest //= found[-1]
     missing = iter(found)
     return tuple(extent or next(missing) for extent in dims)
-
-
-class _Members(Protocol):
-    def _numbered(self, tag: int) -> int: ...
-    def _say(self, tag: int, to: int, value: object, defined: object) -> None: ...
-    def _hear(self, tag: int, source: int) -> Any: ...
 
 
 class GridMethods:
