@@ -7,14 +7,26 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from batch import kill, pids, ranks
+from batch import ROOT, kill, pids, ranks
 from lab import HEAD, USER, slurm_version
-from test_own_script import EPOCHS, GRAPH, LAUNCHERS, MISSING, MS, Script, assert_no_work_lost, restarts, resume
+from test_own_script import (
+    EPOCHS,
+    GRAPH,
+    LAUNCHERS,
+    MISSING,
+    MS,
+    Script,
+    assert_no_work_lost,
+    restarts,
+    resume,
+)
 
 import taskgraph as tg
 from tests.programs.batch import plain
 
 PRTERUN = {"OMPI_PRTERUN": str(Path(sys.executable).with_name("taskgraph-prterun"))}
+LASTING_TMP = {"TMPDIR": "/dev/shm"}
+"""Slurm 22.05 deletes a job's private /tmp on all hosts when it marks one as down."""
 
 
 @pytest.fixture
@@ -129,9 +141,29 @@ def test_a_supervised_launch_survives_a_host_that_is_lost_before_its_job_and_so_
     driver = script.directory / "driver.py"
     driver.write_text(f"import sys; sys.path.append({str(GRAPH.parent)!r})\n{loads}{GRAPH.read_text()}")
     line = script.line(program=driver, arguments=(EPOCHS, 0))
-    job = script.submit(f"{line} && {line}", "--no-kill", env=PRTERUN)
+    job = script.submit(f"{line} && {line}", "--no-kill", env=PRTERUN | LASTING_TMP)
     job.wait_for_line("(loading(?s:.*)){6}")
     lab.power_off("n2", silently=silently)
     (script.directory / "loaded").touch()
     assert (job.finish(), restarts(lab, job)) == ("COMPLETED", 0), job.text()
     assert job.results() == plain.results(EPOCHS) and job.text().count("result 0") == 2, job.text()
+
+
+def test_the_recommended_script_finishes_a_study_whose_first_job_has_survived_a_silent_host(lab, script):
+    slowly = "        __import__('time').sleep(0.1 * Path('slow').exists()); print('advancing', flush=True)\n"
+    source = (ROOT / "examples" / "study.py").read_text()
+    (script.directory / "study.py").write_text(
+        source.replace("        u = self.stock\n", f"{slowly}        u = self.stock\n")
+    )
+    (script.directory / "slow").touch()
+    job = script.submit(
+        f"exec bash {ROOT}/examples/study.sh --steps 20 --rates 0.5",
+        "--no-kill",
+        "--ntasks-per-node=1",
+        env=LASTING_TMP,
+    )
+    job.wait_for_line("(advancing\n){30}")
+    lab.power_off("n2", silently=True)
+    (script.directory / "slow").unlink()
+    assert (job.finish(240), restarts(lab, job)) == ("COMPLETED", 0), job.text().replace("advancing\n", "")
+    assert "1 failure survived" in job.text() and "0.5," in (script.directory / "results" / "summary.csv").read_text()

@@ -259,7 +259,10 @@ class Supervisor:
                 return running.outcome(1, self._wish.end)  # its launcher may wait for a lost host: it is ended later
             if now - searched_at >= _SEARCH_S:
                 searched_at, why = now, running.why_hung()
-                if not attempt.has_begun and self._has_lost_host(running, probes=now >= probe_at):
+                if attempt.has_begun and not attempt.latest_job().is_starting:
+                    # MPI never learns of a silent host, so the start of the program's next job would wait for it.
+                    began, probe_at = now, now + _PROBE_S
+                elif self._has_lost_host(running, probes=now >= probe_at):
                     why = "a host was lost while the job was starting"
                 elif now >= probe_at:  # a driver may load its data for long, and each probe asks Slurm
                     probe_at = now + min(now - began, 10 * _PROBE_S)
