@@ -67,7 +67,7 @@ def test_a_host_whose_ranks_die_again_and_again_is_left_out(lab, with_spare, eno
     job = with_spare(kind)
     for death, hosts in enumerate(["n1 n2", "n1 n2", "n1 n3"], 1):
         kill(lab, "n2", ranks(lab, "n2", PROGRAM)[0])
-        job.wait_for_line(f"(?s)(goes on .*){{{death}}}")
+        job.wait_for_line(f"(?s)((goes on |new ranks).*){{{death}}}")
         wait_until_on(lab, job.text, hosts)
         job.wait_for_line(f"^step {max(job.epochs()) + 60}$")
     enough.touch()

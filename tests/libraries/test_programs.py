@@ -136,7 +136,7 @@ def test_a_program_ends_as_without_taskgraph(tmp_path, name):
     assert_kept_work(done)
     said = done.stderr + done.stdout
     assert re.findall(r"goes on at step (\d+)", said)[1:] == ["20"], done
-    assert len(re.findall(r"taskgraph: (?:step \d+ was repeated|.*could not be compared)", said)) == 2, done
+    assert re.search("taskgraph: (not )?verified", said), done
     assert not re.search("cannot be saved now|are not rolled back", said), done
     print(*re.findall("taskgraph: (?:.*was repeated|.*verified|the repeated|on rank).*", said), sep="\n")
     assert (result_in(done.stdout), contents_of(killed.parent)) == expected

@@ -264,7 +264,8 @@ def _return_or_repeat(job: StoredJob, config: Config) -> StartVerdict:
     if config.needs.calls_engine or not (job.is_interrupted or is_idempotent):
         way = "To keep finished runs, pass resume='idempotent'"
         way = "To continue that run, pass resume='require'" if config.needs.saves_process else way
-        other = ", and had another command" if job.has_other_command and not config.needs.calls_engine else ""
+        is_other = job.has_other_command and not config.needs.calls_engine
+        other = ", and had other arguments or environment variables" if is_other else ""
         return StartVerdict(StartAction.AFRESH, f"its last run has finished{other}. {way}")
 
     if changes := job.differences or job.files + job.changes:

@@ -170,8 +170,9 @@ class RankStart:
 
         self.decision = begin(communicator, config, site, directory, self.coordinator, first, self.resume_point.newest)
         attempt = site.attempt if site.rank == ROOT else None
+        was_interrupted = attempt is not None and attempt.number and (not site.job or attempt.has_begun_before())
         # The supervisor has announced the relaunch after a pause, which repeats nothing.
-        if attempt is not None and attempt.number and not replace(attempt, number=attempt.number - 1).is_paused:
+        if attempt is not None and was_interrupted and not replace(attempt, number=attempt.number - 1).is_paused:
             self.observer.relaunched(attempt.number, self.decision)
 
     def arrange_rescue(self) -> None:

@@ -15,7 +15,6 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 
 from taskgraph.core.protocol.paths import listed, outermost
@@ -33,14 +32,12 @@ from taskgraph.loops.resume.divergence import (
 )
 from taskgraph.loops.steps.meetings import Meetings
 from taskgraph.loops.steps.verification import Verification
-from taskgraph.notices import say
 from taskgraph.state.excerpts import Excerpt, Excerpts
 from taskgraph.state.gaps import labeled
 
 NOTES = 4
 """A rank keeps so many. With backups, a job may resume from a boundary before the last one."""
 
-_NOT_COMPARED = "the repeated steps could not be compared with their first run"
 _ADVICE = (
     "They depend on state that is not saved, unless the step uses random numbers without a seed, or receives messages "
     "in a varying order. 'taskgraph check' helps to find that state"
@@ -140,12 +137,9 @@ class RepeatedStep:
             return False
         note = self.notes.read(snapshot)
         (self._first, self._first_s), self._began = note or ({}, 0.0), time.monotonic()
-        is_paused = replace(self._attempt, number=self._attempt.number - 1).is_paused
-        has_note, was_paused = self._meetings.meet("at the notes", note is not None, is_paused)
+        (has_note,) = self._meetings.meet("at the notes", note is not None)
         if has_note:
             self._before = restored()
-        elif not was_paused:
-            self._say(f"{_NOT_COMPARED}: no step after the snapshot had finished, or its values are lost")
         return bool(has_note)
 
     def compare(self, step: str, excerpts: Excerpts, given: Circumstances) -> str | None:
@@ -163,16 +157,14 @@ class RepeatedStep:
         )
         match Agreement(worst):
             case Agreement.UNKNOWN:
-                why = "the step changed no numbers that taskgraph can read, apart from counters"
+                why = "changed no numbers that taskgraph can read, apart from counters"
                 if is_sampled:
-                    why = "the step changed no numbers in the samples that taskgraph takes of large arrays"
-                self._say(f"{_NOT_COMPARED}: {why}")
-                verification.lacks(f"{step} was repeated, but {why.removeprefix('the step ')}")
+                    why = "changed no numbers in the samples that taskgraph takes of large arrays"
+                verification.lacks(f"{step} was repeated, but {why}")
             case Agreement.SAME | Agreement.ROUNDED:
                 how = "gave the same values" if worst == Agreement.SAME else f"differs only by rounding in {names}"
                 if is_sampled:
                     how += " (some values were only sampled)"
-                self._say(f"{step} was repeated and {how}")
                 verification.agreed(f"{step} was repeated and {how}")
             case Agreement.DOUBTFUL:
                 self._warn(
@@ -184,10 +176,6 @@ class RepeatedStep:
                 self._warn(labeled(f"{step} was repeated and gave different values for {names}. {_ADVICE}"))
                 return names
         return None
-
-    def _say(self, text: str) -> None:
-        if self._meetings.rank == 0:
-            say(text)
 
 
 def _rounding_cause(excerpts: Excerpts, ranks: int) -> str:

@@ -139,7 +139,7 @@ def folds(tmp_path):
             begun = []
 
             def build(task_id, fold=fold, begun=begun):
-                task = Fit(1, 4 if fold in stops else None, begun)
+                task = Fit(1, 4 if fold in stops and not task_id else None, begun)  # a second signal ends it at once
                 task.data = data(fold)
                 return task
 

@@ -55,7 +55,14 @@ def test_after_sigterm_to_mpirun_the_user_hears_whether_the_work_is_saved(mpirun
     job.wait_for_line("^epoch 5$", LIMIT_S)
     job.kill(signal.SIGTERM)
     last = messages(job.finish(LIMIT_S, settle_s=30).stderr)[-1]
-    assert (f"is now {tg.load_checkpoint(tmp_path).epoch}." if has_checkpoints else "no work is saved") in last
+    assert (f"from checkpoint {tg.load_checkpoint(tmp_path).epoch}." if has_checkpoints else "no work is saved") in last
+
+
+def test_a_job_that_stops_in_order_before_mpirun_kills_its_ranks_says_so_too(mpirun, tmp_path):
+    job = mpirun.start(GRAPH, ranks=2, args=[100_000, 2], env={"TASKGRAPH_CHECKPOINT": str(tmp_path)})
+    job.wait_for_line("^epoch 50$", LIMIT_S)
+    job.kill(signal.SIGTERM)
+    assert "the same command" in messages(job.finish(LIMIT_S, settle_s=30).stderr)[-1]
 
 
 def test_after_sigterm_the_supervisor_says_that_a_job_without_checkpoints_was_not_saved():

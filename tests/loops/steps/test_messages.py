@@ -51,7 +51,7 @@ def test_messages_name_nested_loops_and_stay_out_of_a_progress_bar(tmp_path, wit
     assert done.status == 75 and "2/6" in said, said
     assert not re.findall(r"[^\n]taskgraph: ", said), said
     assert "taskgraph: the program goes on at epoch 1, batch 2\n" in said
-    assert "taskgraph: epoch 1, batch 2 was repeated" in said or "could not be compared" in said
+    assert "verified: epoch 1, batch 2 was repeated" in said or "not verified" in said
     assert re.search(r"same command to resume at epoch \d, (batch \d|after the last batch)|at epoch 2 ", said), said
 
 

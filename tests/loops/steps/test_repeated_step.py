@@ -43,15 +43,16 @@ def verdicts(done):
 def test_a_step_with_all_its_state_gives_the_same_values(tmp_path):
     readable = MOMENTUM.replace("learn.Momentum())", "momentum := learn.Momentum()); del momentum.lock")
     done = run(with_library(tmp_path, SELDOM + readable), env=ENV)
-    assert verdicts(done) == [f"{start}step 4 was repeated and gave the same values" for start in ("", "verified: ")]
+    (last,) = verdicts(done)
+    assert last.startswith("verified: step 4 was repeated and gave the same values. ")
     assert done.stderr.splitlines()[-1].startswith("taskgraph: verified")
 
 
 @pytest.mark.soak
 def test_the_comparison_alone_names_lost_momentum_at_once_and_in_the_last_line(tmp_path):
     done = run(with_library(tmp_path, SELDOM + WITHOUT_CLOSURES + MOMENTUM), env=ENV, strict=1)
-    at_once, summary, last = verdicts(done)
-    assert "1 failure survived" in summary and "The result may be wrong" in summary
+    at_once, last = verdicts(done)
+    assert "1 failure survived" in done.stderr
     assert at_once.startswith("NOT PROTECTED: step 4 was repeated and gave different values for weights. ")
     assert last.endswith("without the state of whatever has changed weights: the result may be wrong")
 
@@ -69,7 +70,7 @@ def test_the_comparison_alone_names_lost_momentum_at_once_and_in_the_last_line(t
             "u += 1 + 1e-15 * os.path.exists('once.')",
             r"verified: .* differs only by rounding in u, ",
         ),
-        ("u = [[step + 0.5] for _ in range(200)]", r"verified: .* same values \(some values were only sampled\)$"),
+        ("u = [[step + 0.5] for _ in range(200)]", r"verified: .* same values \(some values were only sampled\)\. "),
         ("total += 1", r"not verified: step 4 was repeated, but changed no numbers"),
     ],
     ids=["a hidden generator", "a timer", "rounding", "a sample", "a counter"],
@@ -90,10 +91,7 @@ def test_lost_state_is_told_from_times_and_rounding(tmp_path, step, said):
 @pytest.mark.soak
 def test_a_failure_right_after_a_snapshot_leaves_nothing_to_compare(tmp_path):
     done = run(with_library(tmp_path, MOMENTUM), ranks=1, faults="kill rank=0 step=3", env=ENV)
-    assert [one.partition(":")[0] for one in verdicts(done)] == [
-        "the repeated steps could not be compared with their first run",
-        "not verified",
-    ]
+    assert [one.partition(":")[0] for one in verdicts(done)] == ["not verified"]
 
 
 @pytest.mark.soak

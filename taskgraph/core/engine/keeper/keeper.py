@@ -45,7 +45,7 @@ from taskgraph.core.etcd import bridge as etcd_bridge
 from taskgraph.core.etcd.access import EtcdAccess
 from taskgraph.core.etcd.coordinator import Coordinator
 from taskgraph.core.protocol import keeper_phases
-from taskgraph.core.protocol.ending import Ending, status_for_launcher
+from taskgraph.core.protocol.ending import STOPPED_EARLY, Ending, status_for_launcher
 from taskgraph.core.protocol.failover import Failover
 from taskgraph.core.protocol.keeper_phases import Fact, KeeperAction, KeeperPhase
 from taskgraph.core.protocol.relaunch import HostFailure
@@ -412,12 +412,14 @@ class Keeper:
             self._directory.mark_over()
         if not self._directory.over.exists():
             if RescueOrder.found_in(self._directory) is not None:
-                self._tell(f"the launch has ended before job {self._spec.job!r}: saving its last snapshots")
+                self._tell(f"job {self._spec.job!r} was cut short: saving its last snapshots")
             elif not self._spec.writes_checkpoints:
-                self._tell(f"the launch has ended before job {self._spec.job!r}. Without checkpoint=, no work is saved")
+                self._tell(f"job {self._spec.job!r} was cut short. Without checkpoint=, no work is saved")
             if (sweeper := read_process(self._directory.sweeper)) is not None and alive(sweeper):
                 return
             self._rescue()
+        elif self._ending is not None and self._ending.status == STOPPED_EARLY:
+            self._tell(self._ending.describe())
         attempt, supervisor = self._spec.attempt, self._spec.supervisor
         if attempt is not None and supervisor is not None and not alive(supervisor):
             attempt.close()
@@ -456,7 +458,7 @@ class Keeper:
             if (rescue := _rescue_of(self._directory, order)).wait_for_end():
                 rescue.write()
             newest = rescue.outcome() if 0 in self._spec.ranks else None
-            self._tell(f"the newest checkpoint is now {newest.name}" if newest else "the job has no checkpoint")
+            self._tell(f"the same command resumes from checkpoint {newest.name}" if newest else "it has no checkpoint")
         except (TaskgraphError, OSError) as error:
             log.warning("the last snapshots could not be saved: %s", error)
             self._tell(f"the last snapshots could not be saved: {error}")
