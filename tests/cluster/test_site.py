@@ -25,8 +25,8 @@ import taskgraph as tg
 from tests.programs.batch import plain
 
 PRTERUN = {"OMPI_PRTERUN": str(Path(sys.executable).with_name("taskgraph-prterun"))}
-LASTING_TMP = {"TMPDIR": "/dev/shm"}
-"""Slurm 22.05 deletes a job's private /tmp on all hosts when it marks one as down."""
+OUTLIVES_HOST = pytest.mark.site(has_private_tmp=False)
+"""With a private /tmp, Slurm 22.05 starts no further step once it has marked a host of the job as down."""
 
 
 @pytest.fixture
@@ -136,12 +136,13 @@ def test_mpirun_on_one_host_writes_a_checkpoint_in_the_grace_time_of_a_preemptio
 
 
 @pytest.mark.parametrize("silently", [False, True])
+@OUTLIVES_HOST
 def test_a_supervised_launch_survives_a_host_that_is_lost_before_its_job_and_so_does_the_next(lab, script, silently):
     loads = "import os, time\nprint('loading', flush=True)\nwhile not os.path.exists('loaded'): time.sleep(0.1)\n"
     driver = script.directory / "driver.py"
     driver.write_text(f"import sys; sys.path.append({str(GRAPH.parent)!r})\n{loads}{GRAPH.read_text()}")
     line = script.line(program=driver, arguments=(EPOCHS, 0))
-    job = script.submit(f"{line} && {line}", "--no-kill", env=PRTERUN | LASTING_TMP)
+    job = script.submit(f"{line} && {line}", "--no-kill", env=PRTERUN)
     job.wait_for_line("(loading(?s:.*)){6}")
     lab.power_off("n2", silently=silently)
     (script.directory / "loaded").touch()
@@ -149,6 +150,7 @@ def test_a_supervised_launch_survives_a_host_that_is_lost_before_its_job_and_so_
     assert job.results() == plain.results(EPOCHS) and job.text().count("result 0") == 2, job.text()
 
 
+@OUTLIVES_HOST
 def test_the_recommended_script_finishes_a_study_whose_first_job_has_survived_a_silent_host(lab, script):
     slowly = "        __import__('time').sleep(0.1 * Path('slow').exists()); print('advancing', flush=True)\n"
     source = (ROOT / "examples" / "study.py").read_text()
@@ -157,10 +159,7 @@ def test_the_recommended_script_finishes_a_study_whose_first_job_has_survived_a_
     )
     (script.directory / "slow").touch()
     job = script.submit(
-        f"exec bash {ROOT}/examples/study.sh --steps 20 --rates 0.5",
-        "--no-kill",
-        "--ntasks-per-node=1",
-        env=LASTING_TMP,
+        f"exec bash {ROOT}/examples/study.sh --steps 20 --rates 0.5", "--no-kill", "--ntasks-per-node=1"
     )
     job.wait_for_line("(advancing\n){30}")
     lab.power_off("n2", silently=True)
