@@ -55,7 +55,10 @@ def test_after_sigterm_to_mpirun_the_user_hears_whether_the_work_is_saved(mpirun
     job.wait_for_line("^epoch 5$", LIMIT_S)
     job.kill(signal.SIGTERM)
     last = messages(job.finish(LIMIT_S, settle_s=30).stderr)[-1]
-    assert (f"from checkpoint {tg.load_checkpoint(tmp_path).epoch}." if has_checkpoints else "no work is saved") in last
+    if has_checkpoints:  # the ranks may stop in order before mpirun kills them
+        assert re.search(rf"same command .* (checkpoint|epoch) {tg.load_checkpoint(tmp_path).epoch}\b", last)
+    else:
+        assert "no work is saved" in last
 
 
 def test_a_job_that_stops_in_order_before_mpirun_kills_its_ranks_says_so_too(mpirun, tmp_path):
