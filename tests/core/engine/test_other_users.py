@@ -234,7 +234,7 @@ communicator.Barrier()
 @pytest.mark.soak_except(1)
 @pytest.mark.parametrize("ulfm", [False, True])
 def test_ranks_of_one_machine_listen_at_no_port(mpirun, ulfm: bool) -> None:
-    done = mpirun.run(LISTENS, ranks=2, args=Path(__file__).parents[:2], ulfm=ulfm)
+    done = mpirun.run(LISTENS, ranks=2, args=[Path(__file__).parent, Path(__file__).parents[3]], ulfm=ulfm)
     assert done.stdout.splitlines() == ["[]", "[]"], done
 
 
