@@ -393,6 +393,8 @@ class Keeper:
             self._spec.attempt.paused()
         elif self._spec.attempt is not None and ending.lost and not self._spec.needs.recovers_in_place:
             self._spec.attempt.lost(ending.describe())
+        if ending.status == STOPPED_EARLY:
+            self._output.hold()
         self._ended_at, self._ending = time.monotonic(), ending
         if not self._may_be_cut_short():  # now: this host may have no rank to do it, and Slurm kills a keeper soon
             self._directory.mark_over()
@@ -418,8 +420,9 @@ class Keeper:
             if (sweeper := read_process(self._directory.sweeper)) is not None and alive(sweeper):
                 return
             self._rescue()
-        elif self._ending is not None and self._ending.status == STOPPED_EARLY:
-            self._tell(self._ending.describe())
+        elif self._ending is not None and self._ending.status == STOPPED_EARLY and "SIGTERM" in self._ending.message:
+            # If the signal came through mpirun, that has dropped the rank's message. No process here can tell.
+            self._output.say(self._ending.describe())
         attempt, supervisor = self._spec.attempt, self._spec.supervisor
         if attempt is not None and supervisor is not None and not alive(supervisor):
             attempt.close()
