@@ -37,7 +37,7 @@ def driver(tmp_path, before="", steps=1_000_000):
         "        total += comm.allreduce(step)\n"
         "        processes = len(set(comm.allgather(os.getpid())))\n"
         "        if comm.rank == 0: print('step', step, 'on', processes, flush=True)\n"
-        "        if comm.rank and os.environ['TASKGRAPH_SUPERVISED'][0] != '0': print('relaunched', file=sys.stderr)\n"
+        "        if os.getenv('TASKGRAPH_SUPERVISED', '0')[0] != '0': print('relaunched', file=sys.stderr)\n"
         f"        if comm.bcast(os.path.exists({str(tmp_path / 'enough')!r})): break\n"
         "    print('right:', total == step * (step + 1), flush=True)\n"
         "tg.run(main, tasks=2, name='main')\n"

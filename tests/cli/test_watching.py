@@ -137,7 +137,7 @@ def test_another_host_goes_on_with_the_record_when_that_of_its_rank_is_lost(mpir
     assert (record.state, [rank.is_live for rank in record.ranks]) == ("finished", [False, False, True, True]), done
     assert record.history[0].steps < 20 and record.history[-1].steps == 140
     assert "generation" in dict(record.events[[one.kind for one in record.events].index("failure")].details)
-    assert "generation" not in done.stderr and "lost to failures" in done.stderr
+    assert "generation" not in done.stderr and "of time lost" in done.stderr
 
 
 @pytest.mark.soak

@@ -111,7 +111,7 @@ def test_a_checkpoint_has_only_what_changed_and_a_killed_job_goes_on_from_it(job
     manifest = store.manifest(newest)
     assert manifest.base is not None
     assert sum(manifest.sizes) < 2 * 8e6 / 2
-    done = job.run(program=TABLE, ranks=1)
+    done = job.run(program=TABLE, ranks=1, pause_s=0.05)  # with another pause it would be the first job again
     assert went_on_at(done) == newest.boundary, done
     assert done.stdout.splitlines()[-1] == whole.stdout.splitlines()[-1]
 
