@@ -137,6 +137,13 @@ def test_every_module_has_its_layer():
     assert {layer(module) for module in modules() if "." in module} <= set(LEVEL)
 
 
+@pytest.mark.parametrize("kind", ["run", "steps"])
+def test_nothing_else_within_loops_imports_a_kind_of_loop(kind):
+    own = f"taskgraph.loops.{kind}"
+    users = {module for module, others in imports().items() if any(other.startswith(own) for other in others)}
+    assert not [module for module in users if module.startswith("taskgraph.loops") and not module.startswith(own)]
+
+
 def test_no_folder_hides_a_module_of_its_name():
     assert not [path for path in PACKAGE.rglob("__init__.py") if path.parent.with_suffix(".py").exists()]
 
