@@ -32,6 +32,7 @@ from taskgraph.loops.outputs import leader, report, trimming
 from taskgraph.loops.outputs.files import OutputFiles
 from taskgraph.loops.outputs.records import HOME
 from taskgraph.loops.outputs.start import ProgramStart
+from taskgraph.notices import say
 from taskgraph.state import audit
 
 STEPS, LIVES, LAG, LIMIT_S = 24, 9, 2, 60
@@ -139,7 +140,7 @@ def live(seed, life, state, is_rewind, kept, model):
     if state is not None:
         die(0.15)
         first = state.step
-        files.restore(state.mark, state.contents, meet, is_edited=False)
+        say(*files.restore(state.mark, state.contents, meet, is_edited=False))
         ask("resumed")
     for number in range(first, STEPS):
         files.note_progress((0, number), (0, number + 1))

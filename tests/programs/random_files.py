@@ -21,6 +21,7 @@ from taskgraph.loops.outputs import trimming
 from taskgraph.loops.outputs.files import OutputFiles
 from taskgraph.loops.outputs.records import HOME
 from taskgraph.loops.outputs.start import ProgramStart
+from taskgraph.notices import say
 from taskgraph.state import audit
 
 STEPS, KILLED = 30, 9
@@ -128,7 +129,7 @@ def live(seed, life, store):
         del states[max(1, len(states) - fate.randrange(3)) :]  # the newest snapshots may not be complete everywhere
         save()
         first, mark, contents = states[-1]
-        files.restore(mark, contents, lambda place, number: number, is_edited=False)
+        say(*files.restore(mark, contents, lambda place, number: number, is_edited=False))
     for number in range(first, STEPS):
         if not states or (number > first and fate.random() < 0.4):
             files.flush()

@@ -23,6 +23,7 @@ from random_files import IS_PRELOADED, tree
 from taskgraph import trace
 from taskgraph.loops.outputs import report, trimming
 from taskgraph.loops.outputs.records import HOME
+from taskgraph.notices import say
 
 BETWEEN, STEPS, LIVES, WIDTH = 5, 12, 6, 32
 DIRECTORIES = "out", "out/deep", "frames"
@@ -158,7 +159,7 @@ def live(seed, life, state, is_edited, model):
     if state is not None:
         if first >= BETWEEN:
             run_code(seed, "between", life, lambda: die(0.05))
-        files.restore(state.mark, state.contents, meet, is_edited=is_edited)
+        say(*files.restore(state.mark, state.contents, meet, is_edited=is_edited))
         ask("resumed", life, is_edited)
     for number in range(first, STEPS):
         files.note_progress((0, number), (0, number + 1))

@@ -42,7 +42,7 @@ from taskgraph.loops.outputs.records import (
 )
 from taskgraph.loops.outputs.relocation import Relocation
 from taskgraph.loops.outputs.reopening import connect_restored
-from taskgraph.loops.outputs.report import FileReport, listed, shown, tell_of_salvage
+from taskgraph.loops.outputs.report import FileReport, describe_salvage, listed, shown
 from taskgraph.loops.outputs.start import ProgramStart
 from taskgraph.loops.outputs.syncing import Syncer
 from taskgraph.loops.outputs.temporaries import SavedTemporary
@@ -271,7 +271,7 @@ class OutputFiles:
         attempt, journal = SupervisedAttempt.of(self._config.supervised), self._journal
         is_relaunch = attempt is not None and attempt.number > 0
         starts = [start for start in self._places.starts() if is_relaunch or start != self._places.start]
-        tell_of_salvage({path for start in starts for path in journal.keep_destroyed(start)}, journal)
+        say(*describe_salvage({path for start in starts for path in journal.keep_destroyed(start)}, journal))
 
     def _record_loop(self) -> None:
         assert self._recorder is not None
@@ -519,8 +519,10 @@ class OutputFiles:
         *,
         is_edited: bool,
         moves: Mapping[str, str] = {},
-    ) -> None:
+    ) -> list[str]:
         """Take the files back to a boundary. All ranks call this, when the state is accepted.
+
+        The rank that has undone changes returns messages about them, for the caller to print.
 
         Parameters
         ----------
@@ -540,7 +542,7 @@ class OutputFiles:
         if not self._config.outputs:
             with self._unrecorded():
                 connect_restored(moved)
-            return
+            return []
         mark = OutputMark(self._root) if saved is None else saved
         self.mark = mark._replace(root=self._root, journal=mark.journal or self._new_journal)
         names = {} if is_edited else self._held.earlier_names(mark.positions, self._paired)
@@ -573,6 +575,7 @@ class OutputFiles:
             meet("before the files go back", 0)
             self._start.end()
             outcome = self._undo(mark, is_edited=is_edited)
+            messages = [] if outcome is None else list(outcome.messages)
             meet("while the files go back", 0)
             outcome = outcome or way_back.published(self._journal, self._launch)
             stay = self._restore_contents(contents, mark, outcome, has_all=saved is None and not is_edited)
@@ -596,6 +599,7 @@ class OutputFiles:
             self._ours = {*self._ours, *contents, *outcome.ours} - self._not_ours
         self._go_on(mark, names, outcome)
         self.report.flush()
+        return messages
 
     def _restore_temporaries(self, mark: OutputMark, moves: Mapping[str, str]) -> dict[str, str]:
         return self._temporaries.restore(

@@ -11,7 +11,8 @@ from taskgraph.loops.outputs.journal import FileJournal
 from taskgraph.loops.outputs.logs import ChangeLogs
 from taskgraph.loops.outputs.places import PASSING, starts_of_supervisor
 from taskgraph.loops.outputs.records import HOME
-from taskgraph.loops.outputs.report import tell_of_salvage, tell_of_undo
+from taskgraph.loops.outputs.report import describe_salvage, describe_undo
+from taskgraph.notices import say
 
 
 def leave_as_found(supervisor_id: str) -> None:
@@ -22,7 +23,7 @@ def leave_as_found(supervisor_id: str) -> None:
             if not any(ChangeLogs(one).copies() for one in starts):
                 continue
             if (plan := journal.undo_starts(starts, lambda path: False, 0)) is not None:
-                tell_of_undo(plan, journal)
-                tell_of_salvage(plan.salvaged - plan.of_start, journal)
+                say(*describe_undo(plan, journal))
+                say(*describe_salvage(plan.salvaged - plan.of_start, journal))
             else:
-                tell_of_salvage({path for one in starts for path in journal.keep_destroyed(one)}, journal)
+                say(*describe_salvage({path for one in starts for path in journal.keep_destroyed(one)}, journal))

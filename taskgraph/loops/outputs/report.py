@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import secrets
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -82,7 +82,7 @@ def _is_stored(files: Mapping[str, str], directory: Path) -> bool:
     return True
 
 
-def tell_of_undo(plan: UndoPlan, journal: FileJournal) -> None:
+def describe_undo(plan: UndoPlan, journal: FileJournal) -> Iterator[str]:
     """Name the files that have gone back, and those that the code before the loop has only written anew."""
     steps = (one for one in plan.steps if one.kind not in ("mkdir", "rmdir") and one.offset >= 0)
     named = [one for one in steps if not plan.left.get(one.paths[-1])]  # the others get a warning
@@ -95,17 +95,15 @@ def tell_of_undo(plan: UndoPlan, journal: FileJournal) -> None:
         made = (one.path for one in plan.steps if one.kind == "new" and one.phase != START and not one.offset)
         markers = [path for path in made if path not in gone and newest[path] == "new" and not plan.left.get(path)]
         stay = f". The empty file {listed(markers)} was kept, because the job failed right after creating it"
-        say(f"undid the later changes to {listed(undone)}{kept}{stay * bool(markers)}")
-    tell_of_salvage(plan.salvaged & plan.of_start, journal)
+        yield f"undid the later changes to {listed(undone)}{kept}{stay * bool(markers)}"
+    yield from describe_salvage(plan.salvaged & plan.of_start, journal)
 
 
-def tell_of_salvage(paths: Collection[str], journal: FileJournal) -> None:
+def describe_salvage(paths: Collection[str], journal: FileJournal) -> Iterator[str]:
     """Say where the old content of some files is, which the job does not need."""
     if paths:
-        say(
-            f"the setup code was repeated, and replaced or removed {listed(paths)}; the old content is in "
-            f"{shown(journal.stash.directory)}"
-        )
+        stash = shown(journal.stash.directory)
+        yield f"the setup code was repeated, and replaced or removed {listed(paths)}; the old content is in {stash}"
 
 
 def listed(paths: Iterable[str]) -> str:

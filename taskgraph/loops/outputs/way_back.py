@@ -16,7 +16,7 @@ from taskgraph.loops.outputs import reasons
 from taskgraph.loops.outputs.journal import NO_ROOM, Destination, FileJournal
 from taskgraph.loops.outputs.places import JournalPlaces
 from taskgraph.loops.outputs.records import LOOP, DamagedJournal
-from taskgraph.loops.outputs.report import shown, tell_of_undo
+from taskgraph.loops.outputs.report import describe_undo, shown
 from taskgraph.notices import say
 
 EARLY_S = 600.0
@@ -48,6 +48,7 @@ class UndoOutcome(NamedTuple):
     undone: Collection[str] = ()
     of_threads: Collection[str] = ()
     salvaged: Collection[str] = ()
+    messages: Collection[str] = ()
 
 
 def go_back(
@@ -82,7 +83,6 @@ def go_back(
             f"{shown(journal.stash.directory)}"
         )
         return UndoOutcome()
-    tell_of_undo(plan, journal)
     # A file that another writer has changed in an earlier launch must not seem to lack only its copy.
     shared = {one.path for one in plan.facts if one.kind == "shared" and one.other != reasons.UNRECORDED}
     left = {
@@ -94,7 +94,7 @@ def go_back(
     of_threads = [str(journal.root / path) for path in plan.of_threads]
     unnamed = (path for path in plan.salvaged - plan.of_start if not plan.left.get(path))
     salvaged = [str(journal.root / path) for path in unnamed]
-    return UndoOutcome(is_complete, left, list(ours), undone, of_threads, salvaged)
+    return UndoOutcome(is_complete, left, list(ours), undone, of_threads, salvaged, list(describe_undo(plan, journal)))
 
 
 def go_back_early(
@@ -119,7 +119,7 @@ def go_back_early(
         with suppress(DamagedJournal, OSError), (journal.directory / "lock").open("ab") as lock:
             if _is_free(lock, has_ended=has_ended) and (segment := journal.newest()) is not None:
                 plan = journal.go_back(Destination(segment), places.starts(), is_named, launch=None)
-                tell_of_undo(plan, journal)
+                say(*describe_undo(plan, journal))
     finally:
         try:
             (turn / "done").mkdir()
@@ -146,7 +146,7 @@ def undo_refused(
     if plan is None:
         leave_to_resume("an earlier undo was interrupted, or a call of tg.on_commit has appended to a file")
         return {}
-    tell_of_undo(plan, journal)
+    say(*describe_undo(plan, journal))
     return {str(journal.root / one.path): plan.left.get(one.path, "") for one in (*plan.steps, *plan.unused)}
 
 

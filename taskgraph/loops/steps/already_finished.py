@@ -49,7 +49,7 @@ def end_program(run: FinishedRun, config: Config, files: OutputFiles) -> BaseExc
         state = read_state(run.store, run.manifest, template)
         state = with_moved_files(state if template == rank else state.for_new_rank())
         files.start(meet, resumes=True, is_first_rank=rank == 0)
-        files.restore(state.outputs, state.files, meet, is_edited=False)
+        say(*files.restore(state.outputs, state.files, meet, is_edited=False))
         files.finish()
     files.leave()
     driver = getattr(sys.modules["__main__"], "__file__", None)

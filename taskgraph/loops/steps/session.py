@@ -243,7 +243,7 @@ class Session:
         moves = self._moves | moves_since(saved.origin.get("temporary", {}), os.environ)
         if self.other_ranks is not None:
             self.other_ranks.arrive(self.beats)
-        self.files.restore(saved.outputs, saved.files, self._meet_for_files, is_edited=is_edited, moves=moves)
+        news = self.files.restore(saved.outputs, saved.files, self._meet_for_files, is_edited=is_edited, moves=moves)
         if self.other_ranks is not None:
             with self.files.committing(has_calls=True):
                 self.other_ranks.make_calls()
@@ -255,7 +255,9 @@ class Session:
             steps = [loop.count.step for loop in progress.loops]
             self._attempt.arrived(str([progress.steps_before, len(self.marks), *steps]))
         if self.meetings.rank == 0:
-            say(f"the program goes on at {progress.next_step()}")
+            news.append(f"the program goes on at {progress.next_step()}")
+        if news:
+            say("; ".join(news))
         self._react(actions)
 
         self.verdict.resumed((*saved.lost, *((*saved.gaps, *self.verdict.lossy) if has_worked else ())))
@@ -493,7 +495,7 @@ class Session:
             if not over.status and self.saved is not None:  # the program had ended on all ranks when one was killed
                 meet = partial(meet_after_job, self.job.config.num_tasks)
                 self.files.start(meet, resumes=True, is_first_rank=self.meetings.rank == 0)
-                self.files.restore(self.saved.outputs, self.saved.files, meet, is_edited=False)
+                say(*self.files.restore(self.saved.outputs, self.saved.files, meet, is_edited=False))
                 self.files.conclude()
                 meet("before the journal is removed", 0)
                 self.files.finish()

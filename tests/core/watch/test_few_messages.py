@@ -21,6 +21,14 @@ job = tg.Job("even", 2, epochs=40, record="record.json", faults="kill rank=1 epo
 job.set_task_builder(lambda task_id: Sleeps())
 job.start()
 """
+WRITES_A_LOG = """
+import taskgraph as tg
+from mpi4py import MPI
+for step in tg.steps(9):
+    if MPI.COMM_WORLD.rank == 1:
+        with open("log", "a") as log:
+            print(step, file=log)
+"""
 
 
 def messages(stderr):
@@ -34,12 +42,14 @@ def test_a_recovery_in_place_prints_one_line_besides_the_last(mpirun):
     assert "rank 0 takes over" in recovery and "1 failure survived" in last
 
 
-def test_a_relaunch_prints_two_lines_besides_the_last(tmp_path):
-    (program := tmp_path / "loop.py").write_text("import taskgraph as tg\nfor step in tg.steps(9): pass")
-    env = {"TASKGRAPH_FAULTS": "kill rank=1 step=5", "TASKGRAPH_PROGRESS": "lines"}
+def test_a_relaunch_prints_two_lines_besides_the_last(tmp_path, monkeypatch):
+    (program := tmp_path / "loop.py").write_text(WRITES_A_LOG)
+    monkeypatch.chdir(tmp_path)
+    env = {"TASKGRAPH_FAULTS": "kill rank=1 step=5", "TASKGRAPH_PROGRESS": "lines", "TASKGRAPH_PROTECT_EVERY": "3"}
     with supervised([], ranks=2, program=program, env=env) as job:
         death, resume, last = messages(job.finish(LIMIT_S).stderr)
     assert "launching it again" in death and "goes on at step" in resume and re.search("verified.*time lost", last)
+    assert "undid the later changes to log" in resume
 
 
 def test_the_time_that_a_spare_has_waited_makes_no_other_rank_slow(mpirun, tmp_path):
