@@ -105,14 +105,14 @@ def test_a_checkpoint_has_only_what_changed_and_a_killed_job_goes_on_from_it(job
     whole = job.run(program=TABLE, resume="never")
     killed_in(job, 27, program=TABLE)
     store = CheckpointStore(str(job.url), job.name)
-    newest = max(
-        store.names(), key=lambda name: name.boundary if (found := store.manifest(name)) and not found.final else -1
-    )
-    manifest = store.manifest(newest)
-    assert manifest.base is not None
+    unfinished = [one for one in store.survey().complete if not one.final]
+    manifest = max((one for one in unfinished if one.base is not None), key=lambda one: one.written)
+    for one in unfinished:
+        if one.written > manifest.written:  # a rescue, if it was fast enough, has written the whole state
+            store.remove(one.name)
     assert sum(manifest.sizes) < 2 * 8e6 / 2
     done = job.run(program=TABLE, ranks=1, pause_s=0.05)  # with another pause it would be the first job again
-    assert went_on_at(done) == newest.boundary, done
+    assert went_on_at(done) == manifest.name.boundary, done
     assert done.stdout.splitlines()[-1] == whole.stdout.splitlines()[-1]
 
 
