@@ -72,6 +72,7 @@ def test_the_same_command_finishes_a_stopped_study_without_repeating_its_finishe
     assert (first.status, (tmp_path / "results" / "summary.csv").exists()) == (75, False), first
     second = scripts.run(script, *ARGUMENTS, ranks=ranks, env=SHARES_CORES, resume=resume)
     assert second.stderr.count("returns the results") == 2, second
+    assert second.stderr.count("the job goes on") == 1, second
     assert "starts from the beginning" not in second.stderr, second
     assert_study_is_right(second, tmp_path)
 

@@ -320,7 +320,7 @@ def _requeue(job: str, broken_hosts: Sequence[str]) -> None:
             say(f"Slurm has already requeued job {job}: it will resume unless it is cancelled")
             slurm.exclude(job, os.environ, broken_hosts)
         case slurm.BatchFate.TO_BE_QUEUED:
-            say(f"requeuing Slurm job {job}")
+            say(f"requeuing Slurm job {job} to run the same command again")
             slurm.requeue(job, os.environ, broken_hosts)
 
 

@@ -19,7 +19,7 @@ from taskgraph.notices import notice
 class PoolReporter(Reporter):
     """Speaks of calls and of ``main``."""
 
-    def resumes(self, checkpoint: Name, where: str) -> None:
+    def resumes(self, checkpoint: Name, where: str, *, is_over: bool) -> None:
         """Print that the job resumes."""
         self._print(notice(f"main starts again, with the recorded results of checkpoint {checkpoint} at {where}"))
 

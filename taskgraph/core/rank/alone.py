@@ -106,7 +106,7 @@ def _run(
     config = definition.config
     if heartbeat is not None and (name := resume_point.decision.checkpoint) is not None:
         definition.resumes(heartbeat.store, name, range(config.num_tasks))(partial(conclude, None))
-        observer.resumes(name, resume_point.where(config))
+        observer.resumes(name, resume_point.where(config), is_over=resume_point.is_over)
     checkpoints = None if heartbeat is None else _checkpoints(definition, resume_point, heartbeat)
     if checkpoints is not None:
         definition.use_checkpoints(checkpoints)

@@ -36,8 +36,8 @@ class Observer(Protocol):
     def follow(self, curves: Callable[[], Iterable[Curve]]) -> None:
         """Show the newest values of these curves with the progress."""
 
-    def resumes(self, checkpoint: Name, where: str) -> None:
-        """Show that the job resumes from a checkpoint of an earlier run."""
+    def resumes(self, checkpoint: Name, where: str, *, is_over: bool) -> None:
+        """Show that the job resumes from a checkpoint of an earlier run, or only returns its results."""
 
     def relaunched(self, number: int, decision: Decision) -> None:
         """Show that the job was launched again, for the `number`th time, and where it resumes."""

@@ -152,7 +152,7 @@ class RankStart:
             compare = together(communicator, partial(self.definition.resumes, self.heartbeat.store, name, own))
             together(communicator, partial(compare, partial(conclude, communicator)))
             if site.rank == ROOT:
-                self.observer.resumes(name, point.where(config))
+                self.observer.resumes(name, point.where(config), is_over=point.is_over)
 
     def publish_first_decision(self) -> None:
         """Write the first decision to etcd. Every failover starts from one, so no sidecar acts on an earlier death."""

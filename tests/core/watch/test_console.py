@@ -355,6 +355,13 @@ def test_a_recovery_is_one_line_that_says_who_why_who_takes_over_and_how_long_it
     )
 
 
+def test_a_silent_host_is_named_once():
+    before, after = before_and_after()
+    silent = (Tombstone((1,), Evidence.LEASE, "rank 2", "host n1"),)
+    recovered = Recovered(before=before, decision=after, tombstones=silent, known_s=0.0, agreed_s=0.0, restored_s=0.0)
+    assert "on host n1 (task 1) lost, its host stopped responding;" in recovery(recovered, JobPosition("epoch", 10))
+
+
 def test_a_recovery_after_the_last_epoch_names_no_epoch_that_there_is_not():
     before, after = before_and_after()
     recovered = Recovered(before=before, decision=after, tombstones=(), known_s=0.0, agreed_s=0.0, restored_s=0.0)

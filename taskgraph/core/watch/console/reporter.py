@@ -123,12 +123,6 @@ def move_event(recovered: Recovered, position: JobPosition, now: float) -> Event
     return Event(kind="move", at=now, step=position.done, cost_s=recovered.restored_s, text=text[:1000])
 
 
-def resumption(checkpoint: Name, where: str, epoch_name: str | None) -> str:
-    """Return the message for a job that resumes from a checkpoint. `epoch_name` is None if users see no epochs."""
-    at = f" at {epoch_name} {checkpoint.boundary}," if epoch_name else ""
-    return notice(f"the job goes on{at} from checkpoint {checkpoint} at {where}")
-
-
 def relaunch(number: int, decision: Decision, epoch_name: str | None = "epoch") -> str:
     """Return the message for a job that was launched again, for the `number`th time."""
     if epoch_name:
@@ -163,7 +157,7 @@ def _lost(recovered: Recovered, tombstone: Tombstone) -> str:
     tasks = [task for rank in ranks for task in before.layout.primaries_of(rank)]
     where = f" on {several('host', hosts)}" if hosts else ""
     ran = f" ({several('task', tasks)})" if tasks else ""
-    detail = f": {tombstone.detail}" if tombstone.detail else ""
+    detail = "" if tombstone.detail in where else f": {tombstone.detail}"  # an expired lease only names its host
     how = EVIDENCE_TEXT[tombstone.evidence]
     return f"{several('rank', ranks)}{where}{ran} lost, {how}{detail}"
 
@@ -241,9 +235,11 @@ class Reporter:
         """Show the newest values of these curves with the progress."""
         self._progress.logged = lambda: printable(newest_as_text(curves()))
 
-    def resumes(self, checkpoint: Name, where: str) -> None:
-        """Print that the job resumes from a checkpoint."""
-        self._print(resumption(checkpoint, where, self._epoch_name))
+    def resumes(self, checkpoint: Name, where: str, *, is_over: bool) -> None:
+        """Print that the job resumes from a checkpoint, or only returns its results."""
+        at = f" at {self._epoch_name} {checkpoint.boundary}," if self._epoch_name else ""
+        action = "found" if is_over else f"the job goes on{at} from"
+        self._print(notice(f"{action} checkpoint {checkpoint} at {where}"))
         if (wanted := self._config.replay_range) is not None and wanted[1].start < checkpoint.boundary:
             self._print(
                 notice(
