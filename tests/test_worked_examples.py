@@ -7,10 +7,9 @@ import pytest
 
 from tests.helpers import scripts
 from tests.helpers.pages import ROOT, blocks
+from tests.helpers.study import ARGUMENTS, assert_results_are_right
 
 STUDY, IMPLICIT = ROOT / "examples" / "study.py", ROOT / "examples" / "implicit.py"
-SIZE, RATES = 14, (0.2, 0.5)  # the strips are of unequal size
-ARGUMENTS = ("--size", SIZE, "--spin-up", 100, "--steps", 200, "--rates", *RATES)
 SHARES_CORES = {"OMPI_MCA_mpi_yield_when_idle": "1"}
 
 SEND_EDGES = "        outs[0].put(self.stock[0])\n"
@@ -22,34 +21,10 @@ STOP_ONCE = """\
 """
 
 
-def after_100_steps(u, harvest):
-    capacity = 1 + np.sin(np.linspace(0, 2 * np.pi, SIZE, endpoint=False)).reshape(-1, 1) / 2
-    for _ in range(100):
-        inflow = sum(np.roll(u, shift, axis) - u for shift in (1, -1) for axis in (0, 1))
-        u = u + 0.05 * (2 * inflow + (1 - harvest) * u - u**2 / capacity)
-    return u
-
-
-def plain_study():
-    """Return the frames by their paths, and the rows of the summary."""
-    settled = after_100_steps(np.random.default_rng(0).uniform(0, 0.2, (SIZE, SIZE)), 0)
-    frames, rows = {"spin-up/000100.npy": settled}, []
-    for rate in RATES:
-        u, harvest = settled, np.full(SIZE, rate)
-        harvest[: SIZE // 4] = 0
-        for step in (100, 200):
-            frames[f"harvest-{rate}/000{step}.npy"] = u = after_100_steps(u, harvest)
-        rows.append([rate, u.mean(), (harvest * u).mean()])
-    return frames, rows
-
-
 def assert_study_is_right(done, directory):
     assert (done.status, "NOT PROTECTED" in done.stderr) == (0, False), done
-    results, (frames, rows) = directory / "results", plain_study()
-    assert {str(path.relative_to(results)) for path in results.glob("*/*")} == set(frames)
-    for name, frame in frames.items():
-        np.testing.assert_allclose(np.load(results / name), frame, rtol=1e-12)
-    np.testing.assert_allclose(np.loadtxt(results / "summary.csv", delimiter=",", skiprows=1), rows, atol=1e-6)
+    results = directory / "results"
+    assert_results_are_right(results)
     assert done.stdout == (results / "summary.csv").read_text()
 
 

@@ -22,6 +22,7 @@ from test_own_script import (
 )
 
 import taskgraph as tg
+from tests.helpers import study
 from tests.programs.batch import plain
 
 PRTERUN = {"OMPI_PRTERUN": str(Path(sys.executable).with_name("taskgraph-prterun"))}
@@ -150,19 +151,32 @@ def test_a_supervised_launch_survives_a_host_that_is_lost_before_its_job_and_so_
     assert job.results() == plain.results(EPOCHS) and job.text().count("result 0") == 2, job.text()
 
 
-@OUTLIVES_HOST
-def test_the_recommended_script_finishes_a_study_whose_first_job_has_survived_a_silent_host(lab, script):
-    slowly = "        __import__('time').sleep(0.1 * Path('slow').exists()); print('advancing', flush=True)\n"
-    source = (ROOT / "examples" / "study.py").read_text()
-    (script.directory / "study.py").write_text(
-        source.replace("        u = self.stock\n", f"{slowly}        u = self.stock\n")
-    )
+def study_that_loses_a_host(lab, script, *sbatch):
+    """Submit the example with its own batch script, and let a host fall silent during its first job."""
+    line = "        u = self.stock\n"
+    slowly = "        if Path('slow').exists(): __import__('time').sleep(0.1); print('advancing', flush=True)\n"
+    (script.directory / "study.py").write_text((ROOT / "examples/study.py").read_text().replace(line, slowly + line))
     (script.directory / "slow").touch()
-    job = script.submit(
-        f"exec bash {ROOT}/examples/study.sh --steps 20 --rates 0.5", "--no-kill", "--ntasks-per-node=1"
-    )
+    arguments = " ".join(map(str, study.ARGUMENTS))
+    job = script.submit(f"exec bash {ROOT}/examples/study.sh {arguments}", "--ntasks-per-node=1", *sbatch)
     job.wait_for_line("(advancing\n){30}")
     lab.power_off("n2", silently=True)
     (script.directory / "slow").unlink()
-    assert (job.finish(240), restarts(lab, job)) == ("COMPLETED", 0), job.text().replace("advancing\n", "")
-    assert "1 failure survived" in job.text() and "0.5," in (script.directory / "results" / "summary.csv").read_text()
+    return job
+
+
+@OUTLIVES_HOST
+def test_the_recommended_script_finishes_a_study_whose_first_job_has_survived_a_silent_host(lab, script):
+    job = study_that_loses_a_host(lab, script, "--no-kill")
+    assert (job.finish(240), restarts(lab, job)) == ("COMPLETED", 0), job.text()
+    assert "1 failure survived" in job.text(), job.text()
+    study.assert_results_are_right(script.directory / "results")
+
+
+def test_without_no_kill_the_recommended_script_finishes_that_study_after_a_requeue(lab, script):
+    job = study_that_loses_a_host(lab, script)
+    lab.wait_for(lambda: lab.state(job.number) not in ("RUNNING", "COMPLETING"), "the job has left its hosts", 120)
+    lab.reboot("n2")
+    assert (job.finish(240), restarts(lab, job)) == ("COMPLETED", 1), job.text()
+    assert re.search(r"checkpoint [1-9].* job 'spin-up'", job.text()), job.text()
+    study.assert_results_are_right(script.directory / "results")
