@@ -353,6 +353,7 @@ class Keeper:
             placement=self._spec.placement,
             needs=self._spec.needs,
             lease_s=self._spec.lease_s,
+            has_store=self._spec.writes_checkpoints,
         )
         departures = [DepartureWatch(self._directory, self._spec, self._rank_status)]
         slots, commits = SlotDir.open(self._directory.slots), CommitRecords.open(self._directory.commits)
