@@ -61,6 +61,7 @@ def test_a_step_that_runs_again_raises_no_false_alarm(servers, program, tmp_path
     assert first.status == DIED, first.stderr
     second = servers[1].run(program, tmp_path, resume="require", **options)
     assert second.status == 0, second.stderr
-    assert re.search("was repeated|changed no numbers", second.stderr), second.stderr
+    # Only the verdict reports a step that has agreed, and an object that cannot be read takes precedence there.
+    assert re.search("was repeated|not verified: taskgraph cannot read", second.stderr), second.stderr
     assert "NOT PROTECTED" not in second.stderr, second.stderr
     assert "in doubt" not in second.stderr or "np.empty" in program.read_text(encoding="utf-8"), second.stderr
