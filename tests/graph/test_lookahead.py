@@ -52,7 +52,8 @@ def test_a_stop_leaves_a_checkpoint_that_resumes_on_another_number_of_ranks(mpir
 
 @pytest.mark.soak
 def test_a_finished_job_goes_on_with_the_values_that_were_on_their_way(mpirun, tmp_path):
-    env = {"TASKGRAPH_CHECKPOINT": "saved"}
+    # The program subtracts a random number from --epochs, so that argument looks like any other parameter.
+    env = {"TASKGRAPH_CHECKPOINT": "saved", "TASKGRAPH_RESUME": "changed"}
     for ranks, epochs in ((3, 30), (2, 50)):
         done = mpirun.run(RANDOM, ranks=ranks, args=["--seeds", 4, "--epochs", epochs], env=env, cwd=tmp_path)
         assert verdicts(done) == ["right"]
