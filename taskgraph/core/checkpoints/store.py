@@ -726,7 +726,7 @@ class CheckpointStore:
 
     def _entries(self, directory: str) -> Mapping[str, Mapping[str, Any]]:
         if self._is_local:
-            return _local_entries(directory)
+            return {} if os.path.isfile(directory) else _local_entries(directory)
         self._fs.invalidate_cache(directory)
         try:
             entries = self._fs.ls(directory, detail=True)

@@ -286,3 +286,9 @@ def test_a_listing_survives_a_stale_handle_and_a_file_that_another_host_has_just
 
     monkeypatch.setattr(os, "listdir", listdir)
     assert store.finished() == {RUN} and not stale
+
+
+def test_a_file_beside_the_jobs_is_not_a_job(tmp_path):
+    CheckpointStore(str(tmp_path), "job").prepare(Name(5, "0123456789abcdef", 0))
+    (tmp_path / "notes.txt").touch()
+    assert jobs_at(str(tmp_path)) == ["job"]
