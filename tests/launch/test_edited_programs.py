@@ -99,7 +99,8 @@ def test_a_relaunch_lists_the_files_that_have_changed(script):
 @pytest.mark.soak
 def test_a_resume_lists_the_files_that_have_changed_and_no_others(script):
     def listed(epochs):
-        done = alone(script, TASKGRAPH_CHECKPOINT="saved", EPOCHS=epochs)
+        # Both edits change a number that the tasks read, so by default the longer job would start afresh.
+        done = alone(script, TASKGRAPH_CHECKPOINT="saved", TASKGRAPH_RESUME="changed", EPOCHS=epochs)
         assert done.returncode == 0, done.stderr
         return re.findall("changed since its checkpoint: (.*)", done.stderr)
 
