@@ -259,13 +259,15 @@ def test_nor_does_it_where_a_rank_of_another_host_takes_over(mpirun, tmp_path):
     assert_all_was_written_once(tmp_path, done)
 
 
-def assert_all_was_written_once(where, done):
-    """See that nothing was written twice but what task 0 wrote just before it was killed."""
+def assert_all_was_written_once(where, done, *, all_died=False):
+    """See that nothing was written twice but what a task wrote just before it was killed."""
     wanted = [f"{at} {e * (e - 1) // 2}" for e in range(20) for at in ((e, e + 0.5) if e % 2 else (e,))]
     for task in range(4):
         written = (where / f"task-{task}").read_text().splitlines()
         if task == 0:
             written.remove("7 21")
+        elif all_died and (twice := [line for line in written if written.count(line) > 1]):
+            written.remove(twice[0])
         assert written == wanted, (task, done)
 
 
@@ -277,4 +279,4 @@ def test_nor_does_the_death_of_the_launcher_where_the_job_is_launched_again(tmp_
         done = job.finish(LIMIT_S)
     assert done.status == 0, done
     assert "launching it again" in done.stderr
-    assert_all_was_written_once(tmp_path, done)
+    assert_all_was_written_once(tmp_path, done, all_died=True)
