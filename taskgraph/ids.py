@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Literal, NamedTuple, TypeAlias
-
-from taskgraph.frozen import frozen
 
 Rank: TypeAlias = int
 """Number of an MPI process in the job, 0..N-1."""
@@ -179,7 +178,7 @@ def tasks_as_text(tasks: Sequence[TaskId]) -> str:
     return f"tasks {', '.join(map(str, tasks if len(tasks) <= 8 else (*tasks[:6], '...', tasks[-1])))}"
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class SidecarId:
     """Identifies a sidecar or a keeper.
 

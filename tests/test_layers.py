@@ -27,7 +27,6 @@ LAYERS = (
     (
         "config",
         "errors",
-        "frozen",
         "garbage",
         "ids",
         "notices",

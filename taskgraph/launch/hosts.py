@@ -10,13 +10,13 @@ import socket
 import subprocess
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from typing import Protocol
 
 from taskgraph.core.protocol.strength import is_same_host
 from taskgraph.core.system import slurm
 from taskgraph.core.system.addresses import own_addresses
 from taskgraph.errors import UsageError
-from taskgraph.frozen import frozen
 
 log = logging.getLogger(__name__)
 
@@ -53,7 +53,7 @@ class Orchestrator(Protocol):
         """Return at once whether one of these hosts is gone."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class ThisMachine:
     """One machine, which has a slot for each rank that the user asks for."""
 
@@ -64,7 +64,7 @@ class ThisMachine:
         return {socket.gethostname(): self.slots}
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class ListedHosts:
     """The hosts of a list, which may change while the job runs.
 

@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from taskgraph.core.system.memory_file import memory_file
@@ -16,7 +16,6 @@ from taskgraph.core.system.mpi import components_are_set, excluded_components
 from taskgraph.core.system.mpi_version import Mpi
 from taskgraph.core.system.thread_variables import SUPPLIED
 from taskgraph.errors import UsageError
-from taskgraph.frozen import frozen
 
 _NAMES = ("mpirun", "mpiexec", "mpirun.openmpi", "mpiexec.hydra", "mpirun.mpich", "mpiexec.mpich", "mpirun.intel")
 _OPEN_MPI = re.compile(r"\((?:Open MPI|OpenRTE)\) ([\w.]+)")  # OpenRTE: if its name is, for example, mpirun.openmpi
@@ -49,7 +48,7 @@ _PASSED_ON = re.compile(
 )
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Launcher:
     """An MPI launcher.
 
@@ -134,7 +133,7 @@ def _belongs(launcher: Mpi, built: Mpi) -> bool:
     return launcher.fits(built)
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Where:
     """The hosts and the number of ranks to start.
 

@@ -11,12 +11,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
 
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.protocol.ending import STOPPED_EARLY
-from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Generation, TaskId
 
 FAILED = 70
@@ -39,7 +39,7 @@ class Held(NamedTuple):
     boundary: Epoch
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class PodRun:
     """What a new pod 0 has to know of the run.
 
@@ -72,7 +72,7 @@ class PodRun:
     status: int | None = None
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Pod:
     """What a pod reports of itself, twice a second.
 

@@ -10,7 +10,7 @@ import logging
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from taskgraph.config import Config
@@ -21,7 +21,6 @@ from taskgraph.core.protocol.attempts import are_of_one_run
 from taskgraph.core.protocol.checkpoints import Manifest, Name, in_order
 from taskgraph.core.protocol.stored_jobs import StartAction, StartVerdict, StoredJob, decide
 from taskgraph.errors import CheckpointDamaged, CheckpointError, CheckpointTooNew, CheckpointUnavailable, UsageError
-from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, TaskId
 
 log = logging.getLogger(__name__)
@@ -34,7 +33,7 @@ _SLOWEST = 1 << 20
 """The lowest accepted read rate of a store, in bytes per second."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Candidates:
     """The checkpoints that a job may start from.
 

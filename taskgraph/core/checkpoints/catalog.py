@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from contextlib import suppress
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.inputs import command_line
@@ -19,13 +19,12 @@ from taskgraph.core.protocol.job_facts import JobFacts
 from taskgraph.core.protocol.numerics import Numerics
 from taskgraph.core.protocol.stored_jobs import StartAction, StartVerdict
 from taskgraph.errors import CheckpointDamaged, CheckpointError, CheckpointTooNew
-from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch
 
 log = logging.getLogger(__name__)
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ResumePoint:
     """The state from which a run starts. It is the same on every rank.
 

@@ -7,6 +7,7 @@ can build any more.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 from pathlib import Path
 
 import xxhash
@@ -17,11 +18,10 @@ from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.snapshots.slot_file import Form
 from taskgraph.core.system.files import write_atomically
 from taskgraph.core.tasks.on_commit import CALLS
-from taskgraph.frozen import frozen
 from taskgraph.ids import TaskId
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class TaskDescription:
     """Describes those snapshots of a task whose `Form` has the digest `form`. `Head` has the other fields."""
 

@@ -22,7 +22,7 @@ import itertools
 import json
 import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -44,7 +44,6 @@ from taskgraph.core.checkpoints.blocks import (
 from taskgraph.core.tasks.in_flight import without_calls
 from taskgraph.core.tasks.on_commit import CALLS
 from taskgraph.errors import CheckpointDamaged
-from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Generation, TaskId
 
 _MAGIC = b"tgckpt3\n"
@@ -102,7 +101,7 @@ OBJECTS = Part("(protected objects)")
 """One of those of the objects of a graph (`taskgraph.core.snapshots.object_index`)."""
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Head:
     """The head of a file: whose state it holds, and in which parts.
 

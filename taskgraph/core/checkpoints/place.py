@@ -9,10 +9,10 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from taskgraph.errors import CheckpointError, UsageError
-from taskgraph.frozen import frozen
 
 _SCHEME = r"[A-Za-z][A-Za-z0-9+._-]*"
 _LOCAL = re.compile(r"(?:file|local):(?://)?(?!:)")
@@ -22,7 +22,7 @@ _LOGIN = re.compile(r"//[^/@]*@")
 _VARIABLE = re.compile(r"//[^/@]*@|\$(?:([A-Za-z_]\w*)|\{([A-Za-z_]\w*)\})")  # a password may contain a "$"
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Place:
     """A directory in a filesystem of fsspec.
 

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import json
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from taskgraph.config import Config
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.protocol.crowds import operation_s
 from taskgraph.errors import UsageError
-from taskgraph.frozen import frozen
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class EtcdAccess:
     """Endpoints and credentials of one etcd.
 

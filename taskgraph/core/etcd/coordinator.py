@@ -7,12 +7,11 @@ still holds the id of this attempt, so a rank of an earlier one cannot change an
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Protocol
 
-from taskgraph.frozen import frozen
 
-
-@frozen
+@dataclass(frozen=True, slots=True)
 class Put:
     """`key` has a new value."""
 
@@ -20,14 +19,14 @@ class Put:
     value: bytes
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Deleted:
     """`key` is gone: deleted, or its lease expired."""
 
     key: str
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Resync:
     """All keys that exist now, because events may have been missed. The first event of a watch is always a Resync."""
 
@@ -35,14 +34,14 @@ class Resync:
     why: str
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Unreachable:
     """No endpoint answers; the watch keeps trying. Sent once per outage, when it begins."""
 
     why: str
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Reachable:
     """The outage has ended. The missed events follow, or a Resync does."""
 

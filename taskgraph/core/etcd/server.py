@@ -19,7 +19,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -31,7 +31,6 @@ from taskgraph.core.system.files import open_private
 from taskgraph.core.system.launcher import LAUNCHERS_OWN
 from taskgraph.core.system.processes import Process, alive, kill, tied, unbound
 from taskgraph.errors import CoordinatorError, UsageError
-from taskgraph.frozen import frozen
 
 if TYPE_CHECKING:
     import ssl
@@ -64,7 +63,7 @@ _NOT_INHERITED = (*LAUNCHERS_OWN, "ETCD_", "TASKGRAPH_", "HTTP_PROXY", "HTTPS_PR
 """In either case. etcd connects to its own addresses, and would do that through a web proxy."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class EtcdServer:
     """An etcd that was started. Another process can use it through a copy with the same first four fields.
 

@@ -10,10 +10,9 @@ import datetime as dt
 import ipaddress
 import os
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
-
-from taskgraph.frozen import frozen
 
 if TYPE_CHECKING:
     import ssl
@@ -23,7 +22,7 @@ _SKEW_DAYS = 1
 """Certificates are valid from one day before, because the clocks of hosts differ."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class TlsFiles:
     """The certificates and keys of one run, in a private directory."""
 

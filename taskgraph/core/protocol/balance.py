@@ -11,9 +11,9 @@ import math
 import struct
 from array import array
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 
 from taskgraph.core.protocol.weights import even_out, heaviest_load, loads
-from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Rank, TaskId
 
 FIRST_WINDOW, LONGEST_WINDOW = 4, 1024
@@ -38,7 +38,7 @@ def next_window(epochs: int) -> int:
     return min(2 * epochs, LONGEST_WINDOW)
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Report:
     """What some ranks have measured in one window.
 
@@ -105,7 +105,7 @@ class CommitWaits:
         return min(before, self._share)
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Imbalance:
     """A layout that is better than the current one, by enough to pay for a move.
 

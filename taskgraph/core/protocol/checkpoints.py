@@ -22,7 +22,7 @@ import json
 import math
 import re
 from collections.abc import Collection, Iterable, Mapping, Set
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 from typing import Any, NamedTuple
 
 from taskgraph.config import Config, Inputs
@@ -34,7 +34,6 @@ from taskgraph.core.protocol.job_facts import JobFacts
 from taskgraph.core.protocol.numerics import Numerics
 from taskgraph.core.protocol.paths import listed
 from taskgraph.errors import CheckpointTooNew
-from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Generation, TaskId
 
 _FORMAT = 3
@@ -73,7 +72,7 @@ class Name(NamedTuple):
         return found
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Manifest:
     """The description of a complete checkpoint.
 
@@ -229,7 +228,7 @@ def _read(fields: dict[str, Any]) -> Manifest:
     )
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Survey:
     """What a store has of one job.
 

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.protocol.decision import Decision
-from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Rank, TaskId
 
 STOPPED_EARLY = 75
@@ -21,7 +20,7 @@ LONGEST_LINE = 16
 """How many ranks may become the main one. Each of them costs it a connection."""
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Ending:
     """The end of a job. The first one that is written counts for every rank.
 

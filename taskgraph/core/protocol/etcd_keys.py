@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from enum import Enum
 from typing import TypeAlias
 
@@ -19,11 +20,10 @@ from taskgraph.core.protocol.inventory import NO_END, HostInventory
 from taskgraph.core.protocol.memory import Footprint
 from taskgraph.core.protocol.reasons import Reason, decode_reason, encode_reason
 from taskgraph.core.protocol.tombstone import Evidence, Tombstone
-from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Generation, Host, Rank
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class RankDead:
     """A rank has got a tombstone."""
 
@@ -31,21 +31,21 @@ class RankDead:
     tombstone: Tombstone
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class HostKnown:
     """A host holds its lease."""
 
     host: Host
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class HostSilent:
     """The lease of a host has expired."""
 
     host: Host
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class InventoryPublished:
     """A host has published its inventory."""
 
@@ -53,14 +53,14 @@ class InventoryPublished:
     inventory: HostInventory
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Decided:
     """A generation has begun."""
 
     decision: Decision
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class MoveRequested:
     """The root wants this generation to begin, with tasks on other ranks."""
 
@@ -68,14 +68,14 @@ class MoveRequested:
     reason: Reason
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Ended:
     """The job is over."""
 
     ending: Ending
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class CheckpointWanted:
     """The snapshots of this boundary are to be written to a checkpoint.
 
@@ -94,7 +94,7 @@ class CheckpointWanted:
     base: Name | None = None
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class StopRequested:
     """A rank was asked to stop the job early, with a checkpoint to resume from.
 
@@ -115,7 +115,7 @@ class StopRequested:
     is_damaged: bool = False
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class SaveRequested:
     """A rank has met an error. It ends the job when there is a checkpoint of its last boundary."""
 
@@ -123,7 +123,7 @@ class SaveRequested:
     generation: Generation
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class CheckpointFailed:
     """A rank cannot write its part of a checkpoint.
 
@@ -139,7 +139,7 @@ class CheckpointFailed:
     why: str
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class CheckpointComplete:
     """A checkpoint is complete. `exit_status` is that of its `Manifest`."""
 
@@ -303,7 +303,7 @@ def decision_key(generation: Generation) -> str:
     return f"gen/{generation}/decision"
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Write:
     """Create `entries` if every key of `absent` is absent."""
 

@@ -25,7 +25,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from itertools import islice
 from operator import indexOf
@@ -42,11 +42,10 @@ from taskgraph.core.protocol.memory import Footprint
 from taskgraph.core.protocol.reasons import Reason
 from taskgraph.core.protocol.resume import decide
 from taskgraph.core.protocol.tombstone import Evidence, RunningCode, Tombstone
-from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Generation, Host, Rank, SidecarId
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Over:
     """The end of the job, as `MarkOver` recorded it on a host."""
 
@@ -54,7 +53,7 @@ class Over:
     status: int
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class HostState:
     """The state that a sidecar reads from the shared memory of its host after raising the floor."""
 
@@ -64,28 +63,28 @@ class HostState:
     entered: Epoch = -1
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class FenceAndPublish:
     """Raise the floor of the host to `generation`, then read the state of the host and call `Failover.publish`."""
 
     generation: Generation
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class RaiseFloor:
     """Raise the floor of the host to `generation`."""
 
     generation: Generation
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Abort:
     """Set the abort flags of the host's ranks: ranks of a generation below this one leave their epoch."""
 
     generation: Generation
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Transact:
     """Execute this transaction in etcd, retry until etcd answers, then call `Failover.answered`."""
 
@@ -113,7 +112,7 @@ class WorkKind(Enum):
     """Leave as a rank that was declared dead, although no sign has come that the others continue."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class DelayedWork:
     """The work that a sidecar does when its delay has passed.
 
@@ -131,7 +130,7 @@ class DelayedWork:
     rank: Rank = -1
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Wait:
     """Call `Failover.delay_passed` after this delay."""
 
@@ -139,14 +138,14 @@ class Wait:
     work: DelayedWork
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Adopt:
     """Pass this decision to the main thread. It replaces an earlier one that the main thread has not taken yet."""
 
     decision: Decision
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class LeaveDead:
     """Make the rank of this sidecar leave at once with this status, because it has a tombstone."""
 
@@ -158,7 +157,7 @@ FailoverAction: TypeAlias = FenceAndPublish | RaiseFloor | Abort | Transact | Wa
 FailoverActions: TypeAlias = tuple[FailoverAction, ...]
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class _DeathReport:
     tombstone: Tombstone
     host: Host | None

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
+from dataclasses import dataclass
 from typing import NamedTuple
 
-from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Generation, Host, TaskId
 
 NO_END = -1
@@ -74,7 +74,7 @@ class CommitPoint(NamedTuple):
 NO_COMMIT = CommitPoint()
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class HostInventory:
     """What a host publishes after its floor was raised. From then on it does not change.
 

@@ -5,10 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import NamedTuple
-
-from taskgraph.frozen import frozen
 
 
 class ReadValue(NamedTuple):
@@ -40,7 +38,7 @@ class ReadValue(NamedTuple):
         return self.exact != other.exact and self.stable != other.stable
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class JobFacts:
     """How a run of a job began. Each of its manifests has this.
 
@@ -73,7 +71,7 @@ class JobFacts:
     restarts: int = 0
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class JobNote:
     """What is learned about a job after its start, mostly by one rank by the end.
 

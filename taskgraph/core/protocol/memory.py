@@ -11,14 +11,13 @@ import json
 import zlib
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from taskgraph.config import SnapshotPlace
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.snapshot_plan import FEW_SLOTS, ON_DISK, SLOTS
 from taskgraph.core.protocol.task_ranges import counted, runs, spread
-from taskgraph.frozen import frozen
 from taskgraph.ids import Host, Rank
 from taskgraph.spelling import size
 
@@ -107,7 +106,7 @@ class Level(NamedTuple):
     has_spare: bool = True
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Footprint:
     """The sizes of all tasks of a job, and the room of its hosts.
 

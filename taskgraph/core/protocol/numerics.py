@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Literal
 
-from taskgraph.frozen import frozen
 
-
-@frozen
+@dataclass(frozen=True, slots=True)
 class Library:
     """A numeric library as one process has loaded it.
 
@@ -30,7 +29,7 @@ class Library:
     age: int = 0
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Numerics:
     """The number of threads of a process, and its libraries."""
 

@@ -19,14 +19,13 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
-from dataclasses import field
+from dataclasses import dataclass, field
 from itertools import chain, pairwise
 from typing import NamedTuple
 
 from taskgraph.config import Placement
 from taskgraph.core.protocol.task_ranges import runs, spread, tasks_of
 from taskgraph.core.protocol.weights import PIECES
-from taskgraph.frozen import frozen
 from taskgraph.ids import Host, Rank, TaskId
 
 GROUP_NODES = 8
@@ -156,7 +155,7 @@ def _divided(nodes: Sequence[Sequence[Rank]], count: int) -> list[list[Rank]]:
     return [sorted(chain.from_iterable(nodes[start:stop])) for start, stop in pairwise(ends)]
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Layout:
     """The replicas of every task, the primary first.
 

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from taskgraph.core.program_needs import OF_GRAPHS, ProgramNeeds
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.protocol.lost_time import Ledger
-from taskgraph.frozen import frozen
 from taskgraph.ids import Host
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class JobPosition:
     """How far a job is, as people count it.
 
@@ -55,7 +56,7 @@ class JobPosition:
         return self.where or f"{self.unit} {self.done}" + (f" of {self.name}" if self.name else "")
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class OwnProgress:
     """How far a ready-made graph is by its own count, if its epochs mean nothing to its users.
 
@@ -85,7 +86,7 @@ class OwnProgress:
         return f"{count}, {self.detail}" if self.detail else count
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Pulse:
     """The state of a running job.
 

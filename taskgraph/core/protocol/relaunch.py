@@ -21,13 +21,12 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import NamedTuple, TypeAlias
 
 from taskgraph.core.protocol.attempts import ATTEMPTS
 from taskgraph.core.protocol.ending import Ending
-from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Host, TaskId
 
 FRUITLESS = 3
@@ -42,7 +41,7 @@ _CRASHES = (signal.SIGABRT, signal.SIGSEGV, signal.SIGBUS, signal.SIGILL, signal
 """Signals that end a program because of an error of its own."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Wish:
     """What the received signals ask of a job.
 
@@ -97,7 +96,7 @@ class HostFailure(NamedTuple):
         return f"{'a device' if self.is_of_device else 'a rank'} on {self.host} failed with {self.why}"
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class EndedAttempt:
     """The known facts about an attempt that has ended.
 
@@ -175,7 +174,7 @@ class EndedAttempt:
         return self.failure is not None and self.failure.is_of_device
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Done:
     """The job is over, with this status."""
 
@@ -183,14 +182,14 @@ class Done:
     why: str = ""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Relaunch:
     """Start the launcher again."""
 
     why: str
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class GiveUp:
     """Exit with this status, which is not 0, and print the reason."""
 

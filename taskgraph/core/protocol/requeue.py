@@ -12,14 +12,13 @@ https://github.com/SchedMD/slurm/blob/slurm-22-05-8-1/src/slurmd/slurmstepd/req.
 from __future__ import annotations
 
 import re
-
-from taskgraph.frozen import frozen
+from dataclasses import dataclass
 
 MOST_RESTARTS = 20
 """A job that has been restarted so often, for whatever reason, is not requeued."""
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class EndedBatchJob:
     """What is known of a batch job that has ended before its program had finished.
 

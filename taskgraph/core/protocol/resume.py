@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping, Set
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import pairwise
 
@@ -37,11 +37,10 @@ from taskgraph.core.protocol.reasons import Disagreement, Reason, Rebalance, Rep
 from taskgraph.core.protocol.snapshot_plan import ON_DISK
 from taskgraph.core.protocol.strides import Repeat, known_committed
 from taskgraph.core.protocol.task_ranges import spread, tasks_of, to_ranges
-from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Host, Rank, TaskId
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Resume:
     """The boundary to resume from, and what follows from it.
 
@@ -147,7 +146,7 @@ def resume(
     )
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class _Group:
     """Neighboring tasks with the same replicas and the same snapshots.
 

@@ -10,20 +10,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from taskgraph.core.protocol.attempts import first_generation
 from taskgraph.core.protocol.decision import Decision, initial_decision
 from taskgraph.core.protocol.inventory import CommitPoint, HostInventory, SnapshotRange
 from taskgraph.core.protocol.placement import Layout
 from taskgraph.core.protocol.resume import resume
-from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Generation, Host, Rank, TaskId
 
 Pairs = tuple[tuple[Generation, Epoch], ...]
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class InheritedSnapshots:
     """The snapshots that one host holds of earlier attempts.
 
@@ -44,7 +43,7 @@ class InheritedSnapshots:
     entered: Epoch = -1
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class StateLost:
     """The job cannot resume. `why` is the reason."""
 

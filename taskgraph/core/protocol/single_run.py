@@ -16,11 +16,11 @@ Each run has a file in the store, its heartbeat, which it renews while it lives.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from enum import Enum, auto
 
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.protocol.attempts import are_of_one_run
-from taskgraph.frozen import frozen
 
 BEAT_S = 1.0
 """The time between two changes of a heartbeat, in seconds."""
@@ -34,7 +34,7 @@ RESCUE_S = 2.0
 """How much later than a new run the hosts of a dead one may notice its death, in seconds."""
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Heartbeat:
     """The record that a run keeps in the store.
 
@@ -146,7 +146,7 @@ def is_same_run(own: Heartbeat, other: Heartbeat) -> bool:
     return queued_again or are_of_one_run(own.run, other.run)
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class OtherRuns:
     """The result of reading all heartbeats.
 

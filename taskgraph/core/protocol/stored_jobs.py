@@ -12,19 +12,19 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterable, Mapping, Set
+from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
 
 from taskgraph.config import Config
 from taskgraph.core.protocol.checkpoints import Manifest
 from taskgraph.core.protocol.paths import differing, listed
-from taskgraph.frozen import frozen
 
 _INSISTING = ("require", "changed")
 _AFRESH = "start from scratch with resume='never'"
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class StoredJob:
     """A stored job, compared with the one that is about to start. Each text is a phrase for the user.
 

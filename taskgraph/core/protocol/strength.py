@@ -13,16 +13,16 @@ import heapq
 import itertools
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
 
 from taskgraph.core.protocol.placement import without_node
 from taskgraph.core.protocol.pulse import Pulse
-from taskgraph.frozen import frozen
 
 SUSPECT = 3
 """After so many deaths on a host, a spare one takes its place."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Plan:
     """Where the ranks of an attempt run.
 

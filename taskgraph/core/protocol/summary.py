@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any
 
 from taskgraph.core.protocol import typed_json
 from taskgraph.errors import CheckpointDamaged
-from taskgraph.frozen import frozen
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Summary:
     """Where a task of a loop program is.
 

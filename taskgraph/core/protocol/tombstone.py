@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
+from dataclasses import dataclass
 from enum import Enum
 from itertools import starmap
 from typing import NamedTuple
 
 from taskgraph.core.protocol.task_ranges import tasks_of, to_ranges
-from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Rank, TaskId
 
 STOPPED_S = 2.0
@@ -46,7 +46,7 @@ class RunningCode(NamedTuple):
     epoch: Epoch
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Tombstone:
     """The permanent record that ranks are dead.
 

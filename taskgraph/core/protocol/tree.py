@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
+from dataclasses import dataclass
 
-from taskgraph.frozen import frozen
 from taskgraph.ids import Rank
 
 FANOUT = 8
@@ -40,7 +40,7 @@ def next_hop(live: Sequence[Rank], rank: Rank, destination: Rank) -> Rank:
     return live[parent(own)]
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class TreePlace:
     """The neighbors of a rank in the tree."""
 

@@ -3,7 +3,8 @@
 A reader skips fields that it does not know, and a field that is missing has its default. So a new field needs a
 default, and no new format.
 
-msgspec does the same, but each rank, keeper and supervisor would have to import it at each launch.
+msgspec does nearly the same, but would change what is stored: it writes an infinite number as ``null``, and refuses the
+surrogates by which Python represents a file name that is not UTF-8.
 """
 
 from __future__ import annotations

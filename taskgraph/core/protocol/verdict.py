@@ -14,12 +14,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from enum import IntEnum
 from typing import NamedTuple
 
 from taskgraph.core.protocol.paths import differing, listed, matches, outermost
-from taskgraph.frozen import frozen
 
 Facts = Mapping[str, str]
 """What a verdict depends on. A key names a fact for people, such as a file, and its value is a digest or a version."""
@@ -98,7 +97,7 @@ def changes(then: Facts, now: Facts) -> str:
     return f"{listed(names)} {'has' if len(names) == 1 else 'have'} changed" if names else ""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class CheckResult:
     """The outcome of ``taskgraph check``, as it is stored beside the checkpoints.
 
@@ -140,7 +139,7 @@ class CheckResult:
             return None
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class ResumeEvidence:
     """What one rank knows about the resumes of its job.
 

@@ -6,17 +6,17 @@ import logging
 import os
 import signal
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.rank.error_ending import ending_of_error
 from taskgraph.core.rank.exit import exit_forked_child
-from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Rank, TaskId
 
 log = logging.getLogger(__name__)
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Triage:
     """The first look at an exception on one rank.
 

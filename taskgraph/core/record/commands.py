@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Literal, TypeAlias
-
-from taskgraph.frozen import frozen
 
 Verb: TypeAlias = Literal["watch", "save", "stop", "stacks"]
 
@@ -13,7 +12,7 @@ WATCHED_S = 20.0
 STOPPED_BY_USER = "'taskgraph stop' was called"
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Answer:
     """The answer to any command but ``"watch"``.
 

@@ -11,7 +11,6 @@ from itertools import pairwise, takewhile
 from typing import Literal, NamedTuple, TypeAlias
 
 from taskgraph.core.protocol.pulse import JobPosition
-from taskgraph.frozen import frozen
 from taskgraph.ids import Host, Rank, TaskId
 
 Kind: TypeAlias = Literal["tg.steps", "tg.run", "graph"]
@@ -25,7 +24,7 @@ RECENT_S = 30.0
 """What counts as recent, in seconds."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Times:
     """Seconds by what they were spent on.
 
@@ -65,7 +64,7 @@ class Times:
         )
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RankRecord:
     """One rank. After a relaunch, the rank with the same number continues it.
 
@@ -106,7 +105,7 @@ class RankRecord:
         return sum(stop - start for start, stop in self.tasks)
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Point:
     """The number of steps that the job had done at some time, in all its loops. It falls where steps run again."""
 
@@ -114,7 +113,7 @@ class Point:
     steps: int
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Event:
     """Something that has happened to a run.
 
@@ -150,7 +149,7 @@ class Event:
     where: str = ""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Variable:
     """A part of the saved state: its name in the program, and its size in all the tasks that have it."""
 
@@ -159,7 +158,7 @@ class Variable:
     num_tasks: int = 1
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class TaskTime:
     """How long the processors of a graph's task have recently taken in an epoch, and on which rank."""
 
@@ -190,7 +189,7 @@ class CurvePoint(NamedTuple):
         return float(self.mean)
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Curve:
     """Some of the values that were logged under a name, the oldest first."""
 
@@ -207,7 +206,7 @@ class Curve:
         return self.points[-1]
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Carried:
     """What it takes to go on with a record: who has written it, and the totals of the runs before that one."""
 
@@ -217,7 +216,7 @@ class Carried:
     failures: int = 0
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Record:
     """A run, with the runs that it has resumed from. `taskgraph.core.record.bounds` keeps its size flat.
 

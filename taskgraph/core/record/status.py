@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 from taskgraph.core.record import bounds, curves
 from taskgraph.core.record.model import Channel, Curve, Event, RankRecord, TaskTime, Variable
-from taskgraph.frozen import frozen
 from taskgraph.ids import Generation
 
 _MAX_REASONS = 16
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Status:
     """The status of some ranks. They do not fill in their tasks: the recorder has these from the decision.
 

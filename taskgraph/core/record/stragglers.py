@@ -9,11 +9,11 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import dataclass
 from statistics import median_low
 
 from taskgraph.core.record.model import RankRecord, Times
 from taskgraph.core.record.words import percent, several
-from taskgraph.frozen import frozen
 from taskgraph.ids import Host, Rank
 
 SLOWER = 1.15
@@ -25,7 +25,7 @@ SIGMAS = 3.6
 FEWEST_SAMPLES = 20
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Stragglers:
     """Ranks that keep the others waiting.
 

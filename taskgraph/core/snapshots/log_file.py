@@ -21,7 +21,7 @@ import zlib
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import field
+from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
 from typing import NamedTuple
@@ -29,7 +29,6 @@ from typing import NamedTuple
 from taskgraph.config import Config
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.snapshots.log_table import HEADER, LogTable, Row
-from taskgraph.frozen import frozen
 from taskgraph.ids import TaskId
 
 _READ_BYTES = 1 << 14
@@ -38,7 +37,7 @@ _taken: dict[Path, tuple[str | None, str]] = {}
 """The files that earlier jobs of this program have used, with their checkpoints and names."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Written:
     """The rows of one task that are on disk.
 

@@ -13,6 +13,7 @@ import itertools
 import mmap
 import os
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
@@ -21,7 +22,6 @@ from taskgraph import spelling
 from taskgraph._native.mapped_file import MappedFile
 from taskgraph.core.snapshots.pages import Warming, in_background, populate, provide, remove
 from taskgraph.errors import UsageError
-from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Generation, TaskId
 
 if TYPE_CHECKING:  # a keeper opens slots and has no arrays, so NumPy is imported only where it is used
@@ -39,7 +39,7 @@ _FIRST_SIZE = 1 << 20
 _LONG = 16 << 20
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Form:
     """The form of the protected state of a task: arrays of fixed sizes, then byte strings of any size.
 

@@ -12,18 +12,18 @@ import shlex
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
 from taskgraph.config import from_environment
 from taskgraph.core.program_needs import OF_GRAPHS, ProgramNeeds
 from taskgraph.core.system.processes import Process, ancestors, children, name
-from taskgraph.frozen import frozen
 
 log = logging.getLogger(__name__)
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Launched:
     """What the environment says about the launcher of this rank.
 

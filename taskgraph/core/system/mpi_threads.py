@@ -13,14 +13,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 from taskgraph.core.system.launcher import is_lone_rank, survives
 from taskgraph.core.system.mpi_version import Mpi
 from taskgraph.core.system.network import OF_UCT, Device, forced_transport
-from taskgraph.frozen import frozen
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class UcxUse:
     """The components through which Open MPI may reach UCX, if it was built with them."""
 

@@ -14,12 +14,12 @@ import os
 import re
 import subprocess
 import sys
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
 from taskgraph import _native
 from taskgraph.errors import MpiMismatch, UsageError
-from taskgraph.frozen import frozen
 
 RECORD = Path(__file__).parents[2] / "_native" / "built_with.json"
 """File that the build writes next to the compiled modules."""
@@ -44,7 +44,7 @@ print(MPI.Get_library_version())
 _ASK_S = 120  # a shared file system may be slow
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Mpi:
     """An MPI implementation."""
 

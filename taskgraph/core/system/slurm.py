@@ -14,6 +14,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -21,7 +22,6 @@ from taskgraph.core.system.addresses import takes_connection
 from taskgraph.core.system.mpi_version import Mpi
 from taskgraph.core.system.processes import Process, all_processes, blocked, environment_of
 from taskgraph.errors import UsageError
-from taskgraph.frozen import frozen
 
 _ASK_S = 30.0
 _CONFIGURATIONS = ("/etc/slurm/slurm.conf", "/run/slurm/conf/slurm.conf")  # the second on a site without config files
@@ -36,7 +36,7 @@ _COUNTS = re.compile(r"(\d+)(?:\(x(\d+)\))?")
 _TEXTS_OF_USER = re.compile(r"\sJobName=.*?(?=\sUserId=\S+ GroupId=)|\s(?:Command|SubmitLine|Comment)=.*", re.DOTALL)
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Allocation:
     """The resources that Slurm has allocated to this job.
 

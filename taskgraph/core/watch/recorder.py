@@ -11,7 +11,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from os import environ
 from typing import get_args
@@ -38,7 +38,6 @@ from taskgraph.core.watch.places import HOST, open_live_place
 from taskgraph.core.watch.record_place import RecordPlace
 from taskgraph.core.watch.sampler import Sampler
 from taskgraph.errors import TaskgraphError
-from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch
 
 log = logging.getLogger(__name__)
@@ -52,7 +51,7 @@ _RECOVERY_S = 0.05
 """How long the record waits after a recovery, in seconds. Writing it holds the GIL, which the first epoch needs."""
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Sources:
     """What a recorder knows of the job. Any thread may call the functions.
 

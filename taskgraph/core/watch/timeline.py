@@ -8,16 +8,16 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from dataclasses import dataclass
 
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.tombstone import Evidence, Tombstone
-from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Rank
 
 log = logging.getLogger(__name__)
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Recovered:
     """A failure from which this rank has recovered, or a move. The times of a move count from its decision.
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from pathlib import Path
 
 from taskgraph.errors import UsageError
-from taskgraph.frozen import frozen
 
 PORT = 7654
 """The port of each agent."""
@@ -26,7 +26,7 @@ FIELDS = {
 """The variables of a pod's environment that Kubernetes fills in, and from which field."""
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Identity:
     """One pod of a Job.
 

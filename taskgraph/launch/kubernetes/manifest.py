@@ -5,11 +5,10 @@ from __future__ import annotations
 import base64
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import field
+from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
 from taskgraph.core.etcd.tls import sign_for_peers
-from taskgraph.frozen import frozen
 from taskgraph.launch.kubernetes.identity import FIELDS, JOB_LABEL, SECRET
 from taskgraph.launch.kubernetes.link import CREDENTIALS
 from taskgraph.launch.kubernetes.spelling import literal
@@ -27,7 +26,7 @@ _CRASHES = 6
 _PLAIN = re.compile(r"(?![yYnN]\Z)(--)?[A-Za-z/][\w./-]*", re.ASCII)
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Workload:
     """What to run, and on what. Amounts are quantities of Kubernetes, and count for each pod.
 

@@ -21,7 +21,6 @@ from taskgraph.core.system.mpi_version import built_with
 from taskgraph.core.system.network import fast_devices, forced_transport, lost_to_ulfm
 from taskgraph.core.system.thread_variables import OPENMP, SUPPLIED, count_in, count_of_environment, count_of_slurm
 from taskgraph.errors import UsageError
-from taskgraph.frozen import frozen
 from taskgraph.launch.batch_hosts import hosts_of_environment
 from taskgraph.launch.hostfile import HostOptions
 from taskgraph.launch.hosts import Hosts, ListedHosts, ThisMachine, is_this_machine, keeping_last, living_hosts
@@ -33,7 +32,7 @@ from taskgraph.launch.torchrun import as_under_torchrun
 _SPREADS = re.compile(r"map-by (node|ppr)|bynode|pernode|npersocket|ppn|perhost|(^| )-N ", re.IGNORECASE)
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Command:
     """How to start an attempt.
 

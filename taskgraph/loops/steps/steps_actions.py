@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from dataclasses import dataclass
 from enum import IntEnum
 from typing import NamedTuple, TypeAlias
-
-from taskgraph.frozen import frozen
 
 
 class Heard(IntEnum):
@@ -113,7 +112,7 @@ class LocalView(NamedTuple):
     has_left: bool = False
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Meet:
     """Wait for all ranks, and report the tally to `StepsMember.met`. All of them must name the same place."""
 
@@ -121,24 +120,24 @@ class Meet:
     vote: StepsVote
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class ShareGaps:
     """Exchange what is not protected with all ranks. With `may_raise`, a strict job ends with an error."""
 
     may_raise: bool = True
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class TakeState:
     """Take the state of the innermost loop, and report to `StepsMember.state_taken`."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class ReportUnsaved:
     """Record why the state could not be taken as a gap in the protection."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class CommitBoundary:
     """Make the state that was taken a boundary, and report to `StepsMember.committed`.
 
@@ -166,48 +165,48 @@ class CommitBoundary:
     is_current: bool
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class MeasureCost:
     """Report the time since `TakeState` to `StepsMember.cost_measured`."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class DeliverSignal:
     """Call the program's handler of a signal if one waits, and pause the boundaries."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Say:
     """Print a line for the user."""
 
     text: str
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class ReportStale:
     """Name the values that the code before the loop has made differently than in the first run."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class AbandonResume:
     """Leave the files for the next launch. If all ranks have refused to resume, also put back what they removed."""
 
     is_refused: bool
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class EndCheck:
     """Write the record for ``taskgraph check``, and end the process."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class StopJob:
     """Stop the job with a checkpoint of its last boundary. With `waits`, first wait for the other ranks to end too."""
 
     waits: bool
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class FailJob:
     """End the job with the status of the program. `is_resuming`: it had not reached the saved step."""
 
@@ -215,19 +214,19 @@ class FailJob:
     is_resuming: bool
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Refuse:
     """End the job with an error, although the program has reported none."""
 
     why: str
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class FlushFiles:
     """Complete the program's files for the last boundary."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Finish:
     """Take the last boundary, which marks the job as finished."""
 

@@ -22,11 +22,11 @@ loop because of a signal.
 from __future__ import annotations
 
 import math
+from dataclasses import dataclass
 from enum import Enum, auto
 
 from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.protocol.pacing import LossLimit, Pace
-from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Rank
 from taskgraph.loops.steps import steps_actions as do
 from taskgraph.loops.steps.loop_stride import Stride
@@ -63,7 +63,7 @@ class StepsPhase(Enum):
     OVER = auto()
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class StepsOptions:
     """The options of a job that bear on its boundaries. They are equal on all ranks.
 

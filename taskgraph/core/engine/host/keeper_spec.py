@@ -6,6 +6,7 @@ import hashlib
 import os
 import sys
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Literal
 
 from taskgraph.config import Placement
@@ -13,7 +14,6 @@ from taskgraph.core.program_needs import OF_GRAPHS, ProgramNeeds
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.system.processes import Process
 from taskgraph.core.system.supervised import SupervisedAttempt
-from taskgraph.frozen import frozen
 from taskgraph.ids import Host, Rank
 
 EtcdPart = Literal["none", "serve", "stand by", "elsewhere"]
@@ -26,7 +26,7 @@ def program_id(job: str, variables: Mapping[str, str]) -> str:
     return hashlib.sha256(os.fsencode("\0".join(words))).hexdigest()[:16]
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class KeeperSpec:
     """The configuration of one keeper.
 

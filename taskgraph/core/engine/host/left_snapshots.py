@@ -6,6 +6,7 @@ Keepers and the supervisor read this too, so it imports nothing that needs NumPy
 from __future__ import annotations
 
 from contextlib import closing, suppress
+from dataclasses import dataclass
 
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.protocol.attempts import first_generation
@@ -18,7 +19,6 @@ from taskgraph.core.snapshots.slots import SlotDir
 from taskgraph.core.system.files import write_atomically
 from taskgraph.core.system.host_directory import HostDir
 from taskgraph.core.system.rank_status import RankStatusTable
-from taskgraph.frozen import frozen
 from taskgraph.ids import Epoch, Host
 
 PREPARE_RESCUE_S = 3.0
@@ -26,7 +26,7 @@ PREPARE_RESCUE_S = 3.0
 which has hardly any work to lose."""
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RescueOrder:
     """What a process without the program needs to write the snapshots of a host into a checkpoint.
 

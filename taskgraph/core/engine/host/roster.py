@@ -10,6 +10,7 @@ import contextlib
 import json
 import os
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from taskgraph.core.system.files import write_process
@@ -17,12 +18,11 @@ from taskgraph.core.system.host_directory import HostDir
 from taskgraph.core.system.mpi_files import LeftFile
 from taskgraph.core.system.processes import Process
 from taskgraph.errors import UsageError
-from taskgraph.frozen import frozen
 
 _LEFT = ".left"
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class RosterEntry:
     """One rank of the host.
 

@@ -13,12 +13,12 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 
 from taskgraph.core.engine.host.roster import RosterEntry
 from taskgraph.core.protocol.tombstone import STOPPED_S, Evidence
 from taskgraph.core.system.process_handle import ProcessExit, ProcessHandle, killed_for_memory
 from taskgraph.core.system.processes import Condition, Process, clock_of_machine, condition
-from taskgraph.frozen import frozen
 
 JUMP_S = 1.0
 """A process that has not checked for this long, in seconds, was suspended."""
@@ -27,7 +27,7 @@ _POLL_S = 0.1
 _POLL_PER_RANK_S = 0.001
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Death:
     """The death of a rank.
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.protocol.outage import gives_up
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.system.rank_status import OVER, RankStatusTable
-from taskgraph.frozen import frozen
 
 log = shared_logger(__name__, among_hosts=False)
 
@@ -18,7 +19,7 @@ end is killed."""
 WIPED = "etcd has lost the keys of this run: it was wiped, or restored from an older state"
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class Patience:
     """How long a sidecar waits for etcd.
 

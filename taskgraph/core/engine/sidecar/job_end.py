@@ -24,7 +24,6 @@ from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.protocol.etcd_keys import STATUS
 from taskgraph.core.system.rank_status import OVER, RankStatusTable
 from taskgraph.errors import CoordinatorError, CoordinatorUnreachable, RunWiped
-from taskgraph.frozen import frozen
 from taskgraph.ids import Host, SidecarId
 
 log = logging.getLogger(__name__)
@@ -40,17 +39,17 @@ class EndState(Enum):
     """An ending was delivered."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class RunIsOurs:
     """The key ``run`` names our run."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class RunIsAbsent:
     """There is no key ``run``."""
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class RunIsAnothers:
     """The key ``run`` names another run."""
 
@@ -62,21 +61,21 @@ class RunIsAnothers:
         return Ending(status=1, message=f"another run of this job has taken over its name (run {self.attempt_id})")
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class StatusSeen:
     """The key ``status`` has a value."""
 
     ending: Ending
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class EndRequested:
     """Code in this process requests this end of the job."""
 
     ending: Ending
 
 
-@frozen
+@dataclass(frozen=True, slots=True)
 class SidecarFailed:
     """The sidecar itself cannot go on."""
 

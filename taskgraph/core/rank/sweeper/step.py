@@ -9,7 +9,7 @@ import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import field, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from taskgraph.core.checkpoints.series import StoreMark
@@ -18,7 +18,6 @@ from taskgraph.core.system import slurm
 from taskgraph.core.system.child_usage import CHILD_USAGE
 from taskgraph.core.system.launcher import LAUNCHERS_OWN
 from taskgraph.core.system.processes import Process, children, kill, print_for, unbound
-from taskgraph.frozen import frozen
 from taskgraph.notices import notice
 
 READY = "taskgraph's sweeper runs"
@@ -33,7 +32,7 @@ _NOT_FOR_SWEEPERS = re.compile(
 """srun would take most of Slurm's variables for options, and they describe the step of the ranks."""
 
 
-@frozen(kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class SweeperSpec:
     """The configuration of the sweepers of one launch, or of all attempts of a supervisor.
 
