@@ -82,7 +82,9 @@ def _result(check: CommandCheck, config: Config | None) -> tuple[CheckResult | N
         config = Config.from_env({}, num_tasks=1, **check.own_options())
     stored, is_unfinished = None, False
     if config.checkpoint is not None:
-        stored = CheckResult.decode(CheckpointStore(config.checkpoint, config.name, trusting=False).check_result())
+        stored = CheckResult.decode(
+            CheckpointStore(config.checkpoint, config.name, trusting=False).records.check_result()
+        )
         continues_finished = config.resume in ("require", "idempotent")
         is_unfinished = (
             tasks_of_checkpoint(replace(config, resume="auto"), also_finished=continues_finished) is not None

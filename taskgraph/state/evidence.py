@@ -130,10 +130,10 @@ class JobEvidence:
         note = replace(self._note(tasks), status=None if first is None else status)
         try:
             if note != JobNote():
-                ask(store, partial(store.put_note, self._origin, self._id, note))
+                ask(store, partial(store.records.put_note, self._origin, self._id, note))
             if first is not None:
                 parameters = parameters_of(self._config.num_tasks, inputs_of(self._config), self._facts, first.began)
-                ask(store, partial(store.add_to_history, parameters | {"epochs": self._config.epochs or 0}))
+                ask(store, partial(store.records.add_to_history, parameters | {"epochs": self._config.epochs or 0}))
         except TaskgraphError as error:  # the final checkpoint will fail too, and say so
             log.debug("the end of the job was not recorded: %s", error)
 

@@ -132,7 +132,7 @@ def remember(result: CheckResult, own_options: Mapping[str, str]) -> None:
     """Store a result beside the checkpoints of its job, if the job has any."""
     if "checkpoint" in own_options:
         try:
-            CheckpointStore(own_options["checkpoint"], own_options["name"]).put_check_result(result.encode())
+            CheckpointStore(own_options["checkpoint"], own_options["name"]).records.put_check_result(result.encode())
         except TaskgraphError as error:
             say(f"the result of the check could not be stored: {error}")
 

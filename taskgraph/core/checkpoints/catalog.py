@@ -254,7 +254,7 @@ class CheckpointCatalog:
     def prune(self, busy: checkpoints.Name | None) -> None:
         """Remove checkpoints that are no longer needed, except `busy`, which is being written."""
         there = self._look()
-        others = self.store.heartbeats(lambda run: run != self._run)
+        others = self.store.runs.heartbeats(lambda run: run != self._run)
         begun = {run for run, heartbeat in others.items() if heartbeat.has_begun}  # the others are being refused
         for run in begun - self._reported:  # one of the two was silent for so long that the other began
             log.warning(
@@ -276,7 +276,7 @@ class CheckpointCatalog:
         for origin in finished - origins:
             self.store.forget(origin)
         if old:
-            self.store.keep_notes({*origins, *others})
+            self.store.records.keep_notes({*origins, *others})
 
     def discard(self, failed: checkpoints.Name | None = None) -> None:
         """Remove the files of a checkpoint that has failed, and those that slow ranks have added to earlier ones."""

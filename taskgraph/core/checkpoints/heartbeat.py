@@ -14,7 +14,8 @@ from functools import partial
 
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.candidates import ask
-from taskgraph.core.checkpoints.store import CheckpointStore, user_name
+from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.checkpoints.store_files import user_name
 from taskgraph.core.protocol.single_run import (
     BEAT_S,
     Heartbeat,
@@ -111,7 +112,7 @@ def find_live(
     """
 
     def look() -> OtherRuns:
-        others = {run: heartbeat for run, heartbeat in store.heartbeats().items() if run != own.run}
+        others = {run: heartbeat for run, heartbeat in store.runs.heartbeats().items() if run != own.run}
         seen = check.check({run: (heartbeat, signs_of(heartbeat, own)) for run, heartbeat in others.items()}, clock())
         rescued = [others[run] for run in seen.gone if is_being_rescued(others[run])]
         return replace(seen, waits=(*seen.waits, *rescued))
@@ -119,7 +120,9 @@ def find_live(
     def is_being_rescued(other: Heartbeat) -> bool:
         has_keeper = other.keeper is not None and other.machine == own.machine and alive(Process(*other.keeper))
         wait = rescues.setdefault(other.run, RescueWait(since))
-        return not is_same_run(own, other) and wait.goes_on(other, store.rescue_notes(other.run), has_keeper, clock())
+        return not is_same_run(own, other) and wait.goes_on(
+            other, store.runs.rescue_notes(other.run), has_keeper, clock()
+        )
 
     check, since, warned = SingleRunCheck(own), clock(), is_quiet
     rescues: dict[str, RescueWait] = {}
@@ -139,7 +142,7 @@ def find_live(
 
 def wait_for_rescue(store: CheckpointStore) -> bool:
     """Wait while a dead run may still write a checkpoint, without entering the store. Return whether there was one."""
-    if not any(other.keeper is not None for other in ask(store, store.heartbeats).values()):
+    if not any(other.keeper is not None for other in ask(store, store.runs.heartbeats).values()):
         return False
     return find_live(store, first_heartbeat("", alone=True), is_quiet=True).lives is None
 
@@ -156,7 +159,7 @@ def refuse_second_run(config: Config) -> None:
         if seen.lives is not None:
             raise _refusal(store, seen.lives)
         for run in seen.gone:  # or the ranks would wait as long again
-            store.remove_heartbeat(run)
+            store.runs.remove_heartbeat(run)
 
 
 def _refusal(store: CheckpointStore, other: Heartbeat) -> UsageError:
@@ -223,7 +226,7 @@ class HeartbeatWriter:
             The heartbeats of other runs cannot be read.
         """
         try:
-            ask(self.store, lambda: self.store.write_heartbeat(self._heartbeat))
+            ask(self.store, lambda: self.store.runs.write_heartbeat(self._heartbeat))
         except CheckpointError as error:
             log.warning("NO CHECKPOINTS for now: %s", error)
             return False
@@ -233,7 +236,7 @@ class HeartbeatWriter:
             if seen.lives is not None and not self._is_again:  # else the next checkpoint warns of the other run
                 raise _refusal(self.store, seen.lives)
             for run in seen.gone:
-                ask(self.store, partial(self.store.remove_heartbeat, run))
+                ask(self.store, partial(self.store.runs.remove_heartbeat, run))
             self.mark_begun()
             ask(self.store, self._renew)
         except BaseException:
@@ -290,7 +293,7 @@ class HeartbeatWriter:
         if self._will_be_again or self._permits_rescue:
             return
         try:
-            self.store.remove_heartbeat(self._heartbeat.run)
+            self.store.runs.remove_heartbeat(self._heartbeat.run)
         except CheckpointError as error:
             log.debug("the heartbeat of the run was not removed: %s", error)
 
@@ -304,7 +307,7 @@ class HeartbeatWriter:
                 beat=heartbeat.beat + 1,
                 pause_s=round(max(now - self._renewed, 0.9 * heartbeat.pause_s), 1),  # a single long pause decays
             )
-            self.store.write_heartbeat(self._heartbeat)
+            self.store.runs.write_heartbeat(self._heartbeat)
             self._renewed = now
 
     def close(self) -> None:

@@ -184,7 +184,7 @@ class JobNumber:
         if then is not None and then.batch_job == self.facts.batch_job and then.restarts < self.facts.restarts:
             job = replace(job, is_requeued=bool(why_requeued(str(self._given.checkpoint))))
         if job.is_finished and job.is_of_use(self._given):
-            job = self._evidence.check_results(job, ask(store, partial(store.notes, job.manifest.origin)))
+            job = self._evidence.check_results(job, ask(store, partial(store.records.notes, job.manifest.origin)))
             if job.manifest.name not in self._other_tasks:  # another run has written it since `choose`
                 job = replace(job, changes=(*job.changes, "its tasks were not compared"))
         elif then and not (needs.saves_process or needs.returns_from_exit or declares_inputs(self._given.inputs)):
@@ -255,7 +255,7 @@ class JobNumber:
                 with suppress(TaskgraphError):
                     store = self._store(choice.kept)
                     origin = jobs[choice.kept].manifest.origin
-                    ask(store, partial(store.put_note, origin, "passed", JobNote(is_passed=True)))
+                    ask(store, partial(store.records.put_note, origin, "passed", JobNote(is_passed=True)))
         goes_on = choice.number in jobs and choice.number in self._own
         return choice.number, self._own[choice.number].position if goes_on else self._position
 
@@ -276,7 +276,7 @@ class JobNumber:
         notes = []
         with self._reading():
             store = self._store(number)
-            notes = ask(store, partial(store.notes, job.manifest.origin))
+            notes = ask(store, partial(store.records.notes, job.manifest.origin))
         batch_runs = {(then.batch_job, then.restarts), *(note.resumed_by for note in notes)}
         if now.batch_job and (now.batch_job, now.restarts) in batch_runs and job.has_other_command:
             return "another command of this batch job has started that one"
@@ -331,7 +331,7 @@ class JobNumber:
     def _history(self) -> list[Mapping[str, int]]:
         found = []
         with self._reading():
-            found += [one for store in map(self._store, self._numbers()) for one in ask(store, store.history)]
+            found += [one for store in map(self._store, self._numbers()) for one in ask(store, store.records.history)]
         return found
 
     def beginning(self, number: int, manifest: Manifest, task: TaskId) -> Mapping[str, int]:

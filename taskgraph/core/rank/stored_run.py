@@ -46,7 +46,7 @@ class StoredRun:
                 if ask(store, mark.read) != facts.series:
                     ask(store, partial(mark.write, facts.series))
         if is_root and verdict.action is StartAction.RESUME and mark is not None:
-            put_note = partial(store.put_note, resume_point.origin)
+            put_note = partial(store.records.put_note, resume_point.origin)
             with suppress(TaskgraphError):
                 if facts.batch_job:
                     ask(store, partial(put_note, "resumed", JobNote(resumed_by=(facts.batch_job, facts.restarts))))

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import IO
 
 from taskgraph.core.checkpoints.place import without_login
-from taskgraph.core.checkpoints.store import user_name
+from taskgraph.core.checkpoints.store_files import user_name
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.protocol.numerics import Numerics
 from taskgraph.errors import UsageError

@@ -124,6 +124,6 @@ class Verification:
         with own_work(), suppress(TaskgraphError, OSError, UnicodeError):  # without it the job is merely not verified
             text = "" if attempt is None else attempt.check_result
             if not text and self._meetings.rank == 0 and config.checkpoint is not None:
-                text = CheckpointStore(config.checkpoint, config.name, trusting=False).check_result()
+                text = CheckpointStore(config.checkpoint, config.name, trusting=False).records.check_result()
             return bool(text), text
         return False, ""

@@ -157,8 +157,8 @@ def test_a_boundary_is_written_once_it_is_safe_and_no_sooner(there):
 
 
 def test_the_root_asks_for_each_file_until_it_is_there_and_no_longer(there, monkeypatch):
-    asked, size = [], there.store._fs.size
-    monkeypatch.setattr(there.store._fs, "size", lambda path: (asked.append(Path(path).name), size(path))[1])
+    asked, size = [], there.store.files.fs.size
+    monkeypatch.setattr(there.store.files.fs, "size", lambda path: (asked.append(Path(path).name), size(path))[1])
     there.run_to(6)
     for _ in range(4):
         there.all[0].run_once()

@@ -71,7 +71,7 @@ def test_a_second_run_is_refused_while_the_first_lives_and_takes_nothing_from_it
             job(tmp_path, **options).start()
     after = complete(tmp_path)  # the first may have written another meanwhile, and removed its oldest
     assert (len(after), after[-1]) >= (len(before), before[-1])
-    assert set(CheckpointStore(str(tmp_path), "alone").heartbeats()) == {name.run for name in _names(tmp_path)}
+    assert set(CheckpointStore(str(tmp_path), "alone").runs.heartbeats()) == {name.run for name in _names(tmp_path)}
 
 
 def _names(url):
@@ -87,7 +87,7 @@ def test_after_a_kill_the_job_begins_at_once_where_it_was(tmp_path, long_run, ca
     err = capfd.readouterr().err
     assert f"goes on at epoch {newest}" in err
     assert "checking whether" not in err
-    assert _names(tmp_path) and not CheckpointStore(str(tmp_path), "alone").heartbeats()
+    assert _names(tmp_path) and not CheckpointStore(str(tmp_path), "alone").runs.heartbeats()
 
 
 @pytest.mark.soak
@@ -129,8 +129,10 @@ def test_what_another_user_has_written_is_gone_on_from_only_where_that_is_asked_
     process.kill()
     process.communicate()
     store = CheckpointStore(str(shared), "alone")
-    for run in store.heartbeats():  # else it would be watched for some seconds, as processes of others may be hidden
-        store.remove_heartbeat(run)
+    for (
+        run
+    ) in store.runs.heartbeats():  # else it would be watched for some seconds, as processes of others may be hidden
+        store.runs.remove_heartbeat(run)
     newest = complete(shared)[-1]
     with pytest.raises(CheckpointDamaged, match="it belongs to user nobody.*set resume='require'"):
         job(shared, 1, checkpoint_every=4).start()
@@ -147,6 +149,10 @@ class Held:
     def __init__(self) -> None:
         self.may_go_on = threading.Event()
         self.shown: list[Heartbeat] = []
+
+    @property
+    def runs(self):
+        return self
 
     def write_heartbeat(self, heartbeat: Heartbeat) -> None:
         self.may_go_on.wait(60)

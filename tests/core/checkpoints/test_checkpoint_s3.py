@@ -82,7 +82,7 @@ def test_a_store_that_stays_busy_ends_the_job_and_keeps_its_checkpoints(s3, url,
 
 def test_a_heartbeat_is_read_though_it_was_renewed_since_the_listing(s3, url):
     store, beat = CheckpointStore(url, "job"), first_heartbeat(RUN, alone=True)
-    store.write_heartbeat(beat)
+    store.runs.write_heartbeat(beat)
     other_machine = s3fs.S3FileSystem(skip_instance_cache=True)
 
     def renew_before_a_read(request):
@@ -91,7 +91,7 @@ def test_a_heartbeat_is_read_though_it_was_renewed_since_the_listing(s3, url):
 
     other_machine.ls(url)
     s3.refuses = renew_before_a_read
-    assert store.heartbeats()[RUN].beat == 7
+    assert store.runs.heartbeats()[RUN].beat == 7
 
 
 def test_a_misspelt_bucket_is_refused_and_not_created(s3):

@@ -163,7 +163,7 @@ def test_nobody_waits_for_a_pipe_in_place_of_a_file(tmp_path):
     os.mkfifo(tmp_path / "job" / str(NAME) / MANIFEST)
     os.mkfifo(tmp_path / "job" / f"live.{RUN}")
     assert store.manifest(NAME) is None
-    assert store.heartbeats() == {}
+    assert store.runs.heartbeats() == {}
 
 
 def test_a_link_in_place_of_a_checkpoint_is_not_followed_to_remove_it(tmp_path):

@@ -101,7 +101,7 @@ class Rescue:
         last, changed_at = None, began
         while (heartbeat := self._heartbeat()) is not None and (now := time.monotonic()) < self.deadline:
             signs = signs_of(heartbeat, me)
-            if is_over() or signs is ProcessSigns.GONE or self._store.rescue_notes(heartbeat.run):
+            if is_over() or signs is ProcessSigns.GONE or self._store.runs.rescue_notes(heartbeat.run):
                 return True
             if heartbeat != last:
                 last, changed_at = heartbeat, now
@@ -133,7 +133,9 @@ class Rescue:
             if is_complete or self._is_revoked:
                 raise _Revoked
         except _Revoked:
-            self._store.remove_heartbeat(self._run)  # this host may have written a note after the others were removed
+            self._store.runs.remove_heartbeat(
+                self._run
+            )  # this host may have written a note after the others were removed
             if plan is not None and self._store.manifest(name := self._name(plan)) is None:
                 self._store.remove(name)
 
@@ -141,7 +143,7 @@ class Rescue:
         """Wait while other hosts write, and return the checkpoint from which the next run resumes, if there is one."""
         notes, changed_at = None, time.monotonic()
         while (now := time.monotonic()) < min(changed_at + SILENT_S, self.deadline):
-            if not (newer := self._store.rescue_notes(self._run)):
+            if not (newer := self._store.runs.rescue_notes(self._run)):
                 break
             if newer != notes:
                 notes, changed_at = newer, now
@@ -157,11 +159,11 @@ class Rescue:
     def announce_end(self) -> None:
         """Tell the other hosts that Slurm is ending the batch job, unless the run is already over."""
         if (heartbeat := self._heartbeat()) is not None:
-            self._store.announce_end(heartbeat.run)
+            self._store.runs.announce_end(heartbeat.run)
 
     def is_end_announced(self) -> bool:
         """Return whether another host has called `announce_end`."""
-        return (heartbeat := self._heartbeat()) is not None and self._store.is_end_announced(heartbeat.run)
+        return (heartbeat := self._heartbeat()) is not None and self._store.runs.is_end_announced(heartbeat.run)
 
     # ---- the steps ----
 
@@ -170,14 +172,14 @@ class Rescue:
         held = read_snapshots(directory, self._order.attempt + 1, recorded_commit(directory), newest_epoch(directory))
         inventory = HostInventory(self._order.host, held.snapshots, held.commit_point, held.entered)
         content = json.dumps([held.generation, held.history]).encode() + b"\n" + inventory.encode()
-        self._store.put_rescue_note(self._run, _REPORT + self._id, content)
+        self._store.runs.put_rescue_note(self._run, _REPORT + self._id, content)
 
     def _agree(self, hosts: int) -> RescuePlan | None:
         """Return the plan, after making it if no other host does. None: there is nothing to write, or no time."""
         changed_at = time.monotonic()
         own_turn = changed_at + self._order.position * _TURN_S
         while self._goes_on():
-            if content := self._store.rescue_note(self._run, _PLAN):
+            if content := self._store.runs.rescue_note(self._run, _PLAN):
                 return typed_json.loads(RescuePlan, content)
             if (now := time.monotonic()) >= own_turn:
                 if self._read_reports():
@@ -191,9 +193,9 @@ class Rescue:
     def _read_reports(self) -> bool:
         """Read the reports that have arrived. Return whether there were any."""
         known = len(self._reports)
-        for note in self._store.rescue_notes(self._run).keys() - self._reports.keys():
+        for note in self._store.runs.rescue_notes(self._run).keys() - self._reports.keys():
             is_report = note.startswith(_REPORT) and not note.endswith(".part")
-            if is_report and (content := self._store.rescue_note(self._run, note)):
+            if is_report and (content := self._store.runs.rescue_note(self._run, note)):
                 head, _, rest = content.partition(b"\n")
                 (generation, history), found = json.loads(head), HostInventory.decode(rest)
                 pairs = tuple(map(tuple, history))
@@ -207,11 +209,11 @@ class Rescue:
         order, tasks = self._order, self._template.num_tasks
         plan = plan_rescue(held, tasks, order.lookahead, saves_end=order.saves_end) if held else None
         if plan is not None and self._is_worth(plan):
-            self._store.put_rescue_note(self._run, _PLAN, typed_json.dumps(plan), replaces=False)
+            self._store.runs.put_rescue_note(self._run, _PLAN, typed_json.dumps(plan), replaces=False)
             return True
         if plan is not None or is_last_try:
             log.info("hosts %s hold nothing that is newer than the last checkpoint", ", ".join(sorted(held)))
-            if not self._store.rescue_note(self._run, _PLAN):
+            if not self._store.runs.rescue_note(self._run, _PLAN):
                 raise _Revoked
         return False
 
@@ -268,9 +270,9 @@ class Rescue:
         def beat() -> None:
             while not self._is_revoked:
                 with suppress(CheckpointError):  # another host may just have finished, and removed the notes
-                    self._store.put_rescue_note(self._run, _BEAT + self._id, str(time.monotonic()).encode())
+                    self._store.runs.put_rescue_note(self._run, _BEAT + self._id, str(time.monotonic()).encode())
                 with suppress(CheckpointError):
-                    self._is_revoked = not self._store.sees_heartbeat(self._run)
+                    self._is_revoked = not self._store.runs.sees_heartbeat(self._run)
                 if over.wait(BEAT_S / 2):
                     return
 
@@ -285,7 +287,7 @@ class Rescue:
 
     def _heartbeat(self) -> Heartbeat | None:
         """Return the heartbeat of the run. A later attempt of a supervisor may have written it."""
-        found = self._store.heartbeats(lambda run: are_of_one_run(run, self._run))
+        found = self._store.runs.heartbeats(lambda run: are_of_one_run(run, self._run))
         return found[max(found)] if found else None
 
     def _name(self, plan: RescuePlan) -> Name:

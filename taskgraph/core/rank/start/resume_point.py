@@ -117,7 +117,7 @@ def find_resume_point(
     if heartbeat is not None:
         store = heartbeat.store
         shows = together(communicator, lambda: site.rank == ROOT and heartbeat.enter())
-        shows, store.owner = communicator.bcast((shows, store.owner), root=ROOT)
+        shows, store.files.owner = communicator.bcast((shows, store.files.owner), root=ROOT)
         if shows:
             warn_if_not_shared(communicator, site, store)
     choices = together(communicator, lambda: _choices(config, site, store, stored))
@@ -212,7 +212,7 @@ def warn_if_not_shared(communicator: Intracomm, site: Site, store: CheckpointSto
 
     def sees() -> bool | None:
         try:
-            return within(LIST_S, lambda: store.sees_heartbeat(site.attempt_id), f"{store.url} did not respond")
+            return within(LIST_S, lambda: store.runs.sees_heartbeat(site.attempt_id), f"{store.url} did not respond")
         except CheckpointError as error:
             log.warning("NO CHECKPOINTS for now: %s. The job continues", error)
             return None

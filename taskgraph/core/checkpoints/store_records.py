@@ -1,0 +1,91 @@
+"""What a store records about a job beside its checkpoints: notes, earlier parameters, a check's result, replays."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Callable, Container, Mapping
+from typing import Any
+
+from taskgraph.core.checkpoints.store_files import MOST_BYTES, StoreFiles
+from taskgraph.core.protocol import typed_json
+from taskgraph.core.protocol.job_facts import JobNote
+from taskgraph.ids import TaskId
+
+_VERDICT = "verdict.json"
+_HISTORY, _MOST_HISTORY = "history.json", 1000
+_RUN = re.compile(r"[0-9a-f]{16}")
+
+
+class JobRecords:
+    """The records of one job."""
+
+    def __init__(self, files: StoreFiles) -> None:
+        self._files, self._path = files, files.path
+
+    def notes(self, origin: str) -> list[JobNote]:
+        """Return what `put_note` was given for a job. If one of the notes cannot be read, none counts."""
+        directory = f"{self._path}/notes.{origin}"
+        with (
+            self._files.converted_errors("read the notes of a job"),
+            contextlib.suppress(ValueError, FileNotFoundError),
+        ):
+            files = [file for file in self._files.sizes(directory) if not file.endswith(".part")]
+            return [typed_json.loads(JobNote, self._files.read(f"{directory}/{file}", MOST_BYTES)) for file in files]
+        return []
+
+    def put_note(self, origin: str, name: str, note: JobNote) -> None:
+        """Store a note on a job, in place of an earlier one with this name."""
+        with self._files.converted_errors("store a note on the job"):
+            self._files.make(f"{self._path}/notes.{origin}")
+            self._files.put_bytes(f"{self._path}/notes.{origin}/{name}", typed_json.dumps(note))
+
+    def keep_notes(self, origins: Container[str]) -> None:
+        """Remove the notes of all other jobs."""
+        for kind, _, origin in (entry.partition(".") for entry in self._files.own_entries()):
+            if kind == "notes" and _RUN.fullmatch(origin) and origin not in origins:
+                with self._files.converted_errors("remove old notes"), contextlib.suppress(FileNotFoundError):
+                    self._files.remove_directory(f"{self._path}/notes.{origin}")
+
+    def history(self) -> list[Mapping[str, int]]:
+        """Return what `add_to_history` was given."""
+        with self._files.converted_errors("read the history"), contextlib.suppress(ValueError, FileNotFoundError):
+            return typed_json.loads(list[Mapping[str, int]], self._files.read(f"{self._path}/{_HISTORY}", MOST_BYTES))
+        return []
+
+    def add_to_history(self, parameters: Mapping[str, int]) -> None:
+        """Remember the parameters of a job that has reached its end."""
+        if parameters not in (known := self.history()):
+            with self._files.converted_errors("write the history"):
+                self._files.put_bytes(
+                    f"{self._path}/{_HISTORY}", typed_json.dumps([*known, parameters][-_MOST_HISTORY:])
+                )
+
+    def check_result(self) -> str:
+        """Return the text that `put_check_result` was given last; empty if there is none."""
+        with self._files.converted_errors("read the result of the last check"), contextlib.suppress(FileNotFoundError):
+            return self._files.read(f"{self._path}/{_VERDICT}", MOST_BYTES, checks_owner=True).decode(errors="replace")
+        return ""
+
+    def put_check_result(self, text: str) -> None:
+        """Store the result of a check of the job's program, in place of any earlier one."""
+        with self._files.converted_errors("store the result of the check"):
+            self._files.make(self._path)
+            self._files.put_bytes(f"{self._path}/{_VERDICT}", text.encode())
+
+    def put_replay(self, task: TaskId, epoch: int, write: Callable[[Any], object]) -> str:
+        """Store the replay that a function writes to a stream. Return its path or URL."""
+
+        def fill(stream: Any) -> bool:
+            write(stream)
+            return True
+
+        file = f"task-{task}-epoch-{epoch}.replay"
+        with self._files.converted_errors(f"write {file}"):
+            self._files.make(self._path)
+            self._files.put(f"{self._path}/{file}", fill)
+        return (
+            f"{self._path}/{file}"
+            if self._files.is_local
+            else f"{self._files.url.rstrip('/')}/{self._files.job}/{file}"
+        )
