@@ -30,6 +30,7 @@ from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.snapshots.replicated_table import ReplicatedTable
 from taskgraph.core.snapshots.shutdowns import Shutdowns
 from taskgraph.core.snapshots.takeover import any_overrides_became_backup, build_patiently, overrides_became_backup
+from taskgraph.core.tasks.callbacks import CallbackProgress
 from taskgraph.core.tasks.context import Context, EndMaker
 from taskgraph.core.tasks.device_memory import DeviceMemory
 from taskgraph.core.tasks.framework import Framework
@@ -160,6 +161,7 @@ class Replicas:
         self.shutdowns, self.replicated = shutdowns, ReplicatedTable(self._user_tasks)
         self.has_calls = self.has_delays = False
         self.call_bytes = 0
+        self.callbacks = CallbackProgress()
         self.log = RankLog(definition.config, sorts_names=definition.user_tasks is not None)
         self._with_calls: set[CommitCalls] = set()
         self._audit = None if self._user_tasks is None else self._user_tasks.audit()
@@ -193,6 +195,7 @@ class Replicas:
         """
         self.stop_audit()
         self._generation = generation
+        self.callbacks.adopt(generation)
         self.shutdowns.adopt(restore.boundary, {snapshot.task for snapshot in restore.snapshots})
         before = self.replicated.adopt(restore, self._kept(restore, snapshots))
         self._forget_tasks(before)
@@ -518,7 +521,8 @@ class Replicas:
     def committed(self, task: TaskId, start: Epoch, stop: Epoch, snapshots: RestoreSource) -> None:
         """Call ``committed`` of a task for the epochs from `start` up to, but not including, `stop`.
 
-        In each epoch the task's `on_commit` calls are made first. Raises EpochAborted like `RestoreSource.note_calls`.
+        In each epoch the task's `on_commit` calls are made first. Raises EpochAborted if the generation is over, or
+        the job stops.
         """
         replica = self._all[task]
         if not replica.overrides_committed and not replica.calls:
@@ -526,12 +530,20 @@ class Replicas:
         if not has_effects(self._recording()):
             return
         self.shutdowns.callback = task, stop
-        for epoch in range(start if replica.overrides_committed else max(start, stop - 1), stop):
-            if replica.calls.is_due(epoch):
-                with _read_only(replica.arrays):
-                    self._call(replica, partial(replica.calls.make_all, epoch, partial(self._made, snapshots, task)))
-            if replica.overrides_committed:
-                self._call(replica, partial(replica.task.committed, epoch))
+        callbacks = self.callbacks
+        try:
+            for epoch in range(start if replica.overrides_committed else max(start, stop - 1), stop):
+                callbacks.proceed()
+                if replica.calls.is_due(epoch):
+                    made = partial(self._made, snapshots, task)
+                    with _read_only(replica.arrays):
+                        self._call(replica, partial(replica.calls.make_all, epoch, made))
+                if replica.overrides_committed:
+                    self._call(replica, partial(replica.task.committed, epoch))
+                    if task not in self.shutdowns.late:  # else a resume has to repeat the call that ends the job
+                        callbacks.committed[task] = epoch + 1
+        finally:
+            callbacks.is_calling = False
         self.shutdowns.callback = None
         self._note_if_done(replica.calls)
 
@@ -539,7 +551,9 @@ class Replicas:
         if task in self.shutdowns.late:
             self.shutdowns.late[task].calls_done = calls_done
         else:
+            self.callbacks.calls[task] = calls_done
             snapshots.note_calls(task, calls_done)
+        self.callbacks.proceed()
 
     def make_last_calls(self, stop: Epoch) -> None:
         """Make the `on_commit` calls of the epochs below `stop`, in a job that has ended and cannot be resumed."""

@@ -20,6 +20,9 @@ from taskgraph.ids import Epoch
 class Gate:
     """Lets the checkpoint thread stop the main thread, which asks the gate before each epoch.
 
+    The main thread writes `plan`, `begun` and `waiting`, and the checkpoint thread `is_shut` and `is_awaited`. The
+    sidecar sets `is_paused`, which the main thread renews in each generation. Either may call `let_pass`.
+
     Parameters
     ----------
     every

@@ -49,7 +49,7 @@ class LiveWriter:
 
     def adopt(self, decision: Decision) -> None:
         """Enter a generation whose snapshots are on disk."""
-        self._rounds.is_on_disk = True
+        self._rounds.wishes.is_on_disk = True
         self._decision, self._last = decision, decision.checkpoint
 
     @property

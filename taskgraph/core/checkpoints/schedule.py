@@ -13,6 +13,7 @@ from taskgraph.ids import Epoch
 
 log = logging.getLogger(__name__)
 
+POLL_S = 0.05
 FIRST_S = 10.0
 """When the first checkpoint is written to measure its cost, in seconds after the start of a generation."""
 NEVER_S = 1e9
@@ -26,6 +27,29 @@ JOIN_S = 0.2
 """How long the end of the job waits for the thread before it looks at the progress again, in seconds."""
 
 NOT_FINAL = "THE FINAL STATE WAS NOT SAVED: %s. The next run of this job may resume from its last checkpoint"
+
+
+class Notice:
+    """How far ahead a requested boundary must lie, so that all ranks hear of it while they still have its snapshots."""
+
+    def __init__(self) -> None:
+        self.seconds = 0.1
+        self._measured_at, self._epoch, self._epochs_per_s = 0.0, 0, 0.0
+
+    @property
+    def epochs(self) -> int:
+        """The notice in epochs, at the job's recent speed."""
+        return math.ceil(self.seconds * self._epochs_per_s)
+
+    def measure(self, epoch: Epoch, now: float) -> None:
+        """Note in which epoch the job is."""
+        if now - self._measured_at >= 4 * POLL_S:
+            self._epochs_per_s = max(epoch - self._epoch, 0) / (now - self._measured_at)
+            self._measured_at, self._epoch = now, epoch
+
+    def lengthen(self) -> None:
+        """Give more notice, since a request has come too late."""
+        self.seconds = min(2 * self.seconds, 10.0)
 
 
 class CheckpointSchedule:

@@ -13,6 +13,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Mapping, Sized
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from typing import NoReturn, TypeAlias
@@ -27,8 +28,8 @@ from taskgraph.core.checkpoints.loan import Loan, borrowed
 from taskgraph.core.checkpoints.private_copies import PrivateCopies
 from taskgraph.core.checkpoints.schedule import END_S, JOIN_S, NOT_FINAL, CheckpointSchedule
 from taskgraph.core.checkpoints.sharing import TaskFile, write_tasks
-from taskgraph.core.checkpoints.stop_signals import StopSignals
-from taskgraph.core.checkpoints.task_files import CheckpointReader
+from taskgraph.core.checkpoints.stop_signals import PENDING_STOP, StopSignals
+from taskgraph.core.checkpoints.task_files import CheckpointReader, record_callbacks
 from taskgraph.core.protocol import messages as do
 from taskgraph.core.protocol import stopping
 from taskgraph.core.protocol.checkpoints import Name
@@ -40,6 +41,7 @@ from taskgraph.core.replicas import Replicas
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.snapshots.snapshot_interface import NoSnapshots
 from taskgraph.core.system.transport import Transport
+from taskgraph.core.tasks.callbacks import CallbackProgress
 from taskgraph.errors import CheckpointError
 from taskgraph.ids import Epoch, TaskId
 
@@ -96,6 +98,7 @@ class SingleProcessCheckpoints(NoSnapshots):
         self._closed = threading.Event()
         self._greenlet = getcurrent()
         self._signals = StopSignals(self._on_signal)
+        self._callbacks = CallbackProgress()
         self._num_signals = 0
         self._stop: stopping.Stop | None = None
         self._amend: stopping.Amend = stopping.as_it_is
@@ -106,9 +109,13 @@ class SingleProcessCheckpoints(NoSnapshots):
         """The ending of a job that does not wait for another checkpoint."""
         self._is_overdue = self._is_stuck = self._is_damaged = False
 
-    def open(self) -> None:
-        """Begin to handle signals."""
+    def open(self, callbacks: CallbackProgress) -> None:
+        """Begin to handle signals, and obey one that the program's last job has left."""
+        self._callbacks = callbacks
         self._signals.open()
+        if (request := PENDING_STOP.take()) is not None:
+            self._num_signals += 1
+            self._hear(request, self._signals.any_handled())
 
     # ---- the `Requests` of a program ----
 
@@ -160,13 +167,18 @@ class SingleProcessCheckpoints(NoSnapshots):
         if self._is_overdue and self._forced is not None:
             if not self._at_boundary.locked() and not self._closed.is_set():
                 self._closed.set()
+                if self._callbacks.is_calling:
+                    log.warning(stopping.CALL_CUT_SHORT, 0)
                 if getcurrent() is not self._greenlet:  # with `taskgraph.steps` the program runs beside the job
                     raise SystemExit(self._greenlet.throw(JobEnded(self._forced)))
                 raise JobEnded(self._forced)
             return
         self._num_signals += 1
         self._is_damaged |= is_damaged
-        request = stopping.after_signal(0, number, self._num_signals, is_damaged=is_damaged)
+        self._hear(stopping.after_signal(0, number, self._num_signals, is_damaged=is_damaged), number)
+
+    def _hear(self, request: StopRequested, number: signal.Signals | None) -> None:
+        """Take in a request to stop. `number` is a signal that can interrupt the main thread."""
         self._schedule.due = 0.0
         if self._stop is None:
             self._stop = self._begin_stop(request)
@@ -175,14 +187,14 @@ class SingleProcessCheckpoints(NoSnapshots):
         else:
             self._forced = self._stop.hear(request, self._clock(), self._catalog.newest) or self._forced
 
-    def _watch(self, stop: stopping.Stop, number: signal.Signals) -> None:
+    def _watch(self, stop: stopping.Stop, number: signal.Signals | None) -> None:
         """Stop a job whose next boundary takes long."""
         while not self._closed.wait(stopping.PATIENCE_S):
             with self._at_boundary:
                 if self._closed.is_set():
                     return
                 self._forced = self._forced or self._ending_within_epoch(stop)
-            if self._forced is not None:
+            if self._forced is not None and number is not None:
                 self._is_overdue = True
                 signal.pthread_kill(threading.main_thread().ident or 0, number)
 
@@ -432,16 +444,23 @@ class SingleProcessCheckpoints(NoSnapshots):
             if self._recent is not None and self._write_recent():
                 log.warning("%s", stopping.saved_before_error(self._recent[0], self._locate))
 
+    def settle(self) -> None:
+        """Record which callbacks a stopped job has run since its newest checkpoint was written."""
+        if (newest := self._catalog.newest) is not None and not self._is_writing:
+            self._start(partial(record_callbacks, self._catalog.store, newest, self._callbacks))
+
     def close(self, *, finished: bool) -> None:
         """Wait until the last checkpoint is written. If the job has finished, write its final state."""
         with self._at_boundary:
             self._closed.set()
         if self._watcher is not None:  # its signal must not find the default handler
             self._watcher.join(END_S)
-        self._signals.close()
-        if self._wait() and finished and not self._catalog.is_over:
-            self._start(self._write_end)
-            self._wait()
+        with closing(self._signals):
+            if self._wait() and finished and not self._catalog.is_over:
+                self._start(self._write_end)
+                self._wait()
+        if finished and self._stop is not None:
+            PENDING_STOP.leave(self._stop.request)
 
     def _wait(self) -> bool:
         """Wait for the thread while it makes progress. Return True if it has ended."""

@@ -18,7 +18,9 @@ import threading
 from collections.abc import Callable
 from types import FrameType
 
-from taskgraph.core.protocol.stopping import WARNINGS
+from taskgraph.core.protocol.etcd_keys import StopRequested
+from taskgraph.core.protocol.stopping import WARNINGS, for_next_job
+from taskgraph.core.system import invocation
 from taskgraph.core.system.child_process import is_unharmed_by
 from taskgraph.core.system.child_usage import CHILD_USAGE
 from taskgraph.core.system.processes import Process, descendants, signal_mask
@@ -58,6 +60,26 @@ class Subprocesses:
 SUBPROCESSES = Subprocesses()
 
 
+class PendingStop:
+    """A request to stop that a job has outlived by finishing. It is meant for the program, so the next job obeys it."""
+
+    def __init__(self) -> None:
+        self._request: StopRequested | None = None
+
+    def leave(self, request: StopRequested | None) -> None:
+        """Keep the last request of a finished job. At a prompt, the user decides whether there is a next one."""
+        if request is not None and not invocation.is_interactive():
+            self._request = for_next_job(request)
+
+    def take(self) -> StopRequested | None:
+        """Return that request, once."""
+        request, self._request = self._request, None
+        return request
+
+
+PENDING_STOP = PendingStop()
+
+
 class StopSignals:
     """Calls `stop` with each of the signals that arrives, and with whether it may have damaged the current epoch."""
 
@@ -74,6 +96,10 @@ class StopSignals:
             for number in TAKEN:
                 if signal.getsignal(number) is signal.SIG_DFL and not (number == signal.SIGUSR2 and is_taken):
                     signal.signal(number, self)
+
+    def any_handled(self) -> signal.Signals | None:
+        """Return one of the signals that come here, unless the program handles them all."""
+        return next((number for number in TAKEN if signal.getsignal(number) is self), None)
 
     def close(self) -> None:
         """Restore the default handlers."""

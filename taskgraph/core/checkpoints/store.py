@@ -5,7 +5,7 @@
     <url>/<job>/<boundary>.<run>.<generation>/task-<id>     one file for each task (`taskgraph.core.checkpoints.file`)
     <url>/<job>/<boundary>.<run>.<generation>/changes-<id>  instead, if it builds on the file of an earlier checkpoint
     <url>/<job>/<boundary>.<run>.<generation>/digests-<id>  only during the write (`taskgraph.core.checkpoints.sharing`)
-    <url>/<job>/<boundary>.<run>.<generation>/called-<id>   added later: the callbacks that its file awaits have run
+    <url>/<job>/<boundary>.<run>.<generation>/called-<id>   added later: which of its pending callbacks have run
     <url>/<job>/<boundary>.<run>.<generation>/manifest      put in place last (`taskgraph.core.protocol.checkpoints`)
     <url>/<job>/finished.<run>                              the job that began with this run has finished
     <url>/<job>/verdict.json                                the result of the last check (`core.protocol.verdict`)
@@ -38,6 +38,7 @@ from taskgraph.core.checkpoints.store_files import MOST_BYTES, StoreFiles, store
 from taskgraph.core.checkpoints.store_records import JobRecords
 from taskgraph.core.checkpoints.store_runs import RunFiles
 from taskgraph.core.protocol.checkpoints import Manifest, Name, Survey, few
+from taskgraph.core.tasks.callbacks import ALL_CALLED, Called
 from taskgraph.errors import (
     CheckpointDamaged,
     CheckpointError,
@@ -51,6 +52,7 @@ _WHOLE = "task-"
 _CHANGES = "changes-"
 _DIGESTS = "digests-"
 _CALLED = "called-"
+_CALLED_MARK = re.compile(rb"called(?: (\d+) (\d+))?\n")
 _TASK = re.compile(r"(?:task|changes)-(0|[1-9][0-9]{0,9})")
 
 
@@ -243,12 +245,12 @@ class CheckpointStore:
         except FileNotFoundError as error:
             raise CheckpointDamaged(f"the file of task {task} is missing") from error
 
-    def was_called(self, name: Name, task: TaskId) -> bool:
-        """Return True if `mark_called` has been called."""
+    def called(self, name: Name, task: TaskId) -> Called:
+        """Return what `mark_called` has recorded."""
         with self.files.converted_errors(f"read task {task} of {name}"), contextlib.suppress(FileNotFoundError):
-            self.files.read(f"{self._directory(name)}/{_CALLED}{task}", MOST_BYTES)
-            return True
-        return False
+            if mark := _CALLED_MARK.fullmatch(self.files.read(f"{self._directory(name)}/{_CALLED}{task}", MOST_BYTES)):
+                return Called(int(mark[1]), int(mark[2])) if mark[1] else ALL_CALLED
+        return Called()
 
     def finished(self, *, own: bool = False) -> set[str]:
         """Return the origins (first runs) of the jobs that are marked as finished; `own` as in `names`."""
@@ -389,10 +391,13 @@ class CheckpointStore:
                 if file.startswith(leftovers):
                     self.files.fs.rm_file(self._file(manifest.name, file))
 
-    def mark_called(self, name: Name, task: TaskId) -> None:
-        """Record that the `on_commit` calls in the file of a task, and ``committed`` up to its boundary, have run."""
+    def mark_called(self, name: Name, task: TaskId, called: Called = ALL_CALLED) -> None:
+        """Record that callbacks have run which the file of a task has as pending, in addition to any earlier mark."""
+        if self.former_place(name) is not None:
+            raise CheckpointError(f"{self.url}: checkpoint {name} lies in {self.files.former}, which is only read")
+        counts = b"" if called == ALL_CALLED else b" %d %d" % tuple(map(max, called, self.called(name, task)))
         with self.files.converted_errors(f"mark the callbacks of task {task} in {name} as done"):
-            self.files.put_bytes(self._file(name, f"{_CALLED}{task}"), b"called\n")
+            self.files.put_bytes(self._file(name, f"{_CALLED}{task}"), b"called%s\n" % counts)
 
     def finish(self, origin: str, note: bytes = b"") -> None:
         """Mark a job as finished, so that no run resumes from its checkpoints. `note_of_finish` returns the note."""

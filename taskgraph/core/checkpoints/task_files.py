@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from taskgraph import trace
@@ -25,6 +24,7 @@ from taskgraph.core.snapshots.shared_parts import contents_of
 from taskgraph.core.snapshots.slot_file import Form
 from taskgraph.core.snapshots.slots import Refusal, SlotDir
 from taskgraph.core.system.once import shared_logger
+from taskgraph.core.tasks.callbacks import ALL_CALLED, CallbackProgress
 from taskgraph.core.tasks.framework import LARGE_STATE, SavedParts
 from taskgraph.core.tasks.on_commit import CALLS
 from taskgraph.errors import CheckpointDamaged, CheckpointError, UsageError
@@ -243,13 +243,12 @@ class CheckpointReader:
             The task protects other state than the checkpoint contains.
         """
         committed_called = self._restore(name, replica)
-        if (replica.calls or replica.overrides_committed) and self._was_called(name, replica.id):
-            replica.calls.forget(sys.maxsize)
-            return name.boundary
-        return committed_called
-
-    def _was_called(self, name: Name, task: TaskId) -> bool:
-        return (name, task) in self.called or self._store.patiently(lambda: self._store.was_called(name, task))
+        if not replica.calls and not replica.overrides_committed:
+            return committed_called
+        is_marked = (name, replica.id) in self.called
+        called = ALL_CALLED if is_marked else self._store.patiently(lambda: self._store.called(name, replica.id))
+        replica.calls.forget(called.calls)
+        return max(committed_called, min(called.committed, name.boundary))
 
     def _restore(self, name: Name, replica: Replica) -> Epoch:
         if replica.read_checkpoint is not None:
@@ -312,6 +311,15 @@ class CheckpointReader:
             shared = 0 if summary is None else summary.shared_bytes
             parts.shared_memory.claim_to_resume(shared)
         parts.expect(nbytes - shared)
+
+
+def record_callbacks(store: CheckpointStore, name: Name, progress: CallbackProgress) -> None:
+    """Record beside a checkpoint how far the callbacks of this process have come, or warn that this has failed."""
+    try:
+        for task, called in progress.by_task().items():
+            store.mark_called(name, task, called)
+    except CheckpointError as error:
+        log.warning("%s; the next run may repeat the last calls of on_commit and committed", error)
 
 
 def _compare(name: Name, replica: Replica, head: Head) -> None:

@@ -16,18 +16,20 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import astuple
 
 from taskgraph.config import Config
+from taskgraph.core.checkpoints import final_state
+from taskgraph.core.checkpoints.arrivals import Arrivals
 from taskgraph.core.checkpoints.blocks import PIECE_BYTES
 from taskgraph.core.checkpoints.deadline import DEADLINE
 from taskgraph.core.checkpoints.heartbeat import HeartbeatWriter
 from taskgraph.core.checkpoints.live_writer import LiveWriter
-from taskgraph.core.checkpoints.rounds import POLL_S, CheckpointRounds, first_wanted
-from taskgraph.core.checkpoints.schedule import END_S, JOIN_S
-from taskgraph.core.checkpoints.stop_signals import StopSignals
-from taskgraph.core.checkpoints.task_files import TaskFiles
+from taskgraph.core.checkpoints.rounds import CheckpointRounds, first_wanted
+from taskgraph.core.checkpoints.schedule import END_S, JOIN_S, NOT_FINAL, POLL_S
+from taskgraph.core.checkpoints.stop_signals import PENDING_STOP, StopSignals
+from taskgraph.core.checkpoints.task_files import TaskFiles, record_callbacks
 from taskgraph.core.etcd.coordinator import Coordinator
 from taskgraph.core.protocol import etcd_keys
 from taskgraph.core.protocol.checkpoints import Name
@@ -38,6 +40,7 @@ from taskgraph.core.protocol.stopping import Amend, after_signal, saved_before_e
 from taskgraph.core.snapshots.commit_record import CommitRecords
 from taskgraph.core.snapshots.slots import SlotDir
 from taskgraph.core.system.host_directory import HostDir
+from taskgraph.core.tasks.callbacks import CallbackProgress
 from taskgraph.errors import CheckpointError, CoordinatorError
 from taskgraph.ids import Epoch, Rank, TaskId
 
@@ -105,13 +108,17 @@ class CheckpointThread:
         self._written: etcd_keys.CheckpointWanted | None = None
         self._whole: Name | None = None
         self._reports: deque[etcd_keys.CheckpointFailed | etcd_keys.StopRequested | etcd_keys.SaveRequested] = deque()
-        self._complete = rounds.newest
+        self._complete = rounds.catalog.newest
         self._failed: etcd_keys.CheckpointFailed | None = None
         self._writing_s = 0.0
         self._discard_epoch: Callable[[], None] = lambda: None
         self._signals = StopSignals(self._request_stop)
         self._stop_request: etcd_keys.StopRequested | None = None
+        self._last_stop: etcd_keys.StopRequested | None = None
         self._stops_requested = 0
+        self._callbacks = CallbackProgress()
+        self._to_settle: etcd_keys.SettleRequested | None = None
+        self._answered: tuple[etcd_keys.SettleRequested, bool] | None = None
         self._is_asked = self._closing = False
         self._finished = self._was_shut_down = False
         self._moved_at = math.inf
@@ -135,9 +142,13 @@ class CheckpointThread:
         ask_end
             Ends the job. Called after a signal, when there is a checkpoint from which the next run can resume.
         on_written, on_failed
-            As in `CheckpointRounds`.
+            As in `ProgramWishes`.
         """
-        self._rounds.ask_end, self._rounds.on_written, self._rounds.on_failed = ask_end, on_written, on_failed
+        wishes = self._rounds.wishes
+        wishes.ask_end, wishes.on_written, wishes.on_failed = ask_end, on_written, on_failed
+        if (pending := PENDING_STOP.take()) is not None:
+            self._stop_request = self._last_stop = pending
+            self._stops_requested = pending.count
         self._signals.open()
         self._thread.start()
 
@@ -162,18 +173,18 @@ class CheckpointThread:
 
     def _enter(self, decision: Decision, history: History) -> None:
         has_lost_host = self._decision is not None and len(decision.ranks_of) < len(self._decision.ranks_of)
-        if has_lost_host and not self._rounds.is_on_disk:
+        if has_lost_host and not self._rounds.wishes.is_on_disk:
             self.save_soon()  # the job has fewer copies now, and Slurm may end it for the lost host
         self._decision, self._history = decision, history
         requested = self._requested
         is_current = requested is not None and requested.generation == decision.generation
-        first = None if self._rounds.is_on_disk else first_wanted(decision, self._config)
+        first = None if self._rounds.wishes.is_on_disk else first_wanted(decision, self._config)
         self._want(requested if is_current else first)
         self._news.set()
 
-    def on_damage(self, discard_epoch: Callable[[], None]) -> None:
-        """Set the function that keeps the current epoch from being committed, if a signal may have damaged it."""
-        self._discard_epoch = discard_epoch
+    def follow(self, callbacks: CallbackProgress, discard_epoch: Callable[[], None]) -> None:
+        """Connect to the worker. `discard_epoch` prevents the commit of an epoch that a signal may have damaged."""
+        self._callbacks, self._discard_epoch = callbacks, discard_epoch
 
     def unwritten(self) -> Epoch | None:
         """Return the boundary whose files this rank has yet to write, or None."""
@@ -182,7 +193,7 @@ class CheckpointThread:
 
     def amend_stops(self, amend: Amend) -> None:
         """See `Requests`."""
-        self._rounds.amend = amend
+        self._rounds.wishes.amend = amend
 
     def before_each(self, prepare: Callable[[], None]) -> None:
         """See `Requests`."""
@@ -192,7 +203,7 @@ class CheckpointThread:
         """See `Requests`."""
         if goes_on:
             self._rounds.gate.let_pass(boundary)
-        self._rounds.asked_for = boundary
+        self._rounds.wishes.boundary = boundary
         self._news.set()
 
     def has(self, boundary: Epoch) -> bool:
@@ -217,7 +228,7 @@ class CheckpointThread:
         str or None
             What the user has to know of the checkpoint. None: there was nothing to save.
         """
-        if self._rounds.is_on_disk:  # the error has left the live state between two boundaries
+        if self._rounds.wishes.is_on_disk:  # the error has left the live state between two boundaries
             return self._complete and saved_before_error(self._complete, self._rounds.locate)
         commit_point, _ = self._commits.read()
         decision, boundary = self._decision, self._rounds.gate.last
@@ -251,12 +262,14 @@ class CheckpointThread:
 
     def close(self, *, finished: bool, was_shut_down: bool = False) -> None:
         """End the thread. If the job has finished, write its final state first, unless the store does not answer."""
-        self._signals.close()
         self._moved_at = time.monotonic()
         self._finished, self._was_shut_down, self._closing = finished, was_shut_down, True
         self._news.set()
-        while self._thread.is_alive() and self._is_patient():
-            self._thread.join(JOIN_S)
+        with closing(self._signals):  # only then: a signal must not cut the final state short
+            while self._thread.is_alive() and self._is_patient():
+                self._thread.join(JOIN_S)
+        if finished:
+            PENDING_STOP.leave(self._last_stop)
         if self._thread.is_alive() and self._is_root:
             log.warning(
                 "%s did not respond at the end of the job%s",
@@ -299,7 +312,10 @@ class CheckpointThread:
                     self._adopt_to_save()
                 self._reports.append(event)
             case etcd_keys.StopRequested():
+                self._last_stop = event
                 self._reports.append(event)
+            case etcd_keys.SettleRequested():
+                self._to_settle = event
         self._news.set()
 
     def save_soon(self) -> None:
@@ -326,7 +342,7 @@ class CheckpointThread:
                 self._rounds.gate.open()
                 self._news.wait(0.0 if self._closing else 60.0)
         self.live.write_marks()
-        if self._finished and self._decision is not None and not self._rounds.is_over:
+        if self._finished and self._decision is not None and not self._rounds.catalog.is_over:
             self._write_end(self._decision)
 
     @property
@@ -343,16 +359,30 @@ class CheckpointThread:
             return math.inf
         wait_s = math.inf if self._stop_request is None else self._send_stop_request(self._stop_request)
         self.live.run_once()
+        if (asked := self._to_settle) is not None and asked.generation == decision.generation:
+            wait_s = min(wait_s, self._settle(asked))
         if decision.live[0] == self._rank:  # before the write, so that the measured cost of a checkpoint includes it
             self._rounds.enter(decision)
             if is_asked or self._is_warned():
                 self._rounds.hurry()
             while self._reports and self._save_generation <= decision.generation:  # else a request would be dropped
                 self._rounds.on_report(self._reports.popleft())
-            wait_s = min(wait_s, self._rounds.run_once(decision, history, self._commits.read()[0]))
+            wait_s = min(wait_s, self._rounds.run_once(history, self._commits.read()[0]))
         if wanted is not None and wanted != self._written:
             wait_s = min(wait_s, self._write(decision, wanted))
         return wait_s
+
+    def _settle(self, asked: etcd_keys.SettleRequested) -> float:
+        """End the callbacks of this rank, and answer the root (`root_stop`). Return when to look again."""
+        if self._answered == (asked, True):
+            return math.inf
+        is_settled = self._callbacks.halt(asked.generation)
+        if self._answered != (asked, is_settled):  # also during a callback, which may outlast the job
+            record_callbacks(self._heartbeat.store, asked.name, self._callbacks)
+            with suppress(CoordinatorError):
+                self._coordinator.write(etcd_keys.answer_settling(asked, self._rank, is_settled=is_settled).entries)
+                self._answered = asked, is_settled
+        return POLL_S
 
     def _is_warned(self) -> bool:
         """Return True once after Slurm has signalled the sweeper of this host, as at the start of a grace time."""
@@ -405,8 +435,9 @@ class CheckpointThread:
     def _write_end(self, decision: Decision) -> None:
         """Write the final state of the job. Its snapshots are safe, and no commit will free them."""
         commit_point, _ = self._commits.read()
-        name = Name(commit_point.end_boundary, self._run, decision.generation)
-        if self._rounds.is_on_disk:
+        name, catalog = Name(commit_point.end_boundary, self._run, decision.generation), self._rounds.catalog
+        catalog.was_shut_down = self._was_shut_down
+        if self._rounds.wishes.is_on_disk:
             self._end_on_disk(decision, name.boundary)
             return
         began = time.monotonic()
@@ -419,22 +450,21 @@ class CheckpointThread:
             return
         # The other ranks have about as much to write as this one.
         until = time.monotonic() + END_S + 3 * max(own_s, self._rounds.schedule.cost_s or 0)
+        files, busy = Arrivals(catalog.store, name, base, self._config.num_tasks), self._rounds.busy
         try:
-            self._rounds.end(
-                name,
-                self._history,
-                lambda: time.monotonic() < until and self._moves(),
-                base=base,
-                was_shut_down=self._was_shut_down,
-            )
+            sizes = final_state.await_files(files, lambda: time.monotonic() < until and self._moves())
+            catalog.complete(name, self._history, sizes, base=base, final=True)
+            self._rounds.wishes.on_written(name, time.monotonic() - began, sum(sizes))
+            catalog.end(None if busy == name else busy)  # a round may have asked for the last boundary
         except CheckpointError as error:
-            self._rounds.give_up_end(name, error)
+            catalog.discard(name)
+            log.warning(NOT_FINAL, error)
 
     def _end_on_disk(self, decision: Decision, boundary: Epoch) -> None:
         if self._is_root:
             try:
                 self._rounds.enter(decision)
-                self._rounds.end_on_disk(boundary, was_shut_down=self._was_shut_down)
+                final_state.end_on_disk(self._rounds.catalog, boundary)
             except CheckpointError as error:
                 log.warning("%s; the next run of this job may resume from its last checkpoint", error)
 
@@ -442,17 +472,21 @@ class CheckpointThread:
         """Return the checkpoint that the final files may build on. A host with little state does not ask for it."""
         if self._complete is None:
             return None
-        if self._is_root:
-            return self._rounds.announce_final_base(name)
+        catalog = self._rounds.catalog
+        if self._is_root:  # a round may have left files of the same name. Only whole ones can be told from these
+            base = None if self._rounds.may_have_files(name) else catalog.base(final=True)
+            final_state.announce_base(catalog.store, name, base)
+            return base
         nbytes = sum(one.size for one in self._slots.inventory() if one.boundary == name.boundary)
-        return self._rounds.await_final_base(name) if nbytes >= PIECE_BYTES else None
+        return final_state.await_base(catalog.store, name) if nbytes >= PIECE_BYTES else None
 
     def _request_stop(self, number: signal.Signals, is_damaged: bool) -> None:
         """Request the end of the job. Called in a signal handler."""
         if is_damaged:
             self._discard_epoch()
         self._stops_requested += 1
-        self._stop_request = after_signal(self._rank, number, self._stops_requested, is_damaged=is_damaged)
+        request = after_signal(self._rank, number, self._stops_requested, is_damaged=is_damaged)
+        self._stop_request = self._last_stop = request
         self._news.set()
 
     def _send_stop_request(self, asked: etcd_keys.StopRequested) -> float:

@@ -116,6 +116,14 @@ class StopRequested:
 
 
 @dataclass(frozen=True, slots=True)
+class SettleRequested:
+    """The job is about to stop with this checkpoint. Each rank ends its callbacks, and records how far they came."""
+
+    name: Name
+    generation: Generation
+
+
+@dataclass(frozen=True, slots=True)
 class SaveRequested:
     """A rank has met an error. It ends the job when there is a checkpoint of its last boundary."""
 
@@ -158,7 +166,9 @@ class JobRequest(Enum):
     """Let each keeper tell where the ranks of its host are."""
 
 
-Checkpoints: TypeAlias = CheckpointWanted | CheckpointFailed | CheckpointComplete | StopRequested | SaveRequested
+Checkpoints: TypeAlias = (
+    CheckpointWanted | CheckpointFailed | CheckpointComplete | StopRequested | SettleRequested | SaveRequested
+)
 JobEvent: TypeAlias = (
     RankDead
     | HostKnown
@@ -208,6 +218,9 @@ def _read_checkpoint(what: str, value: bytes) -> JobEvent | None:
             case "pause":
                 rank, why, count, wait_s, is_damaged = json.loads(value)
                 return StopRequested(int(rank), str(why), int(count), float(wait_s), bool(is_damaged))
+            case "settle":
+                name, generation = json.loads(value)
+                return SettleRequested(Name.read(name), int(generation))
             case "save":
                 boundary, generation = json.loads(value)
                 return SaveRequested(int(boundary), int(generation))
@@ -396,6 +409,26 @@ def request_stop(asked: StopRequested) -> Write:
     return Write(
         {key: json.dumps([asked.rank, asked.why, asked.count, asked.wait_s, asked.is_damaged]).encode()}, (key,)
     )
+
+
+def request_settling(asked: SettleRequested) -> Write:
+    """Return the transaction that asks the ranks to settle their callbacks."""
+    return Write({"checkpoint/settle": json.dumps([str(asked.name), asked.generation]).encode()}, ())
+
+
+def settled_prefix(asked: SettleRequested) -> str:
+    """Return the prefix of the answers to that request."""
+    return f"{UNWATCHED}settled/{asked.generation}/{asked.name}/"
+
+
+def answer_settling(asked: SettleRequested, rank: Rank, *, is_settled: bool) -> Write:
+    """Return the transaction by which a rank says that it has settled, or that a callback is still running."""
+    return Write({f"{settled_prefix(asked)}{rank}": b"settled" if is_settled else b"calling"}, ())
+
+
+def decode_settled(answers: Mapping[str, bytes]) -> dict[Rank, bool]:
+    """Return for each rank that has answered whether it has settled."""
+    return {int(key.rpartition("/")[2]): value == b"settled" for key, value in answers.items()}
 
 
 def request_key(request: JobRequest) -> str:

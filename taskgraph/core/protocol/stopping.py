@@ -6,6 +6,7 @@
 4. A job that has no state yet goes on until it has. Only a second signal ends it.
 5. If the checkpoint cannot be written, the job goes on and tries again. A second signal then ends it without one.
 6. An epoch that the signal may have damaged is never finished. The job does not wait for it, and cannot go on either.
+7. If the job finishes first, the request passes to the program's next job.
 
 `Stop` decides all of that, for a job in one process and for the root of a larger one. They only carry it out.
 """
@@ -30,6 +31,10 @@ PATIENCE_S = 0.5
 """How long a job waits for its next boundary before it writes the one before, in seconds."""
 TERM_S = 15.0
 """How long it waits at most after SIGTERM, in seconds. Slurm and Kubernetes send SIGKILL 30 s later."""
+CALL_CUT_SHORT = (
+    "the stop can wait no longer for a call of on_commit or committed on rank %s, so the next run repeats that call"
+)
+_DAMAGE = ", which may have ended its subprocesses too, so the work since its last snapshot is discarded"
 
 Locate: TypeAlias = Callable[[Epoch], str | None]
 """Says where a job is at a boundary, such as ``"step 4"``. None: it has no state there."""
@@ -56,8 +61,12 @@ def after_signal(rank: Rank, number: signal.Signals, count: int, *, is_damaged: 
     why = f"it received {number.name}"
     if not is_damaged:
         return StopRequested(rank, why, count, wait_after(number))
-    why += ", which may have ended its subprocesses too, so the work since its last snapshot is discarded"
-    return StopRequested(rank, why, count, wait_s=0.0, is_damaged=True)
+    return StopRequested(rank, why + _DAMAGE, count, wait_s=0.0, is_damaged=True)
+
+
+def for_next_job(request: StopRequested) -> StopRequested:
+    """Return what a request means for a later job, whose subprocesses the signal cannot have hit."""
+    return StopRequested(request.rank, request.why.removesuffix(_DAMAGE), wait_s=request.wait_s)
 
 
 class StopAction(Enum):
@@ -105,6 +114,8 @@ class Stop:
 
     Attributes
     ----------
+    request
+        The request that the ending names.
     deadline
         When the job no longer waits for its next boundary.
     is_repeated
@@ -122,7 +133,7 @@ class Stop:
         amend: Amend = as_it_is,
         needs: ProgramNeeds = OF_GRAPHS,
     ) -> None:
-        self._request, self._locate, self._amend, self._needs = request, locate, amend, needs
+        self.request, self._locate, self._amend, self._needs = request, locate, amend, needs
         self._heard: set[StopRequested] = set()
         self._said: set[bool] = set()
         self.deadline = now + timeout_s
@@ -136,7 +147,7 @@ class Stop:
         self._heard.add(request)
         self.is_repeated |= request.count > 1
         if request.is_damaged and not self._is_damaged:
-            self._request, self._is_damaged = request, True
+            self.request, self._is_damaged = request, True
         self.deadline = min(self.deadline, now if self.is_repeated else now + request.wait_s)
         return self.ending_without_checkpoint(request.why, newest) if self.has_failed else None
 
@@ -149,7 +160,7 @@ class Stop:
             Whether the program waits at that boundary. If not, it is in the epoch behind it.
         """
         if self._is_damaged and (self.has_failed or self._locate(boundary) is None):
-            return StopOrder(StopAction.END, self.ending_without_checkpoint(self._request.why, newest))
+            return StopOrder(StopAction.END, self.ending_without_checkpoint(self.request.why, newest))
         if self._locate(boundary) is None:
             if self.is_repeated:
                 ending = Ending(status=1, message="the job was asked to stop a second time, and has no state to save")
@@ -198,12 +209,12 @@ class Stop:
         if newest is not None:
             return self.decide(newest.boundary, newest, now, is_there=False)
         if self.is_repeated or self._is_damaged:
-            return StopOrder(StopAction.END, self.ending_without_checkpoint(self._request.why, None))
+            return StopOrder(StopAction.END, self.ending_without_checkpoint(self.request.why, None))
         return StopOrder(StopAction.WAIT)
 
     @property
     def _told(self) -> str:
-        return f"rank {self._request.rank} was asked to stop the job: {self._request.why}"
+        return f"rank {self.request.rank} was asked to stop the job: {self.request.why}"
 
 
 NO_STEP = "the start of its loop"

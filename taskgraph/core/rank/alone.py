@@ -118,12 +118,14 @@ def _run(
     finished = False
     try:
         if checkpoints is not None:
-            checkpoints.open()
+            checkpoints.open(worker.callbacks)
         status = worker.run()
         finished = True
         worker.hand_results_over(is_main=True)
         return status
     except JobEnded as ended:
+        if checkpoints is not None:
+            checkpoints.settle()
         observer.failed(ended.ending)
         PROGRAM_END.end_job(ended.ending, is_main=False)
         return ended.ending.status

@@ -61,7 +61,7 @@ def run_job(start: RankStart) -> int:
         gate.plan = worker.plan
         background.watching.start(worker)
         if checkpointing is not None:
-            checkpointing.on_damage(control.discard_epoch)
+            checkpointing.follow(worker.callbacks, control.discard_epoch)
         ending = _work(worker, control, background, definition)
         if heartbeat is not None and not ending.is_cut_short:
             heartbeat.forbid_rescue()

@@ -54,18 +54,16 @@ class StopRequest:
     """
 
     def __init__(self) -> None:
-        self._sent = self.is_refused = False
-
-    def begin(self) -> None:
-        """Reset, because a new attempt begins, which has not received the request."""
-        self._sent = False
+        self._sent_to: Attempt | None = None
+        self.is_refused = False
 
     def pass_on(self, attempt: Attempt, number: int) -> bool:
-        """Send the request to the job. If its etcd does not answer, the next call tries again.
+        """Send the request to the latest job: an earlier one may have finished instead. Call this repeatedly.
 
         Return False if the job cannot stop early, or has not started far enough to receive it.
         """
-        if self._sent:
+        job = attempt.latest_job()
+        if self._sent_to == job:
             return True
         found = _host_here(attempt)
         if found is None:
@@ -76,7 +74,8 @@ class StopRequest:
             return False
         why = f"'taskgraph run' received {signal.Signals(number).name}"
         wait_s = wait_after(number, slurm.seconds_left(os.environ))
-        self._sent = send(attempt, etcd_keys.request_stop(StopRequested(spec.ranks[0], why, wait_s=wait_s)))
+        if send(attempt, etcd_keys.request_stop(StopRequested(spec.ranks[0], why, wait_s=wait_s))):
+            self._sent_to = job
         return True
 
 

@@ -174,7 +174,6 @@ class Supervisor:
     # ---- one attempt ----
 
     def _try(self, attempt: Attempt) -> Outcome:
-        self._stop_request.begin()
         if self._wish.end:  # a signal may have come between two attempts
             self._attempts.append(EndedAttempt(status=1, reached=False, interrupted=self._wish.end))
         else:

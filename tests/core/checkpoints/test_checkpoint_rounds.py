@@ -363,7 +363,7 @@ def test_where_a_rank_does_not_write_the_job_ends_all_the_same(there, monkeypatc
 def asked_to_stop(there: There) -> list[Ending]:
     """Let a rank be told to end the job; return the endings that are asked for from now on."""
     endings: list[Ending] = []
-    there.rounds.ask_end = endings.append
+    there.rounds.wishes.ask_end = endings.append
     there.all[1]._request_stop(signal.SIGUSR1, is_damaged=False)
     there.all[1].run_once()
     there.hear()
@@ -383,6 +383,8 @@ def test_the_last_boundary_is_written_at_once_where_epochs_are_long_and_the_job_
     assert there.complete() == [3]  # though it is not safe yet, which takes an epoch
     assert endings == []
     there.now += there.config.stop_timeout_s
+    there.passes()
+    there.hear()
     there.passes()
     (ending,) = endings
     assert ending.status == STOPPED_EARLY
@@ -477,6 +479,9 @@ def test_what_is_complete_already_is_not_written_again(there):
     endings = asked_to_stop(there)
     there.passes()
     there.gate.may_begin(5)
+    there.passes()
+    assert endings == []  # the ranks have yet to settle their callbacks
+    there.hear()
     there.passes()
     assert len(endings) == 1
     assert there.complete() == [5]

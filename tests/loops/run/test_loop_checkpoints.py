@@ -12,7 +12,6 @@ import subprocess
 import sys
 import textwrap
 import time
-from itertools import pairwise
 from types import SimpleNamespace
 
 import numpy as np
@@ -316,10 +315,7 @@ def test_under_mpi_a_signal_stops_the_program_at_the_next_step(mpirun, tmp_path)
     again = mpirun.run(STOPPED, ranks=2, ulfm=True, cwd=tmp_path)
     assert again.stdout.split() == [str(sum(3 * (step * 0.1) for step in range(600))), "3"], again
     assert [line.split()[0] for line in (tmp_path / "log1").read_text().splitlines()] == [str(n) for n in range(600)]
-    # The checkpoint may be written while the calls of its last steps run. The resume then repeats those.
-    calls = [int(step) for step in (tmp_path / "calls1").read_text().split()]
-    assert list(dict.fromkeys(calls)) == list(range(600)) and calls.count(0) == 1
-    assert sum(after != before + 1 for before, after in pairwise(calls)) <= 1
+    assert (tmp_path / "calls1").read_text().split() == [str(n) for n in range(600)]
 
 
 @pytest.mark.soak

@@ -49,6 +49,7 @@ from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.snapshots.shutdowns import Shutdowns
 from taskgraph.core.snapshots.snapshot_interface import SnapshotStore
 from taskgraph.core.system.transport import Handlers, Transport
+from taskgraph.core.tasks.callbacks import CallbackProgress
 from taskgraph.core.tasks.codec import Codec
 from taskgraph.errors import EpochAborted, UsageError
 from taskgraph.ids import ChannelId, Epoch, Generation, Host, Rank, TaskId, tasks_as_text
@@ -363,6 +364,11 @@ class Worker:
     def primaries(self) -> list[Replica]:
         """The tasks that this rank runs."""
         return self._replicas.primaries
+
+    @property
+    def callbacks(self) -> CallbackProgress:
+        """How far the callbacks of these tasks have come."""
+        return self._replicas.callbacks
 
     @property
     def log(self) -> RankLog:

@@ -173,5 +173,5 @@ class OtherRanks:
 
     def _calls_of(self, rank: int) -> tuple[bytes, int]:
         with self._store.open_task(self._manifest, rank) as reader:
-            parts = reader.head.parts
-            return bytes(reader.read(parts.index(WAITING))) if WAITING in parts else b"", reader.head.made
+            parts, made = reader.head.parts, max(reader.head.made, self._store.called(self._manifest.name, rank).calls)
+            return bytes(reader.read(parts.index(WAITING))) if WAITING in parts else b"", made
