@@ -21,6 +21,7 @@ from taskgraph.state import audit
 from taskgraph.testing import spmd
 from tests.helpers import selection
 from tests.helpers.forked import ForkServer
+from tests.helpers.program_runs import forget_program
 
 HAS_FIXED_SEEDS = os.environ.get("SEEDS") != "random"
 
@@ -133,9 +134,16 @@ def no_files_of_other_tests() -> None:
 
 
 @pytest.fixture(autouse=True)
+def no_jobs_of_other_tests() -> Iterator[None]:
+    """Forget a test's jobs. Otherwise the exit of pytest would turn to their stores, whose servers are gone by then."""
+    yield
+    forget_program()
+
+
+@pytest.fixture
 def as_in_a_notebook(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a test start a job again with other values, which then count as an edit and not as another trial."""
-    monkeypatch.setattr("taskgraph.core.system.invocation.is_interactive", lambda: True)
+    monkeypatch.setattr("sys.ps1", ">>> ", raising=False)
 
 
 @pytest.fixture(autouse=True)

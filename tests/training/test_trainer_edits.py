@@ -11,10 +11,10 @@ from torch import nn
 from torch.optim import lr_scheduler
 
 import taskgraph as tg
-from taskgraph.core.checkpoints import same_name
 from taskgraph.core.protocol.ending import STOPPED_EARLY
 from taskgraph.training import definition, gradients, handover, tensors
 from taskgraph.training.loop_variables import digest_of_loop_variables
+from tests.helpers.program_runs import end_program
 
 DATA = torch.linspace(-1, 2, 60).double().sin().view(12, 5)
 SCHEDULES = {
@@ -44,7 +44,7 @@ class Script:
 
     def train(self, folder, stop_at=None, *, is_new_program=True, **options):
         if is_new_program:
-            same_name._known.clear()
+            end_program()
             definition._started.clear()
         made = self.made = tg.scratch([])
 
@@ -233,7 +233,7 @@ def trial(folder, criterion, activation, steps):
 def test_a_longer_trial_with_another_loss_or_activation_starts_afresh(tmp_path, second, skips_finished):
     trial(tmp_path, nn.MSELoss(), nn.Tanh, 2)
     if skips_finished:
-        same_name._known.clear()
+        end_program()
         definition._started.clear()
     assert trial(tmp_path, *second, 4) == trial(None, *second, 4)
 
@@ -289,7 +289,7 @@ FIRST_TRIAL |= {"root": "/a", "transform": "torch.sin", "sampler": None, "schedu
 
 def first_step_of_program(folder, **edits):
     """Run `TRIAL` as a new program, such as a sweep that has skipped its finished trials."""
-    same_name._known.clear()
+    end_program()
     definition._started.clear()
     script = {"__name__": "__main__", "steps": tg.scratch([])}
     with mock.patch.dict(os.environ, SLURM_TMPDIR=f"/scratch/{os.urandom(4).hex()}"):
@@ -343,7 +343,7 @@ def test_a_log_uniform_value_is_not_taken_for_a_clock_reading(tmp_path):
 
 def sweep(folder, grid, steps=3, stop_at=None, **options):
     """Train each item of a grid in a new program, and return the first step of each."""
-    same_name._known.clear()
+    end_program()
     definition._started.clear()
     first_steps = []
     for item in grid:

@@ -15,11 +15,11 @@ from test_checkpoint_single_process import RESULTS, Failed, complete, fail_in, j
 
 import taskgraph as tg
 from taskgraph.cli.main import main
-from taskgraph.core.checkpoints import same_name
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.errors import CheckpointDamaged, CheckpointError, CheckpointTooNew, CheckpointUnavailable
 from tests.helpers.checkpointed import make
 from tests.helpers.fates import LIMIT_S, PROGRAM
+from tests.helpers.program_runs import end_program
 from tests.helpers.supervised import supervised
 
 
@@ -166,7 +166,7 @@ def size(comm):
 def test_a_loop_program_takes_its_number_of_tasks_from_a_store_that_fails_at_first(tmp_path, break_reads):
     options = {"name": "size", "checkpoint": tmp_path, "progress": "off"}
     assert tg.run(size, tasks=3, **options) == 3
-    same_name._known.clear()  # as in the next run of the program
+    end_program()
     break_reads("manifest", [0])
     assert tg.run(size, **options) == 3
 

@@ -17,6 +17,7 @@ import pytest
 import taskgraph as tg
 from taskgraph.core.checkpoints.single_process import SingleProcessCheckpoints
 from taskgraph.core.checkpoints.store import CheckpointStore
+from tests.helpers.program_runs import end_program
 
 EPOCHS = 30
 
@@ -98,6 +99,7 @@ def fail_in(url, epoch: int) -> int:
     """Run the job until it fails; return the newest complete checkpoint."""
     with pytest.raises(Failed):
         job(url, epoch, checkpoint_every=4).start()
+    end_program()
     return complete(url)[-1]
 
 
@@ -179,6 +181,7 @@ def test_what_a_clock_says_does_not_count(tmp_path, right, monkeypatch, capfd):
     monkeypatch.setattr(time, "time", lambda: now() - 3600)
     with pytest.raises(Failed):
         job(tmp_path, 14, checkpoint_every=4, resume="never").start()
+    end_program()
     capfd.readouterr()
     assert job(tmp_path, checkpoint_every=4).start() == 0
     assert re.search(r"the job goes on at epoch (4|8|12),", capfd.readouterr().err)
@@ -192,6 +195,7 @@ def test_other_inputs_are_an_error_that_names_them(tmp_path, right):
     deck = {"viscosity": 0.1, "mesh": np.arange(6), "solver": {"steps": 3}}
     with pytest.raises(Failed):
         job(tmp_path, 14, checkpoint_every=4, inputs=deck).start()
+    end_program()
     for other, said in (
         ({"viscosity": 0.2}, r"inputs\['viscosity'\] is 0.2 and was 0.1\."),
         ({"mesh": np.arange(1, 7)}, r"inputs\['mesh'\] is int64 \(6,\) #\w+ and was int64"),
@@ -255,8 +259,8 @@ def test_a_job_that_a_task_has_ended_keeps_its_final_state_and_begins_afresh(tmp
 def test_a_process_that_is_killed_leaves_what_the_next_goes_on_from(tmp_path):
     program = f"""
 import os, sys, time
-sys.path.insert(0, {str(Path(__file__).parent)!r})
-import test_checkpoint_single_process as t
+sys.path.insert(0, {str(Path(__file__).parents[3])!r})
+import tests.core.checkpoints.test_checkpoint_single_process as t
 t.Node.give = lambda self, ins, outs, give=t.Node.give: (time.sleep(0.01), give(self, ins, outs))
 if sys.argv[1] == "die":
     t.Node.take = lambda self, ins, outs, take=t.Node.take: os._exit(9) if self.epoch == 22 else take(self, ins, outs)
@@ -278,8 +282,8 @@ print(t.RESULTS)
 def test_a_signal_ends_the_job_after_its_epoch_with_a_checkpoint(tmp_path, right, every, capfd):
     program = f"""
 import os, signal, sys
-sys.path.insert(0, {str(Path(__file__).parent)!r})
-import test_checkpoint_single_process as t
+sys.path.insert(0, {str(Path(__file__).parents[3])!r})
+import tests.core.checkpoints.test_checkpoint_single_process as t
 def take(self, ins, outs, take=t.Node.take):
     if self.epoch == 14 and self.id == 1:
         os.kill(os.getpid(), signal.SIGUSR1)
@@ -310,3 +314,12 @@ def test_a_second_signal_ends_it(tmp_path, monkeypatch, capfd):
     (tmp_path / "file").touch()
     assert job(tmp_path / "file" / "store", resume="never").start() == 1
     assert "its last state could not be written, and the next run starts" in capfd.readouterr().err
+
+
+@pytest.mark.usefixtures("as_in_a_notebook")
+def test_in_a_notebook_a_cell_that_has_failed_resumes_after_an_edit(tmp_path, right, capfd):
+    with pytest.raises(Failed):
+        job(tmp_path, fails_in=14, checkpoint_every=4).start()
+    assert job(tmp_path, fails_in=None).start() == 0
+    assert "the job goes on at epoch" in capfd.readouterr().err
+    assert right == RESULTS

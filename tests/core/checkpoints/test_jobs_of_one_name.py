@@ -10,10 +10,11 @@ import numpy as np
 import pytest
 
 import taskgraph as tg
-from taskgraph.core.checkpoints import same_name
 from taskgraph.graph.beginning import beginning_of
+from tests.helpers.program_runs import end_program
 
 DIFFERS = "began with other values there"
+RETURNED = "no epoch has run"
 
 
 class Fit(tg.Task):
@@ -39,7 +40,7 @@ def program(tmp_path):
     """Return a function that runs trials as a new run of a program would. It returns the first epochs and results."""
 
     def run(*rates, stop=None, epochs=(10,) * 9, **options):
-        same_name._known.clear()
+        end_program()
         found, stops = [], tg.scratch([stop])  # or the stop would be a parameter
         for rate, count in zip(rates, epochs, strict=False):
             begun = []
@@ -48,7 +49,7 @@ def program(tmp_path):
             job.set_task_builder(lambda task, r=rate, b=begun: Fit(r * task, 4 if task and r in stops else None, b))
             if job.start():
                 break
-            found.append((begun[0], job.results[1]))
+            found.append((begun[0] if begun else RETURNED, job.results[1]))
         return found
 
     return run
@@ -66,7 +67,7 @@ def test_a_trial_that_has_finished_does_not_take_the_unfinished_checkpoint_at_it
     program(1, 2, stop=2)
     assert program(3, 2) == [(0, 30), (5, 20)]
     program(3, 2, stop=2)
-    assert program(2, 3) == [(5, 20), (0, 30)]
+    assert program(2, 3) == [(5, 20), (RETURNED, 30)]
 
 
 def test_among_equal_beginnings_the_position_decides(program):
@@ -91,7 +92,7 @@ def test_checkpoints_without_checksums_go_by_their_position(program, monkeypatch
     with monkeypatch.context() as patch:
         patch.setattr("taskgraph.graph.audit.audit.beginning_of", lambda *arguments: {})
         program(1, 2, stop=2)
-    assert program(1, 2) == [(0, 10), (5, 20)]
+    assert program(1, 2) == [(RETURNED, 10), (5, 20)]
     assert DIFFERS not in caplog.text
 
 
@@ -133,7 +134,7 @@ def folds(tmp_path):
     """Return a function like that of `program`, for trials that differ only in their data or in a linkage."""
 
     def run(*numbers, stop=None, data=lambda fold: 0, neighbor=lambda fold: 0):
-        same_name._known.clear()
+        end_program()
         first_epochs, stops = [], tg.scratch([stop])
         for fold in numbers:
             begun = []

@@ -14,6 +14,7 @@ import pytest
 import taskgraph as tg
 from taskgraph.core.protocol.ending import STOPPED_EARLY
 from taskgraph.state import audit
+from tests.helpers.program_runs import end_program
 
 PROGRAM = """
     import json, os, signal, sys
@@ -69,7 +70,7 @@ def run(tmp_path, monkeypatch):
         linecache.clearcache()
         audit._overwritten.clear()  # the user has edited the files, and not the job
         monkeypatch.setenv("TASKGRAPH_RESUME", resume)
-        monkeypatch.setattr("taskgraph.core.checkpoints.same_name._known", {})
+        end_program()
         return runpy.run_path("job.py", run_name="__main__")["found"]
 
     monkeypatch.setenv("STOP", "1")
@@ -195,7 +196,7 @@ def passes_a_message_out_of_its_loop(comm, steps):
 def test_a_finished_loop_whose_messages_outlast_it_is_refused(tmp_path, monkeypatch):
     options = {"tasks": 2, "name": "out", "checkpoint": tmp_path, "inputs": {}, "progress": "off"}
     tg.run(passes_a_message_out_of_its_loop, args=(3,), **options)
-    monkeypatch.setattr("taskgraph.core.checkpoints.same_name._known", {})
+    end_program()
     with pytest.raises(tg.UsageError, match="has finished, and cannot be extended"):
         tg.run(passes_a_message_out_of_its_loop, args=(5,), resume="require", **options)
 

@@ -19,6 +19,7 @@ import pytest
 
 import taskgraph as tg
 from taskgraph.core.protocol.ending import STOPPED_EARLY
+from tests.helpers.program_runs import end_program
 
 STEPS = 30
 
@@ -53,6 +54,7 @@ def test_a_program_that_was_interrupted_goes_on(tmp_path):
     with pytest.raises(Interrupted):
         tg.run(two_loops, args=(tmp_path,), tasks=2, progress="off", rehearse=1, **kept)
     assert (tmp_path / "log1").read_text() != log
+    end_program()
     with pytest.raises(tg.UsageError, match=r"inputs\['rate'\] is 2.0 and was 1.0"):
         tg.run(two_loops, args=(tmp_path, 2.0), progress="off", **kept)
     assert tg.run(two_loops, args=(tmp_path,), progress="off", **kept) == whole, "on as many tasks as before"
@@ -92,6 +94,7 @@ def test_the_environment_may_give_the_name_and_the_number_of_tasks(tmp_path, mon
     kept = {"checkpoint": str(tmp_path), "progress": "off"}
     assert tg.run(lambda comm: comm.size, **kept) == 3
     assert tg.run(lambda comm: comm.size, name="mine", tasks=2, **kept) == 2, "an argument takes precedence"
+    end_program()
     assert sorted(path.name for path in tmp_path.iterdir()) == ["mine", "other"]
 
 
@@ -271,6 +274,7 @@ def test_a_program_may_go_on_with_more_steps_and_other_arguments(tmp_path, progr
     options = {"name": "more", "checkpoint": str(tmp_path / "kept"), "checkpoint_every": 1, "progress": "off"}
     with pytest.raises(Interrupted):
         tg.run(program, args=(tmp_path, 20, SimpleNamespace(factor=2)), inputs=inputs, rehearse=1, **options)
+    end_program()
     args = tmp_path, 30, SimpleNamespace(factor=factor)
     if not isinstance(found, str):
         assert tg.run(program, args=args, inputs=inputs, rehearse=1, **options) == found, "also if it fails again"

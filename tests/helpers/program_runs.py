@@ -1,0 +1,16 @@
+"""Let the process of pytest stand for several runs of a script. To taskgraph, all jobs of a process are one run."""
+
+from taskgraph.core.checkpoints import same_name
+from taskgraph.core.rank import after_job
+
+
+def end_program() -> None:
+    """Do what the exit of a script does. The next job is the first of a new run."""
+    after_job.PROGRAM_END.close(0)
+    forget_program()
+
+
+def forget_program() -> None:
+    """Forget the jobs so far without touching their stores, as a killed script does."""
+    same_name._known.clear()
+    after_job.PROGRAM_END.__init__()
