@@ -5,8 +5,10 @@ from __future__ import annotations
 import gc
 import os
 import random
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing
+import tempfile
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from contextlib import chdir, closing
+from itertools import groupby
 from pathlib import Path
 
 import numpy as np
@@ -47,16 +49,31 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return True if is_for_quick_tests and selection.imports_torch(collection_path) else None
 
 
-@pytest.hookimpl(tryfirst=True)  # before -m selects
-def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
-    """Set the markers by which the targets of the Makefile choose their tests."""
-    selection.mark(items)
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    """Set the markers by which the Makefile chooses tests. Here a file still has all cases, whichever are asked for."""
+    report = yield
+    tests = (item for item in report.result if isinstance(item, pytest.Function))
+    for _, cases in groupby(tests, lambda item: item.originalname):
+        selection.mark(list(cases))
+    return report
 
 
 def pytest_collection_finish() -> None:
     """Keep the collected tests out of later garbage collections, which would each walk all of them."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def outside_the_checkout(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Give each file of tests a working directory, since jobs keep their journals and replay files there."""
+    if request.path.parent.name in ("cluster", "kubernetes", "nfs", "scale"):  # their hosts do not see our /tmp
+        yield
+        return
+    with tempfile.TemporaryDirectory(prefix="tests-") as directory, chdir(directory):
+        os.chmod(directory, 0o755)  # some tests become another user
+        yield
 
 
 @pytest.fixture

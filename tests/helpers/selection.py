@@ -12,7 +12,6 @@ import math
 import os
 import re
 import subprocess
-from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
@@ -31,24 +30,21 @@ def scaled(examples: int) -> int:
     return math.ceil(examples * int(os.environ.get("EXAMPLES", "30")) / 100)
 
 
+@functools.cache
 def imports_torch(path: Path) -> bool:
     """Return whether a file cannot be imported without PyTorch."""
     return _IMPORT_OF_TORCH.search(path.read_text(encoding="utf-8")) is not None
 
 
-def mark(items: list[pytest.Function]) -> None:
-    """Give the tests the markers that follow from their code and from their other markers."""
-    cases: Counter[object] = Counter()
-    with_torch = {path for path in {item.path for item in items} if imports_torch(path)}
-    for item in items:
-        position = cases[item.function]
-        cases[item.function] += 1
+def mark(cases: list[pytest.Function]) -> None:
+    """Give all cases of one test the markers that follow from its code and from their other markers."""
+    for position, item in enumerate(cases):
         if (kept := item.get_closest_marker("soak_except")) and position not in kept.args:
             item.add_marker(pytest.mark.soak)
         used = _used_by(item)
         if any(thing is launcher for thing in used for launcher in LAUNCHERS):
             item.add_marker(pytest.mark.processes)
-        if item.path in with_torch or any(
+        if imports_torch(item.path) or any(
             "torch" in _names_in(thing.__code__) for thing in used if _is_function(thing)
         ):
             item.add_marker(pytest.mark.torch)
