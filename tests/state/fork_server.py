@@ -135,6 +135,7 @@ def repeat_a_step(folder: Path) -> None:
     """Let a job without a launcher keep its notes in a folder, and die when it has a checkpoint with a note."""
     from taskgraph.core.system.supervised import SupervisedAttempt
     from taskgraph.loops.steps import loop, repeated_step, session
+    from taskgraph.loops.steps.verification import Verification
 
     def with_notes(meetings, verification, attempt, warn):
         repeated = repeated_step.RepeatedStep(meetings, verification, SupervisedAttempt(1, "0", folder), warn)
@@ -148,6 +149,16 @@ def repeat_a_step(folder: Path) -> None:
                 time.sleep(0.01)
             os._exit(DIED)
 
+    def said(note):
+        """The last line of a job leaves the outcome of the comparison out if it has an unreadable object to name."""
+
+        def say_and_note(self, outcome):
+            print("compared:", outcome, file=sys.stderr)
+            note(self, outcome)
+
+        return say_and_note
+
+    Verification.agreed, Verification.lacks = said(Verification.agreed), said(Verification.lacks)
     session.RepeatedStep, loop.Loop._check_step = with_notes, check_and_die
 
 

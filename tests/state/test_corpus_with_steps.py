@@ -21,6 +21,21 @@ NOT_KEPT = {path.stem: _UNNOTICED for path in PROGRAMS if path.parent.name == "w
 }
 """What docs/loops/steps.md names as not saved: the status of the resumed run, and what it says, by program."""
 
+UNREADABLE = {
+    "asks_other_threads",
+    "constants",
+    "draws_curves",
+    "figure_before_the_loop",
+    "fills_a_cache",
+    "graph_of_rustworkx",
+    "library_in_c",
+    "memory_of_a_file",
+    "own_pickles_made_before_the_loop",
+    "own_pickles_made_in_the_loop",
+    "uses_what_python_has_for_all",
+}
+"""The programs with an object that taskgraph saves but cannot compare, so that their jobs are not verified."""
+
 _FOR_TASKS = ("leave_in_different_steps", "compiled_by_numba")
 _PEERS = re.compile(r"comm\.(?!(steps|allreduce|rank|gather|barrier|size|allgather|bcast)\b)")
 ALONE = [path for path in PROGRAMS if not _PEERS.search(path.read_text(encoding="utf-8"))]
@@ -51,7 +66,7 @@ def test_it_is_kept(servers, program, tmp_path):  # noqa: F811
     assert resumed.result == plain.result, resumed.stderr
 
 
-@pytest.mark.soak
+@pytest.mark.soak_except(*range(10, len(ALONE), 24))
 @pytest.mark.parametrize("program", ALONE, ids=lambda path: f"{path.parent.name}/{path.stem}")
 def test_a_step_that_runs_again_raises_no_false_alarm(servers, program, tmp_path):  # noqa: F811
     if program.stem in NOT_KEPT:
@@ -61,7 +76,7 @@ def test_a_step_that_runs_again_raises_no_false_alarm(servers, program, tmp_path
     assert first.status == DIED, first.stderr
     second = servers[1].run(program, tmp_path, resume="require", **options)
     assert second.status == 0, second.stderr
-    # Only the verdict reports a step that has agreed, and an object that cannot be read takes precedence there.
-    assert re.search("was repeated|not verified: taskgraph cannot read", second.stderr), second.stderr
+    assert "was repeated" in second.stderr, second.stderr
+    assert ("taskgraph cannot read" in second.stderr) == (program.stem in UNREADABLE), second.stderr
     assert "NOT PROTECTED" not in second.stderr, second.stderr
     assert "in doubt" not in second.stderr or "np.empty" in program.read_text(encoding="utf-8"), second.stderr

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
+import sqlite3
 import subprocess
 import sys
 import textwrap
+from contextlib import closing
 
 import pytest
 
@@ -194,7 +196,6 @@ def test_a_program_that_begins_anew_does_not_find_what_it_has_made(mpirun, tmp_p
         ("has_data_of_its_process", "[(True, True, 60), (True, True, 60), (True, True, 60), (True, True, 60)]"),
         ("first_uses_the_generators_in_its_loop", None),
         ("has_groups_that_end_at_different_times", "[320, 320, 320, 320]"),
-        ("writes_to_a_database", "[None, None, None, None]"),
         ("skips_what_is_done", "['abc', 'abc', 'abc', 'abc']"),
         ("keeps_only_its_best_file", "['best0-59', 'best1-59', 'best2-59', 'best3-59']"),
         ("keeps_its_last_files", "[['58', '59'], ['58', '59'], ['58', '59'], ['58', '59']]"),
@@ -208,6 +209,16 @@ def test_a_task_that_moves_to_another_process_finds_all_that_it_had(mpirun, tmp_
     done = mpirun.run(ALL, ranks=3, ulfm=True, cwd=tmp_path, args=[program], env=env)
     assert "1 failure survived" in done.stderr, done
     assert found in done.stdout, done
+
+
+def test_a_task_that_moves_to_another_process_writes_each_row_of_its_database_once(mpirun, tmp_path):
+    env = {"TASKGRAPH_FAULTS": "kill rank=1 step=40"}
+    done = mpirun.run(ALL, ranks=3, ulfm=True, cwd=tmp_path, args=["writes_to_a_database"], env=env)
+    assert done.status == 0 and "1 failure survived" in done.stderr, done
+    for task in range(4):
+        with closing(sqlite3.connect(tmp_path / f"{task}.db")) as database:
+            rows = database.execute("SELECT step FROM steps ORDER BY rowid").fetchall()
+        assert rows == [(4 * step,) for step in range(60)], (task, done)
 
 
 IMPORTS_ALL = """
