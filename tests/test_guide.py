@@ -68,7 +68,6 @@ def in_one_process(program, directory):
     return subprocess.run([sys.executable, script], stdout=subprocess.PIPE, text=True, check=True, timeout=120).stdout
 
 
-@pytest.mark.soak
 def test_the_tutorial_for_graphs_shows_what_its_program_prints_with_a_kill_and_after_its_changes(mpirun, tmp_path):
     program = first_block(GRAPH_TUTORIAL, "python")
     alone, killed, converged = re.findall(r"```console\n.*\n(?:taskgraph: .*\n)*([^`]*)```", GRAPH_TUTORIAL)
@@ -79,15 +78,33 @@ def test_the_tutorial_for_graphs_shows_what_its_program_prints_with_a_kill_and_a
     assert in_one_process(changed(program, first_block(GRAPH_TUTORIAL, "diff")), tmp_path) == converged
 
 
-@pytest.mark.soak
-def test_the_three_kinds_of_one_program_print_the_number_that_the_page_shows(tmp_path):
+@pytest.mark.parametrize(
+    ("right", "wrong", "advice"),
+    [
+        ("self.u[:] =", "self.u =", "as in self.u[:] ="),
+        ('framework.protect("u", np.full', "(np.full", "framework.protect("),
+    ],
+    ids=["assigned", "not protected"],
+)
+def test_the_mistakes_of_the_tutorial_for_graphs_fail_in_one_process_with_what_to_write(tmp_path, right, wrong, advice):
+    (tmp_path / "ring.py").write_text(first_block(GRAPH_TUTORIAL, "python").replace(right, wrong), encoding="utf-8")
+    done = scripts.run(tmp_path / "ring.py", ranks=None)
+    assert (done.status, done.stdout) == (1, "") and advice in done.stderr, done
+
+
+def test_the_three_kinds_of_one_program_print_the_number_that_the_page_shows(mpirun, tmp_path):
     page = ROOT / "docs/start/kinds.md"
     shown = re.search(r"prints `(.*?)`", page.read_text(encoding="utf-8"))[1] + "\n"
     graph, function, script = (block.code for block in blocks(page))
     assert in_one_process(graph, tmp_path) == in_one_process(function, tmp_path) == shown
+    for program in graph, function:
+        done = mpirun.run(program, ranks=2, env={"TASKGRAPH_FAULTS": "kill rank=1 step=500"})
+        assert (done.status, done.stdout) == (0, shown) and "1 failure survived" in done.stderr, done
     (tmp_path / "pi.py").write_text(script, encoding="utf-8")
-    done = scripts.run(tmp_path / "pi.py", ranks=4, faults="kill rank=1 step=500")
-    assert (done.status, done.stdout) == (0, shown), done
+    done = scripts.run(
+        tmp_path / "pi.py", ranks=4, faults="kill rank=1 step=500", env={"OMPI_MCA_mpi_yield_when_idle": "1"}
+    )
+    assert (done.status, done.stdout) == (0, shown) and "launching it again" in done.stderr, done
 
 
 @pytest.mark.soak

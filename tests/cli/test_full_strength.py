@@ -186,7 +186,6 @@ def test_without_a_replacement_the_slower_steps_count_as_lost(tmp_path, options,
     assert float(re.search(r"(\S+) s of time lost", done.stderr)[1]) > 0
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("kind", ["run", "steps"])
 def test_a_job_with_a_rank_that_hangs_is_launched_again_with_the_stacks_in_the_log(tmp_path, kind):
     (hang := tmp_path / "hang").touch()
@@ -194,7 +193,7 @@ def test_a_job_with_a_rank_that_hangs_is_launched_again_with_the_stacks_in_the_l
     with supervised([kind, 0, 40, 10], ranks=2, program=PROGRAM, options=options, env={"HANG": str(hang)}) as job:
         done = job.finish(LIMIT_S)
     assert done.status == 0 and results(done.stdout) == undisturbed(40), done
-    assert re.search(r"the job has hung for \d s in step \d+\n", done.stderr), done
+    assert re.search(r"the job has hung for \d+ s in step \d+\n", done.stderr), done
     assert re.search(r"rank 1:\n(  File .*\n)*  File .*strength.py.*, in hang\n", done.stderr), done
     closing = re.search(r"(?:1 failure survived,|none had been saved;) (\S+) s of time lost", done.stderr)
     assert closing and float(closing[1]) > 3, done  # the hang may come before the first snapshot of a step

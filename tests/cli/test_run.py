@@ -47,11 +47,9 @@ def test_a_job_whose_launcher_is_killed_goes_on_from_shared_memory_to_the_same_r
     assert second_resumed >= 38
 
 
-@pytest.mark.soak
 def test_where_any_death_ends_the_job_it_is_launched_again():
-    with supervised([TASKS, EPOCHS, 20], options=["--with-ft", "no"]) as job:
-        job.wait_for_line("epoch 20$")
-        os.kill(job.ranks()[1], signal.SIGKILL)
+    env = {"TASKGRAPH_FAULTS": "kill rank=1 epoch=21"}
+    with supervised([TASKS, EPOCHS, 20], options=["--with-ft", "no"], env=env) as job:
         done = job.finish(LIMIT_S)
     assert done.status == 0, done
     assert results(done.stdout) == undisturbed()

@@ -23,7 +23,7 @@ def verdicts(done):
     return re.findall(r"(?m)^seed .* (\w+)$", done.stdout)
 
 
-@pytest.mark.soak
+@pytest.mark.soak_except(0)
 @pytest.mark.parametrize(("ranks", "seeds"), [(3, range(1, 4)), (2, range(4, 8)), (4, range(8, 12))])
 def test_random_graphs_have_the_result_of_a_plain_loop_with_any_lookahead(mpirun, ranks, seeds):
     done = mpirun.run(RANDOM, ranks=ranks, args=["--seeds", *seeds, "--lookaheads", 0, 1, 8], timeout_s=180)

@@ -14,7 +14,7 @@ def test_groups_whose_ranks_share_no_channel_compare_their_replicas(mpirun):
     assert done.status == 0 and done.stdout.count(" right") == 2, done
 
 
-@pytest.mark.soak
+@pytest.mark.soak_except(2)
 @pytest.mark.parametrize("seed", range(12))
 def test_groups_and_spares_survive_kills_on_up_to_sixteen_ranks(mpirun, seed):
     rng = random.Random(seed)

@@ -83,7 +83,7 @@ def right():
     return [{one} for one in x.tolist()]
 
 
-@pytest.mark.soak
+@pytest.mark.soak_except(2)
 @pytest.mark.parametrize(
     ("fault", "left"),
     [

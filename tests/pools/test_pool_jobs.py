@@ -120,7 +120,7 @@ def test_each_host_has_one_copy_of_a_large_array_while_it_is_needed(mpirun, tmp_
     assert done.status == 0 and "1 failure survived" in done.stderr and "Error" not in done.stderr, done
 
 
-@pytest.mark.soak
+@pytest.mark.soak_except(0)
 @pytest.mark.parametrize("workload", ["search", "forest", "evolution"])
 def test_a_library_survives_the_deaths_of_a_worker_and_of_main(mpirun, tmp_path, workload):
     assert_survives_kills(mpirun, tmp_path, workload)

@@ -66,7 +66,6 @@ def test_a_rescue_imports_nothing(mpirun, tmp_path):
     assert "is complete" in afterwards and "import time:" not in afterwards, afterwards
 
 
-@pytest.mark.soak
 def test_the_backups_stand_in_for_the_first_host(mpirun, tmp_path):
     env = options(tmp_path, backups=1, ranks_per_host=1, name=f"cells{os.getpid()}")
     first = mpirun.start(GRAPH, ranks=3, args=[EPOCHS, 300], env=env)
@@ -122,3 +121,16 @@ def test_with_prterun_a_job_that_the_supervisor_refuses_runs_without_it(mpirun, 
     (tmp_path / "job.py").write_text("import taskgraph as tg; print(tg.Job.__name__)")
     done = mpirun.run(tmp_path / "job.py", ranks=1, env={"OMPI_PRTERUN": str(PRTERUN), "TASKGRAPH_OF_THE_SITE": "1"})
     assert (done.status, done.stdout) == (0, "Job\n") and "runs under plain mpirun" in done.stderr, done
+
+
+def test_if_mpi_was_imported_first_a_dead_rank_ends_plain_mpirun_and_the_work_is_saved(mpirun, tmp_path):
+    program = f"""
+        from mpi4py import MPI
+        import runpy, sys
+        sys.path.insert(0, {str(PROGRAMS)!r})
+        runpy.run_path({str(GRAPH)!r}, run_name="__main__")
+    """
+    env = options(tmp_path, protect_every=1, faults="kill rank=1 epoch=10")
+    first = mpirun.start(program, ranks=2, args=[EPOCHS, 50], env=env)
+    assert first.wait(LIMIT_S) and "result" not in first.stdout, first.stderr
+    assert_resumes(mpirun, tmp_path, first, most_repeated=2)

@@ -69,7 +69,7 @@ def with_free_memory(folder, mib):
 # ---- in memory ----
 
 
-@pytest.mark.soak
+@pytest.mark.soak_except(0, 2)
 @pytest.mark.parametrize(("backups", "every"), [(1, 1), (1, "auto"), (0, 2)])
 def test_a_host_keeps_two_snapshots_of_each_task_and_no_other_copy(tmp_path, directory, backups, every):
     options = {"backups": backups, "protect_every": every, "ranks_per_host": 1, "directory": directory}

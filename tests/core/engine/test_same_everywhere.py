@@ -26,7 +26,6 @@ def test_a_value_is_what_it_was_when_it_was_put_with_ranks_as_threads(ranks):
     assert sorted(said) == AS_PUT
 
 
-@pytest.mark.soak
 def test_a_value_is_what_it_was_when_it_was_put_over_mpi(mpirun):
     done = mpirun.run(PROGRAM, ranks=2)
     assert sorted(done.stdout.splitlines()) == AS_PUT, done

@@ -25,14 +25,14 @@ def test_the_rank_of_task_0_is_first_in_line_then_the_watched_ones_then_those_wi
     assert line[:6] == [7, 30, 2, 20, 0, 1] and len(line) == LONGEST_LINE
 
 
-@pytest.mark.soak
+@pytest.mark.soak_except(0)
 @BOTH_COMMANDS
 def test_if_the_rank_of_task_0_dies_as_the_job_ends_another_one_is_the_main_rank(mpirun, ulfm):
     done = mpirun.run(PROGRAM, ranks=3, ulfm=ulfm, env=AT_THE_END)
     assert (done.status, done.stdout) == (0, RESULT) and "fault injected" in done.stderr, done
 
 
-@pytest.mark.soak
+@pytest.mark.soak_except(0)
 @BOTH_COMMANDS
 @pytest.mark.parametrize("env", [{}, EARLY], ids=["", "after a death"])
 def test_if_the_main_rank_dies_after_the_job_the_launch_fails(mpirun, ulfm, env):
@@ -47,7 +47,7 @@ def test_a_main_rank_that_ends_in_its_own_way_has_not_died(mpirun, code):
     assert (done.status, done.stdout) == (0, RESULT), done
 
 
-@pytest.mark.soak
+@pytest.mark.soak_except(2)
 @pytest.mark.parametrize("options", [[], ["--with-ft", "no"]], ids=["in place", "by a relaunch"])
 @pytest.mark.parametrize("moment", ["as the job ends", "after it"])
 def test_under_a_supervisor_the_results_outlive_the_main_rank(tmp_path, options, moment):

@@ -22,7 +22,7 @@ def in_one_process(epochs=EPOCHS):
     return subprocess.run([sys.executable, MODEL, str(epochs)], capture_output=True, text=True, timeout=60).stdout
 
 
-@pytest.mark.soak
+@pytest.mark.soak_except(0)
 @pytest.mark.parametrize(
     ("faults", "placement"),
     [
@@ -54,7 +54,6 @@ def test_tasks_with_shared_state_move_to_other_hosts(mpirun):
     assert (done.status, done.stdout) == (0, in_one_process(50)), done
 
 
-@pytest.mark.soak
 def test_a_graph_resumes_from_a_checkpoint_of_shared_state(mpirun, tmp_path):
     env = HOSTS | {"TASKGRAPH_CHECKPOINT": str(tmp_path), "TASKGRAPH_CHECKPOINT_EVERY": "4"}
     failed = mpirun.run(MODEL, ranks=4, args=[EPOCHS], env=env | {"TASKGRAPH_FAULTS": "raise rank=1 epoch=9"})
@@ -89,7 +88,7 @@ DDP = """
 """
 
 
-@pytest.mark.soak
+@pytest.mark.soak_except(0)
 @pytest.mark.torch
 @pytest.mark.parametrize(
     ("width", "faults"),

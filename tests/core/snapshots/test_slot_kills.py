@@ -34,7 +34,6 @@ def run(scenario: str, path: Path, rounds: int, *how: str) -> dict[str, int]:
     return json.loads(done.stdout)
 
 
-@pytest.mark.soak
 @ROUNDS
 @pytest.mark.parametrize("how", [[], ["repeat"]], ids=["written", "repeated"])
 def test_a_writer_killed_anywhere_leaves_only_whole_snapshots_and_its_memory(shared, how, rounds):

@@ -12,6 +12,7 @@ import pytest
 
 import taskgraph as tg
 from taskgraph.errors import UsageError
+from tests.helpers import scripts
 from tests.helpers.jobs import job_of, on_any_ranks, run
 from tests.helpers.supervised import LIMIT_S, supervised
 
@@ -249,13 +250,12 @@ def test_the_death_of_a_rank_repeats_only_the_call_that_it_interrupted(mpirun, t
     assert_all_was_written_once(tmp_path, done)
 
 
-@pytest.mark.soak
 def test_nor_does_it_where_a_rank_of_another_host_takes_over(mpirun, tmp_path):
     env = {"TASKGRAPH_FAULTS": "kill rank=2 epoch=11 phase=commit.sent", "TASKGRAPH_PROTECT_EVERY": "4"}
     env |= {"TASKGRAPH_RANKS_PER_HOST": "2", "TASKGRAPH_BACKUPS": "1"}
     done = mpirun.run(KILLED, ranks=4, ulfm=True, cwd=tmp_path, env=env)
     assert done.status == 0, done
-    assert re.search(r"rank 0 on host vm.0 .* rank [23] takes over task 0", done.stderr), done
+    assert re.search(r"rank 0 on host \S+0 .* rank [23] takes over task 0", done.stderr), done
     assert_all_was_written_once(tmp_path, done)
 
 
@@ -271,7 +271,6 @@ def assert_all_was_written_once(where, done, *, all_died=False):
         assert written == wanted, (task, done)
 
 
-@pytest.mark.soak
 def test_nor_does_the_death_of_the_launcher_where_the_job_is_launched_again(tmp_path):
     program = tmp_path / "program.py"
     program.write_text(KILLED)
@@ -280,3 +279,25 @@ def test_nor_does_the_death_of_the_launcher_where_the_job_is_launched_again(tmp_
     assert done.status == 0, done
     assert "launching it again" in done.stderr
     assert_all_was_written_once(tmp_path, done, all_died=True)
+
+
+PRINTS = """
+import os, taskgraph as tg
+
+class Node(tg.Task):
+    def set_epoch(self, ctx, epoch):
+        if epoch == 3:
+            os.kill(os.getpid(), 9)
+        ctx.on_commit(print, epoch)
+        ctx.compose(lambda ins, outs: None)
+
+job = tg.Job("prints", num_tasks=1, epochs=5)
+job.set_task_builder(lambda task: Node())
+job.start()
+"""
+
+
+def test_what_a_call_has_printed_does_not_die_in_the_buffer_of_its_process(tmp_path):
+    (tmp_path / "prints.py").write_text(PRINTS)
+    done = scripts.run(tmp_path / "prints.py", ranks=None)
+    assert done.stdout == "0\n1\n2\n", done

@@ -207,7 +207,6 @@ KILLED = """
 """
 
 
-@pytest.mark.soak
 def test_under_mpi_nothing_is_done_twice_or_left_out_when_processes_die(mpirun, tmp_path):
     done = mpirun.run(KILLED, ranks=3, ulfm=True, cwd=tmp_path)
     assert "2 failures survived" in done.stderr, done

@@ -1,0 +1,147 @@
+"""The study and the batch script of the Slurm tutorial do what it says.
+
+The ranks are real, and a shell script stands in for ``scontrol``. ``make cluster-test`` uses the real Slurm.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import signal
+import socket
+import sys
+import tempfile
+import uuid
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from taskgraph.testing import mpirun
+from taskgraph.testing.leftovers import MARKER
+from taskgraph.testing.spmd import RunningJob
+from tests.helpers.pages import ROOT, blocks
+from tests.helpers.scripts import LIMIT_S
+
+DRIVER, BATCH_SCRIPT = (block.code for block in blocks(ROOT / "docs/start/slurm.md"))
+IN_AN_EPOCH = "        ctx = self.ctx\n"
+INTERRUPTIONS = """\
+        if ctx.task_id == 0:
+            ctx.on_commit(print, self.name, ctx.epoch)
+            if ctx.epoch >= 100 and Path(f"slow {self.name}").exists():
+                time.sleep(0.1)
+            if ctx.epoch >= 100 and Path(f"broken {self.name}").exists():
+                raise ValueError("a bug in the model")
+"""
+SCONTROL = """\
+#!/bin/sh
+cd {directory}
+case "$*" in
+    requeue*) echo "$2" >> requeued;;
+    *hostnames*) echo {host};;
+    *"show node"*) echo NodeName={host} NodeAddr=127.0.0.1;;
+    *"show job"*) echo JobState=$(cat state) Reason=None Requeue=1 BatchHost={host} NodeList={host};;
+esac
+"""
+
+
+class BatchJob:
+    """Job 40, which has two tasks on this host."""
+
+    def __init__(self, directory, slurmd_port):
+        self._directory, self._slurm = directory, directory / "slurm"
+        (directory / "study.py").write_text("import time\n" + DRIVER.replace(IN_AN_EPOCH, IN_AN_EPOCH + INTERRUPTIONS))
+        (directory / "study.sh").write_text(BATCH_SCRIPT)
+        self._slurm.mkdir()
+        scontrol = SCONTROL.format(directory=shlex.quote(str(self._slurm)), host=socket.gethostname())
+        (self._slurm / "scontrol").write_text(scontrol)
+        (self._slurm / "scontrol").chmod(0o755)
+        (self._slurm / "slurm.conf").write_text(f"SlurmdPort={slurmd_port}\n")
+        (self._slurm / "requeued").touch()
+
+    @property
+    def requeued(self):
+        return (self._slurm / "requeued").read_text().split()
+
+    def start(self):
+        (self._slurm / "state").write_text("RUNNING")
+        home = Path(tempfile.mkdtemp(prefix="batch-"))
+        (home / "tmp").mkdir()
+        env = mpirun.environment(os.environ, home / "tmp") | {
+            MARKER: uuid.uuid4().hex,
+            "PATH": os.pathsep.join([str(self._slurm), str(Path(sys.executable).parent), os.environ["PATH"]]),
+            "SLURM_CONF": str(self._slurm / "slurm.conf"),
+            "SLURM_JOB_ID": "40",
+            "SLURM_JOB_NODELIST": socket.gethostname(),
+            "SLURM_TASKS_PER_NODE": "2",
+            "SLURM_RESTART_COUNT": str(len(self.requeued)),
+            "TASKGRAPH_SWEEPERS": "0",  # they would call srun, if the machine has one
+            "PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe",
+            "OMPI_MCA_mpi_yield_when_idle": "1",
+        }
+        return RunningJob(["bash", "study.sh"], env, home, self._directory)
+
+    def run(self):
+        with self.start() as job:
+            return job.finish(LIMIT_S)
+
+    def run_until_signal(self, name, number, state):
+        """Send a signal to the batch script during one job of the study, as Slurm would."""
+        (slow := self._directory / f"slow {name}").touch()
+        with self.start() as job:
+            job.wait_for_line(f"^{name} 100$", LIMIT_S)
+            (self._slurm / "state").write_text(state)
+            job.kill(number)
+            done = job.finish(LIMIT_S)
+        slow.unlink()
+        return done
+
+
+@pytest.fixture
+def batch_job(tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as slurmd:
+        yield BatchJob(tmp_path, slurmd.getsockname()[1])
+
+
+def assert_results_are_those_of_numpy(results):
+    def simulate(name, u, rate):
+        for epoch in range(1000):
+            u = u + 0.01 * u * (1 - u - rate)
+            if epoch % 500 == 0:
+                np.testing.assert_array_equal([np.load(results / f"{name}-{task}-{epoch}.npy") for task in range(6)], u)
+        return u
+
+    settled = simulate("spin-up", np.random.default_rng(0).random((6, 100)), 0.0)
+    rows = [[rate, simulate(f"harvest-{rate}", settled, rate).mean()] for rate in (0.2, 0.5, 0.8)]
+    np.testing.assert_array_equal(np.loadtxt(results / "summary.txt"), rows)
+
+
+def test_at_its_time_limit_the_study_is_requeued_and_then_finishes_where_it_was(batch_job, tmp_path):
+    first = batch_job.run_until_signal("harvest-0.5", signal.SIGUSR1, "RUNNING")
+    assert (first.status, batch_job.requeued) == (75, ["40"]), first
+    assert not (tmp_path / "results/summary.txt").exists()
+
+    second = batch_job.run()
+    assert (second.status, batch_job.requeued) == (0, ["40"]), second
+    name, epoch = second.stdout.split()[:2]
+    assert name == "harvest-0.5" and int(epoch) >= 100, second
+    assert_results_are_those_of_numpy(tmp_path / "results")
+
+    third = batch_job.run()
+    assert (third.status, third.stdout) == (0, ""), third
+    assert_results_are_those_of_numpy(tmp_path / "results")
+
+
+def test_after_scancel_or_an_exception_the_study_is_not_requeued_and_can_be_submitted_again(batch_job, tmp_path):
+    cancelled = batch_job.run_until_signal("spin-up", signal.SIGTERM, "COMPLETING")
+    assert (cancelled.status, batch_job.requeued) == (75, []), cancelled
+
+    (bug := tmp_path / "broken harvest-0.2").touch()
+    failed = batch_job.run()
+    assert (failed.status, batch_job.requeued) == (1, []) and "a bug in the model" in failed.stderr, failed
+    assert "spin-up 0\n" not in failed.stdout, failed
+
+    bug.unlink()
+    done = batch_job.run()
+    assert done.status == 0 and "spin-up" not in done.stdout and "harvest-0.2 0\n" not in done.stdout, done
+    assert_results_are_those_of_numpy(tmp_path / "results")
