@@ -1,11 +1,15 @@
+# make help   this list
 # make demo   set up .venv, then kill a rank of two programs: a graph, and a script with tg.steps
 # make test   set up .venv, then pass the linters, the types and the quick tests; needs neither root nor PyTorch
 # make test-rest     the other tests: most MPI jobs, and those with PyTorch
 # make test-all      both of these
 # make build  set up .venv and compile; done by all of the above, and quick when nothing changed
+# make lint   ruff check, ruff format --check and cython-lint
+# make types  mypy --strict, and a comparison of the compiled modules with their stubs
+# make tests  only the quick tests
 # make docs   the manual as a site, in build/docs
 # make pictures      the pictures of the manual, from real jobs; needs Chromium
-# make soak-test     the long series of tests, which `make test-all` leaves out
+# make soak-test     the long series and additional cases, which `make test-all` leaves out. PART=3: one of its 16 parts
 # make torch-test    of both kinds, only the tests with PyTorch
 # make libraries-test  all of its parts, which are targets too:
 #     adapters-test    the adapters of RDKit, igraph, LightGBM, pint, zarr and xarray
@@ -20,7 +24,7 @@
 #     meep-test        Meep from conda-forge; needs micromamba
 #     oldest-torch-test  the trainer with PyTorch 2.6, NumPy 2.0 and timm from conda-forge; needs micromamba
 # make gpu-test      the tests of tests/devices on CUDA and NCCL, in place of the stand-in for a GPU
-# make cluster-test  test jobs on several hosts: a Slurm cluster on this machine, as root, on Debian or Ubuntu
+# make cluster-test  test jobs on several hosts: a Slurm cluster on this machine, as root, on Debian or Ubuntu; runs useradd
 # make slurm-test    the tests of plain batch scripts in that cluster, with Debian's newer Slurms and their rate limit
 # make nfs-test      checkpoints and the rescue on NFS 3 and 4, in such a cluster within User-Mode Linux; as root, on x86-64
 # make open-mpi-6-test  the same cluster with Debian unstable's Open MPI 6. WHEEL=dist/... tests a wheel, not the source
@@ -70,14 +74,17 @@ TORCH := torch==2.13.0
 COMPILE_PACKAGES := python -m compileall -qq -j 0 -x '/tests?/' $(VENV)/lib || true
 
 JOBS := 2
-PYTEST := python -m pytest -W error -n $(JOBS) --dist loadfile
+PYTEST := python -m pytest -W error -n $(JOBS) --dist loadfile -p tests.helpers.checkout
 # Each process builds a cluster of its own, in which the tests mostly wait.
 LAB_TESTS := python -m pytest -W error -n $(JOBS)
 
-.PHONY: build demo test test-rest test-all lint types tests soak-test torch-test libraries-test gpu-test cluster-test scale-test \
+.PHONY: build help demo test test-rest test-all lint types tests soak-test torch-test libraries-test gpu-test cluster-test scale-test \
     slurm-test nfs-test open-mpi-6-test mpich-cluster-test kubernetes-test pythons-test etcd-test wheels wheel-test browser-test docs pictures constraints clean
 
 build: $(VENV)/.compiled
+
+help:
+	@sed -n '/^$$/q; s/^# \?//p' Makefile
 
 # Only Open MPI 5 survives the death of a rank. With another MPI, `taskgraph run` launches the job again.
 GRAPH_LAUNCHER = $(if $(shell PATH='$(PATH)' mpirun --version | grep 'Open MPI. [5-9]'),$(MPIRUN),taskgraph run -n 4)
@@ -117,8 +124,18 @@ types: build $(VENV)/.extra-test
 tests: build $(VENV)/.extra-test
 	$(PYTEST) -m quick
 
+# Raise this, here and in the weekly workflow, before a part takes 25 minutes.
+PARTS := 16
+PART := $(shell seq $(PARTS))
+
 soak-test: build $(VENV)/.torch
-	EXAMPLES=$${EXAMPLES:-100} $(PYTEST) -m '(soak or hypothesis) and not useradd'
+	@failed=; \
+	for part in $(PART); do \
+	    echo "== part $$part of $(PARTS)"; \
+	    EXAMPLES=$${EXAMPLES:-100} $(PYTEST) -m '(soak or hypothesis) and not useradd' --durations=10 \
+	        -p tests.helpers.parts --part=$$part/$(PARTS) || { [ $$? = 1 ] || exit; failed+=" $$part"; }; \
+	done; \
+	[ -z "$$failed" ] || { echo "failed parts:$$failed"; exit 1; }
 
 torch-test: build $(VENV)/.torch
 	$(PYTEST) -m '' -k 'train or torch or tensors or devices or loaders'

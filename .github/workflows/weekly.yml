@@ -13,7 +13,7 @@ jobs:
   test:
     name: ${{ matrix.name }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 360
+    timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
@@ -25,8 +25,6 @@ jobs:
           - name: newest packages on the newest Python
             make: pythons-test PYTHONS=3.14 PINS=
             python: "3.14"
-          - name: soak
-            make: soak-test
     steps:
       - uses: actions/checkout@v7
         with:
@@ -35,3 +33,19 @@ jobs:
         with:
           python-version: ${{ matrix.python || '3.11' }}
       - run: make ${{ matrix.make }}
+
+  soak:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 35 # 25 for the tests, and the installation
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16]
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v7
+        with:
+          python-version: "3.11"
+      - run: make soak-test PART=${{ matrix.part }}
