@@ -1,11 +1,25 @@
-"""Which checkpoints a trainer gets, among those of all jobs with its name: the trials of a sweep, or an edited job.
+"""Choose a trainer's checkpoints among the stored jobs of its name.
 
-1. A job that began in the same way wins, also if it now has more steps and a longer schedule.
-2. Otherwise the script may have been edited. Its job is the newest one that had the same position in the program.
-3. An unfinished job is resumed with the edits, unless a sweep has gone on past it.
-4. A finished job with other settings is continued only on request. Otherwise it is kept, and the new one starts afresh.
-5. The earlier jobs of this run are other trials. One is continued only on request, or by another attempt at it.
-6. A job that a loop has started for another item is another trial if its steps or settings differ, even unfinished.
+A script may run several trainers under one name, as the trials of a sweep, and the user may edit it between two runs.
+So a stored job with other settings is either another trial, which must be kept, or this job before an edit, which
+should be continued. `choose` asks three questions in order:
+
+1. **Did a stored job begin exactly like this one?** Then it is this one, even if it had fewer steps.
+2. **Was a stored job at this place in the program?** If not, this job is new.
+3. **Is that job this one before an edit?** The first row that applies decides:
+
+==========================================================================  ===============
+the stored job                                                              is
+==========================================================================  ===============
+is asked for with ``resume="require"`` or ``"changed"``, or too old to tell  this one
+differs only in its first weights, its data or its constants                this one
+has finished                                                                another trial
+was started by a loop for another item                                      another trial
+is older than another stored job, so the sweep has gone on without it       another trial
+is the last one that the script worked on                                   this one
+==========================================================================  ===============
+
+`taskgraph.core.protocol.stored_jobs.decide` then says what the job does with the checkpoints that it has got.
 """
 
 from __future__ import annotations
@@ -72,33 +86,57 @@ class Choice(NamedTuple):
 def choose(
     own: TrialStart, position: int, trials: Mapping[int, SavedTrial], used: Sequence[int], *, insists: bool
 ) -> Choice:
-    """Choose the number of a job. `used` are those of this run's earlier jobs, and `insists` asks to continue one."""
+    """Choose the number of a job.
 
-    def is_equal(number: int, trial: SavedTrial) -> bool:
-        if number in used and not insists and (trial.is_finished or trial.began != own):
-            return False
-        if trial.is_shorter and not (trial.has_same_item or insists):
-            return False
-        began = trial.began._replace(lengths=own.lengths) if trial.began and trial.is_shorter else trial.began
-        return trial.fits and trial.has_same_objective and began == own
+    Parameters
+    ----------
+    own, position
+        How the job begins, and its position among the trainers of its name.
+    trials
+        The stored jobs, by number.
+    used
+        The numbers that earlier trainers of this run have taken, in order.
+    insists
+        Whether the user has asked to continue a stored job.
+    """
+    same = [one for one, trial in trials.items() if _began_alike(own, trial, is_used=one in used, insists=insists)]
+    if same:  # prefer one with the same schedule, and then one at the same position
+        return Choice(min(same, key=lambda one: (trials[one].began != own, trials[one].position != position, one)))
 
-    def is_edited(number: int, trial: SavedTrial) -> bool:
-        if number in used:  # as in a notebook
-            return insists and trial.began is not None and trial.began.weights == own.weights
-        return trial.position == position
-
-    if equal := [number for number, trial in trials.items() if is_equal(number, trial)]:
-        return Choice(min(equal, key=lambda one: (trials[one].began != own, trials[one].position != position, one)))
-    free = next(number for number in count(1) if number not in trials and number not in used)
-    if not (edited := [number for number, trial in trials.items() if is_edited(number, trial)]):
+    unused = next(number for number in count(1) if number not in trials and number not in used)
+    of_earlier_runs = {number: trial for number, trial in trials.items() if number not in used}
+    here = [number for number, trial in of_earlier_runs.items() if trial.position == position]
+    if insists:  # a cell of a notebook runs again, with the same model
+        here += [one for one in used if one in trials and (began := trials[one].began) and began.weights == own.weights]
+    if not here:
         has_failed = bool(used) and used[-1] in trials and not trials[used[-1]].is_finished
-        return Choice(free, used[-1] if has_failed else None)
-    number = max(edited, key=lambda one: trials[one].written)
-    trial = trials[number]
-    if insists or trial.began is None:
+        return Choice(unused, kept=used[-1] if has_failed else None)
+
+    number = max(here, key=lambda one: trials[one].written)
+    is_newest = all(other.written <= trials[number].written for other in of_earlier_runs.values())
+    if insists or _is_earlier_version(own, trials[number], is_newest=is_newest):
         return Choice(number)
-    has_same_lengths = trial.has_same_item if trial.is_shorter else trial.began.lengths == own.lengths
-    has_same_settings = trial.has_same_objective and trial.began.rates == own.rates and has_same_lengths
-    is_newest = all(other.written <= trial.written for one, other in trials.items() if one not in used)
-    takes_edits = is_newest and trial.has_same_item and not trial.is_finished
-    return Choice(number) if has_same_settings or takes_edits else Choice(free, number)
+    return Choice(unused, kept=number)
+
+
+def _began_alike(own: TrialStart, trial: SavedTrial, *, is_used: bool, insists: bool) -> bool:
+    """Answer the first question. `is_used`: an earlier trainer of this run has written the stored job."""
+    if trial.began is None or not trial.fits or not trial.has_same_objective:
+        return False
+    if not insists:
+        is_retry = not trial.is_finished and trial.began == own
+        sweeps_over_steps = trial.is_shorter and not trial.has_same_item
+        if (is_used and not is_retry) or sweeps_over_steps:
+            return False
+    # More steps stretch the schedule of the learning rate.
+    return own == (trial.began._replace(lengths=own.lengths) if trial.is_shorter else trial.began)
+
+
+def _is_earlier_version(own: TrialStart, trial: SavedTrial, *, is_newest: bool) -> bool:
+    """Answer the third question, for a user who does not insist."""
+    if trial.began is None:
+        return True
+    has_same_schedule = trial.has_same_item if trial.is_shorter else trial.began.lengths == own.lengths
+    if trial.has_same_objective and trial.began.rates == own.rates and has_same_schedule:
+        return True
+    return not trial.is_finished and trial.has_same_item and is_newest

@@ -48,7 +48,7 @@ class Settling(NamedTuple):
     ending: Ending
 
 
-class Over(NamedTuple):
+class Concluded(NamedTuple):
     """The end of the job has been asked for, or the job has finished by itself."""
 
 
@@ -72,7 +72,7 @@ class RootStop:
     ) -> None:
         self.stop = stop
         self._decision, self._gate, self._coordinator, self._ask_end = decision, gate, coordinator, ask_end
-        self._state: Approaching | Settling | Over = Approaching(now + PATIENCE_S)
+        self._state: Approaching | Settling | Concluded = Approaching(now + PATIENCE_S)
 
     def advance(self, commit_point: CommitPoint, newest: Name | None, now: float, *, is_on_disk: bool) -> Epoch | None:
         """Take the next step, given the newest checkpoint. Return a boundary if that has to be written first."""
@@ -81,7 +81,7 @@ class RootStop:
         match self._state:
             case Approaching() if is_finishing:  # the request passes to the program's next job: see `stop_signals`
                 self._gate.open()
-                self._state = Over()
+                self._state = Concluded()
             case Approaching() if not self._gate.is_shut:  # it was opened because the store or etcd has failed
                 self._gate.shut()
                 self._state = Approaching(now + PATIENCE_S)
@@ -145,5 +145,5 @@ class RootStop:
         return True
 
     def _end(self, ending: Ending) -> None:
-        self._state = Over()
+        self._state = Concluded()
         self._ask_end(ending)

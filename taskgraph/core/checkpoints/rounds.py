@@ -46,7 +46,7 @@ from taskgraph.core.checkpoints.catalog import CheckpointCatalog
 from taskgraph.core.checkpoints.gate import Gate
 from taskgraph.core.checkpoints.loan import Loan
 from taskgraph.core.checkpoints.root_stop import RootStop
-from taskgraph.core.checkpoints.schedule import LIMIT_S, POLL_S, CheckpointSchedule, Notice
+from taskgraph.core.checkpoints.schedule import LIMIT_S, POLL_S, AdvanceNotice, CheckpointSchedule
 from taskgraph.core.etcd.coordinator import Coordinator
 from taskgraph.core.protocol import etcd_keys
 from taskgraph.core.protocol.checkpoints import Name, next_boundary
@@ -198,7 +198,7 @@ class CheckpointRounds:
         # Never replaced.
         self._config, self._run, self._coordinator, self._clock = config, run, coordinator, clock
         self.catalog, self.progress, self.gate, self.locate = catalog, progress, gate, locate
-        self.schedule, self._notice = CheckpointSchedule(config, clock), Notice()
+        self.schedule, self._notice = CheckpointSchedule(config, clock), AdvanceNotice()
 
         # Written by the main thread, and read by both.
         self.wishes = ProgramWishes()

@@ -29,7 +29,7 @@ JOIN_S = 0.2
 NOT_FINAL = "THE FINAL STATE WAS NOT SAVED: %s. The next run of this job may resume from its last checkpoint"
 
 
-class Notice:
+class AdvanceNotice:
     """How far ahead a requested boundary must lie, so that all ranks hear of it while they still have its snapshots."""
 
     def __init__(self) -> None:
