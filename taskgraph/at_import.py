@@ -18,7 +18,7 @@ def prepare_process() -> None:
     from taskgraph.adapters.libraries import offer_adapters
     from taskgraph.core.rank import after_job, exit
     from taskgraph.core.rank.threads import script_calls
-    from taskgraph.state import audit, clocks, emptied_files, program_files, seeds
+    from taskgraph.state import audit, clocks, emptied_files, file_events, program_files, seeds
 
     # The last exit handler runs first: those of the program, then the end of its series of jobs, then that of MPI.
     exit.leave_at_exit()
@@ -35,4 +35,4 @@ def prepare_process() -> None:
         from taskgraph.loops.outputs.at_import import watch_start
 
         watch_start()
-    audit.listeners.append(emptied_files.hear)
+    audit.listeners += [emptied_files.hear, file_events.hear]

@@ -199,6 +199,9 @@ class Config:
     [continues the previous one](clusters.md#arrays-and-chains)."""
     inputs: Annotated[Inputs, _INPUTS] = ()
     """[What the results depend on](resuming.md#other-inputs); keyword only."""
+    code_version: Annotated[str | None, takes.VERSION, ProgramKind.GRAPH, ProgramKind.RUN] = None
+    """A text or a number. While it stays the same, [finished jobs are kept](stored-jobs.md#what-counts) through edits
+    outside the code of their tasks."""
     checkpoint_timeout_s: Annotated[float, takes.seconds(0, 86400)] = 60.0
     """How long to retry a store that cannot be read, and to wait for a write that makes no progress."""
     stop_timeout_s: Annotated[float, takes.seconds(0, 86400)] = 60.0

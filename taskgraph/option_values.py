@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
+from numbers import Real
 from operator import index
 from typing import Any, NamedTuple
 
@@ -98,6 +99,10 @@ def _time(value: object) -> object:
     return value.total_seconds() if isinstance(value, timedelta) else value
 
 
+def _version(value: object) -> object:
+    return str(value).strip() if type(value) is not bool and isinstance(value, str | Real) else value
+
+
 def _interval(value: object) -> object:
     if isinstance(value, str) and (time_s := read_duration(value)) is not None:
         return timedelta(seconds=min(time_s, 1e10))  # beyond the option's bounds, but within those of the type
@@ -136,6 +141,7 @@ _FLAG = Domain(
 )
 FLAG = switchable(_FLAG, 1, 0)
 TEXT = matching(".*", "a string")
+VERSION = matching(".{0,200}", "a text of up to 200 characters, or a number")._replace(convert=_version)
 LOCATION = matching(r"[^\0]{1,4096}", "a path or a URL of 1 to 4096 characters")
 FILE = Domain("a readable file", lambda value: LOCATION.accepts(value) and os.access(value, os.R_OK))
 PATHS = switchable(Domain("False or a list of paths, such as ['results']", _are_paths, _paths), True, False)

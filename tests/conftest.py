@@ -18,6 +18,7 @@ from hypothesis.internal.conjecture import providers
 
 from taskgraph.core.checkpoints import stop_signals
 from taskgraph.core.system import thread_variables
+from taskgraph.core.system.file_use import FILE_USE
 from taskgraph.core.system.processes import clock_of_machine, descendants
 from taskgraph.state import audit
 from taskgraph.testing import spmd
@@ -148,6 +149,8 @@ def no_files_of_other_tests() -> None:
     """Let each test stand for a new script. The files that earlier ones have opened would count as its inputs."""
     audit._read.clear()
     audit._overwritten.clear()
+    FILE_USE.clear()
+    stop_signals.PENDING_STOP.take()
 
 
 @pytest.fixture(autouse=True)

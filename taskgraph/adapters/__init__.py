@@ -10,9 +10,11 @@ from taskgraph.state.adapter import Generators, Holding, OpenFile, Tracker, inst
 from taskgraph.state.attributes import attributes_of, named, set_attributes
 from taskgraph.state.beside import IfPossible, Unsaved
 from taskgraph.state.digest import checksum
-from taskgraph.state.emptied_files import note_open
+from taskgraph.state.file_events import note_open
 from taskgraph.state.for_adapters import (
     Numbers,
+    announce_files,
+    compare_by,
     declare,
     declare_package,
     declare_parts,
@@ -49,9 +51,11 @@ __all__ = [
     "Reduced",
     "Tracker",
     "Unsaved",
+    "announce_files",
     "arrays",
     "attributes_of",
     "checksum",
+    "compare_by",
     "declare",
     "declare_layout",
     "declare_package",

@@ -11,10 +11,9 @@ from pathlib import Path
 import click
 
 from taskgraph.cli.export import arrays_of, writer_of
-from taskgraph.config import JOB_NAME
 from taskgraph.core.checkpoints.file import LOOP, OBJECTS
 from taskgraph.core.checkpoints.heartbeat import find_live, first_heartbeat
-from taskgraph.core.checkpoints.loading import load_checkpoint
+from taskgraph.core.checkpoints.loading import job_at, load_checkpoint
 from taskgraph.core.checkpoints.reading import Values, read_summary
 from taskgraph.core.checkpoints.store import CheckpointStore, jobs_at
 from taskgraph.core.checkpoints.values import bytes_of, describe, leaves
@@ -204,7 +203,7 @@ def export(url: str, file: Path, paths: Sequence[str], job: str | None, task: in
     """
     with _errors():
         write = writer_of(file)
-        found = load_checkpoint(*_place_and_job(url, job))
+        found = load_checkpoint(url, job)
         arrays = arrays_of(found[_task_in(len(found), task)], paths)
         left_out = write(arrays)
         click.echo(f"{file}: {len(arrays) - len(left_out)} arrays from task {task} of {found!r}")
@@ -233,18 +232,9 @@ def _look(store: CheckpointStore, name: Name, *, thoroughly: bool = False) -> Ma
     return manifest
 
 
-def _place_and_job(url: str, job: str | None) -> tuple[str, str | None]:
-    """Take the directory of one job for the place of its checkpoints, and its name."""
-    if job is None and not jobs_at(url):
-        place, slash, name = url.rstrip("/").rpartition("/")
-        place = place or slash or "."
-        if JOB_NAME.fullmatch(name) and not place.endswith(":/") and CheckpointStore(place, name).names():
-            return place, name
-    return url, job
-
-
 def _stores(url: str, job: str | None) -> list[CheckpointStore]:
-    url, job = _place_and_job(url, job)
+    if job is None and not jobs_at(url):
+        url, job = job_at(url) or (url, None)
     jobs = [job] if job is not None else jobs_at(url)
     stores = [CheckpointStore(url, name) for name in jobs]
     if job is not None and not stores[0].names():

@@ -3,26 +3,40 @@
 The script may empty its files in its first line, so this is decided before any rank starts, from the environment and
 from the options that the source shows. A program with `taskgraph.steps` that computes its options decides for itself
 (`taskgraph.loops.steps.already_finished`).
+
+Any other script is skipped only if each of its jobs would return its results, and the driver's own files are unchanged
+too. In doubt it is started, and its jobs decide.
 """
 
 from __future__ import annotations
 
+import ast
 import logging
 import os
 import secrets
+import zlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from taskgraph.config import Config
+from taskgraph.config import Config, variable_of
+from taskgraph.core.checkpoints.job_files import JobFiles
 from taskgraph.core.checkpoints.place import locate
+from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.checkpoints.time_limits import ask
+from taskgraph.core.protocol import typed_json
+from taskgraph.core.protocol.checkpoints import in_order
+from taskgraph.core.protocol.job_facts import JobFacts, LatestRun
 from taskgraph.core.system.driver_source import arguments_of, shows_steps, source_of
-from taskgraph.core.system.file_digests import digest_of_file
+from taskgraph.core.system.file_digests import MOST_HASHED, digest_of_file
+from taskgraph.core.system.fingerprints import fingerprints_of
 from taskgraph.errors import CheckpointError, UsageError
 from taskgraph.loops.resume.finished import FinishedRun, Origin
 from taskgraph.loops.resume.provenance import describe_command
 
 log = logging.getLogger(__name__)
+
+_OPTIONS = "code_version", "seed", "epochs", "num_tasks", "random_streams", "threads", "log"
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,14 +92,45 @@ class IdempotentCommand:
             return None
         driver = self.origin["source"]["__main__"][0]
         if changes := run.changes(range(run.manifest.num_tasks), self.program, driver, self.environ):
+            if self._has_code_version():
+                return None
             raise run.refusal(changes)
-        return run
+        return run if shows_steps(self.program) or self._is_up_to_date(run) else None
+
+    def _has_code_version(self) -> bool:
+        keywords = (node.arg for node in self._nodes() if isinstance(node, ast.keyword))
+        return not shows_steps(self.program) and (bool(self.config.code_version) or "code_version" in keywords)
+
+    def _nodes(self) -> list[ast.AST]:
+        return [node for nodes in source_of(self.program).values() for node in nodes]
+
+    def _is_up_to_date(self, run: FinishedRun) -> bool:
+        """Return whether all that the script and its jobs have read and written is as the script has left it."""
+        recorded = run.of_command or {}
+        if "options" not in recorded:  # an earlier release has recorded no more than this
+            return _would_return(run.store)
+        latest = ask(run.store, run.store.records.latest_run)
+        if latest.program is None or recorded["options"] != self._options() or recorded["latest"] != _digest(latest):
+            return False
+        note = replace(latest.program, named=recorded["mentioned"])
+        if _has_changed(JobFiles(run.store, [note], JobFacts(), os.getcwd())):
+            return False
+        return all(_would_return(run.store.sibling(job)) for job in latest.jobs)
+
+    def _options(self) -> dict[str, str]:
+        """Return the options from the environment that may change what a job computes or writes."""
+        return {option: self.environ.get(variable_of(option), "") for option in _OPTIONS}
 
     def note_success(self) -> None:
         """Record beside the checkpoints that the whole command has succeeded."""
         try:
             if (run := FinishedRun.find(self.config)) is not None:
-                run.add_origin(self.origin)
+                # The script may have read these before it imported taskgraph, or in compiled code.
+                texts = {node.value for node in self._nodes() if isinstance(node, ast.Constant)}
+                paths = sorted(os.path.abspath(text) for text in texts if isinstance(text, str))
+                mentioned = {} if shows_steps(self.program) else fingerprints_of(paths, MOST_HASHED)
+                latest = _digest(ask(run.store, run.store.records.latest_run))
+                run.add_origin({**self.origin, "options": self._options(), "latest": latest, "mentioned": mentioned})
         except (CheckpointError, UsageError) as error:
             log.warning("the job has finished, but 'taskgraph run' cannot record that: %s", error)
 
@@ -93,3 +138,20 @@ class IdempotentCommand:
         with suppress(CheckpointError, UsageError):
             return locate(str(self.config.checkpoint), self.environ).is_local
         return False
+
+
+def _would_return(store: CheckpointStore) -> bool:
+    """Return whether a job has finished, and none of the evidence that it has stored says that it is out of date."""
+    found = ask(store, store.survey)
+    for newest in in_order(found.complete, frozenset())[:1]:
+        return newest.origin in found.finished and not _has_changed(JobFiles.of(store, newest, os.getcwd()))
+    return False
+
+
+def _has_changed(files: JobFiles) -> bool:
+    inputs = files.changed_inputs() or files.changed_driver_files() or files.changed_software({})
+    return bool(inputs or files.lost_outputs() or files.during.incomparable)
+
+
+def _digest(run: LatestRun) -> int:
+    return zlib.crc32(typed_json.dumps(run))

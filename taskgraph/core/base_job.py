@@ -12,7 +12,7 @@ from types import FunctionType
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from taskgraph.config import KINDS, Config, ProgramKind
-from taskgraph.core.checkpoints.inputs import describe
+from taskgraph.core.checkpoints.inputs import describe, paths_in
 from taskgraph.core.checkpoints.relative_place import with_place_of_command
 from taskgraph.core.definition import JobDefinition
 from taskgraph.core.protocol.faults import Draw, Fault, parse
@@ -137,6 +137,7 @@ class BaseJob:
             self.config = with_place_of_command(self.config)
         parse(self.config.faults)  # raises UsageError now instead of later on every rank
         self._build: Callable[[TaskId], object] | None = None
+        self._named = paths_in(options.get("inputs"))
         self._stored: StoredRun | None = None
 
     def set_task_builder(self, builder: Callable[[TaskId], Task] | TaskBuilder) -> None:
@@ -193,7 +194,7 @@ class BaseJob:
                 with while_importing():
                     from taskgraph.core.rank.stored_run import StoredRun
 
-                    stored = self._stored = StoredRun(program)
+                    stored = self._stored = StoredRun(program, self._named)
                 at_end.callback(setattr, self, "_stored", None)
                 at_end.callback(lambda: stored.end(status))
             status = run(program, reporter, self._stored)

@@ -27,8 +27,7 @@ if TYPE_CHECKING:
 
     from taskgraph.core.checkpoints.series import StoreMark
     from taskgraph.core.checkpoints.store import CheckpointStore
-    from taskgraph.core.protocol.job_facts import JobFacts, JobNote
-    from taskgraph.core.protocol.stored_jobs import StoredJob
+    from taskgraph.core.protocol.job_facts import JobFacts
 
 Conclude = Callable[[Any, Callable[[list[Any]], Any]], Any]
 """Takes a value and a function on each rank. Returns what that function makes of all values, on one rank."""
@@ -48,11 +47,14 @@ class UserCode(NamedTuple):
         Objects that the kind of program compares and restores by itself.
     has_parameters
         Whether these values also tell the job from others of its name.
+    task_classes
+        The classes that count too if the roots lead to none of them, as when the builder finds one by its name.
     """
 
     roots: Mapping[str, object] = {}
     restored: Collection[object] = ()
     has_parameters: bool = True
+    task_classes: Collection[type] = ()
 
 
 class JobDefinition:
@@ -156,17 +158,20 @@ class FactSource(Protocol):
     def facts(self) -> JobFacts:
         """Describe the start of the job."""
 
-    def check_results(self, job: StoredJob, notes: Sequence[JobNote]) -> StoredJob:
-        """Add what the files and the notes of a finished job say about its results."""
+    def sources(self) -> Mapping[str, str]:
+        """Return the digests of the program's modules as they were imported, by path."""
 
-    def begin(self, store: CheckpointStore, origin: str, facts: JobFacts, *, is_returned: bool) -> None:
-        """Note where the job stores its end."""
+    def inherited_inputs(self) -> list[str]:
+        """Return the files that were opened before the job, and that its tasks can read without opening them."""
+
+    def loaded_code(self, facts: JobFacts) -> list[str]:
+        """Return the user's compiled code, and the modules that have been imported since the start of the job."""
 
     def watch_driver(self) -> None:
         """Take note of the driver's variables."""
 
-    def record_end(self, tasks: Sequence[Replica], status: int) -> None:
-        """Store what this rank has seen of the job, before its tasks exit."""
+    def incomparable(self, tasks: Sequence[Replica]) -> tuple[str, ...]:
+        """Return the data of some tasks that no digest covers."""
 
     def effects(self) -> tuple[str, ...]:
         """Return the variables and generators that have changed since `watch_driver`."""

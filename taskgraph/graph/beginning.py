@@ -1,120 +1,116 @@
-"""Describe how a task begins, so that a job can tell its own checkpoints from those of another job of its name."""
+"""Describe how a task begins, so that a job can tell its own checkpoints from those of another job of its name.
+
+Two jobs are the same if `init` leaves their tasks with the same data. Checkpoints therefore store a digest of each
+attribute, of the task's class, of its replicated objects and of its neighbors. `taskgraph.core.checkpoints.beginning`
+names the keys, and compares two such descriptions.
+
+Some values differ between two runs of the same job. An attribute that holds one gets further digests without it:
+
+===========================================  ==================================================
+value                                        two tasks that differ only in it
+===========================================  ==================================================
+the time, the host's name, a scratch folder  are the same
+the job's number of epochs                   are the same, with a warning: the job is now longer
+===========================================  ==================================================
+"""
 
 from __future__ import annotations
 
-from collections import deque
+import os
+import time
 from collections.abc import Mapping
-from concurrent.futures import Future
 from contextlib import suppress
-from functools import partial
-from typing import Any
+from datetime import datetime
+from pathlib import PurePath
 
-import numpy as np
-
-from taskgraph._native.aligned import call_with_zeros
-from taskgraph.config import Config
-from taskgraph.core.checkpoints.beginning import FILE, LINKAGES, VERSION_KEY, TaskBeginning
-from taskgraph.core.checkpoints.same_name import JobNumber
-from taskgraph.core.definition import Conclude, JobDefinition
-from taskgraph.core.snapshots.replicated_table import ReplicatedTable
-from taskgraph.core.system.once import shared_logger
+from taskgraph.core.checkpoints.beginning import ANY_LENGTH, FILE, LINKAGES, STEADY, VERSION_KEY, TaskBeginning
+from taskgraph.core.definition import JobDefinition
+from taskgraph.core.system.invocation import without_scratch
 from taskgraph.core.tasks.framework import Framework
-from taskgraph.core.tasks.own_context import set_context
 from taskgraph.core.tasks.task import Task
-from taskgraph.graph.audit.attribute_watch import attributes_of_task
-from taskgraph.graph.audit.shared_generators import SharedGenerators
-from taskgraph.graph.audit.task_digests import Digests, TaskDigests, is_output, numbers_of
-from taskgraph.graph.driver import DriverVariables, changed_by_init
+from taskgraph.graph.audit.task_digests import Digests, TaskDigests, sampled_digests
 from taskgraph.graph.replicated import replicated_of
-from taskgraph.ids import TaskId
-from taskgraph.state import own_device
-from taskgraph.state.adapter import SCRATCH_OBJECTS, load_adapters
-from taskgraph.state.attributes import lasting_attributes
+from taskgraph.state.clocks import is_reading
 from taskgraph.state.contents import VERSION, Cache
 from taskgraph.state.digest import checksum
-from taskgraph.state.emptied_files import building
-from taskgraph.state.entries import Shortcuts, Slot, entries_of
-from taskgraph.state.kinds import size_of_data
-
-log = shared_logger(__name__)
 
 _LINKED_EPOCHS = 3
 """The neighbors in this many epochs stand for a linkage."""
+_HOST_NAMES = os.uname().nodename, os.uname().nodename.partition(".")[0]
 
 
 def beginning_of(
-    definition: JobDefinition, framework: Framework, task: Task, files: Mapping[str, int], cache: Cache
+    definition: JobDefinition, framework: Framework, task: Task, files: Mapping[str, int], cache: Cache, since: float
 ) -> TaskBeginning:
-    """Return the beginning of a task whose `init` has just returned, given the versions of the files it has read."""
-    task_id, replicated, neighbors = framework.task_id, replicated_of(framework), []
+    """Describe a task whose `init` has just returned.
+
+    Parameters
+    ----------
+    files
+        The versions of the files that it has read.
+    since
+        What `time.monotonic` showed before it was built.
+    """
+    replicated = replicated_of(framework)
+    surroundings = {one.id.name: checksum(sorted(one.built.items())) for one in replicated}
+    surroundings[LINKAGES] = checksum(_neighbors(definition, framework))
+    surroundings |= {FILE + path: version for path, version in files.items()}
+
+    def in_older_version(version: int) -> dict[str, int]:
+        if version == 0:
+            return _by_attribute(task, sampled_digests(task))
+        older = TaskDigests(task, (), (), replicated, complete=True, version=version).of_all()
+        return _by_attribute(task, older) | surroundings | ({VERSION_KEY: version} if version > 1 else {})
+
+    digests, further = {}, {}
+    for name, parts in TaskDigests(task, (), (), replicated, complete=True).with_values(cache):
+        exact = digests[name] = {path: digest for path, _, digest in parts}
+        steady = exact | {path: checksum(text) for path, value, _ in parts if (text := _steady(value, since))}
+        lengths = {path: 0 for path, value, _ in parts if type(value) is int and value == definition.config.epochs}
+        if steady != exact:
+            further[STEADY + name] = _combined(steady)
+        if lengths:
+            further[ANY_LENGTH + name] = _combined(steady | lengths)
+    current = _by_attribute(task, digests) | further | surroundings | {VERSION_KEY: VERSION}
+    return TaskBeginning(current, in_older_version)
+
+
+def _neighbors(definition: JobDefinition, framework: Framework) -> list[tuple[str, list[int]]]:
+    found = []
     for name, linkage in sorted(definition.linkages.items()):
         with suppress(Exception):  # the epoch that uses the linkage reports its error
             for epoch in range(_LINKED_EPOCHS):
-                neighbors.append((name, list(map(int, linkage(task_id, definition.config.num_tasks, epoch)))))
-    others = {one.id.name: checksum(sorted(one.built.items())) for one in replicated}
-    others |= {LINKAGES: checksum(neighbors)} | {FILE + path: version for path, version in files.items()}
-
-    def in_version(version: int, cache: Cache | None = None) -> dict[str, int]:
-        if version == 0:
-            return _sampled_beginning(task)
-        digests = TaskDigests(task, (), (), replicated, complete=True, version=version).of_all(cache)
-        return _by_attribute(task, digests) | others | ({VERSION_KEY: version} if version > 1 else {})
-
-    return TaskBeginning(in_version(VERSION, cache), in_version)
+                found.append((name, list(map(int, linkage(framework.task_id, definition.config.num_tasks, epoch)))))
+    return found
 
 
-def choose_checkpoints(
-    number: JobNumber, definition: JobDefinition, variables: Mapping[str, object], share: slice, conclude: Conclude
-) -> Config:
-    """Call `JobNumber.choose` with tasks that are built only for it. The driver's generators stay as they are."""
-    driver, before = DriverVariables(variables, definition.build), dict[str, Digests]()
-    table = ReplicatedTable(definition.user_tasks)
+def _steady(value: object, since: float) -> str:
+    """Return what stands for a value that differs in each run, or an empty text for any other value."""
+    if type(value) is str or issubclass(type(value), PurePath):
+        text = without_scratch(str(value)) if "/" in str(value) else str(value)
+        return "the host" if text in _HOST_NAMES else text if text != str(value) else ""
+    return "the time" if _is_time(value, since) else ""
 
-    def beginning_of_copy(task_id: TaskId) -> Mapping[str, int]:
-        load_adapters()
-        # The job builds the task again, and then reports an error with the task and the traceback.
-        with building(keeps=True), SharedGenerators(variables, with_libraries=True).preserved(), suppress(Exception):
-            before.update(before or driver.digests())
-            if isinstance(task := definition.build(task_id), Task):
-                framework = Framework(
-                    task_id, definition.config.num_tasks, True, lambda status: None, table.find, own_device.device
-                )
-                set_context(task, framework.outside_epoch)
-                definition.wrap(task_id, task).init(framework)
-                load_adapters()
-                return beginning_of(definition, framework, task, {}, {})
-        return {}
 
-    config = number.choose(conclude, partial(call_with_zeros, beginning_of_copy), share)
-    if before and (changed := driver.changed_since(before)):
-        log.warning("%s", changed_by_init(changed, "to find the job's checkpoints"))
-    return config
+def _is_time(value: object, since: float) -> bool:
+    """Return whether a clock has just shown a value. A whole number of seconds may as well be a seed or a date."""
+    if type(value) is datetime:
+        return bool(value.microsecond) and is_reading(value)
+    if type(value) is int:  # in nanoseconds
+        seconds = value / 1e9 if 0 < value < 1 << 63 else 0.0
+    elif type(value) is float:
+        seconds = value
+    else:
+        return False
+    # The monotonic clock may show a small number, so only the moments of building count, lest a parameter is hit.
+    return seconds != round(seconds, 2) and (
+        since <= seconds <= time.monotonic() or (seconds > 1e9 and is_reading(value))
+    )
 
 
 def _by_attribute(task: Task, digests: Mapping[str, Digests]) -> dict[str, int]:
-    attributes = {name: checksum(sorted(one.items())) for name, one in digests.items()}
-    return {"__class__": checksum(type(task).__qualname__)} | attributes
+    return {"__class__": checksum(type(task).__qualname__)} | {name: _combined(one) for name, one in digests.items()}
 
 
-# ---- the digests of version 0, whose rules and limits must not change ----
-
-
-def _sampled_beginning(task: Task) -> dict[str, int]:
-    shortcuts, digests = Shortcuts(_sampled_summary, lasting_attributes, 10_000), {}
-    for name, value in attributes_of_task(task).items():
-        entries = entries_of([Slot("", value)], {}, shortcuts=shortcuts)
-        digests[name] = {path: entry.digest for path, entry in entries.items()}
-    return _by_attribute(task, digests)
-
-
-def _sampled_summary(value: Any) -> int | None:
-    if id(value) in SCRATCH_OBJECTS or isinstance(value, Task | Future | np.memmap):
-        return 0
-    if is_output(value):
-        return checksum(value.tell())
-    if isinstance(value, list | tuple | dict | set | deque) and len(value) > 10_000:
-        return len(value)
-    if size_of_data(value) > 16 << 20:
-        array = numbers_of(value)
-        return 0 if array is None else checksum(array.flat[:: array.size // 4096 | 1])
-    return None
+def _combined(digests: Digests) -> int:
+    return checksum(sorted(digests.items()))

@@ -14,9 +14,9 @@ from numpy.typing import NDArray
 
 from taskgraph.config import Inputs, Placement, Resuming
 from taskgraph.core.base_job import BaseJob
-from taskgraph.core.checkpoints.candidates import ask
 from taskgraph.core.checkpoints.inputs import describe
 from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.definition import (
     Audit,
     Board,
@@ -37,19 +37,20 @@ from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.system.file_digests import list_changes
 from taskgraph.core.system.launcher import Launched
 from taskgraph.core.system.once import shared_logger
+from taskgraph.core.system.origin import add_package_of
 from taskgraph.core.tasks.framework import LARGE_STATE, Framework, ReplicatedState, Saved, SavedObjects
 from taskgraph.core.tasks.linkage import Linkage
 from taskgraph.core.tasks.task import Task
 from taskgraph.core.watch.console.reporter import Reporter
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.graph.audit.audit import GraphAudit
-from taskgraph.graph.beginning import choose_checkpoints
 from taskgraph.graph.driver import DriverVariables
 from taskgraph.graph.objects import ProtectedObjects
 from taskgraph.graph.placing import Place, Placing, Weights
 from taskgraph.graph.random_streams import SeededTask, build_seeded
 from taskgraph.graph.replay.recorder import TaskRecorder
 from taskgraph.graph.replicated import ReplicatedObject, replicated_of
+from taskgraph.graph.stored_choice import choose_checkpoints
 from taskgraph.graph.values import GraphCodec
 from taskgraph.ids import ReplicatedId, TaskId
 from taskgraph.state import own_device
@@ -112,7 +113,8 @@ class Job(BaseJob):
     inputs
         What the results depend on, such as parameters and input arrays: the result of `argparse`, a dict, a data class,
         or a single value. If the checkpoint was made with other inputs, the job fails with an error that names the
-        difference. A path is compared by its name: use ``path.read_bytes()`` if the content matters.
+        difference. If the file behind a `pathlib.Path` has changed, a finished job computes again, and an unfinished
+        one warns.
     seed
         Seed of ``ctx.rng`` of all tasks, and with ``random_streams=True`` of the global random number generators.
     etcd
@@ -293,6 +295,8 @@ class GraphDefinition(JobDefinition):
         job._encoded, job._results, job._is_main = None, None, False
         job._refusal = ""
         config = job.config
+        for cls in _subclasses(Task):
+            add_package_of(cls)
         super().__init__(config, partial(build_seeded, config.seed, build) if config.random_streams else build)
         self._job, self.linkages = job, dict(job._linkages)
         module = sys.modules.get(getattr(build, "__module__", None) or "__main__")
@@ -304,7 +308,7 @@ class GraphDefinition(JobDefinition):
 
     def user_code(self) -> UserCode:
         linkages = {f"the linkage {name}": linkage for name, linkage in self.linkages.items()}
-        return UserCode({"the task builder": self._job._build, **linkages})
+        return UserCode({"the task builder": self._job._build, **linkages}, task_classes=_subclasses(Task))
 
     def evidence(self) -> FactSource:
         from taskgraph.state.evidence import JobEvidence  # only jobs with checkpoints pay for this import
@@ -336,6 +340,8 @@ class GraphDefinition(JobDefinition):
     def resumes(self, store: CheckpointStore, name: Name, tasks: Sequence[TaskId]) -> Callable[[Conclude], None]:
         """On the rank of task 0, list the files that have changed."""
         if 0 in tasks and (manifest := ask(store, partial(store.manifest, name))) is not None:
+            if manifest.final and self.config.code_version and self.config.epochs == manifest.epochs:
+                return super().resumes(store, name, tasks)  # they have been named for the whole program
             with suppress(TaskgraphError):  # the restore of the task says what is wrong with its file
                 began = ask(store, partial(_beginning_of_first_task, store, manifest))
                 list_changes(changed_since(began, program_files(with_inputs=True)), "its checkpoint")
@@ -386,6 +392,10 @@ class GraphDefinition(JobDefinition):
         self._job._encoded, self._job._refusal = results, refusal
         if is_main:  # `taskgraph.testing.run` has all ranks in one process
             self._job._is_main = True
+
+
+def _subclasses(cls: type[object]) -> list[type]:
+    return [one for child in cls.__subclasses__() for one in (child, *_subclasses(child))]
 
 
 def _beginning_of_first_task(store: CheckpointStore, manifest: Manifest) -> dict[str, int]:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
-from taskgraph.core.checkpoints.candidates import ask
 from taskgraph.core.checkpoints.reading import read_summary
 from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.definition import Conclude, FactSource, JobDefinition, UserCode
 from taskgraph.core.protocol.checkpoints import Manifest, Name, template_of
 from taskgraph.core.protocol.summary import Summary

@@ -20,7 +20,7 @@ from taskgraph.graph.job import Job
 from taskgraph.option_values import FLAG, Domain, integer, seconds
 from taskgraph.pools.bookkeeper import Bookkeeper
 from taskgraph.pools.calls import CallOrigin, CallSeries, digest_of
-from taskgraph.pools.definition import PoolDefinition
+from taskgraph.pools.definition import PoolDefinition, claim_package
 from taskgraph.pools.executor import PoolExecutor
 from taskgraph.pools.inline import InlineTask
 from taskgraph.pools.messages import KEY_DIGEST
@@ -113,6 +113,7 @@ def pool(
     if max_tasks_per_child is not None:
         max_tasks_per_child = _checked("max_tasks_per_child", max_tasks_per_child, integer(1))
     job = _PoolJob(name, options)
+    claim_package(main, job.config)
     series = CallSeries(0, CallOrigin(shares_files=False))  # each host would take itself for that of the files
     packed = None if initializer is None else series.pack(initializer, initargs, {}).call
     load_adapters()
@@ -179,7 +180,7 @@ class _PoolJob(Job):
         if self.config.check is not None:
             raise UsageError("'taskgraph check' compares saved variables, and a pool has none: use 'taskgraph chaos'")
         needs = ProgramNeeds(declines_replacement=True, takes_other_task_count="always", returns_from_exit=False)
-        self.config = replace(self.config, epochs=None, needs=needs)
+        self.config = replace(self.config, epochs=None, code_version=None, needs=needs)  # its keys judge edits
 
     def run_inline(self, program: PoolProgram, books: Bookkeeper) -> Any:
         with closing(InlineTask(program, books, has_checkpoints=self.config.checkpoint is not None)) as task:

@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
+from taskgraph.config import Config
 from taskgraph.core.checkpoints.file import OBJECTS
+from taskgraph.core.checkpoints.same_name import numbered
 from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.definition import JoinedRanks, UserCode
 from taskgraph.core.engine.site import conclude
-from taskgraph.core.protocol.checkpoints import Manifest
+from taskgraph.core.protocol.checkpoints import Manifest, in_order
 from taskgraph.core.snapshots.replica import Replica
+from taskgraph.core.system.once import shared_logger
+from taskgraph.core.system.origin import add_package_of, is_of_program, package_of
 from taskgraph.core.tasks.framework import Framework
 from taskgraph.core.tasks.task import Task
-from taskgraph.errors import UsageError
+from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.graph.job import GraphDefinition, Job
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.pools.records import RecordedResults
@@ -22,6 +28,8 @@ from taskgraph.pools.tasks import PoolRank
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
+
+log = shared_logger(__name__)
 
 _STATE = "recorded results"
 
@@ -79,6 +87,29 @@ class PoolDefinition(GraphDefinition):
             self._records.load([header, b"", *rest])  # no key vouches for the result of main, which may be edited
             self._records.resume()
         return manifest.name.boundary
+
+
+def claim_package(main: object, config: Config) -> None:
+    """Let the package of ``main`` belong to the program, so that the keys of calls cover its code.
+
+    Earlier releases took an installed package for a library. A pool that one of them has begun is finished by that
+    rule, since none of its recorded results would match otherwise.
+    """
+    package = package_of(main)
+    if package and not is_of_program(package) and config.checkpoint is not None and config.resume != "never":
+        with suppress(TaskgraphError):  # the start of the job says what is wrong with the store
+            store = CheckpointStore(config.checkpoint, numbered(config).name, patience_s=0)
+            found = ask(store, store.survey)
+            for facts in (one.facts for one in in_order(found.complete, found.finished)[:1]):
+                if facts is None or not facts.directory or package in facts.libraries:
+                    log.warning(
+                        "an earlier version of taskgraph has begun job %r, and has not recorded the code of %s. If you "
+                        "have edited that package since, start from scratch with resume='never'",
+                        store.job,
+                        package,
+                    )
+                    return
+    add_package_of(main)
 
 
 def _parts_in(store: CheckpointStore, manifest: Manifest) -> list[bytearray]:

@@ -123,6 +123,7 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
         self._strings: set[str] = set()
         self._modules: dict[str, ModuleType] = {}
         self._libraries: set[str] = set()
+        self._our_modules: set[int] = set()
         self._sets: dict[int, tuple[object, list[object]]] = {}
         self.settings: dict[tuple[str, str], object] = {}
         self.variables: dict[str, object] = {}
@@ -177,7 +178,9 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
         cls = type(value)
         if cls is str:
             self._strings.add(value)
-            return b"s:" + name_in_digests(value).encode("utf-8", "surrogatepass")  # it may be the module of a class
+            # Pickle passes on the very object that a class has as its module. An equal text of the user is another.
+            text = name_in_digests(value) if id(value) in self._our_modules else value
+            return b"s:" + text.encode("utf-8", "surrogatepass")
         if (cls is set or cls is frozenset) and SCALARS.issuperset(map(type, value)):
             return self._sets.setdefault(id(value), (value, [cls, *sorted(value, key=repr)]))[1]
         return None
@@ -188,6 +191,7 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
         if cls is FunctionType or issubclass(cls, type):
             if _is_of_library(value):
                 self._libraries.add(value.__module__)
+                self._our_modules.add(id(value.__module__))
                 return NotImplemented
             return self._function(value) if cls is FunctionType else self._class(value)
         if is_large_array(value):
@@ -241,7 +245,7 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
             self._modules[name] = module
         else:
             self._libraries.add(name)
-        return _described_by(name)
+        return _described_by(name_in_digests(name))
 
     def _object(self, value: Any) -> Any:
         reduce = self.dispatch_table.get(type(value))

@@ -24,7 +24,6 @@ listeners: list[Callable[[str, tuple[Any, ...]], None]] = []
 
 _read: dict[str, frozenset[str]] = {}  # with the modules through which the program has read each file
 _overwritten: dict[str, None] = {}
-_written: dict[str, None] = {}
 _versions: dict[int, dict[str, int]] = {}  # by thread
 
 _WRITES = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
@@ -53,16 +52,6 @@ def files_overwritten() -> list[str]:
     return list(_overwritten)
 
 
-def files_written() -> list[str]:
-    """Return the files that the program has opened for writing since `forget_written`, by absolute path."""
-    return list(_written)
-
-
-def forget_written() -> None:
-    """Begin a new list for `files_written`."""
-    _written.clear()
-
-
 @contextmanager
 def versions_read() -> Iterator[dict[str, int]]:
     """Collect the files that the program reads in this context and thread, each with a checksum of size and time."""
@@ -81,7 +70,6 @@ def _hear(event: str, arguments: tuple[Any, ...]) -> None:
         path, _, flags = arguments
         if flags & _WRITES:
             _note_overwritten(path)
-            _note_written(path)
         if not flags & (os.O_WRONLY | os.O_TRUNC):
             _note_read(path)
             _note_version(path)
@@ -101,12 +89,6 @@ def _note_read(path: object) -> None:
         place = _ordinary_file(path)
         if place and place not in _read and not is_installed(place):
             _read[place] = frozenset(_callers(program))
-
-
-def _note_written(path: object) -> None:
-    if len(_written) < MOST_FILES and isinstance(path, str | bytes | os.PathLike) and frame_of_program() is not None:
-        with suppress(OSError):  # the working directory is gone
-            _written[os.path.abspath(os.fsdecode(path))] = None
 
 
 def _note_version(path: object) -> None:

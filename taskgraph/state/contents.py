@@ -21,6 +21,7 @@ import xxhash
 from numpy.typing import NDArray
 
 from taskgraph._native.objects import checksum_of_atoms, checksum_of_items
+from taskgraph.core.system.invocation import without_scratch
 from taskgraph.core.system.origin import is_of_library, is_of_program, is_standard
 from taskgraph.state.adapter import adapter_of
 from taskgraph.state.attributes import ATOMS, array_attributes, builtin_type, lasting_attributes, named
@@ -32,8 +33,13 @@ from taskgraph.state.kinds import DICT, OBJECT, OPAQUE, REDUCED, is_data, kind_o
 from taskgraph.state.mapped import mapped_file
 from taskgraph.state.own_device import is_own_device
 
-VERSION = 2
-"""The current rules. Version 1 cannot tell ``1`` from ``[1]``, or a square matrix from its transpose."""
+VERSION = 3
+"""The current rules. Version 1 cannot tell ``1`` from ``[1]``, or a square matrix from its transpose.
+
+Version 2 lacks `COMPARED_BY`, and tells mapped files in the scratch folders of two batch jobs apart.
+"""
+COMPARED_BY: dict[type, Callable[[Any], object]] = {}
+"""For some classes of libraries, what stands for an object."""
 INTERNAL = " (internal)"
 """Ends the path of what a library's object keeps for itself. That may include padding, an address or a timing."""
 MAX_BYTES, MAX_ITEMS = 16 << 20, 10_000
@@ -161,6 +167,8 @@ class ContentReader:
 
     def _open_by_type(self, value: Any) -> _Opened:
         cls, adapter = type(value), adapter_of(type(value))
+        if COMPARED_BY and self._version > 2 and (base := next(filter(COMPARED_BY.get, cls.__mro__), None)):
+            return checksum(cls.__name__), (), [COMPARED_BY[base](value)]
         if adapter.is_given:
             kind = kind_of(value)
             if kind is None and adapter.named_state:
@@ -236,6 +244,7 @@ class ContentReader:
 
     def _of_numbers(self, numbers: NDArray[Any]) -> int:
         if (file := mapped_file(numbers)) is not None:
+            file = (without_scratch(file[0]), file[1]) if self._version > 2 else file
             return checksum((file, numbers.shape, numbers.strides, numbers.dtype.str))
         digest = xxhash.xxh3_64(f"{numbers.shape}{numbers.dtype.str}".encode())
         if not self._is_complete and numbers.nbytes > MAX_BYTES:

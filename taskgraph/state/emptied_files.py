@@ -151,17 +151,7 @@ def watch_commits(on_commit: OnCommit | None) -> None:
 
 
 def note_open(path: str | bytes | os.PathLike[str], flags: int) -> None:
-    """Announce that compiled code is about to open a file, which Python's audit events do not show.
-
-    A graph can then tell if its driver or `init` empties a file that ``on_commit`` has written.
-
-    Parameters
-    ----------
-    path
-        The file.
-    flags
-        How it is opened, as for `os.open`. Only the access mode and ``os.O_TRUNC`` matter.
-    """
+    """Note that a file is about to be opened, with flags as for `os.open`."""
     is_write, replaces = bool(flags & os.O_ACCMODE), bool(flags & os.O_TRUNC)
     if _own.written is not None:
         if is_write and len(_own.written) < MOST_FILES:

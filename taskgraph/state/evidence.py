@@ -1,42 +1,35 @@
-"""Collect what the results of a job depend on, and find out whether any of it has changed since a stored run.
-
-The root describes the start of a job (`JobFacts`). What the tasks read, write and change during the job is known only
-to their ranks, so each rank that has seen any of it leaves a `JobNote` before the tasks exit.
-"""
+"""Find out what the results of a job depend on: the code that its tasks reach, and the values that it reads."""
 
 from __future__ import annotations
 
 import hashlib
 import logging
 import os
-import secrets
 import sys
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import cache, partial
+from functools import cache
 
 from taskgraph.config import Config, array_task, from_environment
-from taskgraph.core.checkpoints.candidates import ask
-from taskgraph.core.checkpoints.comparison import parameters_of
+from taskgraph.core.checkpoints import file_notes
 from taskgraph.core.checkpoints.place import anchored
 from taskgraph.core.checkpoints.series import StoreMark, series_mark
-from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.definition import UserCode
-from taskgraph.core.protocol.checkpoints import inputs_of
-from taskgraph.core.protocol.job_facts import JobFacts, JobNote
+from taskgraph.core.protocol.job_facts import JobFacts, ReadValue
 from taskgraph.core.protocol.paths import differing
-from taskgraph.core.protocol.stored_jobs import StoredJob
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.system import invocation, slurm
-from taskgraph.core.system.file_digests import digests_of_files, has_digest, shown
-from taskgraph.core.system.origin import is_of_program
+from taskgraph.core.system.file_use import FILE_USE, mapped_files, open_files
+from taskgraph.core.system.fingerprints import fingerprints_of
+from taskgraph.core.system.libraries import imported_libraries
+from taskgraph.core.system.origin import is_of_program, own_work
 from taskgraph.core.system.surroundings import environment_of, versions
-from taskgraph.errors import TaskgraphError
-from taskgraph.state import audit, random_state
+from taskgraph.state import random_state
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.attributes import dict_of
 from taskgraph.state.program_files import program_files
+from taskgraph.state.read_code import compiled_code, describe_code
 from taskgraph.state.read_values import ValueReader
 
 log = logging.getLogger(__name__)
@@ -59,59 +52,54 @@ class JobEvidence:
         self.mark: StoreMark | None = None
         if not (config.needs.calls_engine or config.check or invocation.is_interactive()):
             self.mark = series_mark(anchored(str(config.checkpoint), os.getcwd()), _command_id())
-        self._id = secrets.token_hex(4)
-        self._store: CheckpointStore | None = None
-        self._origin, self._facts = "", JobFacts()
         self._before: Mapping[str, object] | None = None
-        self._carried: dict[str, str] = {}
-        audit.forget_written()
 
     def facts(self) -> JobFacts:
         """Describe the start of the job."""
         batch_job = slurm.job_id(os.environ) if slurm.in_batch_job(os.environ) else ""
-        sources = _sources()
+        sources = self.sources()
         facts = JobFacts(command=_command(sources), batch_job=batch_job, restarts=slurm.restarts(os.environ))
         if self._config.needs.calls_engine:  # it has rules for edits of its own, and no results to return
             return facts
         surroundings = {f"the version of {name}": version for name, version in versions().items()}
         surroundings |= {f"the option {name}": _digest(getattr(self._config, name)) for name in _OPTIONS}
         surroundings["the working directory"] = _digest(os.getcwd())
+        reader = self._read(complete=True)
+        read = [path for path in FILE_USE.earlier.inputs() if path not in sources]
         return replace(
             facts,
-            values=self._read(complete=True).values,
+            directory=invocation.without_scratch(os.getcwd()),
+            code_version=self._config.code_version,
+            values=reader.values | dict(_command_as_values(reader.mentioned, sources)),
+            unread=frozenset(reader.unread),
+            code=describe_code(reader.reached),
             surroundings=surroundings,
+            libraries=imported_libraries(),
             sources=_stored(sources),
-            files=_stored(digests_of_files(path for path in audit.files_read() if path not in sources)),
+            files=_stored(fingerprints_of(read, file_notes.HASHED_BY_ONE)),
         )
 
-    def check_results(self, job: StoredJob, notes: Sequence[JobNote]) -> StoredJob:
-        """Add what the files and the notes of a finished job say about its results."""
-        if (then := job.manifest.facts) is None:
-            return job
-        self._carried = {path: digest for note in notes for path, digest in note.files.items()}
-        loaded = _stored(_sources())  # this process may have imported a module before its latest edit
-        edited = [path for path, digest in then.sources.items() if loaded.get(path, digest) != digest]
-        changes = _changed_files(then.sources, edited)
-        changes += [f"{name} cannot be compared" for note in notes for name in note.incomparable]
-        overwritten = set(audit.files_overwritten())
-        for path, size in {path: size for note in notes for path, size in note.written.items()}.items():
-            if path in overwritten and _size(path) < size:
-                changes.append(f"the program has discarded what it wrote to {shown(path)}")
-        if not (statuses := [note.status for note in notes if note.status is not None]):
-            changes.append("its end was not recorded")
-        return replace(
-            job,
-            files=tuple(_changed_files({**self._carried, **then.files})),
-            changes=(*job.changes, *dict.fromkeys(changes)),
-            effects=tuple(dict.fromkeys(name for note in notes for name in note.effects)),
-            status=max(statuses, default=0),
-        )
+    def sources(self) -> dict[str, str]:
+        """Return the digests of the program's modules, as they were imported."""
+        return _sources()
 
-    def begin(self, store: CheckpointStore, origin: str, facts: JobFacts, *, is_returned: bool) -> None:
-        """Note where the job stores its end. Results that it returns still depend on the files of the earlier run."""
-        self._store, self._origin, self._facts = store, origin, facts
-        if not is_returned:
-            self._carried = {}
+    def inherited_inputs(self) -> list[str]:
+        """Return the files that were opened before the job, and that are still open, mapped or cached."""
+        with own_work():
+            held = {*mapped_files(), *(path for path, _ in open_files())}
+            read = FILE_USE.earlier.inputs()
+            cached = self._read(complete=False).cached if read else set()
+            return [
+                path
+                for path, (_, caller) in read.items()
+                if caller.functions & cached or os.path.realpath(path) in held
+            ]
+
+    def loaded_code(self, facts: JobFacts) -> list[str]:
+        """Return the user's compiled code, and the modules that have been imported since the start of the job."""
+        with own_work():
+            late = [path for path in _sources() if invocation.without_scratch(path) not in facts.sources]
+            return [*late, *compiled_code()]
 
     def watch_driver(self) -> None:
         """Take note of the driver's variables, once the tasks have been built. A resume builds them too."""
@@ -122,37 +110,14 @@ class JobEvidence:
         """Return the variables and generators that have changed since `watch_driver`."""
         return tuple(differing(self._before, self._state_of_driver(), only_common=True)) if self._before else ()
 
-    def record_end(self, tasks: Sequence[Replica], status: int) -> None:
-        """Store what this rank has seen of the job, before its tasks exit."""
-        if (store := self._store) is None or self._config.needs.calls_engine:
-            return
-        first = next((task for task in tasks if task.id == 0), None)
-        note = replace(self._note(tasks), status=None if first is None else status)
-        try:
-            if note != JobNote():
-                ask(store, partial(store.records.put_note, self._origin, self._id, note))
-            if first is not None:
-                parameters = parameters_of(self._config.num_tasks, inputs_of(self._config), self._facts, first.began)
-                ask(store, partial(store.records.add_to_history, parameters | {"epochs": self._config.epochs or 0}))
-        except TaskgraphError as error:  # the final checkpoint will fail too, and say so
-            log.debug("the end of the job was not recorded: %s", error)
-
-    def _note(self, tasks: Sequence[Replica]) -> JobNote:
-        reader, read = self._read(complete=False), audit.files_read()
+    def incomparable(self, tasks: Sequence[Replica]) -> tuple[str, ...]:
+        """Return the data of some tasks that no digest covers."""
+        reader = self._read(complete=False)
         for task in {type(one.task): one.task for one in tasks if is_of_program(type(one.task).__module__)}.values():
             with suppress(Exception):  # the audit reports objects that cannot be read
                 for name, value in dict_of(task).items():
                     reader.add(f"self.{name}", value)
-        if len(read) >= audit.MOST_FILES:
-            reader.incomparable[f"more than {audit.MOST_FILES} files"] = None
-        known, written = self._facts.files.keys() | self._facts.sources.keys(), audit.files_written()
-        new = [path for path in (*read, *_sources()) if invocation.without_scratch(path) not in known]
-        return JobNote(
-            files=self._carried | _stored(digests_of_files(path for path in new if path not in written)),
-            written={path: size for path in written if (size := _size(path)) > 0},
-            effects=() if self._config.needs.saves_process else self.effects(),
-            incomparable=tuple(reader.incomparable),
-        )
+        return tuple(reader.incomparable)
 
     def _state_of_driver(self) -> dict[str, object]:
         values = {name: value.exact for name, value in self._read(complete=False).values.items()}
@@ -163,6 +128,7 @@ class JobEvidence:
         reader = ValueReader(self._code.restored, complete=complete)
         try:
             reader.add_reached(self._code.roots, are_parameters=self._code.has_parameters)
+            reader.add_indirect(self._code.task_classes)
         except Exception as error:  # it meets objects of any library
             reader.incomparable[f"what the tasks read ({type(error).__name__}: {error})"] = None
         return reader
@@ -180,6 +146,15 @@ def _command(sources: Iterable[str], environ: Mapping[str, str] = os.environ) ->
     return {"the command line": _digest(sys.orig_argv[1:]), **variables}
 
 
+def _command_as_values(mentioned: set[object], sources: Iterable[str]) -> Iterator[tuple[str, ReadValue]]:
+    """Yield the parts of the command that the tasks read by themselves, given the names and texts in their code."""
+    if not mentioned.isdisjoint(("argv", "parse_args", "parse_known_args")):
+        yield "sys.argv", ReadValue(digest := f"#{_digest(sys.argv[1:])}", digest, False)
+    if not mentioned.isdisjoint(("environ", "getenv")):
+        named = [item for item in environment_of(sources, "").items() if item[0] in mentioned]
+        yield "os.environ", ReadValue(digest := f"#{_digest(named)}", digest, False)
+
+
 def _sources() -> dict[str, str]:
     return {one.path: one.digest for one in program_files(with_inputs=False)}
 
@@ -187,17 +162,6 @@ def _sources() -> dict[str, str]:
 def _stored(digests: Mapping[str, str]) -> dict[str, str]:
     """Name files in the batch job's temporary directory by its variable, since the next batch job has another."""
     return {invocation.without_scratch(path): digest for path, digest in digests.items()}
-
-
-def _changed_files(digests: Mapping[str, str], known: Collection[str] = ()) -> list[str]:
-    changed = (path for path, one in digests.items() if path in known or not has_digest(os.path.expandvars(path), one))
-    return [f"{shown(path)} has changed" for path in changed]
-
-
-def _size(path: str) -> int:
-    with suppress(OSError):
-        return os.path.getsize(path)
-    return 0
 
 
 def _digest(value: object) -> str:

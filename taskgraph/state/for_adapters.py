@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import ctypes
+import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
-from functools import partial
+from contextlib import contextmanager, suppress
+from functools import partial, wraps
 from typing import Any, NamedTuple
 
 from numpy.typing import NDArray
 
+from taskgraph.core.system.after_import import after_import
 from taskgraph.core.system.causes import Cause, fault_judges
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.system.origin import WITH_OWN_FILES, imported
@@ -30,6 +32,8 @@ from taskgraph.state.adapter import (
     add_rule,
     libraries,
 )
+from taskgraph.state.contents import COMPARED_BY
+from taskgraph.state.file_events import note_open
 from taskgraph.state.gaps import Gap, note_gap
 from taskgraph.state.kind import Kind, Reduced
 from taskgraph.state.kinds import AS_IT_IS, CALLER, OPAQUE, SCRATCH
@@ -360,6 +364,49 @@ def replace_function(name: str, make: Callable[[Any], Any]) -> None:
         raise UsageError(f"replace_function({name!r}): no such function: import its module first, or correct the name")
     patches.add(patches.When.IMPORT, name, make)
     patches.apply(patches.When.IMPORT, {})
+
+
+def announce_files(name: str, files: Callable[..., Iterable[tuple[Any, int]]]) -> None:
+    """Call `note_open` before each call of a function whose compiled code opens files.
+
+    Parameters
+    ----------
+    name
+        The full name of a function or method. Its module may be imported later.
+    files
+        Gets the arguments of a call, and returns each file with its flags. What is no path is ignored.
+    """
+
+    def announcing(function: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(function)
+        def announced(*arguments: Any, **keywords: Any) -> Any:
+            opened = []
+            with suppress(TypeError):  # the function itself says what is wrong with its arguments
+                opened = list(files(*arguments, **keywords))
+            for path, flags in opened:
+                if isinstance(path, str | bytes | os.PathLike):
+                    note_open(path, flags)
+            return function(*arguments, **keywords)
+
+        return announced
+
+    def replace() -> None:
+        if imported(name) is not None:  # another version of the library may lack it
+            patches.add(patches.When.ALWAYS, name, announcing)
+            patches.apply(patches.When.ALWAYS, {})
+
+    if imported(name) is None:
+        after_import(".".join(name.split(".")[:2]), replace)
+    replace()
+
+
+def compare_by(name: str, content: Callable[[Any], object]) -> None:
+    """Compare the objects of a class, given its full name, by what a function returns for them.
+
+    A job compares the attributes of its tasks between processes and runs. Use this to leave out locks and lazy caches.
+    """
+    if (cls := imported(name)) is not None:
+        COMPARED_BY[cls] = content
 
 
 def wrap(obj: object, name: str, wrapper: Callable[..., Any]) -> None:

@@ -21,6 +21,7 @@ from taskgraph.core.system.origin import REPLACEMENTS, imported
 class When(Enum):
     """For how long something is replaced."""
 
+    ALWAYS = "From the import of a library on"
     IMPORT = "Outside of a job"
     JOB = "During a job"
     FAILURE = "From a failure to the end of the job"
@@ -28,6 +29,7 @@ class When(Enum):
 
 
 _ROWS: dict[When, Iterable[str]] = {
+    When.ALWAYS: (),
     When.IMPORT: (
         "_random.Random.seed", "_random.Random.getstate", "_random.Random.setstate",
         "numpy.random.bit_generator.randbits",

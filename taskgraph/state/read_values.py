@@ -7,7 +7,7 @@ import io
 import os
 import re
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from enum import Enum
 from pathlib import PurePath
@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 
 from taskgraph.core.protocol.job_facts import ReadValue
+from taskgraph.core.protocol.paths import is_within
 from taskgraph.core.system.invocation import batch_job_ids, without_scratch
 from taskgraph.core.system.origin import is_of_program, is_standard
 from taskgraph.core.tasks.task import Task
@@ -53,45 +54,88 @@ class ValueReader:
         What has been read, by the expression that leads to it.
     incomparable
         The paths of objects whose data no digest covers, such as a data set in an open file.
+    reached, mentioned
+        The code, and the names and texts in it.
+    cached
+        The code of the functions that remember their results.
     """
 
     def __init__(self, ignored: Iterable[object], *, complete: bool) -> None:
         self.values: dict[str, ReadValue] = {}
         self.incomparable: dict[str, None] = {}
         self._ignored, self._is_complete = set(map(id, ignored)), complete
-        self._mentioned: set[object] = set()
+        self.reached = Globals("__main__", ~Way.TEXTS)
+        self.mentioned: set[object] = set()
+        self.cached: set[CodeType] = set()
+        self._options: dict[str, str] = {}
+        self._met: dict[int, object] = {}
         self._cache = Cache()
         self._path = ""
 
     def add_reached(self, roots: Mapping[str, Any], *, are_parameters: bool) -> None:
         """Read the roots, and the variables that their code uses."""
-        reached = Globals("__main__", ~Way.TEXTS)
+        reached = self.reached
         reached.add(*roots.values(), *(one.__self__ for one in roots.values() if type(one) is MethodType))
-        codes = [code for function in reached.functions for code in (function, *code_within(function))]
-        self._mentioned = {name for code in codes for name in (*code.co_names, *code.co_consts) if type(name) is str}
-        for path, value in dict(_variables(reached)).items():
-            self.add(path, value, is_parameter=are_parameters)
+        self._add_variables(are_parameters=are_parameters)
         for path, root in roots.items():
             self.add(path, root, is_parameter=False)
+
+    def add_indirect(self, task_classes: Collection[type]) -> None:
+        """Follow the functions and classes within the values, and `task_classes` if none of them has been reached."""
+        if not any(cls in task_classes for cls in self.reached.classes.values()):
+            self._met |= {id(cls): cls for cls in task_classes}
+        followed = 0
+        while met := list(self._met.values())[followed:]:
+            followed += len(met)
+            self.reached.add(*met)
+            self._add_variables(are_parameters=False)
+
+    @property
+    def unread(self) -> list[str]:
+        """The values that are attributes of a namespace, and that the code does not mention."""
+        if not self.mentioned.isdisjoint(("vars", "getattr", "__dict__", "asdict", "astuple", "format")):
+            return []
+        options = [path for path, name in self._options.items() if name not in self.mentioned]
+        return [path for path in self.values if any(is_within(path, option) for option in options)]
+
+    def _add_variables(self, *, are_parameters: bool) -> None:
+        codes = [code for function in self.reached.functions for code in (function, *code_within(function))]
+        self.mentioned = {name for code in codes for name in (*code.co_names, *code.co_consts) if type(name) is str}
+        for path, value in dict(_variables(self.reached)).items():
+            if path not in self.values:
+                self.add(path, value, is_parameter=are_parameters)
+
+    def _meet(self, value: Any) -> None:
+        """Remember the program's code that a value stands for."""
+        cls = type(value)
+        if hasattr(cls, "cache_info") and type(function := getattr(value, "__wrapped__", None)) is FunctionType:
+            self.cached.add(function.__code__)
+            value, cls = function, FunctionType
+        code = value if issubclass(cls, FunctionType | type) else cls
+        if is_of_program(code.__module__):
+            self._met[id(code)] = code
 
     def add(self, path: str, value: Any, *, is_parameter: bool = True, depth: int = 0) -> None:
         """Read one value. Small containers and namespaces are read item by item, so that messages can name one."""
         cls = type(value)
         if self._is_left_out(value):
             return
+        self._meet(value)
         if issubclass(cls, int | float | np.integer | np.floating | np.bool_) and not issubclass(cls, Enum):
             text = repr(float(value)) if isinstance(value, float | np.floating) else str(int(value))
             self.values[path] = ReadValue(text, "varies" if _varies(value) else text, is_parameter)
         elif issubclass(cls, _TEXTS):
-            self.values[path] = ReadValue(_digest(str(value)), _digest(_stable_text(str(value))), is_parameter)
+            self.values[path] = ReadValue(
+                _digest(without_scratch(str(value))), _digest(_stable_text(str(value))), is_parameter
+            )
         elif (name := _name_of_code(value)) is not None:
             self._note(path, name, is_parameter)
         elif depth < _DEEPEST and len(self.values) < _MOST_VALUES and (parts := _parts(value)) is not None:
             self._note(path, (cls.__name__, sorted(parts)), is_parameter and cls in (list, tuple, dict))
             for label, part in parts.items():
-                is_read = (
-                    label[0] == "[" or label[1:] in self._mentioned
-                )  # the tasks may use few of a program's options
+                is_read = label[0] == "[" or label[1:] in self.mentioned  # the tasks may use few of the options
+                if not is_read:
+                    self._options[path + label] = label[1:]
                 self.add(path + label, part, is_parameter=is_parameter and is_read, depth=depth + 1)
         else:
             self._note(
@@ -113,6 +157,7 @@ class ValueReader:
     def _summary(self, value: Any) -> int | None:
         if self._is_left_out(value):
             return 0
+        self._meet(value)
         if isinstance(value, io.IOBase) and can_be_reopened(value):
             return checksum(value.tell())
         if _is_handle_of_data(value):

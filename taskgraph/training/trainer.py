@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, SupportsFloat
 from taskgraph.core.definition import JobDefinition
 from taskgraph.core.protocol.pulse import OwnProgress
 from taskgraph.core.system.launcher import Launched
+from taskgraph.core.system.origin import add_package_of
 from taskgraph.core.watch.console.reporter import Reporter
 from taskgraph.errors import UsageError
 from taskgraph.graph.job import GraphDefinition, Job
@@ -174,6 +175,7 @@ class Trainer(Job):
         self.model, self.steps_per_pass = model, batches.steps_per_pass
         self.steps = int(steps or (passes or 1) * batches.steps_per_pass)
         self.config = replace(self.config, epochs=self.steps)
+        add_package_of(loss)
         self._recipe = Recipe(
             model=model,
             optimizers=optimizers,

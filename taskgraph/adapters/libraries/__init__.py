@@ -11,5 +11,6 @@ def offer_adapters() -> None:
     """Let each adapter be loaded once its library is imported."""
     offer_package(__name__, __path__)
     offer("pytorch_lightning", f"{__name__}.lightning")
-    load_with("h5py")  # the driver of a graph may empty a file before the job
+    for library in ("h5py", "netCDF4", "pyarrow"):  # the driver may read or empty a file before the job
+        load_with(library)
     load_with("torch")  # the workers of a loader may start before the first loop

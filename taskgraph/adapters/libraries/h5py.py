@@ -1,6 +1,6 @@
 """h5py: under `taskgraph.steps` a boundary flushes each open file, and a resume reopens it.
 
-A graph is told which files are emptied or written, and which objects are arrays on disk.
+A job is told which files are read or written, and which objects are arrays on disk.
 
 Tested with 3.16.
 """
@@ -9,20 +9,17 @@ from __future__ import annotations
 
 import ctypes
 import os
-from collections.abc import Callable
 from contextlib import suppress
-from functools import cache, wraps
 from typing import Any
 
 from taskgraph.adapters import (
     OpenFile,
+    announce_files,
     arrays,
     declare,
     imported,
     instances_of,
-    note_open,
     register_files,
-    replace_function,
 )
 
 
@@ -102,18 +99,9 @@ def _is_on_disk(value: Any) -> bool:
     return _is_open_file(type(value)) and bool(value) and value.file.mode != "r" and value.file.driver != "core"
 
 
-@cache  # `taskgraph.run` takes the replacement away for its duration, and should put the same one back
-def _announcing(make_fid: Callable[..., Any]) -> Callable[..., Any]:
-    @wraps(make_fid)
-    def announced(name: Any, mode: str, *arguments: Any, **keywords: Any) -> Any:
-        note_open(name, {"r": os.O_RDONLY, "w": os.O_RDWR | os.O_TRUNC}.get(mode, os.O_RDWR))
-        return make_fid(name, mode, *arguments, **keywords)
+_FLAGS = {"r": os.O_RDONLY, "w": os.O_RDWR | os.O_TRUNC}
 
-    return announced
-
-
-if imported("h5py._hl.files.make_fid") is not None:  # it is private, and only a warning depends on it
-    replace_function("h5py._hl.files.make_fid", _announcing)
+announce_files("h5py._hl.files.make_fid", lambda name, mode, *_, **__: [(name, _FLAGS.get(mode, os.O_RDWR))])
 arrays.register_arrays(on_disk=_is_on_disk)
 declare(_is_open_file, handle=True)
 declare("h5py.AttributeManager", handle=True)

@@ -1,6 +1,6 @@
 """netCDF4, for `taskgraph.steps`: a boundary synchronizes each open data set, and a resume reopens it.
 
-A graph is told which objects are arrays on disk.
+A job is told which files are read or written, and which objects are arrays on disk.
 
 Tested with 1.7.
 """
@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
-from taskgraph.adapters import OpenFile, arrays, declare, imported, register_files, require
+from taskgraph.adapters import OpenFile, announce_files, arrays, declare, imported, register_files, require
 
 _PARTS = "dimensions", "variables", "groups"
 
@@ -85,6 +85,12 @@ def _is_on_disk(value: Any) -> bool:
     return issubclass(type(group), imported("netCDF4.Dataset")) and group.isopen() and _is_writable(group.filepath())
 
 
+def _opened(dataset: Any, filename: Any, mode: str = "r", *_: Any, **__: Any) -> list[tuple[Any, int]]:
+    is_new = mode in ("w", "ws")
+    return [(filename, os.O_RDONLY if mode in ("r", "rs") else os.O_RDWR | os.O_TRUNC if is_new else os.O_RDWR)]
+
+
+announce_files("netCDF4.Dataset.__init__", _opened)
 arrays.register_arrays(on_disk=_is_on_disk)
 for _name in ("Dataset", "Variable", "Dimension"):
     declare(f"netCDF4.{_name}", handle=True)

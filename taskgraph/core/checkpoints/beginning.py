@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from typing import NamedTuple
 
 from taskgraph.core.protocol.paths import differing
 
@@ -14,6 +15,16 @@ POSITION = "its position"
 """The key of how many jobs of its name the program had started. That does not count as a difference."""
 FILE = "the file "
 """Precedes the name of a file that `init` has read. Its version may explain a difference, but is none by itself."""
+STEADY, ANY_LENGTH = "steady ", "any length "
+"""These precede the name of an attribute that has further digests: one without the values that differ in each run, such
+as clocks, and one that also leaves out the job's number of epochs."""
+
+
+class TaskDifferences(NamedTuple):
+    """The names of what differs between two tasks, and of the attributes that differ only in the number of epochs."""
+
+    names: tuple[str, ...] = ()
+    lengths: tuple[str, ...] = ()
 
 
 class TaskBeginning(dict[str, int]):
@@ -24,16 +35,21 @@ class TaskBeginning(dict[str, int]):
         self.in_version = in_version
 
 
-def without_files(began: Mapping[str, int]) -> dict[str, int]:
+def identity(began: Mapping[str, int]) -> dict[str, int]:
     """Return the digests that decide whether two tasks began alike."""
-    return {key: digest for key, digest in began.items() if not key.startswith(FILE) and key != POSITION}
+    keys = (key for key in began if not key.startswith((FILE, STEADY, ANY_LENGTH)) and key != POSITION)
+    return {key: began.get(STEADY + key, began[key]) for key in keys}
 
 
-def differences(own: Mapping[str, int], saved: Mapping[str, int]) -> list[str]:
-    """Return the names of what differs between a new task and the beginning that a checkpoint has saved."""
+def differences(own: Mapping[str, int], saved: Mapping[str, int]) -> TaskDifferences:
+    """Compare a new task with the beginning that a checkpoint has saved."""
     version = saved.get(VERSION_KEY, 1 if LINKAGES in saved else 0)
     if isinstance(own, TaskBeginning) and version < own[VERSION_KEY]:
         own = own.in_version(version)
-    names = [key if key == LINKAGES else f"self.{key}" for key in differing(without_files(saved), without_files(own))]
+    names, lengths = list[str](), list[str]()
+    for key in differing(identity(saved), identity(own)):
+        if own.get(key) != saved.get(key):
+            is_length = ANY_LENGTH + key in own and own[ANY_LENGTH + key] == saved.get(ANY_LENGTH + key)
+            (lengths if is_length else names).append(key if key == LINKAGES else f"self.{key}")
     files = [key for key in differing(saved, own, only_common=True) if key.startswith(FILE)]
-    return names + files if names else []
+    return TaskDifferences((*names, *files) if names else (), tuple(lengths))

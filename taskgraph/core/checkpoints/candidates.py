@@ -7,28 +7,22 @@ access is repeated for a while, and then the run ends. Only damage lets a run pa
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
-from typing import TypeVar
 
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.comparison import compare_options, has_usable_tasks
 from taskgraph.core.checkpoints.reading import read_summary
 from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.checkpoints.time_limits import LIST_S, ask, within
 from taskgraph.core.protocol.attempts import are_of_one_run
 from taskgraph.core.protocol.checkpoints import Manifest, Name, in_order
 from taskgraph.core.protocol.stored_jobs import StartAction, StartVerdict, StoredJob, decide
-from taskgraph.errors import CheckpointDamaged, CheckpointError, CheckpointTooNew, CheckpointUnavailable, UsageError
+from taskgraph.errors import CheckpointDamaged, CheckpointError, CheckpointTooNew, UsageError
 from taskgraph.ids import Epoch, TaskId
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
-
-LIST_S = 60.0
-"""How long the store may take to list its contents, in seconds."""
 _SLOWEST = 1 << 20
 """The lowest accepted read rate of a store, in bytes per second."""
 
@@ -74,7 +68,8 @@ def allow_fresh_start(
     damaged
         The checkpoints of unfinished work that were passed over, each with the reason.
     is_first
-        Whether this is the first attempt of the run. A later one runs the jobs again that its program has finished.
+        False after a relaunch, and once an earlier job of the program has found its checkpoint. The store is then known
+        to be the right one, and the program has only not come as far as this job.
 
     Raises
     ------
@@ -216,28 +211,3 @@ def _verify(store: CheckpointStore, manifest: Manifest, tasks: tuple[TaskId, ...
 def pass_over(store: CheckpointStore, name: Name, why: str) -> None:
     """Warn that a checkpoint is not used."""
     log.warning("checkpoint %s of job %r at %s is not used: %s", name, store.job, store.url, why)
-
-
-def ask(store: CheckpointStore, access: Callable[[], T]) -> T:
-    """Do a short access to a store, with a time limit, and again for a while if it fails. Raises CheckpointError."""
-    return store.patiently(lambda: within(LIST_S, access, f"{store.url} did not respond"))
-
-
-def within(limit_s: float, function: Callable[[], T], complaint: str) -> T:
-    """Call a function that may never return. Raises CheckpointUnavailable if it has not returned in time."""
-    answer: Future[T] = Future()
-
-    def call() -> None:
-        try:
-            answer.set_result(function())
-        except BaseException as error:
-            answer.set_exception(error)
-
-    try:
-        threading.Thread(target=call, name="taskgraph-checkpoint-look", daemon=True).start()
-    except RuntimeError:  # Python 3.12 starts no thread in an exit handler
-        call()
-    try:
-        return answer.result(limit_s)
-    except TimeoutError:
-        raise CheckpointUnavailable(f"{complaint} within {limit_s:.0f} s") from None

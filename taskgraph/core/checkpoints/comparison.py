@@ -8,51 +8,105 @@ from collections.abc import Container, Mapping
 from dataclasses import replace
 
 from taskgraph.config import Config, Inputs
-from taskgraph.core.checkpoints.beginning import without_files
+from taskgraph.core.checkpoints.beginning import identity
 from taskgraph.core.checkpoints.inputs import ARGUMENTS, command_line, differences, is_only_longer
+from taskgraph.core.checkpoints.job_files import JobFiles
 from taskgraph.core.protocol.checkpoints import Manifest, inputs_of
-from taskgraph.core.protocol.job_facts import JobFacts, change_of, grows_with_epochs
+from taskgraph.core.protocol.job_facts import MIXED, JobFacts, change_of, grows_with_epochs
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.protocol.stored_jobs import StoredJob
+from taskgraph.core.system.file_digests import shown
+
+_OLDER = "an earlier version of taskgraph has written it"
 
 
 def compare_options(manifest: Manifest, config: Config, *, is_finished: bool) -> StoredJob:
     """Compare what the checkpoints of every release and every kind of program have."""
+    inputs = differences(manifest.inputs, inputs_of(config)) if manifest.inputs else []  # format 1 has none
+    version = manifest.facts and manifest.facts.code_version
+    if version and config.code_version and version != config.code_version:
+        inputs.append(f"code_version is {config.code_version!r} and was {version!r}")
+    is_vouched = bool(config.code_version and (version or config.resume == "changed"))
     return StoredJob(
         manifest=manifest,
         is_finished=is_finished,
         misfit=_misfit(manifest, config),
-        inputs=tuple(differences(manifest.inputs, inputs_of(config))) if manifest.inputs else (),  # format 1 has none
-        command_line=_other_command_line(manifest, config),
+        is_vouched=is_vouched,
+        inputs=tuple(inputs),
+        command_line="" if is_vouched else _other_command_line(manifest, config),
     )
 
 
 def compare_facts(job: StoredJob, config: Config, now: JobFacts, ignored: Container[str] = ()) -> StoredJob:
     """Add the comparison of the facts, without some values. A job that has stored none differs in none."""
     if (then := job.manifest.facts) is None:
-        return replace(job, changes=("an earlier version of taskgraph has written it",))
+        return replace(job, changes=(_OLDER,))
     pairs = {name: (old, now.values[name]) for name, old in then.values.items() if name in now.values}
     changed = {name: (old, new) for name, (old, new) in pairs.items() if old.exact != new.exact and name not in ignored}
     lasting = {name: (old, new) for name, (old, new) in changed.items() if new.differs_from(old)}
-    values, numbers = [], []
-    for name, (old, new) in () if declares_inputs(config.inputs) else lasting.items():
-        if new.is_parameter and not grows_with_epochs(old, new, job.manifest.epochs, config.epochs):
-            values.append(change_of(name, old, new))
-            numbers += values[-1:] if None not in (old.number, new.number) else []
+    edited = {
+        name: pair
+        for name, pair in lasting.items()
+        if name not in now.unread and not grows_with_epochs(*pair, job.manifest.epochs, config.epochs)
+    }
+    plain = {change_of(name, old, new): (old, new) for name, (old, new) in edited.items() if new.is_parameter}
+    parameters = {} if declares_inputs(config.inputs) else plain
+    values = {
+        name: change_of(name, *pair) for name, pair in (lasting if declares_inputs(config.inputs) else changed).items()
+    }
 
-    others = [*differing(then.command, now.command), *differing(then.surroundings, now.surroundings, only_common=True)]
-    changes = [
-        change_of(name, *pair) for name, pair in (lasting if declares_inputs(config.inputs) else changed).items()
-    ]
+    names = [*differing(then.command, now.command), *differing(then.surroundings, now.surroundings, only_common=True)]
+    changes = [text for name, text in values.items() if name not in now.unread]
+    changes += [f"{name} differs" for name in names if name.startswith("the option ")]
+    surroundings = [text for name, text in values.items() if name in now.unread]
+    surroundings += [f"{name} differs" for name in names if not name.startswith("the option ")]
     return replace(
         job,
         position=then.position,
-        values=tuple(values),
-        numbers=tuple(numbers),
-        changes=(*changes, *(f"{name} differs" for name in others)),
+        values=tuple(parameters),
+        numbers=tuple(text for text, (old, new) in parameters.items() if None not in (old.number, new.number)),
+        edits=tuple(plain),
+        has_other_objects=len(edited) > len(plain) and job.manifest.epochs == config.epochs,
+        changes=tuple(changes),
+        surroundings=tuple(surroundings if then.directory else [_OLDER, *surroundings]),
         has_other_command=then.command != now.command,
-        has_other_data=bool(changed),
+        has_other_data=any(name not in now.unread for name in changed),
         is_interrupted=bool(then.series) and then.series == now.series,
+    )
+
+
+def compare_files(
+    job: StoredJob, config: Config, now: JobFacts, files: JobFiles, loaded: Mapping[str, str]
+) -> StoredJob:
+    """Add the comparison of the files, the code and the notes. `loaded` is as in `JobFiles.changed_software`."""
+    then, note = job.manifest.facts or JobFacts(), files.during
+    job = replace(job, is_mixed=MIXED in note.incomparable, missing=tuple(map(shown, files.missing_outputs())))
+    if not job.is_finished:
+        inputs = files.changed_inputs(with_transient=False)
+        is_pool = not (config.needs.saves_process or config.needs.returns_from_exit)
+        if is_pool and not declares_inputs(config.inputs):  # the others see these files in their values
+            inputs += files.changed_driver_files()
+        return replace(job, files=tuple(inputs))
+
+    # A function that is not reached now may be in a module that the tasks have yet to import.
+    changes = [
+        f"the code of {name} has changed"
+        for name, old in then.code.items()
+        if (now.code[name].digest != old.digest if name in now.code else files.is_edited(old.source, loaded))
+    ]
+    changes += ["its end was not recorded"] * (note.status is None)
+    unknown = [f"{name} cannot be compared" for name in note.incomparable if name != MIXED]
+    surroundings = files.changed_software(loaded)
+    (surroundings if declares_inputs(config.inputs) else changes).extend(unknown)
+    return replace(
+        job,
+        files=tuple(files.changed_inputs()),
+        driver_files=tuple(files.changed_driver_files()),
+        outputs=tuple(files.lost_outputs()),
+        changes=(*job.changes, *changes),
+        surroundings=(*job.surroundings, *surroundings),
+        effects=note.effects,
+        status=note.status or 0,
     )
 
 
@@ -62,7 +116,7 @@ def parameters_of(num_tasks: int, inputs: Inputs, facts: JobFacts, began: Mappin
     if not declares_inputs(inputs):
         texts |= {f"value {name}": value.stable for name, value in facts.values.items() if value.is_parameter}
     checksums = {name: zlib.crc32(text.encode(errors="replace")) for name, text in texts.items()}
-    return checksums | {f"self.{name}": digest for name, digest in without_files(began).items()}
+    return checksums | {f"self.{name}": digest for name, digest in identity(began).items()}
 
 
 def declares_inputs(inputs: Inputs) -> bool:

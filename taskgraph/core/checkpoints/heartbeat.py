@@ -13,9 +13,9 @@ from dataclasses import replace
 from functools import partial
 
 from taskgraph.config import Config
-from taskgraph.core.checkpoints.candidates import ask
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.checkpoints.store_files import user_name
+from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.protocol.single_run import (
     BEAT_S,
     Heartbeat,

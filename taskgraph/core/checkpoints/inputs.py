@@ -51,6 +51,14 @@ def describe(inputs: object, name: str = "inputs") -> Inputs:
     return described if len(described) <= _MOST else ((name, _text(inputs, name)),)
 
 
+def paths_in(inputs: object) -> list[str]:
+    """Return the paths among some inputs. A text that only looks like a path does not count."""
+    if isinstance(inputs, PurePath):
+        return [str(inputs)]
+    parts = inputs if isinstance(inputs, list | tuple | set | frozenset) else [part for _, part in _named(inputs)]
+    return [path for part in parts if type(part) not in (int, float, str) for path in paths_in(part)]
+
+
 def command_line(config: Config) -> tuple[str, ...] | None:
     """Return the arguments of the program, or None if the job has inputs, which tell better what matters.
 

@@ -10,9 +10,9 @@ import os
 from contextlib import suppress
 
 from taskgraph.config import Config, array_task
-from taskgraph.core.checkpoints.candidates import ask
 from taskgraph.core.checkpoints.heartbeat import find_live, first_heartbeat
 from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.protocol.checkpoints import in_order
 from taskgraph.errors import CheckpointError
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import os
+import re
 from collections.abc import Iterator, Mapping
 from functools import cached_property
 from itertools import takewhile
@@ -12,17 +14,21 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph.config import Config
-from taskgraph.core.checkpoints.candidates import ask, pass_over, refuse_too_new
+from taskgraph.config import JOB_NAME, Config
+from taskgraph.core.checkpoints.candidates import pass_over, refuse_too_new
 from taskgraph.core.checkpoints.file import LOOP, OBJECTS, WAITING, Part, memory_of
 from taskgraph.core.checkpoints.heartbeat import wait_for_rescue
+from taskgraph.core.checkpoints.place import without_login
 from taskgraph.core.checkpoints.reading import Values, read_summary
 from taskgraph.core.checkpoints.store import CheckpointStore, jobs_at
+from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.checkpoints.values import dtype_of
 from taskgraph.core.protocol.checkpoints import Manifest, in_order
 from taskgraph.core.system.warning_handler import name_warnings
 from taskgraph.errors import CheckpointDamaged, CheckpointError, UsageError
 from taskgraph.ids import Epoch, TaskId
+
+log = logging.getLogger(__name__)
 
 
 class Checkpoint(Mapping[TaskId, Mapping[str, Any]]):
@@ -99,7 +105,8 @@ def load_checkpoint(url: str | os.PathLike[str], job: str | None = None) -> Chec
     url
         The value that was passed to ``checkpoint=``.
     job
-        The job's name. It may be omitted if the store contains only one job.
+        The job's name. It may be omitted if the store contains only one job. If the store has kept several versions
+        of a job, the name means the one that the latest run has used. For another, pass its directory as `url`.
 
     Raises
     ------
@@ -123,7 +130,14 @@ def load_checkpoint(url: str | os.PathLike[str], job: str | None = None) -> Chec
     """
     name_warnings()
     where = os.fspath(url)
-    jobs = [job] if job is not None else jobs_at(where)
+    named = [job] if job is not None else jobs_at(where)
+    jobs = list(dict.fromkeys(_meant_by(where, one) for one in named))
+    if not named and (found_there := job_at(where)) is not None:
+        where, jobs = found_there[0], [found_there[1]]
+    if job is not None and jobs != named:
+        log.warning(
+            "the latest run has stored job %r as %r; %s/%s has another one", job, *jobs, without_login(where), job
+        )
     if len(jobs) > 1:
         raise UsageError(f"{where} has checkpoints of several jobs, {', '.join(jobs)}: choose one with job=")
     for one in jobs:
@@ -142,6 +156,25 @@ def load_checkpoint(url: str | os.PathLike[str], job: str | None = None) -> Chec
         f"{where} has no complete checkpoint{'' if job is None else f' of job {job!r}'}: pass the location that the "
         "job used as checkpoint=, without the job's name. 'taskgraph checkpoint list' shows what is there"
     )
+
+
+def _meant_by(url: str, job: str) -> str:
+    """Return where the latest run has stored a job, such as ``fit`` or its second one of that name, ``fit.job2``."""
+    numbered = re.fullmatch(r"(.+)\.job([1-9][0-9]*)", job)
+    name, position = (numbered[1], int(numbered[2])) if numbered else (job, 1)
+    store = CheckpointStore(url, name)
+    latest = ask(store, store.records.latest_run)
+    if latest.has_skipped or position > len(latest.jobs):
+        return job
+    return latest.jobs[position - 1]
+
+
+def job_at(url: str) -> tuple[str, str] | None:
+    """Return the place of the checkpoints and the job's name if a URL is the directory of one job, and else None."""
+    place, slash, name = url.rstrip("/").rpartition("/")
+    place = place or slash or "."
+    is_job = JOB_NAME.fullmatch(name) and not place.endswith(":/") and CheckpointStore(place, name).names()
+    return (place, name) if is_job else None
 
 
 def tasks_of_checkpoint(config: Config, *, also_finished: bool = True) -> int | None:

@@ -6,6 +6,7 @@ This module collects the evidence, from the store and from what this process has
 
 from __future__ import annotations
 
+import os
 import re
 import secrets
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -15,17 +16,23 @@ from functools import partial
 from typing import NamedTuple
 
 from taskgraph.config import Config
-from taskgraph.core.checkpoints.beginning import differences
-from taskgraph.core.checkpoints.candidates import ask
-from taskgraph.core.checkpoints.comparison import compare_facts, compare_options, declares_inputs, parameters_of
+from taskgraph.core.checkpoints.beginning import TaskDifferences, differences
+from taskgraph.core.checkpoints.comparison import (
+    compare_facts,
+    compare_files,
+    compare_options,
+    declares_inputs,
+    parameters_of,
+)
 from taskgraph.core.checkpoints.heartbeat import wait_for_rescue
+from taskgraph.core.checkpoints.job_files import JobFiles
 from taskgraph.core.checkpoints.place import anchored
 from taskgraph.core.checkpoints.series import why_requeued
 from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.definition import Conclude, FactSource
 from taskgraph.core.protocol.checkpoints import Manifest, Name, Survey, in_order, inputs_of
-from taskgraph.core.protocol.job_facts import JobFacts, JobNote
-from taskgraph.core.protocol.paths import differing
+from taskgraph.core.protocol.job_facts import JobFacts, JobNote, LatestRun
 from taskgraph.core.protocol.stored_jobs import StoredJob, choose_number, resembles_another
 from taskgraph.core.system import invocation
 from taskgraph.core.system.supervised import SupervisedAttempt
@@ -57,6 +64,7 @@ class _Jobs:
     """
 
     started: list[_Started] = field(default_factory=list)
+    has_skipped: bool = False
     surveys: dict[int, Survey] = field(default_factory=dict)
     beginnings: dict[tuple[int, Name], Mapping[str, int]] = field(default_factory=dict)
 
@@ -75,6 +83,12 @@ def numbered(config: Config) -> Config:
     return config if config.checkpoint is None else JobNumber(config).config
 
 
+def _record_run(first: CheckpointStore, jobs: tuple[str, ...], has_skipped: bool, program: JobNote | None) -> None:
+    run, known = LatestRun(jobs, has_skipped, program), first.records.latest_run()
+    if run != (known if known.jobs else LatestRun((first.job,))):  # most names stand for one job, and need no record
+        first.records.put_latest_run(run)
+
+
 class JobNumber:
     """The number of a job with checkpoints. Until `choose` or `take`, it follows the jobs that have finished.
 
@@ -84,6 +98,8 @@ class JobNumber:
         What the manifests of the job will have. None: its kind of program supplies none.
     why_new
         Why the job leaves the stored job at its position alone, if it does. Only the root knows that.
+    files
+        Those of the stored job, once the root has compared them.
     """
 
     def __init__(self, config: Config) -> None:
@@ -96,6 +112,7 @@ class JobNumber:
         self._other_tasks: dict[Name, tuple[str, ...]] = {}
         self.facts: JobFacts | None = None
         self.why_new = ""
+        self.files: JobFiles | None = None
 
     @property
     def config(self) -> Config:
@@ -140,20 +157,23 @@ class JobNumber:
             jobs.update(self.stored_jobs())
             return {number: jobs[number].manifest for number in self._in_question(jobs)}
 
-        manifests, first, found = conclude(None, to_compare), dict[str, int](), dict[int, list[str]]()
+        manifests, first, found = conclude(None, to_compare), dict[str, int](), dict[int, TaskDifferences]()
         for task in range(self._given.num_tasks)[share]:
-            if beginning_of is None or len(found) == len(manifests):
+            undecided = [number for number in manifests if not found.get(number, TaskDifferences()).names]
+            if beginning_of is None or not undecided:
                 break
             own = beginning_of(task)
             first = first or dict(own)
-            for number in manifests.keys() - found.keys():
-                if (saved := self.beginning(number, manifests[number], task)) and (names := differences(own, saved)):
-                    found[number] = names
+            for number in undecided:
+                if (saved := self.beginning(number, manifests[number], task)) and any(new := differences(own, saved)):
+                    found[number] = new
 
-        def choose(of_ranks: list[dict[int, list[str]]]) -> tuple[int, int]:
-            names = {number: some for one in reversed(of_ranks) for number, some in one.items()}
+        def choose(of_ranks: list[dict[int, TaskDifferences]]) -> tuple[int, int]:
             for number, manifest in manifests.items():
-                jobs[number] = replace(jobs[number], tasks=self.note_tasks(manifest, names.get(number, ())))
+                found = [one[number] for one in of_ranks if number in one]
+                names, lengths = max(found, key=lambda one: bool(one.names), default=TaskDifferences())
+                phrases = tuple(f"{name} had another value" for name in lengths)
+                jobs[number] = replace(jobs[number], tasks=self.note_tasks(manifest, names), lengths=phrases)
             return self._choose_among(jobs, first)
 
         number, self._position = conclude(found, choose)
@@ -171,6 +191,11 @@ class JobNumber:
         self._jobs.surveys.pop(number, None)
         return self.config
 
+    def recorder(self) -> Callable[[JobNote | None], None]:
+        """Return a function that records what this run has meant by the job's name, given `LatestRun.program`."""
+        numbers = dict.fromkeys([*(one.number for one in self._jobs.started), self._number])
+        return partial(_record_run, self._store(1), tuple(map(self.name, numbers)), self._jobs.has_skipped)
+
     def end(self, *, is_finished: bool, changed: Collection[str]) -> None:
         """Note that the job has run, and which values of the driver it has changed."""
         self._jobs.started.append(_Started(self._number, self._position, self._given.epochs, is_finished, changed))
@@ -183,13 +208,13 @@ class JobNumber:
         job = replace(self._with_facts(self._number, job), tasks=self._other_tasks.get(job.manifest.name, ()))
         if then is not None and then.batch_job == self.facts.batch_job and then.restarts < self.facts.restarts:
             job = replace(job, is_requeued=bool(why_requeued(str(self._given.checkpoint))))
-        if job.is_finished and job.is_of_use(self._given):
-            job = self._evidence.check_results(job, ask(store, partial(store.records.notes, job.manifest.origin)))
-            if job.manifest.name not in self._other_tasks:  # another run has written it since `choose`
+        if then is not None and job.is_of_use(self._given) and not needs.calls_engine:
+            self.files = JobFiles.of(store, job.manifest, os.getcwd())
+            job = compare_files(job, self._given, self.facts, self.files, self._evidence.sources())
+            if job.is_finished and job.manifest.name not in self._other_tasks:  # it was written since `choose`
                 job = replace(job, changes=(*job.changes, "its tasks were not compared"))
-        elif then and not (needs.saves_process or needs.returns_from_exit or declares_inputs(self._given.inputs)):
-            changed = differing(then.files, self.facts.files, only_common=True)  # other kinds compare them on restoring
-            job = replace(job, files=tuple(f"{path} had other contents" for path in changed))
+            if not self._jobs.started:
+                self._jobs.has_skipped = job.position > 1
         return job
 
     # ---- the root's part of the choice ----
@@ -241,7 +266,7 @@ class JobNumber:
         for number, job in list(jobs.items()):
             if job.position != self._position and not self._has_parameters(number, job):
                 del jobs[number]
-            elif job.differences:
+            elif job.differences or job.lengths:
                 jobs[number] = replace(
                     job, why_other=self._why_other(number, job) or self._rival(number, job, first_task)
                 )

@@ -8,12 +8,14 @@ its file belongs to an interrupted program.
 
     <url>/.unfinished.<command>     the id of the series
     <url>/.requeued.<batch job>     the restart for which taskgraph has requeued a Slurm job, and why
+    <url>/.repeated.<batch job>     the finished jobs that it has computed again since it last did new work
 
 Sweepers use this module too, so it does not import NumPy.
 """
 
 from __future__ import annotations
 
+import json
 import os
 from contextlib import suppress
 from typing import NamedTuple
@@ -70,6 +72,26 @@ def why_requeued(url: str) -> str:
         return ""
     restart, _, why = _requeue_mark(url).read().partition(" ")
     return why if restart == str(restarts) else ""
+
+
+def is_stalled(url: str, job: str, *, is_repeat: bool) -> bool:
+    """Note that a job is about to compute. Return True if requeues have brought the program back to the same point.
+
+    Parameters
+    ----------
+    is_repeat
+        Whether the job starts afresh although it has finished before.
+    """
+    if not slurm.in_batch_job(os.environ) or not (restart := slurm.restarts(os.environ)):
+        return False
+    mark, repeated = StoreMark(url, f".repeated.{slurm.job_id(os.environ)}"), {}
+    with suppress(ValueError):
+        repeated = json.loads(mark.read())
+    if job not in repeated and is_repeat:
+        mark.write(json.dumps(repeated | {job: restart}))
+    elif job not in repeated:
+        mark.remove()
+    return is_repeat and repeated.get(job, restart) < restart
 
 
 def _requeue_mark(url: str) -> StoreMark:

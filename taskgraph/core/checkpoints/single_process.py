@@ -80,7 +80,7 @@ class SingleProcessCheckpoints(NoSnapshots):
         self._catalog = catalog
         self._first = first
         self._clock = clock
-        self._reader = CheckpointReader(catalog.store, config.num_tasks)
+        self._reader = CheckpointReader(catalog.store, config.num_tasks, accepts_edits=config.resume == "changed")
         self._schedule = CheckpointSchedule(config, clock)
         self._schedule.begin()
         self._thread: threading.Thread | None = None
@@ -447,7 +447,7 @@ class SingleProcessCheckpoints(NoSnapshots):
     def settle(self) -> None:
         """Record which callbacks a stopped job has run since its newest checkpoint was written."""
         if (newest := self._catalog.newest) is not None and not self._is_writing:
-            self._start(partial(record_callbacks, self._catalog.store, newest, self._callbacks))
+            self._start(partial(record_callbacks, self._catalog.store, newest, self._callbacks, self._prepare))
 
     def close(self, *, finished: bool) -> None:
         """Wait until the last checkpoint is written. If the job has finished, write its final state."""

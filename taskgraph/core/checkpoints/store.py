@@ -15,6 +15,7 @@
     <url>/<job>/ending.<run>                                Slurm is ending the batch job of that run
     <url>/<job>/notes.<run>/                                what the ranks have seen of that job (`protocol.job_facts`)
     <url>/<job>/history.json                                the parameters of finished jobs, which outlive their files
+    <url>/<job>/latest.json                                 which stored jobs the latest run has meant by this name
 
 The store uses only names that it has made, and never touches other files of the directory.
 """
@@ -26,7 +27,7 @@ import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from pathlib import PurePosixPath
 from typing import Any
 
@@ -90,9 +91,14 @@ class CheckpointStore:
     def __init__(self, url: str, job: str, *, trusting: bool = True, patience_s: float = 60.0) -> None:
         files = self.files = StoreFiles(url, job, trusting=trusting, patience_s=patience_s)
         self.url, self.job, self.path, self.patiently = files.url, job, files.path, files.patiently
+        self._given_url, self._another = url, partial(CheckpointStore, trusting=trusting, patience_s=patience_s)
         self.runs, self.records = RunFiles(files), JobRecords(files)
         self._indices: dict[TaskId, dict[Name, BlockIndex]] = {}
         self._base_manifest: Manifest | None = None
+
+    def sibling(self, job: str, url: str = "") -> CheckpointStore:
+        """Return the store of another job, by default at the same place."""
+        return self._another(url or self._given_url, job)
 
     # ---- reading ----
 

@@ -9,9 +9,10 @@ from typing import Any
 
 from taskgraph.core.checkpoints.store_files import MOST_BYTES, StoreFiles
 from taskgraph.core.protocol import typed_json
-from taskgraph.core.protocol.job_facts import JobNote
+from taskgraph.core.protocol.job_facts import JobNote, LatestRun
 from taskgraph.ids import TaskId
 
+_LATEST = "latest.json"
 _VERDICT = "verdict.json"
 _HISTORY, _MOST_HISTORY = "history.json", 1000
 _RUN = re.compile(r"[0-9a-f]{16}")
@@ -60,6 +61,18 @@ class JobRecords:
                 self._files.put_bytes(
                     f"{self._path}/{_HISTORY}", typed_json.dumps([*known, parameters][-_MOST_HISTORY:])
                 )
+
+    def latest_run(self) -> LatestRun:
+        """Return what `put_latest_run` was given last."""
+        with self._files.converted_errors("read the latest run"), contextlib.suppress(ValueError, FileNotFoundError):
+            return typed_json.loads(LatestRun, self._files.read(f"{self._path}/{_LATEST}", MOST_BYTES))
+        return LatestRun()
+
+    def put_latest_run(self, run: LatestRun) -> None:
+        """Record what the job's name stands for now."""
+        with self._files.converted_errors("record the latest run"):
+            self._files.make(self._path)
+            self._files.put_bytes(f"{self._path}/{_LATEST}", typed_json.dumps(run))
 
     def check_result(self) -> str:
         """Return the text that `put_check_result` was given last; empty if there is none."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 
 from taskgraph import trace
 from taskgraph.core.checkpoints.beginning import differences
@@ -15,6 +16,7 @@ from taskgraph.core.checkpoints.sharing import Neighbors, TaskFile, write_tasks
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.protocol.attempts import generations_before
 from taskgraph.core.protocol.checkpoints import Manifest, Name, few, template_of
+from taskgraph.core.protocol.job_facts import EDITED, MIXED, JobNote
 from taskgraph.core.protocol.shared_pieces import Digest
 from taskgraph.core.replicas import HandedOver
 from taskgraph.core.snapshots.notes import committed_called_of
@@ -53,7 +55,7 @@ class TaskFiles:
         See `CheckpointReader`.
     """
 
-    def __init__(self, store: CheckpointStore, slots: SlotDir, num_tasks: int) -> None:
+    def __init__(self, store: CheckpointStore, slots: SlotDir, num_tasks: int, *, accepts_edits: bool = False) -> None:
         self._store = store
         self._slots = slots
         self._num_tasks = num_tasks
@@ -62,7 +64,7 @@ class TaskFiles:
         self._blocks_of_pieces: dict[Digest, list[bytes]] = {}
         self.handed_over: Mapping[TaskId, HandedOver] = {}
         self.is_needed: Callable[[], bool] = bool
-        self._reader = CheckpointReader(store, num_tasks)
+        self._reader = CheckpointReader(store, num_tasks, accepts_edits=accepts_edits)
         self.before_write: Callable[[], None] = lambda: None
         self.called, self.url = self._reader.called, store.url
 
@@ -225,7 +227,8 @@ class CheckpointReader:
         What this process has passed to `CheckpointStore.mark_called`, or is about to.
     """
 
-    def __init__(self, store: CheckpointStore, num_tasks: int) -> None:
+    def __init__(self, store: CheckpointStore, num_tasks: int, *, accepts_edits: bool = False) -> None:
+        self._accepts_edits = accepts_edits
         self._store = store
         self._num_tasks = num_tasks
         self._manifest: Manifest | None = None
@@ -263,7 +266,11 @@ class CheckpointReader:
 
     def _compare_beginnings(self, name: Name, replica: Replica, saved: Mapping[str, int]) -> None:
         """Warn if the task began otherwise in the job that wrote the checkpoint."""
-        differing = differences(replica.began, saved)
+        manifest, (others, lengths) = self._manifest_of(name), differences(replica.began, saved)
+        if others and not (self._accepts_edits or manifest.final):  # the root has compared a finished job
+            with suppress(CheckpointError):
+                self._store.records.put_note(manifest.origin, EDITED, JobNote(incomparable=(MIXED,)))
+        differing = others + lengths
         self._has_warned = bool(differing)
         if differing:
             log.warning(
@@ -313,10 +320,17 @@ class CheckpointReader:
         parts.expect(nbytes - shared)
 
 
-def record_callbacks(store: CheckpointStore, name: Name, progress: CallbackProgress) -> None:
-    """Record beside a checkpoint how far the callbacks of this process have come, or warn that this has failed."""
+def record_callbacks(
+    store: CheckpointStore, name: Name, progress: CallbackProgress, prepare: Callable[[], None]
+) -> None:
+    """Record beside a checkpoint how far the callbacks of this process have come, or warn that this has failed.
+
+    `prepare` is what precedes the files of a checkpoint. It has to cover the output of these callbacks too.
+    """
     try:
-        for task, called in progress.by_task().items():
+        if of_tasks := progress.by_task():
+            prepare()
+        for task, called in of_tasks.items():
             store.mark_called(name, task, called)
     except CheckpointError as error:
         log.warning("%s; the next run may repeat the last calls of on_commit and committed", error)

@@ -378,7 +378,7 @@ class CheckpointThread:
             return math.inf
         is_settled = self._callbacks.halt(asked.generation)
         if self._answered != (asked, is_settled):  # also during a callback, which may outlast the job
-            record_callbacks(self._heartbeat.store, asked.name, self._callbacks)
+            record_callbacks(self._heartbeat.store, asked.name, self._callbacks, self._files.before_write)
             with suppress(CoordinatorError):
                 self._coordinator.write(etcd_keys.answer_settling(asked, self._rank, is_settled=is_settled).entries)
                 self._answered = asked, is_settled

@@ -50,8 +50,8 @@ def outermost(paths: Iterable[str]) -> list[str]:
     return found
 
 
-def listed(paths: Iterable[str], separator: str = ", ") -> str:
+def listed(paths: Iterable[str], separator: str = ", ", most: int = MOST_NAMED) -> str:
     """Return the first few paths for a message, and the number of the others."""
     names = list(paths)
-    shown = separator.join(names[:MOST_NAMED])
-    return f"{shown} and {len(names) - MOST_NAMED} more" if len(names) > MOST_NAMED else shown
+    shown = separator.join(names[:most])
+    return f"{shown} and {len(names) - most} more" if len(names) > most else shown

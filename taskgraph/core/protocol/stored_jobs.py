@@ -6,6 +6,19 @@ does with that one's newest checkpoint. Their evidence is a `StoredJob`, which c
 A job's *parameters* are its seed, its number of tasks, its ``inputs=``, and how its tasks begin. Without ``inputs=``
 they include the plain values that the code of its tasks reads. What we infer in this way may keep jobs apart, or be
 named in a warning, but never makes a job fail. In doubt a job computes again: a stale result is worse than that.
+
+`decide` takes the first row that applies:
+
+===========================================  ==========================================================================
+the stored job                               what the new one does
+===========================================  ==========================================================================
+any, with ``resume="never"``                 starts afresh, unless taskgraph itself has restarted the program
+has finished, and the new one is longer      continues it, or starts afresh if its inputs or a number differ
+is unfinished                                resumes, or refuses if its inputs differ
+has finished, with ``resume="require"``      returns its results whatever has been edited, or refuses
+has finished, and its results are asked for  returns them if nothing that counts has changed, and else starts afresh
+has finished                                 starts afresh
+===========================================  ==========================================================================
 """
 
 from __future__ import annotations
@@ -40,6 +53,14 @@ class StoredJob:
         The parameters that differ: declared ones, attributes of tasks, and values that their code reads.
     numbers
         Those of `values` that are numbers.
+    lengths
+        The attributes of tasks that differ, but equal the number of epochs in both jobs.
+    edits, has_other_objects
+        The plain values that differ, also those that ``inputs=`` keeps from being parameters; and whether others do.
+    is_vouched
+        Whether ``code_version=`` vouches for `driver_files` and `surroundings`.
+    is_mixed
+        Whether it has resumed across a change that the user has not confirmed.
     command_line
         How the command line differs, if the job has no ``inputs=``.
     has_other_command, has_other_data
@@ -52,8 +73,12 @@ class StoredJob:
         Whether taskgraph itself has started the program again since: by its supervisor, or through Slurm.
     can_reopen
         Whether the program can run from its final state without computing beyond its end.
-    files, changes
-        The input files that have changed, and all else that may make the results of a finished job stale.
+    files, driver_files
+        The input files that have changed: those of the tasks, and those that only the driver has read.
+    outputs, missing
+        The outputs without which it cannot return, and the paths of those that a resume would not write again.
+    changes, surroundings
+        All else that may make the results of a finished job stale: what concerns its tasks, and the rest.
     effects
         What its epochs have changed in the driver. A resume does not repeat that.
     status
@@ -68,6 +93,11 @@ class StoredJob:
     tasks: tuple[str, ...] = ()
     values: tuple[str, ...] = ()
     numbers: tuple[str, ...] = ()
+    lengths: tuple[str, ...] = ()
+    edits: tuple[str, ...] = ()
+    has_other_objects: bool = False
+    is_vouched: bool = False
+    is_mixed: bool = False
     command_line: str = ""
     has_other_command: bool = False
     has_other_data: bool = False
@@ -77,7 +107,11 @@ class StoredJob:
     is_requeued: bool = False
     can_reopen: bool = False
     files: tuple[str, ...] = ()
+    driver_files: tuple[str, ...] = ()
+    outputs: tuple[str, ...] = ()
+    missing: tuple[str, ...] = ()
     changes: tuple[str, ...] = ()
+    surroundings: tuple[str, ...] = ()
     effects: tuple[str, ...] = ()
     status: int = 0
 
@@ -94,8 +128,13 @@ class StoredJob:
 
     def is_of_use(self, config: Config) -> bool:
         """Return whether the new job would do anything but replace it, if the two are the same job."""
-        may_return = self.is_interrupted or config.resume in ("idempotent", "require")
+        may_return = self.is_interrupted or config.resume == "require" or keeps_finished_jobs(config)
         return not self.is_finished or may_return or self.is_shorter_than(config)
+
+
+def keeps_finished_jobs(config: Config) -> bool:
+    """Return whether the user asks for stored results. ``"changed"`` is how a study adopts a ``code_version``."""
+    return config.resume == "idempotent" or (config.resume == "changed" and bool(config.code_version))
 
 
 # ---- Which stored job is this one? ----
@@ -123,7 +162,8 @@ def choose_number(config: Config, position: int, jobs: Mapping[int, StoredJob], 
     def preference(number: int) -> tuple[object, ...]:
         job = jobs[number]
         age = number if job.is_finished else -job.manifest.written
-        return job.has_other_data, job.position < position, job.position, job.is_finished, job.has_other_command, age
+        is_unlike = job.has_other_data or bool(job.lengths)
+        return is_unlike, job.position < position, job.position, job.is_finished, job.has_other_command, age
 
     matches: list[int] = []
     if any(job.is_of_use(config) for job in jobs.values()):  # otherwise all names stay in the program's order
@@ -143,12 +183,13 @@ def _why_kept(job: StoredJob, config: Config) -> str:
     """Return why a job may neither continue nor replace a stored one. Empty: it may."""
     if config.resume in _INSISTING:
         return ""
-    if job.why_other and job.differences:
-        return f"{job.why_other}, and {_listed(job.differences)}"
+    if job.why_other and (differences := job.differences + job.lengths):
+        return f"{job.why_other}, and {_listed(differences)}"
     if job.is_shorter_than(config) and config.resume != "never":
         return _listed(job.differences if config.resume == "idempotent" else job.inputs + job.numbers)
     if job.is_finished and config.resume == "idempotent":
-        return _listed(job.differences) or ("the command differs" if job.has_other_command else "")
+        is_other_command = job.has_other_command and (job.has_other_data or not job.is_vouched)
+        return _listed(job.differences) or ("the command differs" if is_other_command else "")
     return ""
 
 
@@ -177,12 +218,25 @@ class StartAction(Enum):
 
 
 class StartVerdict(NamedTuple):
-    """An action and its reason, a warning that goes with it, and the status of a job that returns its results."""
+    """An action, its reason, and a warning that goes with it.
+
+    Attributes
+    ----------
+    status, vouched
+        For a job that returns its results: its status, and the changes that ``code_version=`` covers.
+    is_mixed
+        Whether the result will mix two computations, so that it must not be returned later.
+    is_repeat
+        Whether the job computes again although its results were asked for.
+    """
 
     action: StartAction = StartAction.AFRESH
     why: str = ""
     warning: str = ""
     status: int = 0
+    vouched: tuple[str, ...] = ()
+    is_mixed: bool = False
+    is_repeat: bool = False
 
 
 def decide(job: StoredJob, config: Config) -> StartVerdict:
@@ -194,7 +248,8 @@ def decide(job: StoredJob, config: Config) -> StartVerdict:
         if not obstacle:
             return _go_on(job, config, StartAction.CONTINUE, "now has more epochs")
         if config.resume != "require":
-            return StartVerdict(StartAction.AFRESH, f"it differs from its finished run: {obstacle}")
+            way = "" if job.misfit else ". To continue that run instead, pass resume='changed'"
+            return StartVerdict(StartAction.AFRESH, f"it differs from its finished run: {obstacle}{way}")
         return _refuse(job)
     if not job.is_finished:
         is_refused = job.misfit or (job.inputs and config.resume != "changed")
@@ -208,18 +263,39 @@ def decide(job: StoredJob, config: Config) -> StartVerdict:
 
 def _go_on(job: StoredJob, config: Config, action: StartAction, why: str) -> StartVerdict:
     """Take the state of a stored job, and name the differences that may or may not be edits."""
-    edits = () if config.needs.saves_process else job.values  # a loop lists them by itself
-    doubts = *filter(None, [job.command_line]), *edits, *(() if job.is_finished else job.files)
-    if not doubts or job.is_relaunched or config.resume == "changed":
-        return StartVerdict(action, why)
-    message = (
-        f"{_listed(doubts)} when checkpoint {job.manifest.name} of job {config.name!r} was written. If this is a "
+    if job.command_line and config.strict and not job.is_relaunched and config.resume != "changed":
+        why = f"is not used. The job is strict, so it will not resume: {_doubts(job, config)}"
+        return StartVerdict(StartAction.REFUSE, why)
+
+    warnings = []
+    if job.outputs and job.is_finished and not job.is_shorter_than(config):
+        warnings.append(f"job {config.name!r} repeats none of its work, although {_listed(job.outputs)}")
+    elif job.missing and (job.outputs or not job.is_finished):
+        warnings.append(
+            f"job {config.name!r} will not write these missing outputs again: {listed(job.missing)}. If you need them, "
+            f"{_AFRESH}"
+        )
+    is_mixed = False
+    if config.resume != "changed":
+        has_other_tasks = bool(job.tasks) and config.needs.takes_other_task_count == "never"  # a trainer applies edits
+        is_changed = job.command_line or job.edits or job.files or job.has_other_objects or has_other_tasks
+        is_mixed = job.is_mixed or (bool(is_changed) and action is not StartAction.RETURN)
+        if not job.is_relaunched and (doubts := _doubts(job, config)):
+            warnings.insert(0, f"the job resumes, although {doubts}")
+    return StartVerdict(action, why, ". Also, ".join(warnings), is_mixed=is_mixed)
+
+
+def _doubts(job: StoredJob, config: Config) -> str:
+    """Return what may make a stored job a different computation, and the ways out. Empty: nothing does."""
+    edits = () if config.needs.saves_process else job.edits  # a loop lists them by itself
+    if not (doubts := (*filter(None, [job.command_line]), *edits, *job.files)):
+        return ""
+    way = ", or set inputs= to the values that must stay the same" if doubts == (job.command_line,) else ""
+    return (
+        f"{_listed(doubts)}, compared with checkpoint {job.manifest.name} of job {config.name!r}. If this is a "
         f"different computation, give it another name=, or {_AFRESH}. If it is the same, confirm that with "
-        "resume='changed', or set inputs= to the values that must stay the same"
+        f"resume='changed'{way}"
     )
-    if job.command_line and config.strict:
-        return StartVerdict(StartAction.REFUSE, f"is not used. The job is strict, so it will not resume: {message}")
-    return StartVerdict(action, why, f"the job resumes, although {message}")
 
 
 def _refuse(job: StoredJob) -> StartVerdict:
@@ -237,7 +313,7 @@ def _reopen(job: StoredJob, config: Config) -> StartVerdict:
     """Decide for ``resume="require"``, which asks for a finished run: to go on from it, or to get its results."""
     has_epochs = config.needs.returns_from_exit
     has_epochs_left = has_epochs and job.manifest.final and config.epochs != job.manifest.name.boundary
-    if has_epochs_left and not job.misfit and (reasons := job.differences + job.files):
+    if has_epochs_left and not job.misfit and (reasons := job.differences + job.files + job.driver_files):
         return StartVerdict(StartAction.CONTINUE, f"continues beyond its shutdown, since {_listed(reasons)}")
     if job.misfit or job.inputs:
         return _refuse(job)
@@ -245,10 +321,11 @@ def _reopen(job: StoredJob, config: Config) -> StartVerdict:
         return StartVerdict(
             StartAction.REFUSE, f"is of a finished run, which resume='require' cannot continue: {_AFRESH}"
         )
-    if has_epochs_left and job.changes:  # the edit may be a tighter tolerance, or a fix to the code after the job
+    changes = job.changes + (() if job.is_vouched else job.surroundings)
+    if has_epochs_left and changes:  # the edit may be a tighter tolerance, or a fix to the code after the job
         return StartVerdict(
             StartAction.REFUSE,
-            f"is of a run that has ended by shutdown. Its parameters are the same, but {_listed(job.changes)}. To go "
+            f"is of a run that has ended by shutdown. Its parameters are the same, but {_listed(changes)}. To go "
             f"on from it, pass the new end in inputs=. To get its results, pass epochs={job.manifest.name.boundary}",
         )
     action = StartAction.RETURN if has_epochs else StartAction.CONTINUE
@@ -256,7 +333,7 @@ def _reopen(job: StoredJob, config: Config) -> StartVerdict:
 
 
 def _return_or_repeat(job: StoredJob, config: Config) -> StartVerdict:
-    is_idempotent = config.resume == "idempotent"
+    is_idempotent = keeps_finished_jobs(config)
     if config.needs.calls_engine and is_idempotent and not job.is_relaunched:
         # Such a job ends with its program, which would have exited by now if it had been able to read the final state.
         why = "is of a finished run, which resume='idempotent' keeps"
@@ -268,21 +345,31 @@ def _return_or_repeat(job: StoredJob, config: Config) -> StartVerdict:
         other = ", and had other arguments or environment variables" if is_other else ""
         return StartVerdict(StartAction.AFRESH, f"its last run has finished{other}. {way}")
 
-    if changes := job.differences or job.files + job.changes:
-        way = "To get its results all the same, pass resume='require'"
-        return StartVerdict(StartAction.AFRESH, f"its finished run may be out of date: {_listed(changes)}. {way}")
-    if not job.can_reopen:
-        return StartVerdict(
-            StartAction.AFRESH, "its results cannot be restored from the last checkpoint of its finished run"
-        )
     effects = f"its epochs change {listed(job.effects)}, which a resume does not restore" if job.effects else ""
+    if why := _why_stale(job, config):
+        return StartVerdict(StartAction.AFRESH, why, is_repeat=True)
     if effects and not is_idempotent:
-        return StartVerdict(
-            StartAction.AFRESH, f"{effects}. If the driver does not need that, pass resume='idempotent'"
-        )
-    why = "has resume='idempotent'" if is_idempotent else "had finished when its program was interrupted"
+        why = f"{effects}. If the driver does not need that, pass resume='idempotent'"
+        return StartVerdict(StartAction.AFRESH, why, is_repeat=True)
+    why = f"has resume={config.resume!r}" if is_idempotent else "had finished when its program was interrupted"
     warning = effects and f"job {config.name!r} runs no epoch, although {effects}"
-    return StartVerdict(StartAction.RETURN, why, warning, job.status)
+    return StartVerdict(StartAction.RETURN, why, warning, job.status, vouched=job.driver_files + job.surroundings)
+
+
+def _why_stale(job: StoredJob, config: Config) -> str:
+    """Return why a finished job cannot return its results, and what would prevent that. Empty: it can."""
+    if changes := job.differences or job.files + job.changes + job.outputs:
+        return f"its finished run is out of date: {_listed(changes)}"
+    if job.is_mixed and config.resume != "changed":
+        return "its finished run has resumed across a change that was not confirmed with resume='changed'"
+    if (changes := job.driver_files + job.surroundings) and not job.is_vouched:
+        way = "To keep finished jobs through such changes, set code_version=, and pass resume='changed' once"
+        if config.code_version:
+            way = "It was stored without a code_version. To adopt such jobs, pass resume='changed' once"
+        if not (config.needs.returns_from_exit or config.needs.saves_process):
+            way = "To reuse the results of its calls, pass resume='require'"
+        return f"its finished run may be out of date: {_listed(changes)}. {way}"
+    return "" if job.can_reopen else "its results cannot be restored from the last checkpoint of its finished run"
 
 
 def _listed(phrases: Iterable[str]) -> str:

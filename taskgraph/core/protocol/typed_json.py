@@ -24,7 +24,8 @@ _LARGEST = 2**63
 
 def fields_of(value: Any) -> dict[str, Any]:
     """Return the fields of a data class, by name."""
-    return {field.name: getattr(value, field.name) for field in fields(value)}
+    found = {field.name: getattr(value, field.name) for field in fields(value)}
+    return {name: sorted(one) if type(one) is frozenset else one for name, one in found.items()}
 
 
 def dumps(value: object, fields_of: Callable[[Any], dict[str, Any]] = fields_of) -> bytes:
@@ -68,7 +69,7 @@ def _reader(kind: Any, is_bounded: bool) -> Callable[[Any], Any]:
     if origin is Mapping:  # with keys that are strings
         item = _reader(arguments[1], is_bounded)
         return lambda value: {key: item(one) for key, one in _checked(value, type(value) is dict, "an object").items()}
-    if origin is list or (origin is tuple and arguments[-1] is Ellipsis):
+    if origin in (list, frozenset) or (origin is tuple and arguments[-1] is Ellipsis):
         return lambda value: origin(map(_reader(arguments[0], is_bounded), _list(value)))
     if origin is tuple:
         return lambda value: tuple(_items(arguments, value, is_bounded))

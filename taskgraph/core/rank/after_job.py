@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 
 from taskgraph.config import Config
-from taskgraph.core.checkpoints.candidates import LIST_S, ask, can_reopen, within
+from taskgraph.core.checkpoints.candidates import can_reopen
 from taskgraph.core.checkpoints.place import without_login
 from taskgraph.core.checkpoints.series import StoreMark
 from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.checkpoints.time_limits import LIST_S, ask, within
 from taskgraph.core.protocol.checkpoints import in_order
 from taskgraph.core.protocol.ending import STOPPED_EARLY, Ending
+from taskgraph.core.protocol.job_facts import JobNote
+from taskgraph.core.rank.program_trail import Visit, note_of_program
 from taskgraph.core.system.once import is_first_on_host
 from taskgraph.errors import TaskgraphError
 from taskgraph.notices import say
@@ -28,11 +32,20 @@ class ProgramEnd:
         The options of the last job, if it has finished and has checkpoints.
     unread
         Whether results have come to this process in place of rank 0, and the program has not asked for them.
+    last_job, record_program
+        The last job with checkpoints, and what stores the program's note beside it, if ``taskgraph run`` needs that.
+    has_found_checkpoint
+        Whether some job has started from a checkpoint.
+    vouched
+        The changes that ``code_version=`` has covered, and that have been named.
     """
 
     def __init__(self) -> None:
         self.finished: Config | None = None
-        self.unread = False
+        self.unread = self.has_found_checkpoint = False
+        self.last_job: Visit | None = None
+        self.record_program: Callable[[JobNote], None] | None = None
+        self.vouched: set[str] = set()
         self._series: set[StoreMark] = set()
         self._is_interrupted, self._has_results = False, True
         self._pid = 0
@@ -64,6 +77,8 @@ class ProgramEnd:
         with suppress(TaskgraphError):
             for mark in self._series if self._has_results or error else ():
                 within(LIST_S, mark.remove, "the store did not respond")
+            if self.last_job is not None and self._has_results:
+                within(LIST_S, partial(self._record, self.last_job, bool(error or status)), "the store did not respond")
             if error and self.finished is not None and is_first_on_host("after the job"):
                 say(*_advice(self.finished))
         if self.unread and not status:
@@ -71,6 +86,12 @@ class ProgramEnd:
                 "the results of the job were never read: rank 0 has died, so another rank had them. Use "
                 "'if job.is_main:' in place of a test for rank 0"
             )
+
+    def _record(self, last_job: Visit, has_failed: bool) -> None:
+        if last_job.store.names():  # else the program has removed its checkpoints
+            last_job.end_program(has_failed=has_failed)
+            if self.record_program is not None and not has_failed:
+                self.record_program(note_of_program())
 
 
 def _advice(config: Config) -> Iterator[str]:
@@ -83,6 +104,8 @@ def _advice(config: Config) -> Iterator[str]:
             way = "fix the program, and run it again"
         elif not can_reopen(store, newest, config):
             way = f"read its state with tg.load_checkpoint({without_login(config.checkpoint)!r}, job={config.name!r})"
+        elif config.code_version and config.resume == "idempotent":
+            way = "fix the program, and run it again"
         elif needs.returns_from_exit and config.epochs != newest.name.boundary:
             way = f"fix the program, and run it with epochs={newest.name.boundary} and resume='require'"
         else:

@@ -97,19 +97,23 @@ def _start(definition: JobDefinition, observer: Observer, threads: JobThreads, s
     heartbeat = open_heartbeat(config, secrets.token_hex(8), alone=True)
     with nullcontext() if heartbeat is None else closing(heartbeat):
         resume_point = threads.settle(find_resume_point_alone(config, layout, heartbeat, stored), observer.advise)
-        return _run(definition, observer, resume_point, heartbeat)
+        return _run(definition, observer, resume_point, heartbeat, stored)
 
 
 def _run(
-    definition: JobDefinition, observer: Observer, resume_point: ResumePoint, heartbeat: HeartbeatWriter | None
+    definition: JobDefinition,
+    observer: Observer,
+    resume_point: ResumePoint,
+    heartbeat: HeartbeatWriter | None,
+    stored: StoredRun | None,
 ) -> int:
     config = definition.config
     if heartbeat is not None and (name := resume_point.decision.checkpoint) is not None:
         definition.resumes(heartbeat.store, name, range(config.num_tasks))(partial(conclude, None))
         observer.resumes(name, resume_point.where(config), is_over=resume_point.is_over)
     checkpoints = None if heartbeat is None else _checkpoints(definition, resume_point, heartbeat)
-    if checkpoints is not None:
-        definition.use_checkpoints(checkpoints)
+    if checkpoints is not None and stored is not None:
+        stored.use_checkpoints(checkpoints)
     control = Alone(observer, checkpoints)
     worker = Worker(definition, 0, HERE, resume_point.decision, None, checkpoints or NoSnapshots(), control)
     observer.follow(partial(worker.log.curves, only_newest=True))

@@ -62,7 +62,7 @@ class RankStart:
     def __init__(
         self, definition: JobDefinition, observer: Observer, stored: StoredRun | None, communicator: Intracomm
     ) -> None:
-        self.definition, self.observer, self.communicator, self._stored = definition, observer, communicator, stored
+        self.definition, self.observer, self.communicator, self.stored = definition, observer, communicator, stored
 
     def meet_ranks(self, attempt: SupervisedAttempt | None, job: int) -> None:
         """Find out where the ranks are, and warn of what this launch cannot survive."""
@@ -90,15 +90,15 @@ class RankStart:
             list_changes(differing(site.attempt.last_files(), files, only_common=True), "its previous launch")
             site.attempt.runs_files(files)
         self._threads = until_end.enter_context(closing(JobThreads(definition, self.communicator, site)))
-        if self._stored is not None:
-            self._stored.describe(partial(conclude, self.communicator))
+        if self.stored is not None:
+            self.stored.describe(partial(conclude, self.communicator))
         definition.agree(self.communicator)
 
     @contextmanager
     def enter_host(self, until_keeper: ExitStack) -> Iterator[None]:
         """Join the directory of the host, with its keeper and the snapshots of an earlier attempt."""
         config, site = self.definition.config, self.site
-        series = None if self._stored is None else self._stored.evidence.mark
+        series = None if self.stored is None else self.stored.evidence.mark
         launch_id = SWEEPERS.agree(self.communicator, config, site, series)
         self.directory, self._inherited = prepare_host(self.communicator, config, site, launch_id)
         until_keeper.close()  # from now on the keeper cleans up
@@ -145,7 +145,7 @@ class RankStart:
         communicator, config, site = self.communicator, self.definition.config, self.site
         self._placed = placed_by_user(communicator, self.definition)
         layout = lay_out(config, site, self._placed.primaries)
-        point = find_resume_point(communicator, config, site, layout, self._inherited, self.heartbeat, self._stored)
+        point = find_resume_point(communicator, config, site, layout, self._inherited, self.heartbeat, self.stored)
         point = self.resume_point = self._threads.settle(point, self.observer.advise)
         if self.heartbeat is not None and (name := point.decision.checkpoint) is not None:
             own = point.decision.layout.primaries_of(site.rank)

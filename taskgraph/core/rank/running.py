@@ -49,7 +49,8 @@ def run_job(start: RankStart) -> int:
     gate = Gate(config.snapshot_grid, checkpoint_grid, stride_length(start.decision.lookahead))
     files, checkpointing = _checkpointing(start, shared, gate)
     if checkpointing is not None:
-        definition.use_checkpoints(checkpointing)
+        assert start.stored is not None
+        start.stored.use_checkpoints(checkpointing)
         if start.site.rank == ROOT and start.has_lost_host:
             checkpointing.save_soon()
 
@@ -79,7 +80,7 @@ def _checkpointing(start: RankStart, shared: Shared, gate: Gate) -> tuple[TaskFi
 
     config, store = definition.config, heartbeat.store
     shared.slots.room += 1  # for the snapshot that is held back while a checkpoint is written from it
-    files = TaskFiles(store, shared.slots, config.num_tasks)
+    files = TaskFiles(store, shared.slots, config.num_tasks, accepts_edits=config.resume == "changed")
     progress = partial(shared.rank_status.progress, site.index)
     catalog = CheckpointCatalog(store, config, site.attempt_id, start.resume_point)
     checkpoints = CheckpointRounds(

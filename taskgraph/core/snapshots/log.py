@@ -22,6 +22,7 @@ from taskgraph.core.record.curves import curve_of
 from taskgraph.core.record.model import Curve
 from taskgraph.core.snapshots.log_file import CsvLog, Written, unique_name
 from taskgraph.core.snapshots.log_table import LogTable, UnreadableLog, field_of
+from taskgraph.core.system.file_use import FILE_USE
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.tasks.on_commit import CommitCalls
 from taskgraph.errors import UsageError
@@ -132,6 +133,8 @@ class RankLog(RankLogBase):
         if self.file is None:
             return
         path = self.file.path
+        if str(path) in FILE_USE.forgone:  # this job only returns, and a later one has replaced its log
+            return
         try:
             merged = self.file.finish(self._num_tasks)
         except OSError as error:
@@ -145,6 +148,7 @@ class RankLog(RankLogBase):
                 error,
             )
             return
+        FILE_USE.log = str(path)
         kept = "" if merged.copy is None else f". The previous file is kept as {merged.copy}"
         if merged.incomplete:
             log.warning(

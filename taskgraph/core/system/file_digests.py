@@ -39,21 +39,6 @@ def digest_of_file(path: str, most_hashed: int = MOST_HASHED) -> str:
         return ""
 
 
-def digests_of_files(paths: Iterable[str]) -> dict[str, str]:
-    """Return the digests of some files. A program may read a little of each of many, so only the first are hashed."""
-    found, room = {}, 4 * MOST_HASHED
-    for path in paths:
-        with suppress(OSError):
-            found[path] = digest_of_file(path, min(room, MOST_HASHED))
-            room -= 0 if " " in found[path] else os.path.getsize(path)
-    return {path: digest for path, digest in found.items() if digest}
-
-
-def has_digest(path: str, digest: str) -> bool:
-    """Return whether a file still has a digest that `digests_of_files` has returned."""
-    return digest == digest_of_file(path, 0 if " " in digest else MOST_HASHED)
-
-
 def shown(path: str) -> str:
     """Return an absolute path for a message: without the working directory, if it lies there."""
     with suppress(OSError):  # that directory has been removed

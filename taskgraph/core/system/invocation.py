@@ -81,6 +81,12 @@ def without_scratch(text: str) -> str:
     return with_moves(text, {path: f"${name}" for name, path in temporary_directories(os.environ).items()})
 
 
+def with_scratch(path: str) -> str:
+    """Undo `without_scratch` for a path, with the temporary directory of this batch job."""
+    first, slash, rest = path.partition("/")
+    return os.environ.get(first[1:], first).rstrip("/") + slash + rest if first.startswith("$") else path
+
+
 def working_directory() -> str:
     """Return the working directory of this process, or ``/`` if it has been removed."""
     try:

@@ -9,13 +9,13 @@ import threading
 import types
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
 from weakref import WeakKeyDictionary
 
-from taskgraph._native.objects import PerType
+from taskgraph._native.objects import PerType, forget_all
 from taskgraph.core.tasks.pickled_names import is_at_module_level
 
 REPLACEMENTS: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
@@ -47,15 +47,27 @@ def is_of_program(module: str | None) -> bool:
 
 
 _own_packages: set[str] = set()
-"""The packages of the functions that jobs run. They belong to the program even if they were installed."""
+"""The packages of the functions and tasks that jobs run. They belong to the program even if they were installed."""
 
 
-def add_package_of(function: types.FunctionType) -> None:
-    """Let the package of a function belong to the program."""
-    spec = function.__globals__.get("__spec__") if function.__module__ == "__main__" else None  # as by ``python -m``
-    package = str(getattr(spec, "parent", None) or function.__module__).partition(".")[0]
-    if package != "taskgraph":
+def package_of(code: Any) -> str:
+    """Return the package that defines a function or a class. Empty: it is ours, Python's, or none."""
+    while isinstance(code, partial):
+        code = code.func
+    module = getattr(code, "__module__", None) or ""
+    if module == "__main__":  # as by ``python -m``
+        module = getattr(getattr(sys.modules[module], "__spec__", None), "parent", None) or module
+    package = str(module).partition(".")[0]
+    return "" if package == "taskgraph" or package in sys.stdlib_module_names else package
+
+
+def add_package_of(code: object) -> None:
+    """Let the package of a function or a class belong to the program."""
+    if (package := package_of(code)) and package not in _own_packages:
+        was_library = not is_of_program(package)
         _own_packages.add(package)
+        if was_library:
+            forget_all()
 
 
 def is_of_library(value: object) -> bool:
@@ -121,6 +133,11 @@ _own_work: set[int] = set()
 """The threads that look at files for taskgraph itself."""
 
 
+def is_own_work() -> bool:
+    """Return whether this thread is within `own_work`."""
+    return threading.get_ident() in _own_work
+
+
 @contextmanager
 def own_work() -> Iterator[None]:
     """Attribute this thread's actions inside the context, such as reading a file, to taskgraph and not the program."""
@@ -141,6 +158,12 @@ _PACKAGES = ("/site-packages/", "/dist-packages/")
 def is_installed(file: str) -> bool:
     """Tell by its path alone whether a file lies among installed packages, or belongs to Python."""
     return file.startswith(_STANDARD) or any(part in file for part in _PACKAGES)
+
+
+def is_of_installed_library(file: str) -> bool:
+    """Tell whether a file lies among installed packages, and in none that belongs to the program."""
+    package = file.rpartition("-packages/")[2].partition("/")[0].partition(".")[0]
+    return is_installed(file) and not is_of_program(package)
 
 
 @lru_cache(10_000)

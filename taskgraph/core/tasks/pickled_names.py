@@ -22,7 +22,7 @@ TABLE: tuple[tuple[str, str, str], ...] = (
     # The state of a task
     ("task state", "loops.resume.task_state.TaskState", "loop.task.TaskState"),
     ("mark", "loops.resume.marks.Mark", "loop.mark.Mark"),
-    ("edit", "loops.resume.provenance.Edit", ""),
+    ("edit", "loops.resume.run_edit.Edit", ""),
     ("mark of outputs", "loops.outputs.files.OutputMark", ""),
     ("positions of files", "loops.outputs.held_files.Positions", ""),
     ("packed", "state.packed.Packed", "loop.state.packed.Packed"),

@@ -129,11 +129,12 @@ class GraphAudit:
                 generators = self._shared_generators()
         config = self._definition.config
         may_continue = self._has_begun or config.checkpoint is not None or config.supervised is not None
+        since = time.monotonic()
         with versions_read() as files, building(keeps=may_continue):
             replica = call_with_zeros(make)  # or what `np.empty` returns would differ between copies of the task
         replica.check_first_epoch = FirstEpochCheck(replica)
         with self._harmless():
-            self._digest(replica, files)
+            self._digest(replica, files, since)
             if isinstance(replica.objects, ProtectedObjects) and self._builds <= FIRST_TASKS:
                 for gap in replica.objects.gaps():
                     self._note(gap.subject, gap)
@@ -236,14 +237,14 @@ class GraphAudit:
 
     # ---- new tasks ----
 
-    def _digest(self, replica: Replica, files: Mapping[str, int]) -> None:
+    def _digest(self, replica: Replica, files: Mapping[str, int], since: float) -> None:
         """Compute the complete digests of a task, if a later copy of it may be compared with them."""
         config, cache = self._definition.config, self._read_by_builds
         load_adapters()
         # Under a supervisor, the beginning tells this job from the other jobs of its program after a relaunch.
         if config.checkpoint is not None or config.supervised is not None:
             versions = {**files, **self._program} if replica.id == 0 else files
-            replica.began = beginning_of(self._definition, replica.framework, replica.task, versions, cache)
+            replica.began = beginning_of(self._definition, replica.framework, replica.task, versions, cache, since)
         if self._inits is not None:
             self._inits.built(replica.id, digests_of(replica, of_init=True).of_unprotected(cache), files)
 

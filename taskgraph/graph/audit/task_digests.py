@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import io
 from bisect import bisect_right
+from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from itertools import accumulate
 from typing import Any
 from weakref import ProxyTypes
 
+import numpy as np
 from numpy.lib.array_utils import byte_bounds
 from numpy.typing import NDArray
 
@@ -20,9 +22,11 @@ from taskgraph.graph.audit.attribute_watch import attributes_of_task
 from taskgraph.graph.objects import ProtectedObjects
 from taskgraph.graph.replicated import ReplicatedObject, replicated_of
 from taskgraph.state.adapter import SCRATCH_OBJECTS
+from taskgraph.state.attributes import lasting_attributes
 from taskgraph.state.contents import VERSION, Cache, ContentReader, is_internal_to_library
 from taskgraph.state.digest import checksum
-from taskgraph.state.kinds import is_data, kind_of
+from taskgraph.state.entries import Shortcuts, Slot, entries_of
+from taskgraph.state.kinds import is_data, kind_of, size_of_data
 from taskgraph.state.mapped import is_on_disk
 from taskgraph.state.reopened import can_be_reopened
 from taskgraph.state.walk import Rules, walk
@@ -150,14 +154,22 @@ class TaskDigests:
         attributes = attributes_of_task(self._task).items()
         return {name: self._of_value(value, cache) for name, value in attributes if not self.is_protected(value)}
 
-    def _of_value(self, value: object, cache: Cache) -> Digests:
+    def with_values(self, cache: Cache) -> Iterator[tuple[str, list[tuple[str, object, int]]]]:
+        """Yield the name of each attribute, with the path, the value and the checksum of each of its parts."""
+        for name, value in attributes_of_task(self._task).items():
+            yield name, list(self._read(value, cache))
+
+    def _read(self, value: object, cache: Cache) -> Iterable[tuple[str, object, int]]:
         # Most attributes are protected arrays or numbers, and a rank may have thousands of tasks.
         if (id(value) in self._arrays and id(value) not in self._protected) or self._is_replicated(value):
-            return {"": 0}
+            return [("", value, 0)]
         if type(value) in (int, float, str, bool) and (digest := checksum_of_atoms((value,))):
-            return {"": digest}
+            return [("", value, digest)]
+        return self._contents(cache).by_path(value)
+
+    def _of_value(self, value: object, cache: Cache) -> Digests:
         digests: Digests = {}
-        for path, _, digest in self._contents(cache).by_path(value):
+        for path, _, digest in self._read(value, cache):
             # A cell of a closure and its content have one path. Scans leave the content out, because watching cannot
             # tell whether the function overwrites it before reading it.
             if self._is_complete or path not in digests:
@@ -216,3 +228,28 @@ def numbers_of(value: object) -> NDArray[Any] | None:
     kind = kind_of(value) if type(value) not in ProxyTypes and is_data(value) else None
     memory = None if kind is None else kind.memory(value)
     return memory.array if memory is not None and memory.array.size else None
+
+
+# ---- the digests of version 0, whose rules and limits must not change ----
+
+
+def sampled_digests(task: Task) -> dict[str, Digests]:
+    """Return the checksums of each attribute as the earliest checkpoints have them."""
+    shortcuts, digests = Shortcuts(_sampled_summary, lasting_attributes, 10_000), {}
+    for name, value in attributes_of_task(task).items():
+        entries = entries_of([Slot("", value)], {}, shortcuts=shortcuts)
+        digests[name] = {path: entry.digest for path, entry in entries.items()}
+    return digests
+
+
+def _sampled_summary(value: Any) -> int | None:
+    if id(value) in SCRATCH_OBJECTS or isinstance(value, Task | Future | np.memmap):
+        return 0
+    if is_output(value):
+        return checksum(value.tell())
+    if isinstance(value, list | tuple | dict | set | deque) and len(value) > 10_000:
+        return len(value)
+    if size_of_data(value) > 16 << 20:
+        array = numbers_of(value)
+        return 0 if array is None else checksum(array.flat[:: array.size // 4096 | 1])
+    return None

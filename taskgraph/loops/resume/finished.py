@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from taskgraph.config import Config
-from taskgraph.core.checkpoints.candidates import ask
 from taskgraph.core.checkpoints.heartbeat import find_live, first_heartbeat
 from taskgraph.core.checkpoints.reading import read_summary
 from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.protocol.checkpoints import Manifest, in_order
 from taskgraph.core.protocol.paths import differing, listed
 from taskgraph.core.system.driver_source import arguments_of

@@ -1,7 +1,21 @@
-"""What a run was started from, and how that differs from the run that wrote its checkpoint.
+"""Record what a loop program was started from, and find what has changed when it resumes.
 
-The *source* is the program's own files. An edit of it is meant. The *inputs* are the command line, the working
-directory, and the files that the program names or reads before its loop. Other inputs may be another case.
+Each task's checkpoint has an *origin*: a JSON object, whose keys must stay readable. This module writes these:
+
+===============  ======================================================================================
+``run``          identifies the run, through all of its relaunches. It also salts ``environment``
+``code``         a digest of the job's function
+``source``       the path and the digest of each module of the program, by name
+``command``      the working directory, followed by the arguments
+``files``        the digests of the files that the arguments name, or that were read before the loop
+``environment``  digests of the environment variables that the source names
+``versions``     those of the imported libraries
+``launch``       the directory, arguments and environment as the user gave them (`describe_command`)
+``temporary``    the scratch folders of the batch job. The next one has others, with copies of the files
+===============  ======================================================================================
+
+At a resume, each process compares the origins of its own tasks with what it sees. The root combines their findings
+into one `Edit` (`taskgraph.loops.resume.run_edit`).
 """
 
 from __future__ import annotations
@@ -12,10 +26,9 @@ import secrets
 import sys
 import types
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 from taskgraph.config import Config
-from taskgraph.core.checkpoints.inputs import ARGUMENTS
 from taskgraph.core.definition import Conclude
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.protocol.summary import Summary
@@ -31,67 +44,15 @@ from taskgraph.core.system.invocation import (
 from taskgraph.core.system.origin import own_work, source_files
 from taskgraph.core.system.supervised import SupervisedAttempt
 from taskgraph.core.system.surroundings import environment_of, upgrades, versions
-from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
+from taskgraph.loops.resume.run_edit import Edit, TaskChanges, TaskFinding, combine
 from taskgraph.state.audit import files_overwritten, files_read
 from taskgraph.state.cpython.flow import digest_of_code
 
 MOST_FILES = 1000
 """Only so many input files are compared."""
-MOST_LISTING = 3
-"""At most so many tasks list what an edit changes: the first of each kind, by the paths of their values."""
-_LONG_PARTS = ("source", "files", "versions", "launch")
 
 log = logging.getLogger(__name__)
-
-
-class Edit(NamedTuple):
-    """How a run differs from the one that wrote its checkpoint. It is the same for all tasks.
-
-    Attributes
-    ----------
-    is_edited
-        Whether the source or the inputs differ.
-    inputs
-        A sentence for each input that differs, if this may be another case.
-    files
-        The input files that have changed.
-    starts_live
-        Whether the tasks communicate anew before their first loop, so that they can pass on new values. They cannot if
-        one has returned, or if a message has passed from there into a loop.
-    listing
-        The tasks that list what the edit changes.
-    is_extended
-        Whether the job had finished, and goes on with more steps.
-    is_forced
-        Whether the user has said ``resume="changed"``.
-    environment
-        The environment variables that the program names, and that differ.
-    of_other_ranks
-        The `Name` of the checkpoint, as a plain tuple, if another number of ranks has written it.
-    """
-
-    is_edited: bool = False
-    inputs: tuple[str, ...] = ()
-    files: tuple[str, ...] = ()
-    starts_live: bool = False
-    listing: tuple[TaskId, ...] = (0,)
-    is_extended: bool = False
-    is_forced: bool = False
-    environment: tuple[str, ...] = ()
-    of_other_ranks: tuple[int, str, int] | None = None
-
-
-class _Finding(NamedTuple):
-    """What a process finds for one of its tasks."""
-
-    task: TaskId
-    summary: Summary
-    has_other_source: bool
-    inputs: list[str]
-    files: list[str]
-    environment: Sequence[str] = ()
-    sources: Sequence[str] = ()
 
 
 class Provenance:
@@ -159,50 +120,60 @@ class Provenance:
         UsageError
             The job had finished, and cannot go on.
         """
-        mine = [self._find(task, summary) for task, summary in own.items()]
-        self._edit, of_others = conclude(mine, self._conclusion)
-        self._times = of_others | _times_of(mine)
+        found_here = [TaskFinding.of(task, one, self._changes(task, one.origin)) for task, one in own.items()]
+        self._edit, times_of_all = conclude(found_here, self._conclusion)
+        self._times = times_of_all | {one.task: one.time for one in found_here}
 
-    def _conclusion(self, of_ranks: Sequence[Sequence[_Finding]]) -> tuple[Edit, dict[TaskId, int]]:
-        """Return the edit, and when those tasks were saved that may come to any rank later."""
+    def _conclusion(self, of_ranks: Sequence[Sequence[TaskFinding]]) -> tuple[Edit, dict[TaskId, int]]:
+        """On the root: return the edit, and when each task was saved if any rank may have to take it over."""
         found = sorted((one for some in of_ranks for one in some), key=lambda one: one.task)
-        edit = _edit_of(found, self._config) if found else self._edit
-        list_changes([*(path for one in found for path in one.sources), *edit.files], "its checkpoint")
-        return edit, _times_of(found) if self._config.needs.recovers_in_place else {}
+        edit = combine(found, self._config) if found else self._edit
+        if not (edit.is_extended and self._config.code_version):  # else they have been named for the whole program
+            list_changes([*(path for one in found for path in one.changes.sources), *edit.files], "its checkpoint")
+        return edit, {one.task: one.time for one in found} if self._config.needs.recovers_in_place else {}
 
-    def _find(self, task: TaskId, summary: Summary) -> _Finding:
-        origin = summary.origin
-        short = Summary(
-            has_returned=summary.has_returned,
-            can_go_on=summary.can_go_on,
-            origin={name: one for name, one in origin.items() if name not in _LONG_PARTS},
-        )
-        if origin.get("run", self._run) == self._run:
-            return _Finding(task, short, False, [], [])
-        modules = self._source()
-        moves = moves_since(origin.get("temporary", {}), os.environ) if self._config.needs.calls_engine else {}
-        saved = {modules.get(name, with_moves(path, moves)): one for name, (path, one) in origin["source"].items()}
-        sources = [path for path, digest in saved.items() if self._digest(path) != digest]
-        has_other_source = origin["code"] != self._code or bool(sources)
-        place, *words = [with_moves(word, moves) for word in origin["command"]]
-        place_now, *words_now = self._command
-        is_elsewhere = place not in (place_now, os.getcwd())  # earlier releases have noted the second
-        inputs = [f"the working directory is {place_now} and was {place}"] * is_elsewhere
-        inputs += [f"the command line arguments are {words_now} and were {words}"] * (words != words_now)
-        files = []
-        for path, digest in origin["files"].items():
-            path_now = with_moves(path, moves)
-            if not is_same_content(digest, self._digest(path_now), is_copy=path_now != path):
-                files.append(path)
-        if files:
-            own = self._written_by_job(files)
-            files = [path for path in files if path not in own]
+    # ---- the comparison with one origin ----
+
+    def _changes(self, task: TaskId, origin: Mapping[str, Any]) -> TaskChanges:
+        if origin.get("run", self._run) == self._run:  # a relaunch, or a checkpoint without an origin
+            return TaskChanges()
         if task == 0 and (upgraded := upgrades(origin.get("versions", {}))):
             log.warning("libraries have changed since the checkpoint: %s", "; ".join(upgraded))
-        now = environment_of(modules.values(), origin["run"])
-        then = origin.get("environment", now)
-        environment = sorted(differing(then, now))
-        return _Finding(task, short, has_other_source, inputs, files, environment, sources)
+        moves = moves_since(origin.get("temporary", {}), os.environ) if self._config.needs.calls_engine else {}
+        environment = environment_of(self._source().values(), origin["run"])
+        return TaskChanges(
+            has_other_code=origin["code"] != self._code,
+            sources=self._changed_sources(origin["source"], moves),
+            files=self._changed_files(origin["files"], moves),
+            command=self._changes_of_command([with_moves(word, moves) for word in origin["command"]]),
+            environment=sorted(differing(origin.get("environment", environment), environment)),
+        )
+
+    def _changed_sources(self, saved: Mapping[str, Sequence[str]], moves: Mapping[str, str]) -> list[str]:
+        """Compare each module where this run has imported it from, or else where it was."""
+        imported = self._source()
+        digests = {imported.get(name, with_moves(path, moves)): digest for name, (path, digest) in saved.items()}
+        return [path for path, digest in digests.items() if self._digest(path) != digest]
+
+    def _changed_files(self, saved: Mapping[str, str], moves: Mapping[str, str]) -> list[str]:
+        changed = []
+        for path, digest in saved.items():
+            path_now = with_moves(path, moves)
+            if not is_same_content(digest, self._digest(path_now), is_copy=path_now != path):
+                changed.append(path)
+        outputs = self._written_by_job(changed) if changed else ()
+        return [path for path in changed if path not in outputs]
+
+    def _changes_of_command(self, saved: Sequence[str]) -> list[str]:
+        (old_directory, *old_arguments), (directory, *arguments) = saved, self._command
+        sentences = []
+        if old_directory not in (directory, os.getcwd()):  # earlier releases have noted the second
+            sentences.append(f"the working directory is {directory} and was {old_directory}")
+        if arguments != old_arguments:
+            sentences.append(f"the command line arguments are {arguments} and were {old_arguments}")
+        return sentences
+
+    # ---- digests: the first one of a file counts, since a later edit does not change what this process has read ----
 
     def _source(self) -> dict[str, str]:
         """Return the files of the program's modules, by their names."""
@@ -225,44 +196,8 @@ class Provenance:
         return self._digests[path]
 
 
-def _times_of(found: Iterable[_Finding]) -> dict[TaskId, int]:
-    return {one.task: one.summary.origin.get("time", -1) for one in found}
-
-
-def _edit_of(found: Sequence[_Finding], config: Config) -> Edit:
-    origins = [one.summary.origin for one in found]
-    written = {path for origin in origins for path in origin.get("written", ())}
-    files = tuple(dict.fromkeys(path for one in found for path in one.files if path not in written))
-    inputs = (*(f"{path} has changed" for path in files), *dict.fromkeys(text for one in found for text in one.inputs))
-    is_edited = bool(inputs) or config.resume == "changed" or any(one.has_other_source for one in found)
-    is_extended = all(one.summary.has_returned for one in found)
-    if is_extended and not (all(one.summary.can_go_on for one in found) and _add_up(origins, "in_flight_at_end")):
-        raise UsageError(
-            f"job {config.name!r} has finished, and cannot be extended: to extend it, each task must have run its last "
-            "loop to the end, and no message may pass from this loop into the code after it. Start from scratch with "
-            "resume='never'"
-        )
-    all_run = is_extended or not any(one.summary.has_returned for one in found)
-    kinds = {one.summary.origin.get("paths"): one.task for one in reversed(found)}
-    return Edit(
-        is_edited=is_edited,
-        inputs=inputs if config.resume != "changed" and ARGUMENTS in config.inputs else (),
-        files=files,
-        starts_live=is_edited and all_run and _add_up(origins, "in_flight_at_start"),
-        listing=tuple(sorted(kinds.values())[:MOST_LISTING]),
-        is_extended=is_extended,
-        is_forced=config.resume == "changed",
-        environment=tuple(dict.fromkeys(name for one in found for name in one.environment)),
-    )
-
-
-def _add_up(origins: Sequence[Mapping[str, Any]], name: str) -> bool:
-    """Return whether the tasks together had received as many messages as they had sent, each at its own moment."""
-    numbers = [origin.get(name) for origin in origins]
-    return None not in numbers and sum(number or 0 for number in numbers) == 0
-
-
 def _paths_among(values: Iterable[object], depth: int = 2) -> Iterable[str]:
+    """Yield the texts and paths within some arguments, since any of them may name a file."""
     for value in values:
         if isinstance(value, str | os.PathLike):
             yield os.fsdecode(value)

@@ -12,7 +12,7 @@ from taskgraph.core.protocol.summary import Summary
 from taskgraph.core.tasks.framework import Stored
 from taskgraph.ids import TaskId
 from taskgraph.loops.resume.marks import Mark
-from taskgraph.loops.resume.provenance import Edit
+from taskgraph.loops.resume.run_edit import Edit
 from taskgraph.state import random_state
 from taskgraph.state.packed import ArrayContent, Large, Packed, Places
 from taskgraph.state.pickling import pack, unpack

@@ -17,7 +17,7 @@ from taskgraph._native.mailbox import Mailbox
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 from taskgraph.loops.resume.marks import Mark
-from taskgraph.loops.resume.provenance import Edit
+from taskgraph.loops.resume.run_edit import Edit
 from taskgraph.loops.resume.task_state import TaskState
 from taskgraph.loops.run.program import Program
 from taskgraph.loops.run.sandbox.kept_files import keep_files, release_files

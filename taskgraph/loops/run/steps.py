@@ -18,7 +18,7 @@ from taskgraph.garbage import without_collections
 from taskgraph.ids import TaskId
 from taskgraph.loops.resume.edits import Merge, Start, text_of
 from taskgraph.loops.resume.marks import Mark
-from taskgraph.loops.resume.provenance import Edit
+from taskgraph.loops.resume.run_edit import Edit
 from taskgraph.loops.run.other_arguments import with_new_values
 from taskgraph.loops.run.process.ranks import look_for_ranks
 from taskgraph.loops.run.program import Program

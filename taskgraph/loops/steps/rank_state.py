@@ -12,7 +12,8 @@ from taskgraph.core.protocol.checkpoints import Manifest, template_of
 from taskgraph.core.tasks.framework import Stored
 from taskgraph.ids import Rank
 from taskgraph.loops.resume.outline import read_outline
-from taskgraph.loops.resume.provenance import Edit, Provenance
+from taskgraph.loops.resume.provenance import Provenance
+from taskgraph.loops.resume.run_edit import Edit
 from taskgraph.loops.resume.task_state import TaskState, from_snapshot, to_snapshot
 from taskgraph.state.packed import Large, Places
 

@@ -42,7 +42,8 @@ from taskgraph.loops.outputs.files import OutputFiles
 from taskgraph.loops.outputs.relocation import Relocation, with_moved_files
 from taskgraph.loops.resume.divergence import Circumstances
 from taskgraph.loops.resume.marks import Mark
-from taskgraph.loops.resume.provenance import Edit, Provenance
+from taskgraph.loops.resume.provenance import Provenance
+from taskgraph.loops.resume.run_edit import Edit
 from taskgraph.loops.resume.task_state import TaskState
 from taskgraph.loops.steps import steps_actions as do
 from taskgraph.loops.steps.checking import CheckedRank

@@ -15,7 +15,7 @@ from pathlib import PurePath
 from taskgraph.core.system.invocation import command_directory, with_moves
 from taskgraph.core.system.once import shared_logger
 from taskgraph.errors import UsageError
-from taskgraph.loops.resume.provenance import Edit
+from taskgraph.loops.resume.run_edit import Edit
 
 log = shared_logger(__name__)
 

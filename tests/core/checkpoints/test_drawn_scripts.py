@@ -1,16 +1,25 @@
-"""Scripts of several jobs are interrupted anywhere and repeated until they end. Their results are those of NumPy."""
+"""Scripts of several jobs are interrupted anywhere, repeated until they end, changed, and submitted again.
 
+Their results and their files are always those of plain NumPy.
+"""
+
+import shutil
 import signal
 import tempfile
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import count
 from pathlib import Path
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
+from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
+from tests.helpers.installed import install
+from tests.helpers.selection import scaled
+
 EPOCHS = 4
+BATCH_JOBS = count(70000)
 WAYS = {  # how the rate reaches a task: the argument of its class, and the expression in its step
     "global": ("None", "rate"),
     "attribute": ("rate", "self.given"),
@@ -22,12 +31,20 @@ WAYS = {  # how the rate reaches a task: the argument of its class, and the expr
     "file": ("float(Path('rate.txt').read_text())", "self.given"),
 }
 DRIVER = """
-import os, sys, time, types
+import os, shutil, sys, time, types
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 import numpy as np
 import taskgraph as tg
 
+sys.path.append(os.path.abspath("site-packages"))
+import physics
+
 STAMP = {stamp}
+if os.path.exists("clear"):
+    shutil.rmtree("frames")
+    os.rmdir("clear")
+os.makedirs("frames", exist_ok=True)
 
 def tick(what):
     '''Count an event, and end the allocation at the one that the test has chosen.'''
@@ -40,8 +57,8 @@ def constant(value):
     return lambda: value
 
 class Cell(tg.Task):
-    def __init__(self, start, given):
-        self.start, self.given = start, given
+    def __init__(self, start, given, stage):
+        self.start, self.given, self.stage, self.t0 = start, given, stage, time.time()
 
     def init(self, framework):
         self.u = framework.protect("u", self.start.copy())
@@ -52,8 +69,13 @@ class Cell(tg.Task):
     def step(self, ins, outs):
         if {rate} == {failing} and self.ctx.epoch == 2:
             raise ArithmeticError(STAMP)
-        self.u[...] = {gain} * self.u + {rate}
+        with ThreadPoolExecutor(1) as pool:
+            forcing = pool.submit(np.loadtxt, "forcing.txt").result()
+        self.u[...] = {gain} * self.u + {rate} + forcing + physics.bias()
         if self.ctx.task_id == 0:
+            if (value := {rate}) != {failing}:
+                name = "latest" if {overwrites} else f"{{value}}-{{self.stage}}-{{self.ctx.epoch}}"
+                self.ctx.on_commit(np.save, f"frames/{{name}}.npy", self.u)
             tick("e")
             if {shuts_down} and self.ctx.epoch == {epochs} - 1:
                 self.ctx.shutdown()
@@ -74,9 +96,9 @@ for rate in map(float, sys.argv[1:]):
         for stage in range({stages}):
             job = tg.Job(
                 f"{name}", 2, epochs=None if {shuts_down} else {epochs}, inputs={inputs}, resume="{resume}",
-                checkpoint="saved", snapshots="{snapshots}", checkpoint_every=1,
+                checkpoint="saved", snapshots="{snapshots}", checkpoint_every=1, code_version={version},
             )
-            job.set_task_builder(lambda task_id: Cell(fields[task_id], {given}))
+            job.set_task_builder(lambda task_id: Cell(fields[task_id], {given}, stage))
             if status := job.start():
                 sys.exit(status)
             fields = job.results
@@ -84,6 +106,7 @@ for rate in map(float, sys.argv[1:]):
         continue
     tick("w")
     np.save(f"result{{rate}}.npy", fields)
+PLOT = {plot}
 """
 
 
@@ -102,21 +125,39 @@ class Script:
     has_stamp: bool
     shuts_down: bool
 
-    def source(self, gain):
+    overwrites: bool
+    has_version: bool
+    gain: int = 2
+    bias: int = 0
+    forcing: int = 0
+    plot: int = 0
+
+    def write(self, directory):
         given, rate = WAYS[self.way]
         stamp = "time.time(), time.strftime('%F %T'), os.getenv('SLURM_JOB_ID')" if self.has_stamp else None
         inputs = "[rate, stage]" if self.declares else None
-        return DRIVER.format(**vars(self), given=given, rate=rate, stamp=stamp, inputs=inputs, gain=gain, epochs=EPOCHS)
+        version = 1 if self.has_version else None
+        parts = {"given": given, "rate": rate, "stamp": stamp, "inputs": inputs, "version": version, "epochs": EPOCHS}
+        (directory / "driver.py").write_text(DRIVER.format(**vars(self), **parts))
+        (directory / "forcing.txt").write_text(str(self.forcing))
+        install(directory, "physics", f"def bias(): return {0 if self.has_version else self.bias}  # {self.bias}")
 
-    def plain(self, rate, gain):
-        fields = np.eye(2)
-        for _ in range(self.stages * EPOCHS):
-            fields = gain * fields + rate
-        return fields.tolist()
+    def plain(self):
+        """Return the files that the same computation leaves without taskgraph."""
+        files = {}
+        for rate in (rate for rate in self.rates if rate != self.failing):
+            fields = np.eye(2)
+            for stage, epoch in np.ndindex(self.stages, EPOCHS):
+                fields = self.gain * fields + rate + self.forcing + (0 if self.has_version else self.bias)
+                files["latest" if self.overwrites else f"{rate}-{stage}-{epoch}"] = fields[0].tolist()
+            files[f"result{rate}"] = fields.tolist()
+        return files
 
     @property
     def keeps_finished_jobs(self):
         """Whether the manual promises that no finished job is computed again."""
+        if self.overwrites and (self.is_shell_loop or self.skips):  # another run replaces the file
+            return False
         is_known = self.resume == "idempotent" or not self.is_shell_loop
         return is_known and (self.declares or not self.has_stamp) and not (self.skips and self.way == "file")
 
@@ -128,26 +169,52 @@ SCRIPTS = st.builds(
     stages=st.integers(1, 2),
     way=st.sampled_from(list(WAYS)),
     name=st.sampled_from(["study", "stage{stage}", "rate{rate}"]),
-    resume=st.sampled_from(["auto", "idempotent"]),
+    resume=st.sampled_from(["idempotent", "auto"]),
     snapshots=st.sampled_from(["disk", "memory"]),
 )
-INTERRUPTIONS = st.lists(
-    st.tuples(st.integers(1, 16), st.sampled_from([signal.SIGKILL, signal.SIGUSR1])), min_size=1, max_size=4
-)
+INTERRUPTION = st.tuples(st.integers(1, 16), st.sampled_from([signal.SIGKILL, signal.SIGUSR1]))
+HARMLESS = ["edit the plot", "reinstall", "add a value"]
+"""With ``code_version=``, these repeat no job. Such a script's reinstalled library computes the same."""
+CHANGES = st.sampled_from([*HARMLESS, "edit the step", "change the data", "delete an output", "delete all", "clear"])
 
 
-def finish(forked, script, directory, gain, interruptions=(), edited_after=None):
+def changed(script, directory, change):
+    """Do what people do between two submissions. A second change of the data changes it back."""
+    match change:
+        case "edit the plot":
+            return replace(script, plot=script.plot + 1)
+        case "reinstall":
+            return replace(script, bias=script.bias + 1)
+        case "add a value":
+            return replace(script, rates=[*script.rates, 1000.0 + len(script.rates)])
+        case "edit the step":
+            return replace(script, gain=script.gain + 1)
+        case "change the data":
+            return replace(script, forcing=1 - script.forcing)
+        case "delete an output":
+            for path in sorted(directory.glob("frames/*"))[:1]:
+                path.unlink()
+        case "delete all":
+            shutil.rmtree(directory / "frames")
+        case "clear":
+            (directory / "clear").mkdir()
+    return script
+
+
+def finish(forked, script, directory, interruptions=(), edited_after=None):
     """Repeat a script, each time in a new batch job, until it ends. Return its count of epochs, and its messages."""
     driver, ticks, said = directory / "driver.py", directory / "ticks", []
-    driver.write_text(script.source(gain))
-    ticks.write_text("")
+    script.write(directory)
+    ticks.touch()
+    before = ticks.stat().st_size
     for old in (*directory.glob("result*"), *directory.glob("due*")):
         old.unlink()
     for at, (_, number) in zip(np.cumsum([after for after, _ in interruptions]), interruptions, strict=True):
-        (directory / f"due{at}").symlink_to(str(int(number)))
+        (directory / f"due{before + at}").symlink_to(str(int(number)))
     for allocation in range(len(interruptions) + 1):
+        batch_job = next(BATCH_JOBS)
         for rates in [[rate] for rate in script.rates] if script.is_shell_loop else [script.rates]:
-            done = forked.run(driver, *rates, SLURM_JOB_ID=1000 * gain + allocation)
+            done = forked.run(driver, *rates, SLURM_JOB_ID=batch_job)
             said.append(f"--- {rates}: {done.status}\n{done.stderr}")
             assert done.status in (0, 75, -signal.SIGKILL, -signal.SIGUSR1), "".join(said)
             if done.status:
@@ -155,26 +222,47 @@ def finish(forked, script, directory, gain, interruptions=(), edited_after=None)
         else:
             break
         if allocation == edited_after:
-            driver.write_text(script.source(gain) + "# an edit that changes no result\n")
-    results = {float(path.stem[6:]): np.load(path).tolist() for path in directory.glob("result*")}
-    assert results == {rate: script.plain(rate, gain) for rate in script.rates if rate != script.failing}, "".join(said)
-    return ticks.read_text().count("e"), "".join(said)
+            driver.write_text(driver.read_text() + "# an edit that changes no result\n")
+    files = {path.stem: np.load(path).tolist() for path in (*directory.glob("result*"), *directory.glob("frames/*"))}
+    assert files == script.plain(), "".join(said)
+    return ticks.read_text()[before:].count("e"), "".join(said)
+
+
+def check_submissions(forked, directory, script, interruptions, edited_after, changes):
+    def assert_repeats_nothing(epochs, said, new_rates, interruptions):
+        # One process without a keeper loses the epochs whose checkpoints are still being written. If a job is killed
+        # before its first checkpoint, nothing says that it was the one to replace the file of the job before it.
+        each = (1 if script.snapshots == "disk" else EPOCHS + 2) + EPOCHS * script.overwrites
+        failing = 2 * (script.failing in script.rates)
+        if script.keeps_finished_jobs:
+            assert epochs <= new_rates * script.stages * EPOCHS + failing + each * len(interruptions), said
+
+    outcome = finish(forked, script, directory, interruptions, edited_after)
+    if edited_after is None or script.has_version:
+        assert_repeats_nothing(*outcome, len(script.rates), interruptions)
+    for change, interruptions in changes:
+        script = changed(script, directory, change)
+        outcome = finish(forked, script, directory, interruptions)
+        if change in HARMLESS and script.has_version and script.resume == "idempotent":
+            assert_repeats_nothing(*outcome, change == "add a value", interruptions)
+    if script.resume == "idempotent":
+        assert_repeats_nothing(*finish(forked, script, directory), 0, ())
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(3600)
 @pytest.mark.soak_except(0)
-@pytest.mark.parametrize("examples", [10, 300])
+@pytest.mark.parametrize("examples", [8, scaled(100)], ids=["few", "many"])
 def test_the_same_command_again_finishes_the_whole_script(forked, examples):
-    @settings(max_examples=examples)
-    @given(SCRIPTS, INTERRUPTIONS, st.sampled_from([None, None, 0, 1]))
-    def check(script, interruptions, edited_after):
+    @settings(max_examples=examples, phases=[Phase.generate])  # shrinking would take hours
+    @given(
+        SCRIPTS,
+        st.lists(INTERRUPTION, min_size=1, max_size=4),
+        st.sampled_from([None, None, 0, 1]),
+        st.lists(st.tuples(CHANGES, st.lists(INTERRUPTION, max_size=1)), min_size=1, max_size=3),
+    )
+    def check(script, interruptions, edited_after, changes):
         with tempfile.TemporaryDirectory() as directory:
-            epochs, said = finish(forked, script, Path(directory), 2, interruptions, edited_after)
-            if script.keeps_finished_jobs and edited_after is None:
-                # One process without a keeper loses the epochs whose checkpoints are still being written.
-                each = 1 if script.snapshots == "disk" else EPOCHS + 2
-                assert epochs <= len(script.rates) * script.stages * EPOCHS + each * len(interruptions), said
-            finish(forked, script, Path(directory), 3)  # no result of the old program may come back
+            check_submissions(forked, Path(directory), script, interruptions, edited_after, changes)
 
     check()

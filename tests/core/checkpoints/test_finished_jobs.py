@@ -139,7 +139,7 @@ def test_a_job_returns_its_results_until_its_program_has_ended_in_order(driver, 
         ({"before": "began = time.time()", "step": "began"}, "began had another value"),
         (
             {"before": "open('out', 'w').close()", "step": "print(1, file=open('out', 'a'))"},
-            "has discarded what it wrote",
+            "its output out has changed",
         ),
         (
             {"before": "import sqlite3; db = sqlite3.connect('db')", "step": "db.execute('select 1')"},
@@ -180,7 +180,8 @@ def test_more_epochs_continue_a_finished_job_unless_a_number_differs(driver, tmp
     assert driver(EPOCHS=6) == (2, "6.0")
     assert driver(EPOCHS=8, RATE=100) == (8, "800.0")
     assert "RATE is 100.0 and was 1.0" in driver.said
-    assert tg.load_checkpoint(tmp_path / "saved", job="cells")[0]["u"] == 6
+    assert tg.load_checkpoint(tmp_path / "saved", job="cells")[0]["u"] == 800
+    assert tg.load_checkpoint(tmp_path / "saved" / "cells")[0]["u"] == 6
 
 
 def test_only_require_goes_on_after_a_shutdown_and_only_for_another_end(driver):
@@ -276,4 +277,4 @@ def test_an_unfinished_pool_names_a_file_of_the_driver_that_has_changed(driver):
     driver()
     (driver.directory / "forcing").write_text("stronger")
     driver()
-    assert "forcing had other contents" in driver.said
+    assert "forcing has changed" in driver.said

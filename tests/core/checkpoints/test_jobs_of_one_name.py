@@ -175,7 +175,7 @@ def test_a_strict_job_resumes_from_its_only_checkpoint_and_names_a_changed_file(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [0, 1])
+@pytest.mark.parametrize("version", [0, 1, 2])
 def test_checkpoints_with_older_digests_are_still_told_apart(program, monkeypatch, caplog, version):
     with monkeypatch.context() as patch:
         patch.setattr(
@@ -197,6 +197,13 @@ def test_the_digests_that_releases_have_stored_stay_the_same():
     task = Fit(0, None, [])
     rows = [["a", "long enough", 1]] * 20_000
     task.data = {"rate": 0.5, "rows": rows, "x": np.arange(3 << 20)[1:], "y": ({1}, np.eye(2)[0])}
-    began = beginning_of(SimpleNamespace(linkages={}), SimpleNamespace(task_id=0, replicated_states={}), task, {}, {})
+    began = beginning_of(
+        SimpleNamespace(linkages={}, config=SimpleNamespace(epochs=1)),
+        SimpleNamespace(task_id=0, replicated_states={}),
+        task,
+        {},
+        {},
+        0.0,
+    )
     stored = [12985480674595219465, 10037385209518294611, 13928297910061645055]
     assert [began.in_version(version)["data"] for version in range(3)] == stored

@@ -8,25 +8,19 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from taskgraph.config import Config
-from taskgraph.core.checkpoints.candidates import (
-    LIST_S,
-    Candidates,
-    allow_fresh_start,
-    candidates,
-    pass_over,
-    verified,
-    within,
-)
+from taskgraph.core.checkpoints.candidates import Candidates, allow_fresh_start, candidates, pass_over, verified
 from taskgraph.core.checkpoints.catalog import ResumePoint
 from taskgraph.core.checkpoints.heartbeat import HeartbeatWriter
 from taskgraph.core.checkpoints.job_arrays import warn_of_unfinished_sibling
 from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.checkpoints.time_limits import LIST_S, within
 from taskgraph.core.engine.site import HERE, ROOT, Site, from_all, together
 from taskgraph.core.protocol.attempts import first_generation
 from taskgraph.core.protocol.checkpoints import Manifest, Name, share_of
 from taskgraph.core.protocol.decision import Decision, initial_decision
 from taskgraph.core.protocol.placement import Layout
 from taskgraph.core.protocol.resume_after_relaunch import InheritedSnapshots, StateLost, first_decision_after_relaunch
+from taskgraph.core.rank.after_job import PROGRAM_END
 from taskgraph.core.system.once import shared_logger
 from taskgraph.errors import CheckpointError, TaskgraphError
 from taskgraph.ids import Host, Rank, TaskId
@@ -159,8 +153,8 @@ def find_resume_point(
         return begun(ResumePoint.after(manifest, decision, site.attempt_id, tuple(useless), found.verdict, config))
     decision = together(communicator, lambda: decide(None))
     if store is not None and not decision.boundary:  # else it resumes from the snapshots of an earlier attempt
-        damaged = found.lost_with(useless)
-        together(communicator, lambda: allow_fresh_start(store, config, damaged, is_first=attempt == 0))
+        damaged, is_first = found.lost_with(useless), attempt == 0 and not PROGRAM_END.has_found_checkpoint
+        together(communicator, lambda: allow_fresh_start(store, config, damaged, is_first=is_first))
         if site.rank == ROOT and attempt == 0:
             warn_of_unfinished_sibling(config)
     return begun(ResumePoint(decision=decision, run=site.attempt_id, origin=site.attempt_id, verdict=found.otherwise))
@@ -191,7 +185,7 @@ def find_resume_point_alone(
         decision = initial_decision({0: HERE}, layout, checkpoint=manifest.name, committed_called=committed_called)
         point = ResumePoint.after(manifest, decision, run, tuple(useless), found.verdict, config)
         return stored.begin(point, store, is_root=True)
-    allow_fresh_start(store, config, found.lost_with(useless))
+    allow_fresh_start(store, config, found.lost_with(useless), is_first=not PROGRAM_END.has_found_checkpoint)
     warn_of_unfinished_sibling(config)
     return stored.begin(ResumePoint(decision=afresh, run=run, origin=run, verdict=found.otherwise), store, is_root=True)
 

@@ -15,7 +15,7 @@ from dataclasses import replace
 import xxhash
 
 from taskgraph.config import Config
-from taskgraph.core.checkpoints.beginning import without_files
+from taskgraph.core.checkpoints.beginning import identity
 from taskgraph.core.protocol.checkpoints import inputs_of
 from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.snapshots.replica import Replica
@@ -26,7 +26,7 @@ from taskgraph.ids import Rank
 def note_beginning(attempt: SupervisedAttempt, rank: Rank, config: Config, tasks: Iterable[Replica]) -> None:
     """Leave a checksum of each of some tasks, as `init` has made it, with the supervisor."""
     job = re.sub(r"\.job\d+$", "", config.name), inputs_of(config)
-    began = {one.id: ascii((job, sorted(without_files(one.began).items()))) for one in tasks if one.began}
+    began = {one.id: ascii((job, sorted(identity(one.began).items()))) for one in tasks if one.began}
     digests = {task: xxhash.xxh3_64_intdigest(text.encode()) for task, text in began.items()}
     if digests:
         attempt.began(rank, json.dumps(digests))

@@ -9,16 +9,16 @@ from functools import partial
 from typing import NoReturn
 
 from taskgraph.config import Config
-from taskgraph.core.checkpoints.candidates import ask
 from taskgraph.core.checkpoints.file import WAITING
 from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.protocol.checkpoints import Name, template_of
 from taskgraph.core.tasks.on_commit import make_saved_calls
 from taskgraph.errors import CheckpointError, UsageError
 from taskgraph.loops.resume.edits import Start
 from taskgraph.loops.resume.marks import Mark
 from taskgraph.loops.resume.outline import read_mark
-from taskgraph.loops.resume.provenance import Edit
+from taskgraph.loops.resume.run_edit import Edit
 from taskgraph.loops.resume.task_state import TaskState
 from taskgraph.loops.steps.items import Items
 from taskgraph.loops.steps.meetings import Meetings

@@ -1,0 +1,67 @@
+"""Turn what a process has done with files into the notes that `job_files` compares."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Collection, Iterable
+from dataclasses import replace
+
+from taskgraph.core.protocol.job_facts import JobNote
+from taskgraph.core.system.file_use import MOST_FILES, Accesses, names_in, open_files
+from taskgraph.core.system.fingerprints import fingerprints_of, stamp_of
+from taskgraph.core.system.invocation import without_scratch
+from taskgraph.core.system.origin import is_installed
+
+HASHED_BY_EACH, HASHED_BY_ONE = 256 << 20, 1 << 30
+"""How many bytes of inputs are read whole: by any rank, and by the one rank that describes the job's start or end."""
+_CHANGED_MEANWHILE = "changed"
+"""Stands for the fingerprint of an input that has changed since it was read. No file matches it."""
+
+
+def note_of_outputs(accesses: Accesses, before: Accesses | None = None) -> JobNote:
+    """Describe what a stretch has written, and what it and the one `before` have needed of earlier jobs."""
+    written = {path: replaces for path, replaces in accesses.written.copy().items() if not is_installed(path)}
+    stretches = [accesses] if before is None else [before, accesses]
+    return JobNote(
+        outputs=dict.fromkeys(written, "") | fingerprints_of(written),
+        replaced=frozenset(path for path, replaces in written.items() if replaces),
+        updated=frozenset(accesses.updated.copy()),
+        used=frozenset(path for one in stretches for path in one.read.copy() if not is_installed(path)),
+        listed=frozenset(listing for one in stretches for listing in one.listed.copy() if not is_installed(listing)),
+    )
+
+
+def with_inputs(note: JobNote, accesses: Accesses, further: Iterable[str], budget: int) -> JobNote:
+    """Add what a stretch has read and listed to its note, and some further files."""
+    stamps = {path: stamp for path, (stamp, _) in accesses.inputs().items()}
+    files = fingerprints_of([*stamps, *(path for path in further if path not in note.outputs)], budget)
+    # A subprocess or another rank may have made these for the job, and will do so again.
+    transient = {
+        path for path in stamps.keys() & files.keys() if not (one := stamps[path]) or one.changed > accesses.began
+    }
+    for path in stamps.keys() & files.keys() - transient:
+        if (
+            (then := stamps[path])
+            and (now := stamp_of(path))
+            and (now.size, now.modified) != (then.size, then.modified)
+        ):
+            files[path] = _CHANGED_MEANWHILE
+    return replace(
+        note,
+        files=files,
+        transient=frozenset(transient),
+        listings={listing: names_in(listing) for listing in accesses.listed.copy() if not is_installed(listing)},
+        incomparable=(f"more than {MOST_FILES} files",) * (len(accesses.read) >= MOST_FILES),
+    )
+
+
+def regular_inputs(paths: Collection[str]) -> list[str]:
+    """Return those of some paths that name a regular file which this process is not writing to."""
+    outputs = {path for path, is_writable in open_files() if is_writable} if paths else ()
+    return [path for path in paths if stamp_of(path) and os.path.realpath(path) not in outputs]
+
+
+def dated(note: JobNote, directory: str) -> JobNote:
+    """Return a note as it is stored, given the working directory of its job."""
+    return replace(note.with_paths(without_scratch), time=time.time(), directory=without_scratch(directory))

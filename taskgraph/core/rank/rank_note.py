@@ -1,0 +1,111 @@
+"""Keep a rank's note on a job up to date in the store.
+
+What the tasks read, write and change is known only to their ranks. A job may take many runs, so each rank renews its
+note with every checkpoint. A rank that has seen nothing writes none.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import secrets
+import threading
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
+from functools import partial
+
+from taskgraph.config import Config
+from taskgraph.core.checkpoints import file_notes
+from taskgraph.core.checkpoints.comparison import parameters_of
+from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.checkpoints.time_limits import ask
+from taskgraph.core.definition import FactSource
+from taskgraph.core.protocol.checkpoints import inputs_of
+from taskgraph.core.protocol.job_facts import JobFacts, JobNote
+from taskgraph.core.snapshots.replica import Replica
+from taskgraph.core.system.file_use import FILE_USE, Accesses
+from taskgraph.core.system.fingerprints import fingerprints_of
+from taskgraph.core.system.libraries import imported_libraries
+from taskgraph.errors import TaskgraphError
+
+log = logging.getLogger(__name__)
+
+
+class RankNote:
+    """The note of one rank on one run of a job. The main thread and the checkpoint thread take turns with it.
+
+    Parameters
+    ----------
+    before
+        What this process has done between the program's previous job and this one, if there was one.
+    named
+        The paths in ``inputs=``. Only the root gets them.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        evidence: FactSource,
+        store: CheckpointStore,
+        origin: str,
+        facts: JobFacts,
+        before: Accesses | None,
+        named: Collection[str],
+    ) -> None:
+        self._config, self._evidence, self._store, self._origin, self._facts = config, evidence, store, origin, facts
+        self._accesses, self._before = FILE_USE.current, before
+        self._name, self._directory = secrets.token_hex(4), os.getcwd()
+        # A named file that the program writes after the job is an output, unless it was also written for the job.
+        self._named = file_notes.regular_inputs(named)
+        self._further = evidence.inherited_inputs() + [path for path in self._named if path in FILE_USE.earlier.written]
+        self._stored, self._is_final = JobNote(), False
+        self._postponed: list[Callable[[], None]] = []
+        self._turn = threading.Lock()
+
+    def postpone(self, write: Callable[[], None]) -> None:
+        """Let something else be stored with the first renewal."""
+        self._postponed.append(write)
+
+    def renew(self) -> None:
+        """Store what has been seen so far. Called with each checkpoint."""
+        with self._turn:
+            if not self._is_final:
+                self._put(self._describe(file_notes.HASHED_BY_EACH))
+
+    def finish(self, tasks: Sequence[Replica], status: int) -> None:
+        """Store the complete note, before the tasks exit. A job that returns its results calls ``exit`` again."""
+        config, first = self._config, next((task for task in tasks if task.id == 0), None)
+        with self._turn:
+            self._is_final = True
+            self._further += self._evidence.loaded_code(self._facts)
+            note = self._describe(file_notes.HASHED_BY_EACH if first is None else file_notes.HASHED_BY_ONE)
+            effects = () if config.needs.saves_process else self._evidence.effects()
+            note = replace(note, effects=effects, incomparable=note.incomparable + self._evidence.incomparable(tasks))
+        if first is not None:
+            note = replace(note, status=status, libraries=imported_libraries(known=self._facts.libraries))
+        try:
+            ask(self._store, partial(self._put, note))
+            if first is not None:
+                parameters = parameters_of(config.num_tasks, inputs_of(config), self._facts, first.began)
+                add = partial(self._store.records.add_to_history, parameters | {"epochs": config.epochs or 0})
+                ask(self._store, add)
+        except TaskgraphError as error:  # the final checkpoint will fail too, and say so
+            log.debug("the end of the job was not recorded: %s", error)
+
+    def add_log(self, path: str) -> None:
+        """Add the file of the job's log, which is written last."""
+        note = self._stored
+        self._put(replace(note, outputs={**note.outputs, **fingerprints_of([path])}, replaced=note.replaced | {path}))
+
+    def _describe(self, budget: int) -> JobNote:
+        note = file_notes.note_of_outputs(self._accesses, self._before)
+        note = file_notes.with_inputs(note, self._accesses, self._further, budget)
+        return replace(note, named=fingerprints_of(self._named, budget))
+
+    def _put(self, note: JobNote) -> None:
+        for write in self._postponed:
+            write()
+        self._postponed = []
+        if note != self._stored:
+            self._store.records.put_note(self._origin, self._name, file_notes.dated(note, self._directory))
+            self._stored = note

@@ -1,0 +1,148 @@
+"""Decide which accesses to files are the program's, and report these to `FILE_USE`.
+
+The stack tells. Going outward from the access, the first of these frames decides:
+
+- A function of the program, or our code that runs its `on_commit` calls: it is the program's.
+- Any other code of ours, or an import: it is not.
+- None: a library's thread is working for the program, as in a thread pool or an event loop.
+
+Some libraries also keep files for themselves, such as fonts. An access through one of them counts only if the
+program has passed it that path.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import lru_cache
+from types import FrameType
+from typing import Any
+
+from taskgraph.core.system.file_use import FILE_USE, Caller
+from taskgraph.core.system.origin import has_own_files, is_of_program, is_own_work, own_work
+from taskgraph.state import emptied_files
+
+_FOR_PROGRAM = "taskgraph.core.tasks.on_commit", "taskgraph.loops.run.logs"
+_PASSING_ON = "importlib.resources", "multiprocessing.pool", "taskgraph."
+"""These work for their caller, although their packages have files of their own."""
+_NO_FILES = "/proc/", "/sys/", "/dev/"
+_OF_SYSTEM = "/etc/", "/usr/", "/run/", os.path.expanduser("~/.")
+"""Here a library's thread finds settings, certificates and credentials, which change without any effect on results."""
+
+_shared_caller = lru_cache(256)(Caller)
+
+
+def note_open(path: str | bytes | os.PathLike[str], flags: int) -> None:
+    """Announce that compiled code is about to open a file, which Python's audit events do not show.
+
+    The file then counts among the inputs or outputs of a stored job, and a graph can tell if its driver or `init`
+    empties a file that ``on_commit`` has written.
+
+    Parameters
+    ----------
+    path
+        The file.
+    flags
+        How it is opened, as for `os.open`. Only the access mode and ``os.O_TRUNC`` matter.
+    """
+    hear("open", (path, None, flags))
+    emptied_files.note_open(path, flags)
+
+
+def hear(event: str, arguments: tuple[Any, ...]) -> None:
+    """Take in an audit event."""
+    if is_own_work():
+        return
+    if event == "open":
+        _opened(_absolute(arguments[0]), arguments[2])
+    elif event == "os.remove":
+        _opened(_absolute(*arguments), os.O_WRONLY | os.O_TRUNC)
+    elif event == "os.truncate":
+        _opened(_absolute(arguments[0]), os.O_WRONLY | os.O_TRUNC)
+    elif event == "os.rename":
+        _renamed(_absolute(*arguments[::2]), _absolute(*arguments[1::2]))
+    elif event in ("os.listdir", "os.scandir"):
+        directory = _absolute("." if arguments[0] is None else arguments[0])
+        if _caller(directory) is not None:
+            FILE_USE.lists(directory, _pattern())
+
+
+def _opened(path: str, flags: int) -> None:
+    if (caller := _caller(path)) is None:
+        return
+    if flags & (os.O_ACCMODE | os.O_TRUNC):
+        FILE_USE.writes(path, flags)
+    else:
+        FILE_USE.reads(path, caller)
+
+
+def _renamed(old: str, new: str) -> None:
+    if not new or (caller := _caller(old)) is None:
+        return
+    with own_work():
+        within = [os.path.join(folder, name)[len(old) :] for folder, _, names in os.walk(old) for name in names]
+    for suffix in within or [""]:
+        FILE_USE.reads(old + suffix, caller)
+        FILE_USE.writes(old + suffix)
+        FILE_USE.writes(new + suffix)
+
+
+def _absolute(path: Any, directory: int = -1) -> str:
+    """Return the absolute path of a file, or an empty text for a descriptor, a device or a mistake."""
+    with suppress(TypeError, ValueError, OSError):
+        parent = "" if directory == -1 else os.readlink(f"/proc/self/fd/{directory}")
+        found = os.path.abspath(os.path.join(parent, os.fsdecode(path)))
+        if not found.startswith(_NO_FILES) or found.startswith("/dev/shm/"):
+            return found
+    return ""
+
+
+def _frames(frame: FrameType | None) -> Iterator[tuple[str, FrameType]]:
+    while frame is not None:
+        yield str(frame.f_globals.get("__name__")), frame
+        frame = frame.f_back
+
+
+def _caller(path: str) -> Caller | None:
+    """Return how the program has come to access a file, or None if it has not."""
+    if not path:
+        return None
+    modules, entry = set(), None
+    for module, frame in _frames(sys._getframe(1)):
+        if module in _FOR_PROGRAM or is_of_program(module):
+            functions = frozenset(one.f_code for name, one in _frames(frame) if is_of_program(name))
+            break
+        if module.startswith("importlib._bootstrap"):
+            if frame.f_code.co_name != "get_data":  # which `pkgutil` calls too
+                return None
+        elif module.startswith("taskgraph.") and has_own_files(module):
+            return None
+        elif not module.startswith(_PASSING_ON):
+            modules.add(module)
+            entry = frame
+    else:
+        functions = frozenset()
+        if path.startswith(_OF_SYSTEM):
+            return None
+    if any(map(has_own_files, modules)):
+        return _shared_caller(frozenset(), functions) if entry is not None and _is_given(path, entry) else None
+    return _shared_caller(frozenset(modules), functions)
+
+
+def _is_given(path: str, frame: FrameType) -> bool:
+    """Return whether a function has a path among its variables, perhaps without the suffix that it adds."""
+    values = [one for value in frame.f_locals.values() for one in (value if type(value) is tuple else [value])]
+    given = {_absolute(one) for one in values if issubclass(type(one), str | os.PathLike)}
+    return path in given or os.path.splitext(path)[0] in given
+
+
+def _pattern() -> str:
+    """Return the pattern for which `glob` or `pathlib` is listing a directory. Other names there do not matter."""
+    for module, frame in _frames(sys._getframe(1)):
+        if not module.startswith(("taskgraph.", "glob", "pathlib")):
+            break
+        if frame.f_code.co_name in ("_glob1", "glob") and type(pattern := frame.f_locals.get("pattern")) is str:
+            return "*" if "/" in pattern else pattern
+    return "*"

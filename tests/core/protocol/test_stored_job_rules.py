@@ -1,0 +1,128 @@
+"""Which stored job a new one is, and what it does with it. Each row is one rule of docs/reference/stored-jobs.md."""
+
+import pytest
+
+from taskgraph.config import Config
+from taskgraph.core.program_needs import OF_GRAPHS
+from taskgraph.core.protocol.checkpoints import Manifest, Name
+from taskgraph.core.protocol.stored_jobs import StoredJob, choose_number, decide
+
+RUN = "0" * 16
+
+
+def stored(words, position=1):
+    """Return a job of ten epochs. Each word is a fact about it, or a field of `StoredJob` that has a difference."""
+    words = set(words.split())
+    is_finished = "finished" in words
+    manifest = Manifest(
+        job="fit", num_tasks=1, name=Name(10 if is_finished and "shutdown" not in words else 5, RUN, 0), origin=RUN,
+        number=0, inputs=(), epochs=10, final=is_finished, history={}, written=0.0, sizes=(0,),
+        was_shut_down="shutdown" in words,
+    )  # fmt: skip
+    blank = StoredJob(manifest=manifest, is_finished=is_finished)
+    fields = {
+        word: {bool: True, str: f"<{word}>", tuple: (f"<{word}>",)}[type(getattr(blank, word))]
+        for word in words - {"finished", "shutdown"}
+    }
+    return StoredJob(manifest=manifest, is_finished=is_finished, can_reopen=is_finished, position=position, **fields)
+
+
+def new(words):
+    resume, *rest = words.split()
+    return Config(
+        name="fit",
+        num_tasks=1,
+        checkpoint="saved",
+        resume=resume,
+        needs=OF_GRAPHS,
+        epochs=20 if "longer" in rest else 10,
+        code_version="1" if "version" in rest else None,
+        strict=int("strict" in rest),
+    )
+
+
+def rows(table):
+    return [[cell.strip() for cell in line.split("|")] for line in table.strip().splitlines()]
+
+
+# The stored job | the new job | what it does | what its reason or its warning says
+DECISIONS = """
+                                       | auto               | RESUME         |
+surroundings changes                   | auto               | RESUME         |
+                                       | never              | AFRESH         | resume='never'
+is_requeued                            | never              | RESUME         |
+inputs                                 | idempotent         | REFUSE         | <inputs>
+inputs                                 | changed            | RESUME         |
+misfit                                 | changed            | REFUSE         | <misfit>
+edits                                  | auto               | RESUME mixed   | <edits>
+files                                  | auto strict        | RESUME mixed   | <files>
+files is_relaunched                    | auto               | RESUME mixed   |
+edits files is_mixed                   | changed            | RESUME         |
+command_line                           | auto strict        | REFUSE         | <command_line>
+missing                                | auto               | RESUME         | <missing>
+finished                               | auto               | AFRESH         | resume='idempotent'
+finished                               | changed            | AFRESH         |
+finished is_vouched                    | auto version       | AFRESH         |
+finished is_interrupted                | auto               | RETURN         |
+finished                               | idempotent         | RETURN         |
+finished is_interrupted outputs        | auto               | AFRESH         | <outputs>
+finished is_interrupted effects        | auto               | AFRESH         | <effects>
+finished effects                       | idempotent         | RETURN         | <effects>
+finished is_mixed                      | idempotent         | AFRESH         | not confirmed
+finished surroundings                  | idempotent         | AFRESH         | code_version=
+finished driver_files                  | idempotent         | AFRESH         | <driver_files>
+finished surroundings                  | idempotent version | AFRESH         | resume='changed'
+finished is_vouched surroundings       | changed version    | RETURN         | <surroundings>
+finished is_vouched driver_files       | idempotent version | RETURN         | <driver_files>
+finished is_vouched files              | idempotent version | AFRESH         | <files>
+finished is_vouched changes            | changed version    | AFRESH         | <changes>
+finished is_vouched outputs            | idempotent version | AFRESH         | <outputs>
+finished is_vouched tasks              | idempotent version | AFRESH         | <tasks>
+finished changes surroundings          | require            | RETURN         |
+finished outputs                       | require            | RETURN         | <outputs>
+finished inputs                        | require            | REFUSE         | <inputs>
+finished lengths                       | idempotent longer  | CONTINUE       |
+finished is_mixed                      | auto longer        | CONTINUE mixed |
+finished numbers                       | auto longer        | AFRESH         | resume='changed'
+finished numbers                       | changed longer     | CONTINUE       |
+finished shutdown                      | auto longer        | AFRESH         |
+finished shutdown values               | require            | CONTINUE       | <values>
+finished shutdown surroundings         | require            | REFUSE         | epochs=5
+"""
+
+
+@pytest.mark.parametrize(("job", "options", "outcome", "said"), rows(DECISIONS))
+def test_what_a_job_does_with_its_stored_run(job, options, outcome, said):
+    verdict = decide(stored(job), new(options))
+    assert verdict.action.name + " mixed" * verdict.is_mixed == outcome
+    assert said in " ".join([verdict.why, verdict.warning, *verdict.vouched])
+    assert said or not verdict.warning
+
+
+# The stored jobs 1, 2, ... | the new job | its position | its number | the job that it says it leaves alone
+CHOICES = """
+finished                                  | idempotent         | 1 | 1 |
+finished inputs; finished                 | idempotent         | 1 | 2 |
+finished; finished                        | idempotent         | 2 | 2 |
+finished inputs; finished                 | auto               | 1 | 1 |
+finished inputs                           | idempotent         | 1 | 2 | 1
+finished inputs                           | idempotent         | 2 | 2 |
+finished inputs                           | changed            | 1 | 1 |
+finished has_other_command                | idempotent         | 1 | 2 | 1
+finished has_other_command is_vouched     | idempotent version | 1 | 1 |
+values                                    | auto               | 1 | 1 |
+values why_other                          | auto               | 1 | 2 | 1
+why_other                                 | auto               | 1 | 1 |
+finished is_interrupted tasks; values     | auto               | 1 | 2 |
+finished lengths                          | idempotent longer  | 1 | 1 |
+finished lengths why_other                | auto longer        | 1 | 2 | 1
+finished lengths; finished                | idempotent         | 1 | 2 |
+finished values numbers                   | auto longer        | 1 | 2 | 1
+"""
+
+
+@pytest.mark.parametrize(("jobs", "options", "position", "number", "kept"), rows(CHOICES))
+def test_which_stored_job_a_new_one_is(jobs, options, position, number, kept):
+    jobs = {at: stored(words, at) for at, words in enumerate(jobs.split(";"), 1)}
+    choice = choose_number(new(options), int(position), jobs, jobs.keys())
+    assert (choice.number, choice.kept) == (int(number), int(kept) if kept else None)
