@@ -148,8 +148,8 @@ LIBRARY_TESTS := adapters-test training-test outputs-test trainers-test science-
 libraries-test: $(LIBRARY_TESTS)
 
 adapters-test: build $(VENV)/.extra-test
-	pip install --quiet rdkit igraph lightgbm pint zarr jax xarray
-	$(PYTEST) -m '' tests/adapters/test_adapters.py tests/graph/test_reductions.py
+	pip install --quiet rdkit igraph lightgbm pint zarr jax xarray pyarrow
+	$(PYTEST) -m '' tests/adapters/test_adapters.py tests/graph/test_reductions.py tests/core/checkpoints/test_stale_results.py
 
 training-test: build $(VENV)/.torch
 	pip install --quiet '$(TORCH)' jax tensorboard accelerate datasets torchdata transformers peft

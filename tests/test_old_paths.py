@@ -74,3 +74,8 @@ def test_a_module_that_never_existed_is_not_found(name):
 
 def test_a_variable_that_holds_a_moved_class_has_the_checksum_that_d683c4f_stored():
     assert checksum(tg.Comm) == 5715105988095058578
+
+
+def test_a_text_of_the_user_that_looks_like_one_of_our_modules_keeps_its_own_key():
+    texts = "taskgraph.core.tasks.task", "taskgraph.tasks.task"
+    assert len({KeyPickler(id).digest(text) for text in texts}) == 2

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import subprocess
 import sys
 from contextlib import closing
 
@@ -83,6 +85,24 @@ def test_ddp_and_fsdp2_go_on_from_two_ranks_of_a_release_with_any_number(tmp_pat
     done = samples.run(tmp_path, "sharded", samples.with_torch(ranks), **options)
     assert done.steps == right.steps
     assert json.loads(done.result) == pytest.approx(json.loads(right.result), rel=1e-4)
+
+
+def test_a_study_of_a_release_keeps_its_finished_jobs_once_it_has_adopted_a_code_version(tmp_path):
+    right = expected("45fb7a9", "study")
+    samples.unpack("45fb7a9", "study", tmp_path)
+    finished = set(tmp_path.glob("checkpoints/spin-up*/*/manifest")) | set(
+        tmp_path.glob("checkpoints/trial/*/manifest")
+    )
+    samples.prepare(tmp_path, "study")
+    source = (tmp_path / "study.py").read_text()
+    for resume, steps in [("changed", right.steps), ("idempotent", [])]:
+        (tmp_path / "study.py").write_text(source.replace('"idempotent"', f"{resume!r}, code_version=1"))
+        command, environ = [sys.executable, "study.py"], os.environ | samples.ENVIRON
+        done = subprocess.run(
+            command, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=samples.LIMIT_S
+        )
+        assert samples.Outcome.of(done.stdout) == (steps, right.result), done.stderr
+        assert "starts from the beginning" not in done.stderr and all(path.exists() for path in finished)
 
 
 def test_checkpoints_of_this_version_follow_those_of_format_1_and_replace_them(tmp_path):

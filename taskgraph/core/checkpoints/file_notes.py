@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import replace
 
 from taskgraph.core.protocol.job_facts import JobNote
-from taskgraph.core.system.file_use import MOST_FILES, Accesses, names_in, open_files
+from taskgraph.core.system.file_use import FILE_USE, MOST_FILES, Accesses, names_in, open_files
 from taskgraph.core.system.fingerprints import fingerprints_of, stamp_of
 from taskgraph.core.system.invocation import without_scratch
 from taskgraph.core.system.origin import is_installed
@@ -52,7 +52,7 @@ def with_inputs(note: JobNote, accesses: Accesses, further: Iterable[str], budge
         files=files,
         transient=frozenset(transient),
         listings={listing: names_in(listing) for listing in accesses.listed.copy() if not is_installed(listing)},
-        incomparable=(f"more than {MOST_FILES} files",) * (len(accesses.read) >= MOST_FILES),
+        incomparable=(f"more than {MOST_FILES} files",) * (accesses.is_full or FILE_USE.earlier.is_full),
     )
 
 

@@ -60,7 +60,7 @@ class RankNote:
         self._further = evidence.inherited_inputs() + [path for path in self._named if path in FILE_USE.earlier.written]
         self._stored, self._is_final = JobNote(), False
         self._postponed: list[Callable[[], None]] = []
-        self._turn = threading.Lock()
+        self._turn = threading.RLock()
 
     def postpone(self, write: Callable[[], None]) -> None:
         """Let something else be stored with the first renewal."""
@@ -75,12 +75,11 @@ class RankNote:
     def finish(self, tasks: Sequence[Replica], status: int) -> None:
         """Store the complete note, before the tasks exit. A job that returns its results calls ``exit`` again."""
         config, first = self._config, next((task for task in tasks if task.id == 0), None)
-        with self._turn:
-            self._is_final = True
-            self._further += self._evidence.loaded_code(self._facts)
-            note = self._describe(file_notes.HASHED_BY_EACH if first is None else file_notes.HASHED_BY_ONE)
-            effects = () if config.needs.saves_process else self._evidence.effects()
-            note = replace(note, effects=effects, incomparable=note.incomparable + self._evidence.incomparable(tasks))
+        self._is_final = True
+        self._further = self._further + self._evidence.loaded_code(self._facts)
+        note = self._describe(file_notes.HASHED_BY_EACH if first is None else file_notes.HASHED_BY_ONE)
+        effects = () if config.needs.saves_process else self._evidence.effects()
+        note = replace(note, effects=effects, incomparable=note.incomparable + self._evidence.incomparable(tasks))
         if first is not None:
             note = replace(note, status=status, libraries=imported_libraries(known=self._facts.libraries))
         try:
@@ -103,9 +102,10 @@ class RankNote:
         return replace(note, named=fingerprints_of(self._named, budget))
 
     def _put(self, note: JobNote) -> None:
-        for write in self._postponed:
-            write()
-        self._postponed = []
-        if note != self._stored:
-            self._store.records.put_note(self._origin, self._name, file_notes.dated(note, self._directory))
-            self._stored = note
+        with self._turn:  # the main thread never takes it itself, since a renewal may hang in the store
+            for write in self._postponed:
+                write()
+            self._postponed = []
+            if note != self._stored:
+                self._store.records.put_note(self._origin, self._name, file_notes.dated(note, self._directory))
+                self._stored = note

@@ -19,8 +19,8 @@ from taskgraph.core.system.fingerprints import Stamp, stamp_of
 from taskgraph.core.system.origin import has_own_files, is_of_installed_library
 from taskgraph.errors import UsageError
 
-MOST_FILES = 100_000
-"""How many files of each kind a process remembers."""
+MOST_FILES = 20_000
+"""How many files of each kind a process remembers of one stretch."""
 _NO_DATA = re.compile(r"\..*|__pycache__|slurm-[\d_]+\.out|nohup\.out", re.DOTALL)
 _LISTDIR = os.listdir  # `taskgraph.run` replaces it
 
@@ -45,12 +45,14 @@ class Accesses:
         The files that it has changed, each with whether it has discarded the old content.
     updated
         Those that it has opened to change them in place, and not to append.
+    is_full
+        Whether it has read more files than are remembered.
     began
         The time, in nanoseconds.
     """
 
     def __init__(self) -> None:
-        self.began = time.time_ns()
+        self.began, self.is_full = time.time_ns(), False
         self.updated: set[str] = set()
         self.read: dict[str, tuple[Stamp | None, Caller]] = {}
         self.listed: dict[str, None] = {}
@@ -67,6 +69,7 @@ class Accesses:
     def add(self, later: Accesses) -> None:
         """Extend the stretch by the next one."""
         self.read = later.read | self.read
+        self.is_full |= later.is_full
         self.listed |= later.listed
         self.written |= later.written
 
@@ -103,8 +106,10 @@ class FileUse:
     def reads(self, path: str, caller: Caller) -> None:
         """Note that a file is about to be read."""
         current = self.current
-        if path not in current.read and not current.written.get(path) and len(current.read) < MOST_FILES:
-            current.read[path] = stamp_of(path), caller
+        if path not in current.read and not current.written.get(path):
+            current.is_full = len(current.read) >= MOST_FILES
+            if not current.is_full:
+                current.read[path] = stamp_of(path), caller
         self._refuse_forgone(path)
 
     def lists(self, directory: str, pattern: str) -> None:

@@ -21,6 +21,8 @@ from taskgraph.core.system.file_digests import MOST_HASHED, digest_of_file
 _SAMPLES, _SAMPLE_BYTES = 64, 16 << 10
 _TICK_NS = 2 * 10**9
 """The coarsest resolution of a file's times. Lustre has one second."""
+_READING_S = 3.0
+"""How long one set of files may take to read. A job that is about to reach its time limit may be waiting."""
 _STAT = os.stat  # `taskgraph.run` replaces it
 
 
@@ -33,7 +35,7 @@ class Stamp(NamedTuple):
 
 
 class FileFingerprint(NamedTuple):
-    """A stamp, a digest of samples of the content, and one of the whole content unless that was too costly."""
+    """A stamp, a digest of samples of the content, and one of all of it. A digest that was too costly is empty."""
 
     stamp: Stamp
     samples: str
@@ -66,10 +68,15 @@ def stamp_of(path: str) -> Stamp | None:
 
 def fingerprints_of(paths: Iterable[str], budget: int = 0) -> dict[str, str]:
     """Return the encoded fingerprints of those files that exist. Files are read whole until `budget` bytes are used."""
-    found = {}
+    found, until = {}, time.monotonic() + _READING_S
     for path in paths:
         with suppress(OSError):
-            if (stamp := stamp_of(path)) is not None:
+            if (stamp := stamp_of(path)) is None:
+                continue
+            if time.monotonic() > until:
+                known = _known.get(path)
+                found[path] = (known if known and known.stamp == stamp else FileFingerprint(stamp, "", "")).encode()
+            else:
                 is_whole = stamp.size <= budget
                 budget -= stamp.size if is_whole else 0
                 found[path] = _fingerprint(path, stamp, is_whole=is_whole).encode()
@@ -83,6 +90,8 @@ def is_unchanged(path: str, stored: str, *, is_copy: bool = False) -> bool:
         return stored == digest_of_file(path, 0 if " " in stored else MOST_HASHED)
     if stamp is None or stamp.size != old.stamp.size or stamp == old.stamp:
         return stamp == old.stamp
+    if not old.samples:
+        return stamp.modified == old.stamp.modified
     with suppress(OSError):
         new = _fingerprint(path, stamp, is_whole=bool(old.content))
         if old.content:
@@ -96,6 +105,8 @@ def is_still_there(path: str, stored: str) -> bool:
     old, stamp = FileFingerprint.decode(stored), stamp_of(path)
     if old is None or stamp is None or stamp.size < old.stamp.size:
         return False
+    if not old.samples:
+        return stamp.modified == old.stamp.modified
     with suppress(OSError):
         return stamp == old.stamp or _sampled(path, old.stamp.size) == old.samples
     return False
