@@ -10,7 +10,8 @@ import pytest
 from click.testing import CliRunner
 
 from taskgraph.cli.main import main
-from taskgraph.core.system.network import Device, fast_devices, lost_to_ulfm
+from taskgraph.core.system.network import Device, avoid_uct, fast_devices
+from taskgraph.core.system.waiter.obstacles import obstacle_to_ulfm
 from taskgraph.testing import spmd
 from tests.helpers.supervised import LIMIT_S, RING, results, supervised
 
@@ -33,11 +34,20 @@ def test_devices_count_if_a_port_is_active(tmp_path):
     assert list(map(str, fast_devices(tmp_path))) == ["Slingshot (cxi0)", "Omni-Path (hfi1_0)", "RoCE (mlx5_2)"]
 
 
-def test_ulfm_keeps_only_the_devices_that_uct_takes(tmp_path):
-    first, second = Device("mlx5_0", "InfiniBand"), Device("mlx5_1", "InfiniBand")
-    assert lost_to_ulfm([], None) is lost_to_ulfm([first, second], None) is None
-    assert lost_to_ulfm([second], None) == second
-    assert lost_to_ulfm([first], str(tmp_path / "mpirun")) == first  # this MPI has no such component
+@pytest.fixture
+def infiniband(monkeypatch):
+    monkeypatch.setattr("taskgraph.core.system.network.fast_devices", lambda: [Device("mlx5_0", "InfiniBand")])
+
+
+def test_plain_mpirun_leaves_a_fast_network_to_the_settings_of_the_site(infiniband):
+    obstacle = obstacle_to_ulfm({"OMPI_COMM_WORLD_SIZE": "4", "OMPI_COMM_WORLD_LOCAL_SIZE": "2"}, ["python"])
+    assert "TCP instead of InfiniBand (mlx5_0)" in obstacle[0]
+
+
+@pytest.mark.parametrize(("given", "chosen"), [("", "^ofi,usnic,uct"), ("^sm", "^sm,uct"), ("self,uct", "self,uct")])
+def test_ulfm_gets_uct_only_if_the_user_selects_it(infiniband, given, chosen):
+    avoid_uct(environ := {"OMPI_MCA_btl": given})
+    assert environ == {"OMPI_MCA_btl": chosen}
 
 
 def test_ulfm_on_a_network_that_it_cannot_use_is_refused():

@@ -41,8 +41,8 @@ from taskgraph.core.rank.warning_claims import WarningClaims
 from taskgraph.core.snapshots.slot_space import room_of_host
 from taskgraph.core.system.file_digests import list_changes
 from taskgraph.core.system.launcher import survives, warn_of_lost_daemons, warn_of_mortality
-from taskgraph.core.system.mpi import require_threads
-from taskgraph.core.system.network import fast_devices, lost_to_ulfm
+from taskgraph.core.system.mpi import may_use_uct, require_threads
+from taskgraph.core.system.network import lost_to_ulfm
 from taskgraph.core.system.once import share_among_hosts
 from taskgraph.core.system.supervised import SupervisedAttempt
 from taskgraph.core.system.waiter import fork as waiter
@@ -77,7 +77,7 @@ class RankStart:
                 warn_of_lost_daemons(
                     communicator.size, site.machine_count, os.environ, sys.orig_argv, has_ft_option=has_option
                 )
-            _warn_of_slow_network(site, needs_threads=needs_threads)
+            _warn_of_network(site)
         if needs_threads and communicator.size > 1:
             together(communicator, require_threads)
 
@@ -195,10 +195,16 @@ def _join(config: Config, site: Site, access: EtcdAccess) -> EtcdCoordinator:
     return EtcdCoordinator(access.for_sidecar(len(site.hosts), config.lease_s), config.name, site.attempt_id)
 
 
-def _warn_of_slow_network(site: Site, *, needs_threads: bool) -> None:
-    """Warn if ULFM costs a fast network. Under ``taskgraph run`` the user has asked for that."""
-    is_unasked = survives(os.environ) and site.attempt is None and site.machine_count > 1
-    if is_unasked and (device := lost_to_ulfm(fast_devices(), None, needs_threads=needs_threads)) is not None:
+def _warn_of_network(site: Site) -> None:
+    """Warn if ULFM runs on a transport that does not survive a death, or if it costs a fast network."""
+    if not survives(os.environ) or site.machine_count == 1:
+        return
+    if may_use_uct():
+        log.warning(
+            "Open MPI's settings select btl/uct, with which the other ranks abort some seconds after one has died. "
+            "Use 'taskgraph run --no-ulfm', which keeps the fast network, or '--mca btl ^uct' for TCP"
+        )
+    elif site.attempt is None and (device := lost_to_ulfm()) is not None:  # else the user has asked for it
         log.warning(
             "with --with-ft ulfm messages take TCP in place of %s. 'taskgraph run' keeps that network, and relaunches "
             "the job if a rank dies",

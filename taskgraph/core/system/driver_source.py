@@ -39,11 +39,6 @@ def shows_job(program: Sequence[str]) -> bool:
     return bool(_used_by(program) & {*_OF_STEPS, *_OF_OTHERS, "Trainer"})
 
 
-def shows_run(program: Sequence[str]) -> bool:
-    """Return whether a command is a Python program that uses `taskgraph.run`."""
-    return "run" in _used_by(program)
-
-
 def shows_option(program: Sequence[str], option: str) -> bool:
     """Return whether the source of a command gives an option to any call, or names its variable."""
     nodes = (node for nodes in source_of(program).values() for node in nodes)

@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, cast
 
 from taskgraph.config import Waiting
 from taskgraph.core.system.launcher import survives
-from taskgraph.core.system.mpi_threads import UcxUse, without_uct
+from taskgraph.core.system.mpi_threads import UcxUse
 from taskgraph.core.system.mpi_version import built_with, check, loaded
-from taskgraph.core.system.network import fast_devices
+from taskgraph.core.system.network import fast_devices, without_uct
 from taskgraph.core.system.processes import has_other_users
 from taskgraph.errors import UsageError
 
@@ -155,13 +155,22 @@ def _configure(*, needs_threads: bool) -> None:
         os.putenv(_FRAGMENTS, "2048")
 
 
+def may_use_uct() -> bool:
+    """Return whether the running MPI may send through ``btl/uct``."""
+    return UcxUse.of(fast_devices(), os.environ).btl and _has_loaded_ucx()
+
+
+def _has_loaded_ucx() -> bool:
+    return b"/libuct" in Path("/proc/self/maps").read_bytes()
+
+
 def _thread_obstacle() -> str | None:
     """Return why the network of the running MPI is not safe for a second thread, or None."""
     from mpi4py import MPI
 
     use = UcxUse.of(fast_devices(), os.environ)
     obstacle = use.obstacle(loaded(), is_multiple=MPI.Query_thread() == MPI.THREAD_MULTIPLE)
-    return obstacle if obstacle and b"/libuct" in Path("/proc/self/maps").read_bytes() else None
+    return obstacle if obstacle and _has_loaded_ucx() else None
 
 
 def require_threads() -> None:

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 from taskgraph.core.system.launcher import is_lone_rank, survives
 from taskgraph.core.system.mpi_version import Mpi
-from taskgraph.core.system.network import OF_UCT, Device, forced_transport
+from taskgraph.core.system.network import OF_UCT, UCT_DOMAINS, Device, forced_transport
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +34,7 @@ class UcxUse:
             return cls(pml=bool(devices) or forced_transport((), environ) is not None)
         is_local = environ.get("OMPI_COMM_WORLD_LOCAL_SIZE", "") == environ.get("OMPI_COMM_WORLD_SIZE")
         is_local = is_local or is_lone_rank(environ)
-        has_domain = "OMPI_MCA_btl_uct_memory_domains" in environ or any(device.name in OF_UCT for device in devices)
+        has_domain = UCT_DOMAINS in environ or any(device.name in OF_UCT for device in devices)
         return cls(btl=has_domain and not is_local and _selects(environ.get("OMPI_MCA_btl", ""), "uct"))
 
     def obstacle(self, mpi: Mpi, *, is_multiple: bool) -> str | None:
@@ -61,10 +61,3 @@ class UcxUse:
 def _selects(setting: str, component: str) -> bool:
     """Return whether a list of Open MPI's components, such as ``sm,self`` or ``^tcp``, admits one."""
     return not setting or (component in setting.removeprefix("^").split(",")) != setting.startswith("^")
-
-
-def without_uct(setting: str) -> str:
-    """Return a value of the parameter ``btl`` that also excludes ``uct``, unless the user has listed what to use."""
-    if not setting:
-        return "^uct,usnic"  # this replaces the settings for fault tolerance, which exclude usnic
-    return f"{setting},uct" if setting.startswith("^") else setting

@@ -1,21 +1,23 @@
 """The fast networks of a machine, and whether Open MPI can use them together with its fault tolerance.
 
 ``--with-ft ulfm`` switches UCX, PSM2 and libfabric off. What remains is TCP, and ``btl/uct`` for two names of devices.
+We never choose that one. It gives UCX no error handler, so the ranks that were sending to a dead peer abort when their
+retries end, about ten seconds after they have recovered.
 """
 
 from __future__ import annotations
 
 import itertools
-import subprocess
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 _KINDS = {"hfi": "Omni-Path", "efa": "EFA", "rdmap": "EFA"}
 _IN_SOFTWARE = ("rxe", "siw")
+UCT_DOMAINS = "OMPI_MCA_btl_uct_memory_domains"
 OF_UCT = {"mlx5_0", "mlx4_0"}
-"""The default of ``btl_uct_memory_domains``."""
+"""The default of that parameter."""
 
 
 class Device(NamedTuple):
@@ -43,24 +45,22 @@ def _with_verbs(classes: Path) -> Iterator[Device]:
                 yield Device(name, next((kind for start, kind in _KINDS.items() if name.startswith(start)), plain))
 
 
-def lost_to_ulfm(devices: Sequence[Device], mpirun: str | None, *, needs_threads: bool = False) -> Device | None:
-    """Return the device that a job under ULFM would give up for TCP, or None.
-
-    `mpirun` is the path of the launcher. A job that calls MPI from several threads cannot use ``btl/uct``.
-    """
-    if not devices or (
-        not needs_threads and OF_UCT.intersection(device.name for device in devices) and _has_uct(mpirun)
-    ):
-        return None
-    return devices[0]
+def lost_to_ulfm() -> Device | None:
+    """Return the device that a job on several machines would give up for TCP under ULFM, or None."""
+    return next(iter(fast_devices()), None)
 
 
-def _has_uct(mpirun: str | None) -> bool:
-    program = "ompi_info" if mpirun is None else Path(mpirun).with_name("ompi_info")
-    try:
-        return b"mca:btl:uct:" in subprocess.run([program, "--parsable"], capture_output=True, timeout=60).stdout
-    except (OSError, subprocess.TimeoutExpired):
-        return False
+def avoid_uct(environ: MutableMapping[str, str]) -> None:
+    """Keep an Open MPI that is about to start with ULFM from choosing ``btl/uct``, unless the user has selected it."""
+    if UCT_DOMAINS not in environ and any(device.name in OF_UCT for device in fast_devices()):
+        environ["OMPI_MCA_btl"] = without_uct(environ.get("OMPI_MCA_btl", ""))
+
+
+def without_uct(setting: str) -> str:
+    """Return a value of the parameter ``btl`` that also excludes ``uct``, unless the user has listed what to use."""
+    if not setting:  # this replaces the settings for fault tolerance, which exclude usnic. ofi hangs after a death
+        return "^ofi,usnic,uct"
+    return f"{setting},uct" if setting.startswith("^") and "uct" not in setting else setting
 
 
 def forced_transport(options: Sequence[str], environ: Mapping[str, str]) -> str | None:

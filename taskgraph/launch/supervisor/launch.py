@@ -15,10 +15,10 @@ from taskgraph.core.protocol.pulse import Pulse
 from taskgraph.core.protocol.strength import SUSPECT, Plan, place, same_hosts
 from taskgraph.core.system import slurm
 from taskgraph.core.system.cores import count_cores
-from taskgraph.core.system.driver_source import shows_default, shows_run, shows_steps
+from taskgraph.core.system.driver_source import shows_default, shows_steps
 from taskgraph.core.system.launcher import LONE_RANK
 from taskgraph.core.system.mpi_version import built_with
-from taskgraph.core.system.network import fast_devices, forced_transport, lost_to_ulfm
+from taskgraph.core.system.network import forced_transport, lost_to_ulfm
 from taskgraph.core.system.thread_variables import OPENMP, SUPPLIED, count_in, count_of_environment, count_of_slurm
 from taskgraph.errors import UsageError
 from taskgraph.launch.batch_hosts import hosts_of_environment
@@ -313,7 +313,7 @@ class Launch:
                 raise UsageError(f"--ulfm does not work with {setting}: remove one of them")
             return f"ULFM does not work with {setting}"
         if self.ulfm is None and len(self.first.slots) > 1 and "--with-ft" not in self.options:
-            device = lost_to_ulfm(fast_devices(), self.launcher.path, needs_threads=shows_run(self.program))
+            device = lost_to_ulfm()
             return "" if device is None else f"with --ulfm messages would use TCP instead of {device}"
         return ""
 

@@ -341,7 +341,7 @@ ONE_HOST = {"OMPI_COMM_WORLD_SIZE": "4", "OMPI_COMM_WORLD_LOCAL_SIZE": "4"}
     ],
 )
 def test_a_program_gets_waiters_unless_ulfm_would_harm_it(tmp_path, monkeypatch, source, environ, reason):
-    monkeypatch.setattr(obstacles, "fast_devices", lambda: [Device("hfi1_0", "Omni-Path")])
+    monkeypatch.setattr("taskgraph.core.system.network.fast_devices", lambda: [Device("hfi1_0", "Omni-Path")])
     monkeypatch.delitem(
         sys.modules, "mpi4py.MPI", raising=False
     )  # an earlier test of this process may have started MPI

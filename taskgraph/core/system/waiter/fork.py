@@ -15,8 +15,9 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from taskgraph.config import variable_of
-from taskgraph.core.system.launcher import ULFM, Obstacle, launchers, survives
+from taskgraph.core.system.launcher import ULFM, Obstacle, is_lone_rank, launchers, survives
 from taskgraph.core.system.memory_file import memory_file
+from taskgraph.core.system.network import avoid_uct
 from taskgraph.core.system.processes import Process, signal_at_death_of_parent
 from taskgraph.core.system.waiter import obstacles
 from taskgraph.core.system.waiter.stage import Stage
@@ -77,6 +78,11 @@ def fork_waiter() -> None:
     recorded here, and the job warns about it.
     """
     environ = os.environ
+    is_spread = environ.get("OMPI_COMM_WORLD_LOCAL_SIZE") != environ.get("OMPI_COMM_WORLD_SIZE") and not is_lone_rank(
+        environ
+    )
+    if is_spread and survives(environ) and not obstacles.is_mpi_started():  # now: the script may start MPI by itself
+        avoid_uct(environ)
     if environ.get("OMPI_COMM_WORLD_SIZE", "1") == "1" or variable_of("supervised") in environ:
         return
     above = launchers(Process.current())

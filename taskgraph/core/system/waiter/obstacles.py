@@ -54,7 +54,7 @@ def obstacle_to_ulfm(environ: Mapping[str, str], program: Sequence[str]) -> Obst
     if (setting := forced_transport((), environ)) is not None:
         return Obstacle(f"ULFM does not work with {setting}", allows_ulfm=False)
     is_on_one_machine = environ.get("OMPI_COMM_WORLD_LOCAL_SIZE") == environ["OMPI_COMM_WORLD_SIZE"]
-    if not is_on_one_machine and (device := lost_to_ulfm(fast_devices(), None)) is not None:
+    if not is_on_one_machine and (device := lost_to_ulfm()) is not None:
         return Obstacle(f"with ULFM its messages would use TCP instead of {device}", allows_ulfm=False)
     return None
 
