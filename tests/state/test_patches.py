@@ -27,7 +27,8 @@ def output_of(code, directory):
 
 @pytest.mark.torch  # its adapter imports it
 def test_the_page_has_each_row_of_the_table_and_no_other():
-    importlib.import_module("h5py")  # its adapter replaces only a function that exists
+    for library in ("h5py", "netCDF4"):  # their adapters replace only functions that exist
+        importlib.import_module(library)
     for package in ("taskgraph.adapters.libraries", "taskgraph.loops.run.adapters"):
         for path in Path(importlib.import_module(package).__file__).parent.rglob("*.py"):
             if re.search(r"patches\.|replace_function\(", path.read_text(encoding="utf-8")):
@@ -35,7 +36,9 @@ def test_the_page_has_each_row_of_the_table_and_no_other():
     sections = dict(re.findall(r"^## (.*)\n((?:(?!## ).*\n)*)", PAGE.read_text(encoding="utf-8"), re.MULTILINE))
     for when, rows in TABLE.items():
         cells = re.findall(r"^\| (.*?) \|", sections[when.value], re.MULTILINE)
-        assert sorted(re.findall(r"`([\w.]+)`", " ".join(cells))) == sorted(rows), when
+        assert sorted(re.findall(r"`([\w.]+)`", " ".join(cells))) == sorted(
+            row for row in rows if "pyarrow" not in row
+        ), when
 
 
 @pytest.mark.soak

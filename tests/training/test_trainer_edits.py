@@ -146,7 +146,7 @@ def test_otherwise_a_job_with_another_rate_starts_afresh_and_keeps_the_old_check
     assert_same(Script(0.005, 15).train(tmp_path), Script(0.005).loop(15))
     assert "resume='require'" in caplog.text
     torch.testing.assert_close(
-        tg.load_checkpoint(tmp_path, "training")[0]["training.model"], dict(old.model.state_dict())
+        tg.load_checkpoint(tmp_path / "training")[0]["training.model"], dict(old.model.state_dict())
     )
 
 

@@ -15,7 +15,6 @@ from taskgraph.core.protocol.checkpoints import Manifest, inputs_of
 from taskgraph.core.protocol.job_facts import MIXED, JobFacts, change_of, grows_with_epochs
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.protocol.stored_jobs import StoredJob
-from taskgraph.core.system.file_digests import shown
 
 _OLDER = "an earlier version of taskgraph has written it"
 
@@ -50,6 +49,10 @@ def compare_facts(job: StoredJob, config: Config, now: JobFacts, ignored: Contai
         if name not in now.unread and not grows_with_epochs(*pair, job.manifest.epochs, config.epochs)
     }
     plain = {change_of(name, old, new): (old, new) for name, (old, new) in edited.items() if new.is_parameter}
+    # A number among the arguments of a loop is one of its inputs, unless it only counts the steps.
+    has_other_objects = any(
+        not (new.is_parameter or (config.needs.saves_process and new.number is not None)) for _, new in edited.values()
+    )
     parameters = {} if declares_inputs(config.inputs) else plain
     values = {
         name: change_of(name, *pair) for name, pair in (lasting if declares_inputs(config.inputs) else changed).items()
@@ -66,7 +69,7 @@ def compare_facts(job: StoredJob, config: Config, now: JobFacts, ignored: Contai
         values=tuple(parameters),
         numbers=tuple(text for text, (old, new) in parameters.items() if None not in (old.number, new.number)),
         edits=tuple(plain),
-        has_other_objects=len(edited) > len(plain) and job.manifest.epochs == config.epochs,
+        has_other_objects=has_other_objects and job.manifest.epochs == config.epochs,
         changes=tuple(changes),
         surroundings=tuple(surroundings if then.directory else [_OLDER, *surroundings]),
         has_other_command=then.command != now.command,
@@ -80,21 +83,21 @@ def compare_files(
 ) -> StoredJob:
     """Add the comparison of the files, the code and the notes. `loaded` is as in `JobFiles.changed_software`."""
     then, note = job.manifest.facts or JobFacts(), files.during
-    job = replace(job, is_mixed=MIXED in note.incomparable, missing=tuple(map(shown, files.missing_outputs())))
+    job = replace(job, is_mixed=MIXED in note.incomparable)
     if not job.is_finished:
         inputs = files.changed_inputs(with_transient=False)
         is_pool = not (config.needs.saves_process or config.needs.returns_from_exit)
         if is_pool and not declares_inputs(config.inputs):  # the others see these files in their values
             inputs += files.changed_driver_files()
-        return replace(job, files=tuple(inputs))
+        return replace(job, files=tuple(inputs), outputs=tuple(files.removed_outputs()))
 
     # A function that is not reached now may be in a module that the tasks have yet to import.
-    changes = [
+    code = [
         f"the code of {name} has changed"
         for name, old in then.code.items()
         if (now.code[name].digest != old.digest if name in now.code else files.is_edited(old.source, loaded))
     ]
-    changes += ["its end was not recorded"] * (note.status is None)
+    changes = code + ["its end was not recorded"] * (note.status is None)
     unknown = [f"{name} cannot be compared" for name in note.incomparable if name != MIXED]
     surroundings = files.changed_software(loaded)
     (surroundings if declares_inputs(config.inputs) else changes).extend(unknown)
@@ -103,6 +106,7 @@ def compare_files(
         files=tuple(files.changed_inputs()),
         driver_files=tuple(files.changed_driver_files()),
         outputs=tuple(files.lost_outputs()),
+        code=tuple(code),
         changes=(*job.changes, *changes),
         surroundings=(*job.surroundings, *surroundings),
         effects=note.effects,

@@ -90,19 +90,25 @@ class JobFiles:
 
     def lost_outputs(self) -> list[str]:
         """Name the outputs without which the job cannot return."""
-        lost = (path for path, is_lost in self._differing_outputs.items() if is_lost)
-        return [f"its output {shown(path)} {'has changed' if stamp_of(path) else 'is missing'}" for path in lost]
+        return _losses(path for path, is_lost in self._differing_outputs.items() if is_lost)
 
     def forgone_outputs(self) -> list[str]:
         """Return the paths of the outputs that are gone, and that the program has not needed."""
         return [path for path, is_lost in self._differing_outputs.items() if not is_lost]
 
-    def missing_outputs(self) -> list[str]:
-        """Return the paths of the outputs of an unfinished job that someone has removed."""
-        outputs = [path for path, one in self.during.outputs.items() if one and not _is_in_scratch(path)]
-        missing = [path for path in outputs if stamp_of(path) is None]
-        # A job that keeps only its latest files may have removed these by itself, after its last note.
-        return missing if all(self.during.outputs.values()) and len(outputs) > 1 else []
+    def removed_outputs(self) -> list[str]:
+        """Name the outputs of an unfinished job that someone has removed or cut short.
+
+        The job may have gone on after its last note. So a file that it replaces may have any content, and may even be
+        missing if the job could be one that keeps only its latest files.
+        """
+        note, found = self.during, []
+        keeps_all = len(note.outputs) > 1 and all(note.outputs.values())
+        for path, stored in note.outputs.items():
+            is_log = path not in note.replaced and path not in note.updated
+            if stored and not _is_in_scratch(path):
+                found += [path] * (not is_still_there(path, stored) if is_log else keeps_all and not stamp_of(path))
+        return _losses(found)
 
     @cached_property
     def _differing_outputs(self) -> dict[str, bool]:
@@ -170,6 +176,10 @@ def _is_in_scratch(path: str) -> bool:
 
 def _changed(fingerprints: Mapping[str, str]) -> list[str]:
     return [path for path, one in fingerprints.items() if not is_unchanged(path, one, is_copy=_is_in_scratch(path))]
+
+
+def _losses(paths: Iterable[str]) -> list[str]:
+    return [f"its output {shown(path)} {'has changed' if stamp_of(path) else 'is missing'}" for path in paths]
 
 
 def _phrases(paths: Iterable[str]) -> list[str]:

@@ -272,10 +272,10 @@ class JobNumber:
                 )
         choice = choose_number(self._given, self._position, jobs, taken)
         if choice.kept is not None:
-            self.why_new = (
-                f"it differs from job {self.name(choice.kept)!r}, which is kept: {choice.why}. To continue that job "
-                f"instead, delete {self._store(choice.number).url}/{self.name(choice.number)} and pass resume='changed'"
-            )
+            self.why_new = f"it differs from job {self.name(choice.kept)!r}, which is kept: {choice.why}"
+            if not jobs[choice.kept].is_finished or jobs[choice.kept].is_shorter_than(self._given):
+                own = f"{self._store(choice.number).url}/{self.name(choice.number)}"
+                self.why_new += f". To continue that job instead, delete {own} and pass resume='changed'"
             if choice.kept in self._own and not jobs[choice.kept].is_finished:
                 with suppress(TaskgraphError):
                     store = self._store(choice.kept)

@@ -75,8 +75,10 @@ class StoredJob:
         Whether the program can run from its final state without computing beyond its end.
     files, driver_files
         The input files that have changed: those of the tasks, and those that only the driver has read.
-    outputs, missing
-        The outputs without which it cannot return, and the paths of those that a resume would not write again.
+    outputs
+        The files that it wrote, and that are no longer there.
+    code
+        Those of `changes` that are edits of the code of the tasks.
     changes, surroundings
         All else that may make the results of a finished job stale: what concerns its tasks, and the rest.
     effects
@@ -109,7 +111,7 @@ class StoredJob:
     files: tuple[str, ...] = ()
     driver_files: tuple[str, ...] = ()
     outputs: tuple[str, ...] = ()
-    missing: tuple[str, ...] = ()
+    code: tuple[str, ...] = ()
     changes: tuple[str, ...] = ()
     surroundings: tuple[str, ...] = ()
     effects: tuple[str, ...] = ()
@@ -267,28 +269,24 @@ def _go_on(job: StoredJob, config: Config, action: StartAction, why: str) -> Sta
         why = f"is not used. The job is strict, so it will not resume: {_doubts(job, config)}"
         return StartVerdict(StartAction.REFUSE, why)
 
-    warnings = []
-    if job.outputs and job.is_finished and not job.is_shorter_than(config):
-        warnings.append(f"job {config.name!r} repeats none of its work, although {_listed(job.outputs)}")
-    elif job.missing and (job.outputs or not job.is_finished):
+    is_reopened = job.is_finished and not job.is_shorter_than(config)  # by resume="require", which asks for it as it is
+    is_confirmed, doubts, warnings = config.resume == "changed", _doubts(job, config), []
+    if doubts and not (is_confirmed or job.is_relaunched or (is_reopened and config.needs.saves_process)):
+        warnings.append(f"the job resumes, although {doubts}")
+    if job.outputs:
         warnings.append(
-            f"job {config.name!r} will not write these missing outputs again: {listed(job.missing)}. If you need them, "
-            f"{_AFRESH}"
+            f"job {config.name!r} repeats none of its work, although {_listed(job.outputs)}. To get these files back, "
+            "delete the checkpoints of this job"
         )
-    is_mixed = False
-    if config.resume != "changed":
-        has_other_tasks = bool(job.tasks) and config.needs.takes_other_task_count == "never"  # a trainer applies edits
-        is_changed = job.command_line or job.edits or job.files or job.has_other_objects or has_other_tasks
-        is_mixed = job.is_mixed or (bool(is_changed) and action is not StartAction.RETURN)
-        if not job.is_relaunched and (doubts := _doubts(job, config)):
-            warnings.insert(0, f"the job resumes, although {doubts}")
+    has_other_tasks = job.tasks and config.needs.takes_other_task_count == "never"  # a trainer applies its edits
+    is_changed = bool(doubts or job.outputs or job.has_other_objects or has_other_tasks)
+    is_mixed = not is_confirmed and (job.is_mixed or (is_changed and not is_reopened))
     return StartVerdict(action, why, ". Also, ".join(warnings), is_mixed=is_mixed)
 
 
 def _doubts(job: StoredJob, config: Config) -> str:
     """Return what may make a stored job a different computation, and the ways out. Empty: nothing does."""
-    edits = () if config.needs.saves_process else job.edits  # a loop lists them by itself
-    if not (doubts := (*filter(None, [job.command_line]), *edits, *job.files)):
+    if not (doubts := (*filter(None, [job.command_line]), *job.edits, *job.files, *job.code)):
         return ""
     way = ", or set inputs= to the values that must stay the same" if doubts == (job.command_line,) else ""
     return (
@@ -359,7 +357,8 @@ def _return_or_repeat(job: StoredJob, config: Config) -> StartVerdict:
 def _why_stale(job: StoredJob, config: Config) -> str:
     """Return why a finished job cannot return its results, and what would prevent that. Empty: it can."""
     if changes := job.differences or job.files + job.changes + job.outputs:
-        return f"its finished run is out of date: {_listed(changes)}"
+        way = ". To add steps to that run instead, pass resume='require'" if config.needs.saves_process else ""
+        return f"its finished run is out of date: {_listed(changes)}{way if job.changes else ''}"
     if job.is_mixed and config.resume != "changed":
         return "its finished run has resumed across a change that was not confirmed with resume='changed'"
     if (changes := job.driver_files + job.surroundings) and not job.is_vouched:

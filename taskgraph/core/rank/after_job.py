@@ -35,7 +35,7 @@ class ProgramEnd:
     last_job, record_program
         The last job with checkpoints, and what stores the program's note beside it, if ``taskgraph run`` needs that.
     has_found_checkpoint
-        Whether some job has started from a checkpoint.
+        Whether some job of a script has started from a checkpoint.
     vouched
         The changes that ``code_version=`` has covered, and that have been named.
     """

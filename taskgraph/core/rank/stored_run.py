@@ -27,6 +27,7 @@ from taskgraph.core.rank.program_trail import AFTER, Visit
 from taskgraph.core.rank.rank_note import RankNote
 from taskgraph.core.snapshots.log_file import CsvLog
 from taskgraph.core.snapshots.replica import Replica
+from taskgraph.core.system import invocation
 from taskgraph.core.system.file_use import FILE_USE, names_in
 from taskgraph.core.system.fingerprints import fingerprints_of, stamp_of
 from taskgraph.errors import TaskgraphError
@@ -64,7 +65,7 @@ class StoredRun:
         config, facts, mark = self._definition.config, self.number.facts, self.evidence.mark
         assert facts is not None
         self._store = store
-        PROGRAM_END.has_found_checkpoint |= point.newest is not None
+        PROGRAM_END.has_found_checkpoint |= point.newest is not None and not invocation.is_interactive()
         if mark is not None and PROGRAM_END.add_series(mark) and is_root:
             self._try(lambda: mark.read() == facts.series or mark.write(facts.series))
         if is_root:

@@ -217,6 +217,11 @@ def test_a_job_that_is_to_end_before_the_checkpoint_is_refused(tmp_path):
     assert complete(tmp_path)[-1] == newest
 
 
+def test_require_fails_without_a_checkpoint(tmp_path):
+    with pytest.raises(tg.UsageError, match="has no complete checkpoint of an unfinished job"):
+        job(tmp_path, resume="require").start()
+
+
 # ---- the end ----
 
 
@@ -226,8 +231,6 @@ def test_a_job_that_has_finished_goes_on_where_it_is_to_have_more_epochs(url, ri
     assert job(url).start() == 0
     assert re.search(r"goes on at epoch 10, from checkpoint 10\.\w+\.0 at \S+, the final state", capfd.readouterr().err)
     assert right == RESULTS
-    with pytest.raises(tg.UsageError, match="has no complete checkpoint of an unfinished job"):
-        job(url, epochs=10, resume="require").start()
     for options in ({}, {"epochs": 10}, {"epochs": EPOCHS + 1, "inputs": 3}):
         assert job(url, **options).start() == 0
         assert "goes on" not in capfd.readouterr().err

@@ -184,6 +184,13 @@ def test_more_epochs_continue_a_finished_job_unless_a_number_differs(driver, tmp
     assert tg.load_checkpoint(tmp_path / "saved" / "cells")[0]["u"] == 6
 
 
+def test_a_loop_that_was_extended_is_kept(driver):
+    driver.write(LOOP)
+    driver()
+    assert driver(EPOCHS=6, TASKGRAPH_RESUME="require") == (2, "6.0")
+    assert driver(EPOCHS=6, TASKGRAPH_RESUME="idempotent") == (0, "6.0")
+
+
 def test_only_require_goes_on_after_a_shutdown_and_only_for_another_end(driver):
     source = graph(before="END = float(sys.argv[1])", step="self.u >= END and self.ctx.shutdown()")
     driver.write(source)

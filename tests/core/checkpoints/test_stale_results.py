@@ -379,6 +379,14 @@ def test_a_job_that_goes_on_without_its_outputs_names_them(study):
     assert study() == COMPUTED
 
 
+def test_so_does_a_job_whose_log_was_emptied_and_its_result_is_not_kept(study, tmp_path):
+    study.write(step="print(rate, file=open(f'log{rate}', 'a'))")
+    study.stopped(2)
+    (tmp_path / "log2").write_text("")
+    assert study() == RETURNED and "its output log2 has changed" in study.said
+    assert study() == ([2], [4, 8])
+
+
 def test_requeues_end_once_they_only_repeat_finished_jobs(study):
     study.write(step=FRAMES, before="shutil.rmtree('results'); os.mkdir('results')")
     statuses = [study.stopped(2 - restart % 2, SLURM_JOB_ID=7, SLURM_RESTART_COUNT=restart) for restart in range(2)]

@@ -59,7 +59,7 @@ files                                  | auto strict        | RESUME mixed   | <
 files is_relaunched                    | auto               | RESUME mixed   |
 edits files is_mixed                   | changed            | RESUME         |
 command_line                           | auto strict        | REFUSE         | <command_line>
-missing                                | auto               | RESUME         | <missing>
+outputs                                | auto               | RESUME mixed   | <outputs>
 finished                               | auto               | AFRESH         | resume='idempotent'
 finished                               | changed            | AFRESH         |
 finished is_vouched                    | auto version       | AFRESH         |
@@ -82,6 +82,8 @@ finished changes surroundings          | require            | RETURN         |
 finished outputs                       | require            | RETURN         | <outputs>
 finished inputs                        | require            | REFUSE         | <inputs>
 finished lengths                       | idempotent longer  | CONTINUE       |
+finished code                          | auto longer        | CONTINUE mixed | <code>
+finished outputs                       | auto longer        | CONTINUE mixed | <outputs>
 finished is_mixed                      | auto longer        | CONTINUE mixed |
 finished numbers                       | auto longer        | AFRESH         | resume='changed'
 finished numbers                       | changed longer     | CONTINUE       |
