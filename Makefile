@@ -9,7 +9,7 @@
 # make tests  only the quick tests
 # make docs   the manual as a site, in build/docs
 # make pictures      the pictures of the manual, from real jobs; needs Chromium
-# make soak-test     the long series and additional cases, which `make test-all` leaves out. PART=3: one of its 16 parts
+# make soak-test     the long series and additional cases, which `make test-all` leaves out. PART=3: one of its 32 parts
 # make torch-test    of both kinds, only the tests with PyTorch
 # make libraries-test  all of its parts, which are targets too:
 #     adapters-test    the adapters of RDKit, igraph, LightGBM, pint, zarr and xarray
@@ -125,7 +125,7 @@ tests: build $(VENV)/.extra-test
 	$(PYTEST) -m quick
 
 # Raise this, here and in the weekly workflow, before a part takes 25 minutes.
-PARTS := 16
+PARTS := 32
 PART := $(shell seq $(PARTS))
 
 soak-test: build $(VENV)/.torch
