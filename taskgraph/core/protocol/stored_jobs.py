@@ -173,6 +173,8 @@ def choose_number(config: Config, position: int, jobs: Mapping[int, StoredJob], 
         if not matches and here and all(jobs[number].inputs or jobs[number].tasks for number in here):
             # The tasks tell these jobs apart, so a value that differs too may be one that differs in each run.
             matches = [number for number, job in free.items() if job.differences == job.values]
+    if any(jobs[number].is_interrupted for number in matches):  # and not what an older run has left at this position
+        matches = [number for number in matches if jobs[number].is_of_use(config)]
     unused = next(one for one in itertools.count(position) if one not in jobs and one not in taken)
     number = min(matches or here, key=preference, default=unused)
     passed = [one for one in kept if jobs[one].position == position]

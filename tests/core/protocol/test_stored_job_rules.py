@@ -116,6 +116,8 @@ values                                    | auto               | 1 | 1 |
 values why_other                          | auto               | 1 | 2 | 1
 why_other                                 | auto               | 1 | 1 |
 finished is_interrupted tasks; values     | auto               | 1 | 2 |
+finished; is_interrupted                  | auto               | 1 | 2 |
+finished;                                 | auto               | 1 | 1 |
 finished lengths                          | idempotent longer  | 1 | 1 |
 finished lengths why_other                | auto longer        | 1 | 2 | 1
 finished lengths; finished                | idempotent         | 1 | 2 |
