@@ -59,7 +59,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # The same code without symbols for a debugger compiles faster. CFLAGS would replace the flags of Python, and this adds to them.
 export CPPFLAGS ?= -g0
 
-NATIVE := $(wildcard taskgraph/_native/*.pyx taskgraph/_native/*.pxd taskgraph/_native/journal/*)
+NATIVE := $(wildcard taskgraph/_native/*.pyx taskgraph/_native/*.pxd taskgraph/_native/*/*.[ch])
 RECIPE := pyproject.toml setup.py $(filter-out %/constraints.txt %/__pycache__,$(wildcard buildsystem/*))
 
 # Warnings are errors, so with the newest packages a deprecation in any of them would fail an unrelated change.

@@ -1,6 +1,6 @@
 """Compile every ``taskgraph/_native/*.pyx``; those that speak to MPI are linked against the one that is there.
 
-The C files of ``taskgraph/_native/journal`` become ``libjournal.so``, which ``taskgraph run`` preloads into the ranks.
+The C files in the folders of ``taskgraph/_native`` become plain libraries, which replace functions of other libraries.
 
 Everything else is in ``pyproject.toml``. What needs an MPI happens when extensions are built, so that metadata and a
 source distribution can be made on a machine without one.
@@ -28,7 +28,8 @@ sys.path.insert(0, str(ROOT / "buildsystem"))
 from mpi import Mpi, NoMpi, find_mpi  # noqa: E402 - it is buildsystem/mpi.py
 
 NATIVE = Path("taskgraph/_native")
-JOURNAL = "libjournal"
+LIBRARIES = {"libjournal": "journal", "libucx_recovery": "ucx", "libverbs_fork": "verbs"}
+"""The plain libraries, and the folders of their sources."""
 RECORD = "built_with.json"
 ABIS = ("openmpi", "mpich")
 NEWEST_PYTHON = (3, 14)
@@ -70,8 +71,8 @@ class BuildNative(build_ext):
     of_abis: Sequence[list[Extension]] = ()
 
     def get_ext_filename(self, fullname: str) -> str:
-        """Return the file of a module. The preloaded library is no module of one Python, and has a plain name."""
-        is_plain = fullname.rpartition(".")[2] == JOURNAL
+        """Return the file of a module. A plain library is no module of one Python, and has a plain name."""
+        is_plain = fullname.rpartition(".")[2] in LIBRARIES
         return f"{os.path.join(*fullname.split('.'))}.so" if is_plain else super().get_ext_filename(fullname)
 
     def run(self) -> None:
@@ -189,14 +190,14 @@ def _shared() -> Extension:
     return Extension(SHARED, [f"{SHARED.replace('.', '/')}.c"])
 
 
-def _journal() -> Extension:
-    sources = [str(NATIVE / "journal" / one.name) for one in sorted((ROOT / NATIVE / "journal").glob("*.c"))]
-    header = str(NATIVE / "journal" / "journal.h")
-    name, flags = f"taskgraph._native.{JOURNAL}", ["-Wl,-Bsymbolic"]  # of two copies in a process, each calls itself
-    return Extension(name, sources, depends=[header], libraries=["dl", "pthread"], extra_link_args=flags)
+def _library(library: str) -> Extension:
+    files = [str(path.relative_to(ROOT)) for path in sorted((ROOT / NATIVE / LIBRARIES[library]).iterdir())]
+    sources, headers = ([file for file in files if file.endswith(suffix)] for suffix in (".c", ".h"))
+    name, flags = f"taskgraph._native.{library}", ["-Wl,-Bsymbolic"]  # of two copies in a process, each calls itself
+    return Extension(name, sources, depends=headers, libraries=["dl", "pthread"], extra_link_args=flags)
 
 
 setup(
-    ext_modules=[*map(_module, sorted((ROOT / NATIVE).glob("*.pyx"))), _shared(), _journal()],
+    ext_modules=[*map(_module, sorted((ROOT / NATIVE).glob("*.pyx"))), _shared(), *map(_library, LIBRARIES)],
     cmdclass={"build_ext": BuildNative},
 )

@@ -14,6 +14,10 @@ def prepare_process() -> None:
 
         fork_waiter()
 
+    from taskgraph.core.system.network import keep_memory_in_children
+
+    keep_memory_in_children()
+
     # Only now: these load NumPy, whose threads would make the fork unsafe.
     from taskgraph.adapters.libraries import offer_adapters
     from taskgraph.core.rank import after_job, exit

@@ -174,6 +174,8 @@ class Config:
     """The size limit of the journal of output files, in MiB."""
     lease_s: Annotated[float, takes.seconds(2, 3600)] = 3.0
     """The heartbeat timeout of a host. Large jobs raise it to at least 3 s per 4,000 ranks."""
+    ucx_recovery: Annotated[int, takes.FLAG, ProgramKind.GRAPH, ProgramKind.RUN] = 0
+    """Recover in place [over InfiniBand and RoCE](clusters.md#fast-networks). Run `taskgraph doctor` first."""
     node: Annotated[str | None, takes.matching(r"[A-Za-z0-9_.-]{0,253}", _NAME_RULE)] = None
     """This host's failure domain, such as its rack; backups go to a different domain. No other option may differ
     between ranks."""

@@ -180,7 +180,7 @@ def test_a_source_distribution_holds_the_sources_and_nothing_that_is_made_from_t
     native = {f"taskgraph/_native/{path.name}" for path in (ROOT / "taskgraph/_native").glob("*.p*") if path.is_file()}
     assert wanted | native | {"taskgraph/py.typed", "tests/test_build.py"} <= names
     made = [name for name in names if name.endswith((".c", ".so", "built_with.json", ".pyc"))]
-    written_in_c = {str(path.relative_to(ROOT)) for path in ROOT.glob("taskgraph/_native/journal/*.c")}
+    written_in_c = {str(path.relative_to(ROOT)) for path in ROOT.glob("taskgraph/_native/*/*.c")}
     assert set(made) == written_in_c
 
 
@@ -195,7 +195,7 @@ def test_a_wheel_holds_the_modules_their_stubs_and_the_record(archive, wheel_fil
     assert {name for name in sources if name.endswith((".py", ".pyi", ".pxd", ".typed", ".html"))} <= names
     for source in (name.removesuffix(".pyx") for name in sources if name.endswith(".pyx")):
         assert [name for name in names if name.startswith(f"{source}.cpython")], source
-    assert "taskgraph/_native/libjournal.so" in names
+    assert {f"taskgraph/_native/lib{one}.so" for one in ("journal", "ucx_recovery", "verbs_fork")} <= set(names)
     assert not [name for name in names if name.endswith(".c") or not name.startswith("taskgraph")]
 
 

@@ -13,8 +13,7 @@ from cpython.ref cimport Py_DECREF, Py_INCREF
 from libc.stdlib cimport calloc, free
 
 from taskgraph._native.mpih cimport (
-    MPI_BYTE, MPI_STATUS_IGNORE, MPI_SUCCESS, MPI_Issend, MPI_Request_free, MPI_Request_get_status, MPI_Test,
-    tg_is_null,
+    MPI_BYTE, MPI_STATUS_IGNORE, MPI_SUCCESS, MPI_Issend, MPI_Request_free, MPI_Request_get_status, tg_is_null, tg_test,
 )
 
 
@@ -73,7 +72,7 @@ cdef class Backlog:
                 MPI_Request_get_status(message.request, &is_complete, MPI_STATUS_IGNORE)
                 if not is_complete:
                     break
-                self.code, self.failed_peer = MPI_Test(&message.request, &is_complete, MPI_STATUS_IGNORE), lane.peer
+                self.code, self.failed_peer = tg_test(&message.request, &is_complete, MPI_STATUS_IGNORE), lane.peer
                 if self.code == MPI_SUCCESS:
                     lane.oldest, lane.open = message.next, lane.open - 1
                     message.next = self.done

@@ -21,7 +21,7 @@ cdef struct Traffic:            # with one other rank, since the start: numbers 
     uint64_t confirmed          # of those, how many it has reported as received
     uint64_t received
     uint64_t reported           # of those, how many were reported to it
-    bint is_gone                # it has died according to MPI
+    bint is_gone                # it has died, or the connection to it is broken
     char* batch                 # an eager buffer with the values that are held for it; NULL: there never were any
     size_t batch_bytes          # their end in that buffer; 0: there are none
     int batch_count
@@ -65,8 +65,8 @@ cdef class MpiSender(Pump):
     cdef int send_payload(self, int peer, char* memory, size_t nbytes, object owner, bint awaited) except -1
     cdef int send_piece(self, int peer, char* memory, int nbytes, object owner, bint awaited) except -1
     cdef int check_mpi(self, int code, int peer) except -1
-    cdef int reap(self) except -1
-    cdef int remove_peer(self, int peer) except -1
+    cdef int reap(self, bint reports=*) except -1
+    cdef int peer_failed(self, int peer, int code) except -1
 
 cdef size_t piece_bytes(size_t nbytes, bint piecemeal) noexcept nogil
 cdef str error_text(int code)

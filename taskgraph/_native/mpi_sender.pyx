@@ -25,14 +25,12 @@ from taskgraph._native.message cimport (
     PIECEMEAL, PIECEWISE_BYTES, SCALAR, STREAMED, copied, describe, empty_bytes, head_bytes, is_plain, lead_bytes,
 )
 from taskgraph._native.mpih cimport (
-    MPI_BYTE, MPI_STATUS_IGNORE, MPI_SUCCESS, TG_PROC_FAILED, MPI_Comm_rank, MPI_Comm_size, MPI_Error_class,
-    MPI_Error_string, MPI_Iprobe, MPI_Isend, MPI_Request, MPI_Test,
+    MPI_BYTE, MPI_STATUS_IGNORE, MPI_SUCCESS, MPI_Comm_rank, MPI_Comm_size, MPI_Error_string, MPI_Iprobe, MPI_Isend,
+    MPI_Request, tg_test,
 )
 from taskgraph._native.streams cimport STREAMED_BYTES
 
 import numpy as np
-
-from taskgraph.errors import TransportError
 
 cnp.import_array()
 
@@ -351,10 +349,10 @@ cdef class MpiSender(Pump):
         # the core (rule 4). So there we only test sends that have most likely completed.
         # https://github.com/open-mpi/ompi/blob/v5.0.10/opal/runtime/opal_progress.c#L243
         if nbytes <= AT_ONCE or not self.shares_core:
-            code = MPI_Test(&request, &done, MPI_STATUS_IGNORE)
+            code = tg_test(&request, &done, MPI_STATUS_IGNORE)
         if code != MPI_SUCCESS or not done:
             # A failed send is stored too, and before `check_mpi` handles the error: MPI may still read the buffer, and
-            # `remove_peer` only gives up the sends that it finds in `sends`.
+            # `peer_failed` only gives up the sends that it finds in `sends`.
             self.sends.add(request, peer, None, buffer[0], False)
             buffer[0] = self.sends.eager_buffer()
             self.check_mpi(code, peer)
@@ -381,26 +379,22 @@ cdef class MpiSender(Pump):
         if not self.check_mpi(MPI_Isend(memory, nbytes, MPI_BYTE, peer, PAYLOAD, self.comm, &request), peer):
             return 0
         if nbytes <= EAGER_BYTES and not self.shares_core:
-            code = MPI_Test(&request, &done, MPI_STATUS_IGNORE)
+            code = tg_test(&request, &done, MPI_STATUS_IGNORE)
         if code != MPI_SUCCESS or not done:
             self.sends.add(request, peer, owner, NULL, awaited)
             self.check_mpi(code, peer)
         return 0
 
     cdef int check_mpi(self, int code, int peer) except -1:
-        """Return 1 if an MPI call succeeded, 0 if the peer has died. Raise TransportError for any other error."""
-        cdef int error_class = 0
+        """Return 1 if an MPI call succeeded, and 0 if the peer is gone."""
         if code == MPI_SUCCESS:
             return 1
-        MPI_Error_class(code, &error_class)
-        if error_class != TG_PROC_FAILED:
-            raise TransportError(f"MPI: {error_text(code)} (rank {peer})")
-        self.remove_peer(peer)
+        self.peer_failed(peer, code)
         return 0
 
-    cdef int reap(self) except -1:
-        """Remove the sends that are complete."""
-        cdef int _turn, there = 0
+    cdef int reap(self, bint reports=True) except -1:
+        """Remove the sends that are complete. With `reports`, one that has failed costs the connection to its rank."""
+        cdef int _turn, there = 0, peer = 0, code
 
         # Open MPI has to see all pending completions before we test any send. Suppose a rank has received a message and
         # then died, and its acknowledgement is still in our queue. A test finds the send incomplete and the receiver
@@ -410,10 +404,11 @@ cdef class MpiSender(Pump):
         # https://github.com/open-mpi/ompi/blob/v5.0.10/ompi/mca/pml/ob1/pml_ob1_sendreq.h#L287
         for _turn in range(1 + self.sends.count // AT_A_TIME):
             MPI_Iprobe(self.rank, UNUSED, self.comm, &there, MPI_STATUS_IGNORE)
-        return self.sends.reap()
+        code = self.sends.reap(&peer)
+        return self.check_mpi(code, peer) if reports else 0
 
-    cdef int remove_peer(self, int peer) except -1:
-        """Give up all requests to and from a rank that MPI has reported as dead."""
+    cdef int peer_failed(self, int peer, int code) except -1:
+        """Give up all requests to and from a rank, after one of them has failed."""
         raise NotImplementedError
 
 

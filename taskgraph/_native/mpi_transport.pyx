@@ -43,8 +43,9 @@ from taskgraph._native.message cimport (
 )
 from taskgraph._native.mpi_sender cimport MESSAGE, PAYLOAD, MpiSender, Traffic, error_text, padded, piece_bytes
 from taskgraph._native.mpih cimport (
-    MPI_BYTE, MPI_REQUEST_NULL, MPI_STATUS_IGNORE, MPI_SUCCESS, MPI_UNDEFINED, MPI_Cancel, MPI_Get_count, MPI_Iprobe,
-    MPI_Irecv, MPI_Request, MPI_Request_free, MPI_Status, MPI_Test, MPI_Testany, tg_is_null,
+    MPI_BYTE, MPI_REQUEST_NULL, MPI_STATUS_IGNORE, MPI_SUCCESS, MPI_UNDEFINED, TG_PROC_FAILED, MPI_Cancel,
+    MPI_Error_class, MPI_Get_count, MPI_Iprobe, MPI_Irecv, MPI_Request, MPI_Request_free, MPI_Status, tg_is_null,
+    tg_test, tg_test_any,
 )
 from taskgraph._native.progress cimport Progress
 from taskgraph._native.requests cimport Arriving, Receives
@@ -146,8 +147,8 @@ cdef class MpiTransport(MpiSender):
         ``on_control(source, topic, epoch, data)`` is called for every control message of this generation,
         ``on_copy(source, frames)`` for every copy of a snapshot, and ``on_stray(source, generation)`` for every
         message of another generation (one of a later generation is kept). ``on_lost(rank)`` is called when MPI reports
-        that a peer has died. The rank is then no longer a peer. ``on_blocks(source)`` returns the arrays into which a
-        message of `send_blocks` is received.
+        that a peer has died, and ``on_broken(rank, error)`` when it reports another error. The rank is then no longer a
+        peer. ``on_blocks(source)`` returns the arrays into which a message of `send_blocks` is received.
     spin_s, doze_s : float
         A wait polls without a pause for `spin_s` seconds, then yields the processor between polls. After `doze_s`
         seconds it sleeps between polls. If `spin_s` is zero, ranks share cores.
@@ -453,8 +454,8 @@ cdef class MpiTransport(MpiSender):
         # for a null request, which it reports as complete.
         # https://github.com/open-mpi/ompi/blob/v5.0.10/ompi/request/req_test.c#L91
         if self.receives.count != 1 or tg_is_null(self.receives.requests[0]):
-            return MPI_Testany(self.receives.count, self.receives.requests, index, &done, status)
-        code = MPI_Test(self.receives.requests, &done, status)
+            return tg_test_any(self.receives.count, self.receives.requests, index, &done, status)
+        code = tg_test(self.receives.requests, &done, status)
         if done or code != MPI_SUCCESS:
             index[0] = 0
         return code
@@ -536,7 +537,7 @@ cdef class MpiTransport(MpiSender):
             if at != MPI_UNDEFINED:
                 return at
             if sends:
-                code[0] = MPI_Testany(self.sends.count, self.sends.requests, &at, &done, status)
+                code[0] = tg_test_any(self.sends.count, self.sends.requests, &at, &done, status)
                 if code[0] != MPI_SUCCESS:
                     index[0] = at
                     return FAILED_SEND
@@ -927,7 +928,7 @@ cdef class MpiTransport(MpiSender):
         """Cancel all open receives and remove completed sends. Return the number of incomplete sends."""
         # The progress thread reads the arrays of requests, so it has to end before they change.
         self.progress.close()
-        self.reap()
+        self.reap(False)
         self.backlog.advance()
         self.receives.withdraw()
         self.closed = -1
@@ -936,18 +937,35 @@ cdef class MpiTransport(MpiSender):
         self.mail.clear()
         return self.sends.count + self.streams.abandon(-1) + self.backlog.abandon(-1)
 
-    cdef int remove_peer(self, int peer) except -1:
-        """Remove the receives from a peer that has died. Their memory is not freed, because MPI may still use it."""
-        cdef int i = 0
+    # ---- peers that are gone ----
+
+    cdef int peer_failed(self, int peer, int code) except -1:
+        cdef int error_class = 0
+        self.sends.abandon(peer)
         if self.traffic[peer].is_gone:
             return 0
+        self.remove_peer(peer)
+        MPI_Error_class(code, &error_class)
+        if error_class == TG_PROC_FAILED:
+            self.handlers.on_lost(peer)
+        else:
+            self.handlers.on_broken(peer, error_text(code))
+        return 0
+
+    def remove_peer(self, int peer):
+        """Stop exchanging messages with a rank that has died. The sends that MPI still has keep their memory.
+
+        The memory of its receives is never freed, because MPI may still use it.
+        """
+        cdef int i = 0
+        if self.traffic[peer].is_gone:
+            return
         self.traffic[peer].is_gone = True
 
         # The fragments of unconfirmed messages may be lost for good (rule 6), so the window shrinks with what is left.
         self.lost += min(self.on_the_way(peer), self.window + self.backlog.most_open)
         self.size_window()
 
-        self.sends.abandon(peer)
         self.backlog.abandon(peer)
         self.streams.abandon(peer)
         self.forget_stranger(peer)
@@ -966,8 +984,6 @@ cdef class MpiTransport(MpiSender):
 
         self.copies.pop(peer, None)
         self.mail.pop(peer, None)
-        self.handlers.on_lost(peer)
-        return 0
 
 
 cdef inline bint is_for_task(uint64_t channel) noexcept:

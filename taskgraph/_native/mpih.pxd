@@ -25,8 +25,6 @@ cdef extern from "mpi.h" nogil:
     int MPI_Irecv(void* buffer, int count, MPI_Datatype datatype, int peer, int tag, MPI_Comm comm,
                   MPI_Request* request)
     int MPI_Iprobe(int peer, int tag, MPI_Comm comm, int* flag, MPI_Status* status)
-    int MPI_Test(MPI_Request* request, int* flag, MPI_Status* status)
-    int MPI_Testany(int count, MPI_Request* requests, int* index, int* flag, MPI_Status* status)
     int MPI_Wait(MPI_Request* request, MPI_Status* status)
     int MPI_Request_get_status(MPI_Request request, int* flag, MPI_Status* status)
     int MPI_Cancel(MPI_Request* request)
@@ -50,3 +48,29 @@ cdef extern from *:
     """
     int TG_PROC_FAILED
     bint tg_is_null(MPI_Request request) nogil
+
+# MPI_Test and MPI_Testany, for which a cancelled request has failed. We test no request that we have cancelled. But UCX
+# cancels those of a peer that has died, and Open MPI reports a success, with the length of an earlier message.
+# https://github.com/open-mpi/ompi/blob/v5.0.10/ompi/mca/pml/ucx/pml_ucx_request.h#L201
+cdef extern from * nogil:
+    """
+    static inline int tg_unless_cancelled(int code, int is_done, const MPI_Status* status) {
+    #ifdef OPEN_MPI
+        if (code == MPI_SUCCESS && is_done && status->_cancelled)
+            return MPI_ERR_OTHER;
+    #endif
+        return code;
+    }
+    static inline int tg_test(MPI_Request* request, int* is_done, MPI_Status* wanted) {
+        MPI_Status own, *status = wanted == MPI_STATUS_IGNORE ? &own : wanted;
+        int code = MPI_Test(request, is_done, status);
+        return tg_unless_cancelled(code, *is_done, status);
+    }
+    static inline int tg_test_any(int count, MPI_Request* requests, int* index, int* is_done, MPI_Status* wanted) {
+        MPI_Status own, *status = wanted == MPI_STATUS_IGNORE ? &own : wanted;
+        int code = MPI_Testany(count, requests, index, is_done, status);
+        return tg_unless_cancelled(code, *is_done, status);
+    }
+    """
+    int tg_test(MPI_Request* request, int* is_done, MPI_Status* status)
+    int tg_test_any(int count, MPI_Request* requests, int* index, int* is_done, MPI_Status* status)

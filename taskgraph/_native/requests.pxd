@@ -37,7 +37,7 @@ cdef class Sends:
     cdef char* eager_buffer(self) except NULL
     cdef int add(self, MPI_Request request, int peer, object owner, char* buffer, bint awaited) except -1
     cdef void remove(self, int i) noexcept
-    cdef int reap(self) except -1
+    cdef int reap(self, int* failed_peer) noexcept
     cdef void abandon(self, int peer) noexcept
     cdef void await_none(self) noexcept
 

@@ -10,8 +10,8 @@ from libc.stdlib cimport free, malloc, realloc
 
 from taskgraph._native.message cimport EAGER_BYTES
 from taskgraph._native.mpih cimport (
-    MPI_STATUS_IGNORE, MPI_SUCCESS, MPI_UNDEFINED, MPI_Cancel, MPI_Request, MPI_Request_free, MPI_Testany, MPI_Wait,
-    tg_is_null,
+    MPI_STATUS_IGNORE, MPI_SUCCESS, MPI_UNDEFINED, MPI_Cancel, MPI_Request, MPI_Request_free, MPI_Wait, tg_is_null,
+    tg_test_any,
 )
 
 
@@ -80,19 +80,20 @@ cdef class Sends:
         if owner != NULL:
             Py_DECREF(<object>owner)
 
-    cdef int reap(self) except -1:
-        """Remove the sends that are complete."""
-        cdef int i = MPI_UNDEFINED, done = 0, code
+    cdef int reap(self, int* failed_peer) noexcept:
+        """Remove the sends that are complete. If one has failed, set `failed_peer` and return its error code."""
+        cdef int i = MPI_UNDEFINED, done = 0, code, failure = MPI_SUCCESS
         while self.count:
-            code = MPI_Testany(self.count, self.requests, &i, &done, MPI_STATUS_IGNORE)
+            code = tg_test_any(self.count, self.requests, &i, &done, MPI_STATUS_IGNORE)
             if not 0 <= i < self.count or (code == MPI_SUCCESS and not done):
                 break
             if code == MPI_SUCCESS:
                 self.remove(i)
             else:
-                self.abandon(self.entries[i].peer)
+                failure, failed_peer[0] = code, self.entries[i].peer
+                self.abandon(failed_peer[0])
         self.too_many = self.count + MANY
-        return 0
+        return failure
 
     cdef void abandon(self, int peer) noexcept:
         """Give up the sends to a rank that has died.

@@ -21,7 +21,7 @@ cdef struct Stream:
     bint is_queued              # an earlier one with the same peer and direction is not done
     bint is_done
     bint is_timed               # it counts in `Streams.receiving_ns`
-    bint is_unwanted            # its generation is over, so nobody reads what it receives
+    bint is_unwanted            # its generation is over, so nobody waits for it or reads what it carries
     int code                    # of the MPI call that has failed, or MPI_SUCCESS
     Frame* frames
     int count, frame            # the number of frames, and the one with the next piece
@@ -35,7 +35,7 @@ cdef class Streams:
     cdef MPI_Comm comm
     cdef int tag
     cdef Stream* first
-    cdef int sending            # the number of sends that are not done
+    cdef int sending            # the number of wanted sends that are not done
     cdef int done               # the number of streams that `collect` would return
     cdef int timed              # the number of timed receives that are not done
     cdef int64_t since_ns       # from when on there have been such

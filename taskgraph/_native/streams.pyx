@@ -16,7 +16,7 @@ from libc.stdlib cimport calloc, free
 from taskgraph._native.clock cimport now_ns
 from taskgraph._native.mpih cimport (
     MPI_BYTE, MPI_STATUS_IGNORE, MPI_SUCCESS, MPI_Cancel, MPI_Irecv, MPI_Issend, MPI_Request_free,
-    MPI_Request_get_status, MPI_Test, tg_is_null,
+    MPI_Request_get_status, tg_is_null, tg_test,
 )
 
 cdef enum:
@@ -80,7 +80,7 @@ cdef class Streams:
             MPI_Request_get_status(stream.requests[stream.oldest], &is_complete, MPI_STATUS_IGNORE)
             if not is_complete:
                 break
-            stream.code = MPI_Test(&stream.requests[stream.oldest], &is_complete, MPI_STATUS_IGNORE)
+            stream.code = tg_test(&stream.requests[stream.oldest], &is_complete, MPI_STATUS_IGNORE)
             stream.open_bytes -= stream.lengths[stream.oldest]
             stream.oldest, stream.open, has_moved = (stream.oldest + 1) % MOST_OPEN, stream.open - 1, True
         while (stream.code == MPI_SUCCESS and stream.frame < stream.count and stream.open < MOST_OPEN
@@ -112,7 +112,7 @@ cdef class Streams:
         cdef Stream* later = stream.next
         stream.is_done = True
         self.done += 1
-        self.sending -= stream.is_send
+        self.sending -= stream.is_send and not stream.is_unwanted
         self.stop_timing(stream)
         while later != NULL and not (later.peer == stream.peer and later.is_send == stream.is_send):
             later = later.next
@@ -156,12 +156,13 @@ cdef class Streams:
         return found
 
     cdef void end_generation(self) noexcept:
-        """Discard the rest of what is being received, and stop timing it: a silent sender may never finish."""
+        """Discard the rest of all streams, and stop timing and awaiting them: a silent peer may never finish."""
         cdef Stream* stream = self.first
         while stream != NULL:
-            stream.is_unwanted = not stream.is_send
+            stream.is_unwanted = True
             self.stop_timing(stream)
             stream = stream.next
+        self.sending = 0
 
     cdef int abandon(self, int peer) except -1:
         """Give up the streams with a rank, or with all if `peer` is -1. Return how many sends were not done.
@@ -171,7 +172,7 @@ cdef class Streams:
         cdef Stream** link = &self.first
         cdef Stream* stream
         cdef MPI_Request* request
-        cdef int i, sending = self.sending
+        cdef int i, unsent = 0
         while link[0] != NULL:
             stream = link[0]
             if peer >= 0 and stream.peer != peer:
@@ -184,10 +185,12 @@ cdef class Streams:
                         MPI_Cancel(request)
                     MPI_Request_free(request)
             self.done -= stream.is_done
-            self.sending -= stream.is_send and not stream.is_done
+            if stream.is_send and not stream.is_done:
+                self.sending -= not stream.is_unwanted
+                unsent += 1
             self.stop_timing(stream)
             if not stream.open:
                 Py_DECREF(<object>stream.owner)
             link[0] = stream.next
             free(stream)
-        return sending - self.sending
+        return unsent

@@ -329,8 +329,8 @@ def _described(launch: Launch) -> Iterator[str]:
     for host, slots in launch.first.slots.items():
         ranks = "a spare" if host in launch.spare_hosts else _counted(launch.first.ranks_of.get(host, 0), "rank")
         yield f"{host}: {ranks} on {_counted(slots, 'slot')}, from {launch.origin}"
-    if launch.without_ulfm:
-        yield f"if a rank dies, the job is relaunched: {launch.without_ulfm}"
+    if launch.why_relaunched:
+        yield f"if a rank dies, the job is relaunched: {launch.why_relaunched}"
 
 
 def _counted(count: int, noun: str) -> str:

@@ -73,6 +73,9 @@ class LoopbackTransport(Pump):
     def listen(self, ranks: Sequence[Rank]) -> None:
         """Do nothing. The queue receives from all threads."""
 
+    def remove_peer(self, peer: Rank) -> None:
+        """Do nothing. No message waits for its receiver."""
+
     def send_control(self, peer: Rank, topic: int, epoch: Epoch, data: bytes) -> int:
         """Put a control message into the other thread's inbox."""
         self._network.inboxes[peer].put((self._rank, topic, epoch, data))

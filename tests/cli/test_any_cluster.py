@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from taskgraph.cli.main import main
 from taskgraph.core.system.network import Device, avoid_uct, fast_devices
-from taskgraph.core.system.waiter.obstacles import obstacle_to_ulfm
+from taskgraph.core.system.waiter.obstacles import survival_of
 from taskgraph.testing import spmd
 from tests.helpers.supervised import LIMIT_S, RING, results, supervised
 
@@ -40,7 +40,7 @@ def infiniband(monkeypatch):
 
 
 def test_plain_mpirun_leaves_a_fast_network_to_the_settings_of_the_site(infiniband):
-    obstacle = obstacle_to_ulfm({"OMPI_COMM_WORLD_SIZE": "4", "OMPI_COMM_WORLD_LOCAL_SIZE": "2"}, ["python"])
+    obstacle = survival_of({"OMPI_COMM_WORLD_SIZE": "4", "OMPI_COMM_WORLD_LOCAL_SIZE": "2"}, ["python"])
     assert "TCP instead of InfiniBand (mlx5_0)" in obstacle[0]
 
 

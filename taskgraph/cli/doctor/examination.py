@@ -42,7 +42,7 @@ def examine(launch: Launch, flags: Sequence[str], checkpoint: str | None) -> Fac
     words += [] if launch.is_on_this_machine else ["--host", hosts]
     environ = {name: one for name, one in launch.environ.items() if name.removeprefix("TASKGRAPH_") not in _OF_A_JOB}
     try:
-        facts.mpi, facts.without_ulfm = str(launch.launcher.mpi), launch.without_ulfm
+        facts.mpi, facts.without_ulfm = str(launch.launcher.mpi), launch.why_relaunched
         with _written(facts, checkpoint, environ) as arguments:
             found = _run(words, ["look", *arguments], environ)
     except TaskgraphError as error:

@@ -20,8 +20,9 @@ from taskgraph.config import Config
 from taskgraph.core.protocol.placement import on_node
 from taskgraph.core.protocol.task_ranges import runs, spread
 from taskgraph.core.system.host_directory import machine
-from taskgraph.core.system.launcher import detect, survives
+from taskgraph.core.system.launcher import detect
 from taskgraph.core.system.supervised import SupervisedAttempt
+from taskgraph.core.system.survival import has_ulfm
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.ids import Host, Rank
 
@@ -48,7 +49,7 @@ def lost_ranks(error: Exception, communicator: Intracomm) -> tuple[Rank, ...]:
     if isinstance(error, MPI.Exception):
         if error.Get_error_class() not in (MPI.ERR_PROC_FAILED, MPI.ERR_PROC_FAILED_PENDING, MPI.ERR_REVOKED):
             return ()
-    elif not isinstance(error, pickle.UnpicklingError | EOFError) or not survives(os.environ):
+    elif not isinstance(error, pickle.UnpicklingError | EOFError) or not has_ulfm(os.environ):
         return ()
     # A call that a rank has left may also succeed, and return garbage. MPI may report the death a moment later.
     until = time.monotonic() + _REPORT_S

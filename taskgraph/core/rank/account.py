@@ -18,7 +18,7 @@ from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.lost_time import Ledger
 from taskgraph.core.protocol.placement import workers_among
 from taskgraph.core.protocol.pulse import JobPosition, OwnProgress, Pulse
-from taskgraph.core.system.launcher import survives
+from taskgraph.core.system.survival import survives
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm

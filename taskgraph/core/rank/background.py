@@ -37,6 +37,7 @@ from taskgraph.core.rank.account import Account
 from taskgraph.core.rank.directory_watch import DirectoryWatch
 from taskgraph.core.rank.end_requests import report_if_first
 from taskgraph.core.rank.exit import exit_for_relaunch, exit_now
+from taskgraph.core.rank.links import UcxLinks
 from taskgraph.core.rank.peer_watch import PeerProcessWatch
 from taskgraph.core.rank.phases import RankStart
 from taskgraph.core.rank.rank_listener import RankListener
@@ -45,6 +46,7 @@ from taskgraph.core.snapshots.commit_record import CommitRecords
 from taskgraph.core.snapshots.slots import SlotDir
 from taskgraph.core.system.host_directory import HostDir
 from taskgraph.core.system.rank_status import RankStatusTable
+from taskgraph.core.system.survival import is_over_ucx
 from taskgraph.core.watch.recorder import Sources
 from taskgraph.core.watch.timeline import Recovered, Timeline
 from taskgraph.errors import CoordinatorError
@@ -121,6 +123,11 @@ class BackgroundThreads:
             lease_s=lease_s,
             has_store=checkpointing is not None,
         )
+        self._survivors = start.survivors
+        self.links: UcxLinks | None = None
+        if is_over_ucx(os.environ) and self._recovers_in_place:
+            has_died = self._failover.has_died
+            self.links = UcxLinks(start.communicator, site, start.board, lease_s, has_died, self._end_and_print)
         self.timeline = Timeline(site.rank, decision, lease_s)
         self._peer_watch = PeerProcessWatch(directory, site.index, self._report_dead)
         self.listener = RankListener(
@@ -147,6 +154,7 @@ class BackgroundThreads:
                 StacksOnRequest(directory, site.index, getattr(definition.watched, "suspended", lambda: None)),
                 Show(self._progress, observer.progress),
                 self.account,
+                *([] if self.links is None else [self.links]),
             ],
             recovery=self._recovery,
             on_bug=self._exit_after_bug,
@@ -194,6 +202,11 @@ class BackgroundThreads:
         return bool(gone or self._failover.tombstones) or self._recovery.has_reported
 
     @property
+    def dead(self) -> set[Rank]:
+        """The ranks that have been declared dead."""
+        return {*self.decision.gone, *self._failover.tombstones}
+
+    @property
     def decision(self) -> Decision:
         """The newest decision that this rank knows of."""
         return self._failover.newest or self._decision
@@ -210,7 +223,7 @@ class BackgroundThreads:
 
     def has_died(self, rank: Rank) -> bool:
         """Return whether a rank is known to be dead."""
-        return self._failover.has_died(rank)
+        return self._failover.has_died(rank) or self._survivors.has_died(rank)
 
     def has_lease(self, rank: Rank) -> bool:
         """Return whether the host of a rank is known to be alive."""
@@ -353,6 +366,8 @@ class BackgroundThreads:
 
     def _on_tombstone(self, tombstone: Tombstone) -> None:
         self.timeline.on_tombstone(tombstone, time.time())
+        if self.links is not None:  # now: a library may be waiting for one of these ranks in a call of its own
+            self._survivors.note_deaths(tombstone.ranks)
         for rank in tombstone.ranks:
             if rank in self._site.local:
                 self._peer_watch.pass_over(self._site.local.index(rank))

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from taskgraph.config import Config
-from taskgraph.core.engine.worker.control import Control
+from taskgraph.core.engine.worker.control import NAP_S, Control
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.protocol.history import History
@@ -80,12 +80,20 @@ class RankControl(Control):
     def next_decision(self, after: Generation, serve: Callable[[], bool]) -> tuple[Decision, History]:
         """Wait for the decision of a generation above `after`. Call `serve` repeatedly meanwhile."""
         self._interrupted_at = self._interrupted_at or self._observer.position(max(self._epochs - 1, 0))
+        listener, links = self._background.listener, self._background.links
         while True:
-            decided = self._background.listener.ending_or_decision(after, 0.0 if serve() else SERVE_EVERY_S)
+            decided = listener.ending_or_decision(after, 0.0 if serve() else SERVE_EVERY_S)
             if isinstance(decided, Ending):
                 raise self.end_requests.ended(decided)
             if decided is not None:
-                return decided
+                break
+
+        def is_outdated() -> bool:
+            return listener.ending_or_decision(decided[0].generation, 0.0 if serve() else NAP_S) is not None
+
+        if links is not None:
+            links.adopt(decided[0], is_outdated)
+        return decided
 
     def restoring(self, decision: Decision) -> None:
         """Record that this rank begins to build the tasks that it takes over."""

@@ -34,11 +34,12 @@ from taskgraph.core.engine.worker.control import NAP_S
 from taskgraph.core.protocol.ending import status_for_launcher
 from taskgraph.core.rank.refusal import is_first_to_print, print_refusals_once
 from taskgraph.core.system.host_directory import HostDir
-from taskgraph.core.system.launcher import detect, launchers, rank_in, survives
+from taskgraph.core.system.launcher import detect, launchers, rank_in
 from taskgraph.core.system.mpi_files import own_segments, pmix_library, remove_own_segments
 from taskgraph.core.system.mpi_finalize import finalize_if_asked, never_finalize
 from taskgraph.core.system.processes import Process, open_pidfd
 from taskgraph.core.system.supervised import SupervisedAttempt
+from taskgraph.core.system.survival import has_ulfm, survives
 from taskgraph.core.system.waiter import fork as waiter
 from taskgraph.core.system.waiter.pmix import PmixClient
 from taskgraph.errors import UsageError
@@ -46,6 +47,8 @@ from taskgraph.notices import say
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
+
+    from taskgraph.core.system.survivors import Survivors
 
 log = logging.getLogger(__name__)
 
@@ -80,6 +83,7 @@ def exit_for_relaunch() -> NoReturn:
     """End this process because the next attempt takes over. No exit handler runs. Any thread may call this."""
     flush_files()
     remove_own_segments(os.environ)
+    waiter.leave_finalize_to_waiter()
     time.sleep(READ_S if survives(os.environ) else _ALL_KNOW_S)
     _exit_at_once(0)
 
@@ -204,7 +208,7 @@ class _Exit:
         """
         with suppress(UsageError):  # the job says what is wrong with the option
             attempt, rank = SupervisedAttempt.of(from_environment("supervised", os.environ)), rank_in(os.environ)
-            if attempt is not None and rank is not None and (status or survives(os.environ)):
+            if attempt is not None and rank is not None and (status or has_ulfm(os.environ)):
                 attempt.note_driver(rank, status)
 
     def done_with_job(self, patience_s: float = BARRIER_S) -> None:
@@ -285,7 +289,7 @@ def fail_launch(status: int) -> NoReturn:
     """
     remove_own_segments(os.environ)
     flush_files()
-    if _exit.finished is not None and survives(os.environ) and not waiter.is_in_charge():
+    if _exit.finished is not None and has_ulfm(os.environ) and not waiter.is_in_charge():
         with suppress(RuntimeError, OSError):  # `MPI.Exception` is a RuntimeError
             _exit.finished.communicator.Revoke()
             time.sleep(READ_S)
@@ -297,7 +301,7 @@ def fail_launch(status: int) -> NoReturn:
 
 def note_job() -> None:
     """Note that all ranks have begun a job. Exit if one of them has called `fail_launch` since the last one."""
-    if _exit.finished is not None and survives(os.environ) and _exit.finished.communicator.Is_revoked():
+    if _exit.finished is not None and has_ulfm(os.environ) and _exit.finished.communicator.Is_revoked():
         fail_launch(1)
     _exit.has_job, _exit.finished = True, None
     waiter.expect_status(0)
@@ -394,20 +398,20 @@ def exit_without_mpi(status: int) -> int:
     return status
 
 
-def final_barrier(communicator: Intracomm) -> bool:
+def final_barrier(survivors: Survivors) -> bool:
     """Wait at the end of the job until the ranks of all hosts have arrived. Return False if a rank has died instead.
 
-    This is only for launchers under which one death does not end the other ranks. Here MPI reports a death, while
-    MPI_Finalize would wait forever.
+    This is only for launchers under which one death does not end the other ranks. Here MPI or a waiter reports a
+    death, while MPI_Finalize would wait forever.
     """
     from mpi4py import MPI
 
     # The barrier is nonblocking so that it can have a time limit: MPI reports no failure for a host that is silent.
     until = time.monotonic() + BARRIER_S
     try:
-        met = communicator.Ibarrier()
+        met = survivors.communicator.Ibarrier()
         while not met.Test():
-            if time.monotonic() > until:
+            if survivors.has_deaths() or time.monotonic() > until:
                 return False
             time.sleep(NAP_S)
     except MPI.Exception as error:

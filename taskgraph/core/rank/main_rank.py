@@ -1,8 +1,8 @@
 """Choose the *main rank* of a finished job, whose program gets the results, and fail the launch if it then dies.
 
 The choice is the last step of a job, after its final checkpoint. Nobody writes tombstones any more by then, so the
-ranks rely on MPI to report deaths. Each rank in the line of succession waits for a message from those before it. If
-they have all died, it is its own turn.
+ranks rely on MPI to report deaths, or over UCX on the waiters. Each rank in the line of succession waits for a message
+from those before it. If they have all died, it is its own turn.
 
 A rank stops hiding its death from the launcher before it tells the others that it is the main one. So whenever it dies,
 either the next rank takes over, or the launch fails. Where nothing would notice that death, as under
@@ -25,7 +25,7 @@ from taskgraph.core.engine.worker.control import NAP_S
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.ending import LONGEST_LINE, line_of_succession
 from taskgraph.core.rank.exit import BARRIER_S, fail_launch, when_done_with_job
-from taskgraph.core.system.launcher import survives
+from taskgraph.core.system.survival import survives
 from taskgraph.core.system.waiter import fork as waiter
 from taskgraph.ids import Rank
 from taskgraph.notices import say
@@ -40,7 +40,7 @@ _NO_WITNESS, _NO_RESULTS = -1, -2  # in place of the witness
 
 
 class Peers(Protocol):
-    """What etcd has told of the other ranks."""
+    """What is known of the other ranks, apart from the errors of MPI."""
 
     def has_died(self, rank: Rank) -> bool:
         """Return whether a rank is known to be dead."""
@@ -65,7 +65,7 @@ class MainRank:
     """
 
     def __init__(self, communicator: Intracomm, site: Site) -> None:
-        self._communicator = communicator.Dup()  # the transport may keep receives open on the original
+        self.communicator = communicator.Dup()  # the transport may keep receives open on the original
         self._site = site
         self._message = array("i", [_NO_WITNESS])
         self.is_main = self.is_lost = self.has_moved = self.answers_for_results = False
@@ -99,7 +99,7 @@ class MainRank:
 
         with suppress(MPI.Exception):
             return not peers.has_died(rank) and _waited(
-                self._communicator.Irecv(self._message, rank, _CHOSEN), rank, peers
+                self.communicator.Irecv(self._message, rank, _CHOSEN), rank, peers
             )
         return False
 
@@ -121,7 +121,7 @@ class MainRank:
             self._message[0] = rank if wants_witness else witness
             # Synchronous, or a rank that comes late would take the regular exit of this one for its death.
             with suppress(MPI.Exception):
-                if _waited(self._communicator.Issend(self._message, rank, _CHOSEN), rank, peers):
+                if _waited(self.communicator.Issend(self._message, rank, _CHOSEN), rank, peers):
                     witness = self._message[0]
         if witness >= 0:
             _call_when_done(lambda patience_s: self._release(witness, patience_s))
@@ -131,7 +131,7 @@ class MainRank:
 
         until = time.monotonic() + patience_s
         with suppress(MPI.Exception):  # the witness has died
-            request = self._communicator.Issend(self._message, witness, _DONE)
+            request = self.communicator.Issend(self._message, witness, _DONE)
             while not request.Test() and time.monotonic() < until:
                 time.sleep(NAP_S)
 
@@ -140,7 +140,7 @@ class MainRank:
         from mpi4py import MPI
 
         try:
-            request = self._communicator.Irecv(self._message, main, _DONE)
+            request = self.communicator.Irecv(self._message, main, _DONE)
             while not request.Test():
                 time.sleep(10 * NAP_S)
         except MPI.Exception:
@@ -153,15 +153,17 @@ def _waited(request: Request, rank: Rank, peers: Peers) -> bool:
 
     MPI raises an error for a rank that has died, but not for one whose host is silent.
     """
-    seen_at = time.monotonic()
-    while not request.Test():
+    from mpi4py import MPI
+
+    seen_at, status = time.monotonic(), MPI.Status()
+    while not request.Test(status):
         if peers.has_lease(rank):
             seen_at = time.monotonic()
         if peers.has_died(rank) or time.monotonic() - seen_at > BARRIER_S:
             request.Cancel()
             return False
         time.sleep(NAP_S)
-    return True
+    return not status.Is_cancelled()  # by UCX
 
 
 def _call_when_done(function: Callable[[float], None]) -> None:

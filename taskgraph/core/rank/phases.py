@@ -39,18 +39,19 @@ from taskgraph.core.rank.sweeper.of_ranks import SWEEPERS
 from taskgraph.core.rank.threads.agreement import JobThreads
 from taskgraph.core.rank.warning_claims import WarningClaims
 from taskgraph.core.snapshots.slot_space import room_of_host
+from taskgraph.core.system import ucx
 from taskgraph.core.system.file_digests import list_changes
-from taskgraph.core.system.launcher import survives, warn_of_lost_daemons, warn_of_mortality
+from taskgraph.core.system.launcher import warn_of_lost_daemons, warn_of_mortality
 from taskgraph.core.system.mpi import may_use_uct, require_threads
 from taskgraph.core.system.network import lost_to_ulfm
 from taskgraph.core.system.once import share_among_hosts
 from taskgraph.core.system.supervised import SupervisedAttempt
+from taskgraph.core.system.survival import has_ulfm, is_over_ucx
+from taskgraph.core.system.survivors import Survivors
 from taskgraph.core.system.waiter import fork as waiter
 from taskgraph.core.watch.record_place import RecordPlace
 
 if TYPE_CHECKING:
-    from mpi4py.MPI import Intracomm
-
     from taskgraph.core.rank.stored_run import StoredRun
 
 log = logging.getLogger(__name__)
@@ -60,16 +61,17 @@ class RankStart:
     """What a rank learns while it starts. Each phase adds attributes for the later ones, and for the running job."""
 
     def __init__(
-        self, definition: JobDefinition, observer: Observer, stored: StoredRun | None, communicator: Intracomm
+        self, definition: JobDefinition, observer: Observer, stored: StoredRun | None, survivors: Survivors
     ) -> None:
-        self.definition, self.observer, self.communicator, self.stored = definition, observer, communicator, stored
+        self.definition, self.observer, self.survivors, self.stored = definition, observer, survivors, stored
+        self.communicator = survivors.communicator
 
     def meet_ranks(self, attempt: SupervisedAttempt | None, job: int) -> None:
         """Find out where the ranks are, and warn of what this launch cannot survive."""
         communicator, config = self.communicator, self.definition.config
         needs_threads = self.definition.calls_mpi == "from their own threads"
         site = self.site = meet(communicator, config, attempt, job)
-        obstacle = None if attempt is not None else waiter.agree(from_all(communicator, waiter.report()))
+        obstacle = waiter.agree(from_all(communicator, waiter.report()))
         if site.rank == ROOT:
             warn_of_mortality(communicator.size, os.environ, sys.orig_argv, config.needs, obstacle)
             if config.needs.recovers_in_place and not job:  # the others have just been sent to `taskgraph run`
@@ -123,6 +125,8 @@ class RankStart:
             together(self.communicator, partial(RecordPlace.at, config.record, config.name))
         # This duplicates the communicator. That is a collective, so it has to happen while all ranks are still alive.
         self.main = MainRank(self.communicator, self.site) if config.needs.recovers_in_place else None
+        if self.main is not None and is_over_ucx(os.environ):
+            ucx.exempt(self.communicator, self.main.communicator)
 
     def claim_name(self, on_host: ExitStack) -> None:
         """Keep other runs of this name out, before any checkpoint is read.
@@ -197,7 +201,7 @@ def _join(config: Config, site: Site, access: EtcdAccess) -> EtcdCoordinator:
 
 def _warn_of_network(site: Site) -> None:
     """Warn if ULFM runs on a transport that does not survive a death, or if it costs a fast network."""
-    if not survives(os.environ) or site.machine_count == 1:
+    if not has_ulfm(os.environ) or site.machine_count == 1:
         return
     if may_use_uct():
         log.warning(

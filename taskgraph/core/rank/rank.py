@@ -21,13 +21,15 @@ from taskgraph.core.rank.exit import done_with_job, end_all_ranks, exit_without_
 from taskgraph.core.rank.observer import Observer
 from taskgraph.core.rank.phases import RankStart
 from taskgraph.core.rank.running import run_job
-from taskgraph.core.system.launcher import launchers, rank_in, survives
+from taskgraph.core.system.launcher import launchers, rank_in
 from taskgraph.core.system.mpi import open_communicator
 from taskgraph.core.system.mpi_files import remove_own_segments
 from taskgraph.core.system.network import forced_transport
 from taskgraph.core.system.once import sharing_warnings
 from taskgraph.core.system.processes import Process, alive
 from taskgraph.core.system.supervised import SupervisedAttempt
+from taskgraph.core.system.survival import has_ulfm, survives
+from taskgraph.core.system.survivors import Survivors
 from taskgraph.core.system.waiter import fork as waiter
 
 if TYPE_CHECKING:
@@ -41,6 +43,9 @@ _TELL_S = 10.0
 
 _jobs = itertools.count()
 """The number of the next job that this process starts."""
+
+_last_ranks: list[Survivors] = []
+"""The ranks of the last job, once there is one."""
 
 
 def run_rank(definition: JobDefinition, observer: Observer, stored: StoredRun | None) -> int:
@@ -59,9 +64,9 @@ def run_rank(definition: JobDefinition, observer: Observer, stored: StoredRun | 
     with _abort_all_on_error(observer, attempt) as waiting, ExitStack() as until_end, ExitStack() as until_keeper:
         until_end.enter_context(sharing_warnings(job))
         until_keeper.enter_context(starting(os.environ))
-        communicator = _start_mpi(definition, job)
-        waiting.append(communicator)
-        start = RankStart(definition, observer, stored, communicator)
+        survivors = _start_mpi(definition)
+        waiting.append(communicator := survivors.communicator)
+        start = RankStart(definition, observer, stored, survivors)
         try:
             start.meet_ranks(attempt, job)
             start.agree_on_job(until_end)
@@ -87,8 +92,7 @@ def _prepare_process(config: Config, job: int) -> SupervisedAttempt | None:
     """Do what has to precede the start of MPI. Return the attempt, if there is a supervisor."""
     exit_on_demand()
     done_with_job()
-    if config.needs.recovers_in_place:
-        waiter.need_ulfm()
+    waiter.prepare_for(config)
     if config.supervised is None:
         return None
     attempt = replace(SupervisedAttempt.decode(config.supervised), job=job)
@@ -96,12 +100,13 @@ def _prepare_process(config: Config, job: int) -> SupervisedAttempt | None:
     return attempt
 
 
-def _start_mpi(definition: JobDefinition, job: int) -> Intracomm:
+def _start_mpi(definition: JobDefinition) -> Survivors:
     needs_threads = definition.calls_mpi == "from their own threads"
+    among = _last_ranks.pop() if _last_ranks and survives(os.environ) else None
     with definition.while_meeting():
-        communicator = open_communicator(is_first=job == 0, needs_threads=needs_threads)
+        _last_ranks[:] = [Survivors(open_communicator(among=among, needs_threads=needs_threads))]
     note_job()
-    return communicator
+    return _last_ranks[0]
 
 
 def _report_failed_start(error: StartFailed, start: RankStart, attempt: SupervisedAttempt | None) -> int:
@@ -132,7 +137,7 @@ def _refusal_of_transport() -> Ending | None:
     With ULFM over UCX, Open MPI may crash as early as ``MPI_Comm_dup`` and leave the other ranks waiting. So this has
     to precede the first MPI call. https://github.com/open-mpi/ompi/blob/v5.0.10/docs/features/ulfm.rst
     """
-    setting = forced_transport((), os.environ) if survives(os.environ) else None
+    setting = forced_transport((), os.environ) if has_ulfm(os.environ) else None
     why = (
         f"--with-ft ulfm does not work with {setting}: use 'taskgraph run' without it, which relaunches the job if a "
         "rank dies"

@@ -27,9 +27,10 @@ from taskgraph.core.rank.end_requests import EndRequests
 from taskgraph.core.rank.phases import RankStart
 from taskgraph.core.rank.start.skipped_jobs import note_beginning
 from taskgraph.core.rank.triage import Triage
-from taskgraph.core.system.launcher import launchers, survives
-from taskgraph.core.system.mpi import open_transport
+from taskgraph.core.system.launcher import launchers
+from taskgraph.core.system.mpi import discard_late_messages, may_use_ucx, open_transport
 from taskgraph.core.system.processes import Process, alive
+from taskgraph.core.system.survival import is_over_ucx, survives
 from taskgraph.core.system.transport import Handlers, Transport
 from taskgraph.core.system.waiter import fork as waiter
 from taskgraph.core.tasks.codec import Codec
@@ -102,9 +103,12 @@ def _worker(
     def connect(runner: EpochRunner, codec: Codec, handlers: Handlers) -> Transport:
         background.stall.watch(runner)
         runner.mark_in(shared.rank_status.progress_fields(site.index))
-        return open_transport(
-            communicator, status_line, definition.config.waiting, site.ranks_here, runner, codec, handlers
-        )
+        links, waiting = background.links, definition.config.waiting
+        handlers = handlers if links is None else handlers._replace(on_broken=links.broken)
+        transport = open_transport(communicator, status_line, waiting, site.ranks_here, runner, codec, handlers)
+        if links is not None:
+            links.transport = transport
+        return transport
 
     def tell_supervisor(decision: Decision) -> None:
         if site.attempt is not None and decision.is_first:
@@ -192,10 +196,12 @@ def _leave(start: RankStart, ending: Ending, worker: Worker, background: Backgro
     main, site, directory, communicator = start.main, start.site, start.directory, start.communicator
     survived = background.has_lost
     worker.close(has_failed=bool(ending.message) or survived)
+    if survived:
+        start.survivors.note_deaths(background.dead - {site.rank})
     if not ending.message and not survived:
-        # A rank may have died so late that no tombstone was written. Under ULFM the launcher lets the others run on,
-        # and they would hang in MPI_Finalize. The barrier fails instead.
-        survived = survives(os.environ) and not exit.final_barrier(communicator)
+        # A rank may have died so late that no tombstone was written. The launcher lets the others run on, and they
+        # would hang in MPI_Finalize. The barrier fails instead.
+        survived = survives(os.environ) and not exit.final_barrier(start.survivors)
 
     if main is not None and not ending.message:
         main.choose(background.decision, background, has_results=worker.has_results)
@@ -211,6 +217,10 @@ def _leave(start: RankStart, ending: Ending, worker: Worker, background: Backgro
     PROGRAM_END.end_job(ending, is_main=main is not None and main.is_main)
     trace.reached("end", ending)
     waiter.leave_job()
+    if not ending.message and not survived and (is_over_ucx(os.environ) or may_use_ucx()):
+        # Once all ranks have come here, no waiter hides a death. So either all of them call MPI_Finalize, or none.
+        survived = not exit.final_barrier(start.survivors) and is_over_ucx(os.environ)
+        discard_late_messages(communicator)
     if site.attempt is not None and not ending.lost:  # the job must not be launched again
         exit.tell_at_exit(site.attempt, survived=survived, has_result=main is not None and main.answers_for_results)
         site.attempt.ended(ending)

@@ -46,6 +46,15 @@ def shows_option(program: Sequence[str], option: str) -> bool:
     return any(word in (option, variable_of(option)) for word in words)
 
 
+def may_set_flag(program: Sequence[str], option: str, environ: Mapping[str, str]) -> bool:
+    """Return whether a job of a command may have a flag on. The program's own value wins over the environment's."""
+    nodes = (node for nodes in source_of(program).values() for node in nodes)
+    values = [node.value for node in nodes if isinstance(node, ast.keyword) and node.arg == option]
+    if values and all(isinstance(value, ast.Constant) and value.value in (False, 0) for value in values):
+        return False
+    return bool(from_environment(option, environ)) or shows_option(program, option)
+
+
 def shows_default(program: Sequence[str], variable: str) -> bool:
     """Return whether the source of a command sets a variable unless it is set, as ``os.environ.setdefault`` does."""
     calls = (node for nodes in source_of(program).values() for node in nodes if isinstance(node, ast.Call))

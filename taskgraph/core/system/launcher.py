@@ -19,6 +19,7 @@ from typing import NamedTuple
 from taskgraph.config import from_environment
 from taskgraph.core.program_needs import OF_GRAPHS, ProgramNeeds
 from taskgraph.core.system.processes import Process, ancestors, children, name
+from taskgraph.core.system.survival import UCX_ADVICE, has_ulfm, survives
 
 log = logging.getLogger(__name__)
 
@@ -48,6 +49,8 @@ class Obstacle(NamedTuple):
     """What removes the obstacle, if the user can."""
     allows_ulfm: bool = True
     """Whether ``--with-ft ulfm`` is a way out."""
+    allows_ucx: bool = False
+    """Whether the option ``ucx_recovery`` may be one."""
 
 
 class _Family(NamedTuple):
@@ -240,22 +243,13 @@ def terminal(process: Process) -> bool:
     return target == "/dev/console" or target.startswith(("/dev/pts/", "/dev/tty"))
 
 
-ULFM = "OMPI_MCA_mpi_ft_enable"
-"""``mpirun --with-ft ulfm`` sets it in each rank. Under plain ``mpirun`` taskgraph sets it, for the waiters."""
-
-
-def survives(environ: Mapping[str, str]) -> bool:
-    """Return True if the launcher keeps the other ranks running when one dies."""
-    return environ.get(ULFM, "").lower() in ("1", "true", "yes", "on")
-
-
 def returns_0_without_ranks(launched_by: Sequence[Process], environ: Mapping[str, str]) -> bool:
     """Return True if the launcher takes the death of all ranks for a success, and runs no other job.
 
     The daemons ``prte`` and ``prted`` may run others.
     """
     return (
-        survives(environ)
+        has_ulfm(environ)
         and bool(launched_by)
         and name(launched_by[0]).startswith(("mpirun", "mpiexec", "prterun", "ompi-prterun"))
     )
@@ -311,18 +305,22 @@ def warn_of_mortality(
 ) -> None:
     """Log a warning if the death of one rank ends the job.
 
-    There is no warning for a job of one rank, nor under ``taskgraph run``, which launches the job again.
-    `obstacle` says why some rank has no waiter.
+    There is no warning for a job of one rank. ``taskgraph run`` launches the job again, so there is one only if it has
+    expected a recovery in place. `obstacle` says why some rank has no waiter.
     """
-    if ranks == 1 or from_environment("supervised", environ):
+    if ranks == 1:
         return
     supervised = _supervised_command(ranks, argv)
-    if not needs.recovers_in_place:
+    if from_environment("supervised", environ):
+        if obstacle is not None and needs.recovers_in_place:
+            log.warning("if a rank dies, the job is relaunched: %s", obstacle.reason)
+    elif not needs.recovers_in_place:
         log.warning("this job ends when one of its ranks dies; to survive that, start it with: %s", supervised)
     elif obstacle is not None or not survives(environ):
-        because, remedy, allows_ulfm = obstacle or ("", "", True)
+        because, remedy, allows_ulfm, allows_ucx = obstacle or Obstacle("")
         other = "" if "OMPI_COMM_WORLD_RANK" in environ else " Open MPI 5"
         start = f"start it with{other}: {survivable_command(ranks, argv) if allows_ulfm else supervised}"
         advice = f"{remedy}, or {start}" if remedy and allows_ulfm else remedy or start
+        advice += f". {UCX_ADVICE}" * allows_ucx
         because = because and f", because {because}"
         log.warning("this job ends when one of its ranks dies%s; to survive that, %s", because, advice)

@@ -15,10 +15,9 @@ import re
 import sys
 from collections.abc import MutableMapping
 from pathlib import Path
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 from taskgraph.config import Waiting
-from taskgraph.core.system.launcher import survives
 from taskgraph.core.system.mpi_threads import UcxUse
 from taskgraph.core.system.mpi_version import built_with, check, loaded
 from taskgraph.core.system.network import fast_devices, without_uct
@@ -29,6 +28,7 @@ if TYPE_CHECKING:  # the supervisor uses this module too, and these would import
     from mpi4py.MPI import Intracomm
 
     from taskgraph._native.channel import EpochRunner
+    from taskgraph.core.system.survivors import Survivors
     from taskgraph.core.system.transport import Handlers, Transport
     from taskgraph.core.tasks.codec import Codec
 
@@ -36,6 +36,7 @@ _VARIABLE = "OMPI_MCA_btl"
 _FRAGMENTS = "OMPI_MCA_btl_sm_free_list_max"
 _WITHOUT = "^ofi,usnic"  # usnic: Open MPI's settings for fault tolerance exclude it, and this replaces them
 _SEGMENT_BYTES = 32 << 20  # Open MPI makes two such files for each rank; if they do not fit, it needs TCP
+_HEADER_TAG = 0  # of the transport's short messages
 _SETTING = re.compile(r"^\s*btl\s*=", re.MULTILINE)
 
 
@@ -102,13 +103,13 @@ DOZE_S = 4e-3
 """The time in seconds after which a wait sleeps between polls: for 1/64 of the time waited so far, at most 1 ms."""
 
 
-def open_communicator(*, is_first: bool = True, needs_threads: bool = False) -> Intracomm:
+def open_communicator(*, among: Survivors | None = None, needs_threads: bool = False) -> Intracomm:
     """Start MPI unless it is running, and return a communicator that only the job uses.
 
     Parameters
     ----------
-    is_first
-        Whether this is the first job of the process. Later ones run on the ranks that have survived the first.
+    among
+        The ranks of the previous job, if it may have lost some. None: all ranks take part.
     needs_threads
         Whether several threads will take turns to call MPI.
 
@@ -128,8 +129,7 @@ def open_communicator(*, is_first: bool = True, needs_threads: bool = False) -> 
 
     if not MPI.Is_initialized():
         raise UsageError("mpi4py.rc.initialize is False and MPI is not started: call MPI.Init_thread() before start()")
-    world = MPI.COMM_WORLD
-    communicator = world.Dup() if is_first or not survives(os.environ) else cast("Intracomm", world.Shrink())
+    communicator = MPI.COMM_WORLD.Dup() if among is None else among.next_communicator()
     communicator.Set_errhandler(MPI.ERRORS_RETURN)
     if too_late and communicator.rank == 0 and has_other_users():
         log.warning(
@@ -158,6 +158,20 @@ def _configure(*, needs_threads: bool) -> None:
 def may_use_uct() -> bool:
     """Return whether the running MPI may send through ``btl/uct``."""
     return UcxUse.of(fast_devices(), os.environ).btl and _has_loaded_ucx()
+
+
+def may_use_ucx() -> bool:
+    """Return whether the running MPI may send through ``pml/ucx``."""
+    return UcxUse.of(fast_devices(), os.environ).pml and _has_loaded_ucx()
+
+
+def discard_late_messages(communicator: Intracomm) -> None:
+    """Receive the farewells of ranks that have left a job after this one. UCX would warn of each in MPI_Finalize."""
+    from mpi4py import MPI
+
+    status = MPI.Status()
+    while (message := communicator.Improbe(MPI.ANY_SOURCE, _HEADER_TAG, status)) is not None:
+        message.Recv(bytearray(status.count))
 
 
 def _has_loaded_ucx() -> bool:

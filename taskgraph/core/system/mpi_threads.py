@@ -15,9 +15,10 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from taskgraph.core.system.launcher import is_lone_rank, survives
+from taskgraph.core.system.launcher import is_lone_rank
 from taskgraph.core.system.mpi_version import Mpi
 from taskgraph.core.system.network import OF_UCT, UCT_DOMAINS, Device, forced_transport
+from taskgraph.core.system.survival import has_ulfm
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +31,7 @@ class UcxUse:
     @classmethod
     def of(cls, devices: Sequence[Device], environ: Mapping[str, str]) -> UcxUse:
         """Return what Open MPI would choose for a rank with these fast devices and variables."""
-        if not survives(environ) and _selects(environ.get("OMPI_MCA_pml", ""), "ucx"):
+        if not has_ulfm(environ) and _selects(environ.get("OMPI_MCA_pml", ""), "ucx"):
             return cls(pml=bool(devices) or forced_transport((), environ) is not None)
         is_local = environ.get("OMPI_COMM_WORLD_LOCAL_SIZE", "") == environ.get("OMPI_COMM_WORLD_SIZE")
         is_local = is_local or is_lone_rank(environ)

@@ -7,6 +7,7 @@ retries end, about ten seconds after they have recovered.
 
 from __future__ import annotations
 
+import ctypes
 import itertools
 from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from contextlib import suppress
@@ -18,6 +19,8 @@ _IN_SOFTWARE = ("rxe", "siw")
 UCT_DOMAINS = "OMPI_MCA_btl_uct_memory_domains"
 OF_UCT = {"mlx5_0", "mlx4_0"}
 """The default of that parameter."""
+_FORK_LIBRARY = Path(__file__).resolve().parents[2] / "_native" / "libverbs_fork.so"
+_IBV_FORK_UNNEEDED = 2
 
 
 class Device(NamedTuple):
@@ -25,6 +28,11 @@ class Device(NamedTuple):
 
     name: str
     kind: str
+
+    @property
+    def suits_ucx(self) -> bool:
+        """Whether Open MPI uses UCX for this kind of device."""
+        return self.kind in ("InfiniBand", "RoCE")
 
     def __str__(self) -> str:
         return f"{self.kind} ({self.name})"
@@ -43,6 +51,15 @@ def _with_verbs(classes: Path) -> Iterator[Device]:
             if "ACTIVE" in (port / "state").read_text() and not name.startswith(_IN_SOFTWARE):
                 plain = "RoCE" if "Ethernet" in (port / "link_layer").read_text() else "InfiniBand"
                 yield Device(name, next((kind for start, kind in _KINDS.items() if name.startswith(start)), plain))
+
+
+def keep_memory_in_children() -> None:
+    """Let forked children have the memory that MPI will register for RDMA, if the kernel allows it."""
+    if not Path("/sys/class/infiniband").is_dir():
+        return
+    with suppress(OSError, AttributeError):  # libibverbs is missing, or older than such kernels
+        if ctypes.CDLL("libibverbs.so.1").ibv_is_fork_initialized() == _IBV_FORK_UNNEEDED:
+            ctypes.CDLL(str(_FORK_LIBRARY), ctypes.RTLD_GLOBAL)
 
 
 def lost_to_ulfm() -> Device | None:

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple, Protocol
 
 from taskgraph._native.channel import Port, Pump
 from taskgraph._native.committer import Committer
+from taskgraph.errors import TransportError
 from taskgraph.ids import Epoch, Generation, Rank
 
 OnControl = Callable[[Rank, int, Epoch, Any], None]
@@ -24,6 +25,14 @@ OnCopy = Callable[[Rank, list[Any]], None]
 OnBlocks = Callable[[Rank], "list[Any] | None"]
 """Called as ``on_blocks(source)`` for a message of `send_blocks`. Returns a byte array to receive each frame into."""
 
+OnBroken = Callable[[Rank, str], None]
+"""Called as ``on_broken(rank, error)`` when a message has failed, and MPI does not say that the peer has died."""
+
+
+def fail_on_broken_link(rank: Rank, error: str) -> None:
+    """Raise `TransportError`. This is the `OnBroken` of a launch whose MPI reports deaths as such, or survives none."""
+    raise TransportError(f"MPI: {error} (rank {rank})")
+
 
 class Handlers(NamedTuple):
     """The callbacks for messages that are not values. `pump`, `poll`, `serve` and `finish_sends` call them."""
@@ -33,6 +42,7 @@ class Handlers(NamedTuple):
     on_stray: OnStray
     on_lost: OnLost
     on_blocks: OnBlocks = lambda source: None
+    on_broken: OnBroken = fail_on_broken_link
 
 
 class Transport(Protocol):
@@ -66,6 +76,9 @@ class Transport(Protocol):
 
     def listen(self, ranks: Sequence[Rank]) -> None:
         """Receive messages from these ranks too, but prepare nothing before the first one comes. For many ranks."""
+
+    def remove_peer(self, peer: Rank) -> None:
+        """Stop exchanging messages with a rank that has died."""
 
     def send_control(self, peer: Rank, topic: int, epoch: Epoch, data: bytes) -> object:
         """Send bytes to the worker on another rank. All messages to a rank arrive in the order of the calls."""

@@ -15,10 +15,11 @@ from taskgraph.core.protocol.pulse import Pulse
 from taskgraph.core.protocol.strength import SUSPECT, Plan, place, same_hosts
 from taskgraph.core.system import slurm
 from taskgraph.core.system.cores import count_cores
-from taskgraph.core.system.driver_source import shows_default, shows_steps
+from taskgraph.core.system.driver_source import may_set_flag, shows_default, shows_steps
 from taskgraph.core.system.launcher import LONE_RANK
 from taskgraph.core.system.mpi_version import built_with
 from taskgraph.core.system.network import forced_transport, lost_to_ulfm
+from taskgraph.core.system.survival import ASKED, OVER_UCX, UCX_ADVICE, Survival, SurvivalChoice, choose
 from taskgraph.core.system.thread_variables import OPENMP, SUPPLIED, count_in, count_of_environment, count_of_slurm
 from taskgraph.errors import UsageError
 from taskgraph.launch.batch_hosts import hosts_of_environment
@@ -304,21 +305,27 @@ class Launch:
         return self.ulfm is None and shows_steps(self.program)
 
     @cached_property
-    def for_network(self) -> str:
-        """Why a job goes without ULFM although the user has not asked for that. Empty: it does not."""
+    def choice(self) -> SurvivalChoice | None:
+        """How the job can survive on its network. None: it is relaunched on any network."""
         if self.ulfm is False or self.uses_srun or self._shows_steps or not self.launcher.survives_ranks:
-            return ""
-        if (setting := forced_transport(self.options, self.environ)) is not None:
-            if self.ulfm:
-                raise UsageError(f"--ulfm does not work with {setting}: remove one of them")
-            return f"ULFM does not work with {setting}"
-        if self.ulfm is None and len(self.first.slots) > 1 and "--with-ft" not in self.options:
-            device = lost_to_ulfm()
-            return "" if device is None else f"with --ulfm messages would use TCP instead of {device}"
-        return ""
+            return None
+        forced = forced_transport(self.options, self.environ)
+        if self.ulfm and forced is not None:
+            raise UsageError(f"--ulfm does not work with {forced}: remove one of them")
+        insists = self.ulfm or "--with-ft" in self.options
+        device = lost_to_ulfm() if len(self.first.slots) > 1 and not insists else None
+        wants_ucx = not insists and may_set_flag(self.program, "ucx_recovery", self.environ)
+        return choose(forced, device, wants_ucx=wants_ucx)
 
     @property
-    def without_ulfm(self) -> str:
+    def for_network(self) -> str:
+        """Why each death takes a new launch although the user has not asked for that, and the way out. Or empty."""
+        if self.choice is None or self.choice.survival is not Survival.NONE:
+            return ""
+        return self.choice.why_not_ulfm + f". {UCX_ADVICE}" * self.choice.suits_ucx
+
+    @property
+    def why_relaunched(self) -> str:
         """Why each death takes a new launch. Empty: a job may survive in place."""
         if self.uses_srun or self.ulfm is False:
             return "--launcher srun" if self.uses_srun else "--no-ulfm"
@@ -375,7 +382,10 @@ class Launch:
             line = srun_line(srun, plan.ranks_of, cpus_per_rank, options, program, in_order=self.torch)
             return Command(line, False, where.is_crowded)
         has_process_group = self.torch and not self.ulfm  # that survives no death
-        ulfm = needs.recovers_in_place and not (has_process_group or self.without_ulfm)
-        line = launch_line(self.launcher, where, options, program, environ, ulfm=ulfm)
+        survival = Survival.NONE
+        if needs.recovers_in_place and not has_process_group and self.choice is not None:
+            survival = self.choice.survival
+        asked = ["-x", f"{OVER_UCX}={ASKED}"] if survival is Survival.UCX and not errand else []
+        line = launch_line(self.launcher, where, [*asked, *options], program, environ, ulfm=survival is Survival.ULFM)
         is_hydra = self.launcher.mpi.name != "Open MPI"
         return Command(line, keeps_children(where, options, environ), where.is_crowded, is_hydra)

@@ -15,6 +15,7 @@ import pytest
 from taskgraph.config import Config
 from taskgraph.core.system.network import Device
 from taskgraph.core.system.processes import read_stat
+from taskgraph.core.system.survival import Survival
 from taskgraph.core.system.waiter import obstacles
 from taskgraph.errors import UsageError
 from taskgraph.testing import mpirun as launch
@@ -346,8 +347,8 @@ def test_a_program_gets_waiters_unless_ulfm_would_harm_it(tmp_path, monkeypatch,
         sys.modules, "mpi4py.MPI", raising=False
     )  # an earlier test of this process may have started MPI
     (driver := tmp_path / "driver.py").write_text(f"import taskgraph as tg\n{source}\n")
-    found = obstacles.obstacle_to_ulfm(ONE_HOST | environ, ["python", str(driver)])
-    assert found is None if reason is None else reason in found.reason
+    found = obstacles.survival_of(ONE_HOST | environ, ["python", str(driver)])
+    assert found is Survival.ULFM if reason is None else reason in found.reason
 
 
 @pytest.mark.parametrize(

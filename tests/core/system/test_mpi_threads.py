@@ -2,10 +2,10 @@
 
 import pytest
 
-from taskgraph.core.system.launcher import ULFM
 from taskgraph.core.system.mpi_threads import UcxUse
 from taskgraph.core.system.mpi_version import Mpi
 from taskgraph.core.system.network import Device, without_uct
+from taskgraph.core.system.survival import ULFM
 
 INFINIBAND = [Device("mlx5_0", "InfiniBand")]
 TWO_MACHINES = {"OMPI_COMM_WORLD_SIZE": "4", "OMPI_COMM_WORLD_LOCAL_SIZE": "2"}

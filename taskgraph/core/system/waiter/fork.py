@@ -14,11 +14,13 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from taskgraph.config import variable_of
-from taskgraph.core.system.launcher import ULFM, Obstacle, is_lone_rank, launchers, survives
+from taskgraph.config import Config, variable_of
+from taskgraph.core.system import ucx
+from taskgraph.core.system.launcher import Obstacle, is_lone_rank, launchers
 from taskgraph.core.system.memory_file import memory_file
 from taskgraph.core.system.network import avoid_uct
 from taskgraph.core.system.processes import Process, signal_at_death_of_parent
+from taskgraph.core.system.survival import ASKED, OVER_UCX, ULFM, Survival, has_ulfm, is_over_ucx, survives
 from taskgraph.core.system.waiter import obstacles
 from taskgraph.core.system.waiter.stage import Stage
 from taskgraph.errors import UsageError
@@ -81,24 +83,33 @@ def fork_waiter() -> None:
     is_spread = environ.get("OMPI_COMM_WORLD_LOCAL_SIZE") != environ.get("OMPI_COMM_WORLD_SIZE") and not is_lone_rank(
         environ
     )
-    if is_spread and survives(environ) and not obstacles.is_mpi_started():  # now: the script may start MPI by itself
+    if is_spread and has_ulfm(environ) and not obstacles.is_mpi_started():  # now: the script may start MPI by itself
         avoid_uct(environ)
-    if environ.get("OMPI_COMM_WORLD_SIZE", "1") == "1" or variable_of("supervised") in environ:
+
+    # Under ``taskgraph run`` the launcher has ULFM, or is meant to end at a death. Over UCX it relies on waiters too.
+    is_asked = environ.pop(OVER_UCX, None) == ASKED
+    if environ.get("OMPI_COMM_WORLD_SIZE", "1") == "1" or (variable_of("supervised") in environ and not is_asked):
         return
     above = launchers(Process.current())
-    _outcome.has_option = survives(environ) and any(map(obstacles.outlives_ranks, above))
+    _outcome.has_option = has_ulfm(environ) and any(map(obstacles.outlives_ranks, above))
     if _outcome.has_option:
         return
     _outcome.is_wanted = True
     try:
-        _outcome.obstacle = obstacles.obstacle_to_ulfm(environ, _program()) or _fork_with_ulfm(above)
+        survival = obstacles.survival_of(environ, _program())
+        if is_asked and survival is Survival.ULFM:  # the hosts that are left may be a single machine
+            survival = Survival.UCX
+        _outcome.obstacle = survival if isinstance(survival, Obstacle) else _fork_for(survival, above)
     except (OSError, UsageError) as error:
         _outcome.obstacle = Obstacle(f"the process that monitors a rank cannot start ({error})")
 
 
-def need_ulfm() -> None:
-    """Turn ULFM on for a job that recovers in place, if `fork_waiter` has left that open."""
-    if _outcome.is_wanted and _outcome.obstacle is None and not survives(os.environ):
+def prepare_for(config: Config) -> None:
+    """Settle what `fork_waiter` could only guess from the source, now that the options of a job are known."""
+    if is_over_ucx(os.environ) and not config.ucx_recovery and not obstacles.is_mpi_started():
+        ucx.turn_off(is_mpi_started=False)
+        _outcome.obstacle = obstacles.of_network(os.environ)
+    if config.needs.recovers_in_place and is_in_charge() and not survives(os.environ):
         # Open MPI reads this setting once, while it initializes, and selects its transports accordingly.
         # https://github.com/open-mpi/ompi/blob/v5.0.10/ompi/runtime/ompi_mpi_params.c#L444
         if obstacles.is_mpi_started():
@@ -109,7 +120,10 @@ def need_ulfm() -> None:
 
 def report() -> WaiterReport:
     """Return what the other ranks have to know of this one."""
-    return WaiterReport(survives(os.environ), _outcome.has_option, _outcome.obstacle)
+    obstacle = _outcome.obstacle
+    if is_over_ucx(os.environ) and obstacle is None and (problem := ucx.problem()) is not None:
+        obstacle = Obstacle(problem, allows_ulfm=False)
+    return WaiterReport(has_ulfm(os.environ), _outcome.has_option, obstacle)
 
 
 def agree(reports: Sequence[WaiterReport]) -> Obstacle | None:
@@ -121,7 +135,11 @@ def agree(reports: Sequence[WaiterReport]) -> Obstacle | None:
         _outcome.has_option, _outcome.obstacle = True, None
         return None
     _outcome.obstacle = next((report.obstacle for report in reports if report.obstacle is not None), None)
-    if survives(os.environ) and not all(report.has_ulfm for report in reports):
+    if is_over_ucx(os.environ) and _outcome.obstacle is None:
+        ucx.follow_deaths(waiter=os.getppid())
+    elif is_over_ucx(os.environ):
+        ucx.turn_off(is_mpi_started=True)
+    elif has_ulfm(os.environ) and not all(report.has_ulfm for report in reports):
         # With ULFM, MPI_Finalize begins with a collective that ranks without ULFM never join, so it would wait forever.
         # Open MPI has no public way to turn ULFM off, so we clear the variable that it checks. Looking the symbol up
         # through mpi4py's module finds the libmpi that is really in use.
@@ -155,7 +173,7 @@ def parent_of_ranks() -> int:
 def enter_job() -> None:
     """Tell the waiter that the job can go on without this rank from now on."""
     if _outcome.obstacle is None:
-        _tell(Stage.IN_JOB)
+        _tell(Stage.IN_JOB_OVER_UCX if is_over_ucx(os.environ) else Stage.IN_JOB)
 
 
 def leave_job() -> None:
@@ -189,19 +207,22 @@ def _program() -> list[str]:
     return sys.orig_argv if driver is None else ["python", driver]
 
 
-def _fork_with_ulfm(above: Sequence[Process]) -> Obstacle | None:
-    """Turn ULFM on unless that has to wait for a job, and fork. Return the obstacle, or None in the child."""
+def _fork_for(survival: Survival, above: Sequence[Process]) -> Obstacle | None:
+    """Prepare MPI, unless that has to wait for a job, and fork. Return the obstacle, or None in the child."""
     if not above or (library := obstacles.pmix_of(above[0])) is None:
         return Obstacle("its launcher does not belong to an Open MPI with ULFM", allows_ulfm=False)
 
-    # ULFM is turned on even if the fork below turns out to be impossible. That can differ from rank to rank, whereas
-    # all ranks should initialize MPI with the same settings.
-    if obstacles.may_start_with_ulfm(_program()):
+    # MPI is prepared even if the fork below turns out to be impossible. That can differ from rank to rank, whereas all
+    # ranks should initialize MPI with the same settings.
+    if survival is Survival.UCX:
+        ucx.turn_on()
+    elif obstacles.may_start_with_ulfm(_program()):
         os.environ[ULFM] = "1"
 
     if above[0].pid != os.getppid():
         return obstacles.WRAPPER
-    return obstacles.obstacle_to_fork() or _fork(above[0].pid, library)
+    obstacle = obstacles.obstacle_to_fork() or _fork(above[0].pid, library)
+    return obstacle and obstacle._replace(allows_ulfm=survival is Survival.ULFM)
 
 
 def _fork(launcher: int, library: str) -> Obstacle | None:

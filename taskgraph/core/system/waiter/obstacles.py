@@ -15,11 +15,12 @@ from contextlib import suppress
 from pathlib import Path
 
 from taskgraph.config import from_environment, variable_of
-from taskgraph.core.system.driver_source import shows_steps, shows_tasks
-from taskgraph.core.system.launcher import ULFM, Obstacle, survives
+from taskgraph.core.system.driver_source import may_set_flag, shows_steps, shows_tasks
+from taskgraph.core.system.launcher import Obstacle
 from taskgraph.core.system.mpi_files import pmix_library
 from taskgraph.core.system.network import fast_devices, forced_transport, lost_to_ulfm
 from taskgraph.core.system.processes import Condition, Process, read_stat
+from taskgraph.core.system.survival import ULFM, Survival, SurvivalChoice, choose, has_ulfm
 
 
 def _too_late(what: str) -> Obstacle:
@@ -35,11 +36,11 @@ _TIMERS = (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)
 _ULFM_SETTINGS = "share/openmpi/amca-param-sets/ft-mpi"  # a build without ULFM lacks this file
 
 
-def obstacle_to_ulfm(environ: Mapping[str, str], program: Sequence[str]) -> Obstacle | None:
-    """Return why the ranks of a command must not turn ULFM on, or None. All ranks should get the same answer."""
+def survival_of(environ: Mapping[str, str], program: Sequence[str]) -> Survival | Obstacle:
+    """Return how the ranks of a command can survive with waiters, or why not. All ranks should get the same answer."""
     if from_environment("waiter", environ) == 0:
         return Obstacle(f"{variable_of('waiter')} is off")
-    if ULFM in environ and not survives(environ):
+    if ULFM in environ and not has_ulfm(environ):
         return Obstacle("mpi_ft_enable is off", "remove that setting", False)
     if environ.get("OMPI_NUM_APP_CTX", "1") != "1":
         return Obstacle("mpirun has started several programs", "pass --with-ft ulfm to mpirun", False)
@@ -48,15 +49,21 @@ def obstacle_to_ulfm(environ: Mapping[str, str], program: Sequence[str]) -> Obst
     if is_mpi_started():
         return _too_late("MPI was started")
 
-    # ULFM restricts Open MPI to the PML ob1, and so rules out UCX and the MTLs that fast networks use. Between
-    # machines, it may therefore leave only TCP.
-    # https://github.com/open-mpi/ompi/blob/v5.0.10/contrib/amca-param-sets/ft-mpi
-    if (setting := forced_transport((), environ)) is not None:
-        return Obstacle(f"ULFM does not work with {setting}", allows_ulfm=False)
+    choice = _choose(environ, wants_ucx=False)
+    if choice.suits_ucx and ULFM not in environ and may_set_flag(program, "ucx_recovery", environ):
+        choice = _choose(environ, wants_ucx=True)
+    return of_network(environ) if choice.survival is Survival.NONE else choice.survival
+
+
+def of_network(environ: Mapping[str, str]) -> Obstacle:
+    """Return the obstacle of a rank that keeps its network, and does not survive over UCX."""
+    choice = _choose(environ, wants_ucx=False)
+    return Obstacle(choice.why_not_ulfm, allows_ulfm=False, allows_ucx=choice.suits_ucx)
+
+
+def _choose(environ: Mapping[str, str], *, wants_ucx: bool) -> SurvivalChoice:
     is_on_one_machine = environ.get("OMPI_COMM_WORLD_LOCAL_SIZE") == environ["OMPI_COMM_WORLD_SIZE"]
-    if not is_on_one_machine and (device := lost_to_ulfm()) is not None:
-        return Obstacle(f"with ULFM its messages would use TCP instead of {device}", allows_ulfm=False)
-    return None
+    return choose(forced_transport((), environ), None if is_on_one_machine else lost_to_ulfm(), wants_ucx=wants_ucx)
 
 
 def may_start_with_ulfm(program: Sequence[str]) -> bool:

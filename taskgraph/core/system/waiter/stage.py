@@ -16,3 +16,5 @@ class Stage(IntEnum):
     """In a job that can go on without it. Any exit counts as a death, even one with status 0."""
     WITHOUT_MPI = 2
     """After a job that has lost a rank. It exits without ``MPI_Finalize``, which the launcher takes for a failure."""
+    IN_JOB_OVER_UCX = 3
+    """Like `IN_JOB`, but the MPI of the other ranks must not hear of its death."""

@@ -45,15 +45,16 @@ def wait_for_rank(pid: int, launcher: int, stage_file: int, library: str) -> NoR
 
     told, job_status, is_main = os.pread(stage_file, 3, 0)
     stage = Stage(told)
+    is_in_job = stage in (Stage.IN_JOB, Stage.IN_JOB_OVER_UCX)
     is_left_to_main = job_status != 0 and status in (0, job_status) and not is_main
     reports_job_status = job_status != 0 and status == job_status and is_main
     if is_left_to_main:  # the launcher would end the main rank, which may still be storing the results
         status = 0
-    if status or stage is Stage.IN_JOB:
+    if status or is_in_job:
         _kill_orphans()
 
     has_to_finalize = stage is Stage.WITHOUT_MPI and status == 0
-    if is_job_ended or not (stage is Stage.IN_JOB or has_to_finalize or is_left_to_main or reports_job_status):
+    if is_job_ended or not (is_in_job or has_to_finalize or is_left_to_main or reports_job_status):
         _end_with(status)
 
     # We connect even if there is no death to report. PRRTE treats a process that has initialized PMIx and exits with 0
@@ -61,8 +62,8 @@ def wait_for_rank(pid: int, launcher: int, stage_file: int, library: str) -> NoR
     # https://github.com/openpmix/prrte/blob/v3.0.14/src/mca/odls/base/odls_base_default_fns.c#L1822
     try:
         with closing(_connect(library)) as client:
-            if stage is Stage.IN_JOB:
-                status = _report_death(client, status)
+            if is_in_job:
+                status = _report_death(client, status, stage)
             elif is_left_to_main:
                 client.publish(_key_of(_own_rank()))
             elif reports_job_status:
@@ -135,17 +136,21 @@ def _connect(library: str) -> PmixClient:
     return PmixClient(library)
 
 
-def _report_death(client: PmixClient, status: int) -> int:
+def _report_death(client: PmixClient, status: int, stage: Stage) -> int:
     """Tell all others that the rank has died. Return the status for the launcher, which is 0 unless no rank is left."""
-    client.announce_death()
+    if stage is Stage.IN_JOB_OVER_UCX:
+        client.announce_quiet_death()
+    else:
+        client.announce_death()
 
     # Publish before looking. In the other order, two waiters could each miss the other's key, and both exit with 0.
     client.publish(_key_of(_own_rank()))
     if not all(client.is_published(_key_of(rank)) for rank in _other_ranks()):
         return 0
     if status <= 0:  # else the ranks were told to exit with the status of their job
+        lost = "this launch is over" if stage is Stage.IN_JOB_OVER_UCX else "the job is lost"  # a relaunch may follow
         how = f"killed by signal {-status} ({signal.strsignal(-status)})" if status else "exited with status 0"
-        say(f"the job is lost: all its ranks have died, the last one: {how}")
+        say(f"{lost}: all its ranks have died, the last one: {how}")
     return max(status, 1)
 
 

@@ -1,0 +1,207 @@
+"""With ``ucx_recovery``, jobs recover in place over UCX. ``make verbs-test`` runs the same code over RDMA."""
+
+import subprocess
+import textwrap
+from collections import Counter
+
+import pytest
+
+from tests.helpers import over_ucx
+from tests.helpers.over_ucx import BLOCKED_QUEUE, RING, SHARED_MEMORY, TCP, WITH_BACKUPS, results
+from tests.programs.large_ring import expected
+
+pytestmark = pytest.mark.skipif(
+    subprocess.run(["unshare", "-rn", "true"], capture_output=True, check=False).returncode != 0,
+    reason="needs a network namespace, to keep UCX off this machine's networks",
+)
+
+
+def program(*, before="", in_epoch_3="pass", after="", options=""):
+    """Return a graph with some lines of the test. Its main rank prints ``sum 40``."""
+    return f"""
+import os, signal, sys, time
+import taskgraph as tg
+import numpy as np
+rank = int(os.environ["OMPI_COMM_WORLD_RANK"])
+{textwrap.dedent(before)}
+
+class Counter(tg.Task):
+    def init(self, framework):
+        self.total = framework.protect("total", np.zeros(1, int))
+
+    def set_epoch(self, ctx, epoch):
+        ones = ctx.allreduce("ones")
+        ctx.compose(lambda ins, outs: self.give(outs[0], epoch), outs=ones)
+        ctx.compose(lambda ins, outs: np.add(self.total, ins[0].get(), out=self.total), ins=ones)
+
+    def give(self, out, epoch):
+        if epoch == 3:
+            {in_epoch_3}
+        out.put(1)
+
+    def exit(self):
+        return int(self.total[0])
+
+job = tg.Job("count", num_tasks=4, epochs=10, {options})
+job.set_task_builder(lambda task_id: Counter())
+status = job.start()
+if job.is_main and not status:
+    print("sum", job.results[0], flush=True)
+{textwrap.dedent(after)}
+sys.exit(status)
+"""
+
+
+def test_a_healthy_job_prints_nothing_but_its_result():
+    done = SHARED_MEMORY.run(program())
+    assert (done.status, done.stdout, done.stderr) == (0, "sum 40\n", ""), done
+
+
+@pytest.mark.soak_except(0, 1, 2)
+@pytest.mark.parametrize(
+    ("network", "launcher", "kind", "fault"),
+    [
+        (SHARED_MEMORY, "mpirun", "graph", "kill rank=0 epoch=4 phase=send.middle"),
+        (TCP, "taskgraph run", "run", "kill rank=2 step=0+ phase=replicate.sent"),
+        (TCP, "mpirun", "graph", "kill rank=0 epoch=0+ phase=commit.ending"),
+        (TCP, "mpirun", "graph", "kill rank=1 epoch=4 phase=send.pending"),
+        (TCP, "taskgraph run", "graph", "kill rank=0 epoch=4 phase=replicate.middle"),
+        (TCP, "mpirun", "graph", "stop rank=1 epoch=4 phase=replicate.sent"),
+        (SHARED_MEMORY, "taskgraph run", "graph", "kill rank=3 epoch=0+ phase=commit.ending"),
+        (SHARED_MEMORY, "mpirun", "graph", "kill rank=0 epoch=0+ phase=commit.exiting"),
+        (SHARED_MEMORY, "mpirun", "run", "kill rank=0 step=4"),
+        (SHARED_MEMORY, "mpirun", "graph", "kill-host host=1 epoch=4"),
+    ],
+    ids=lambda value: getattr(value, "name", value),
+)
+def test_each_of_two_jobs_survives_a_death_in_place(network, launcher, kind, fault):
+    arguments = ["--kind", kind, "--jobs", 2]
+    done = network.run(RING, *arguments, launcher=launcher, env=WITH_BACKUPS | {"TASKGRAPH_FAULTS": fault})
+    assert done.status == 0 and results(done) == expected(arguments), done
+    assert "fault injected" in done.stderr and "launching" not in done.stderr, done
+
+
+KILL = {"TASKGRAPH_FAULTS": "kill rank=2 epoch=3"}
+WORLD = "from mpi4py import MPI; world = MPI.COMM_WORLD"
+ENDS = "the launch ends, because an MPI call of the program on rank"
+
+
+def test_the_programs_own_calls_work_among_survivors_and_end_the_launch_if_they_need_the_dead():
+    after = """
+        living = world.Create_group(world.Get_group().Excl([2]))
+        total = np.full(100_000, rank)
+        living.Allreduce(MPI.IN_PLACE, total)
+        if rank == 0:
+            print("ranks", living.allgather(rank), set(total.tolist()), world.recv(source=3), flush=True)
+        else:
+            living.allgather(rank)
+        if rank == 3:
+            world.send("hello", 0)
+        living.Barrier()
+        world.Allreduce(MPI.IN_PLACE, total)
+        print("it has returned", flush=True)
+    """
+    done = SHARED_MEMORY.run(program(before=WORLD, after=after), env=KILL)
+    assert done.status and "sum 40\nranks [0, 1, 3] {4} hello\n" in done.stdout and "returned" not in done.stdout, done
+    assert ENDS in done.stderr and "needs rank 2, which has died" in done.stderr, done
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    "lines",
+    [
+        {"after": "world.recv(source=2)"},
+        {"after": "world.Irecv(bytearray(1)).Wait()"},
+        {"after": "request = world.Recv_init(bytearray(1), 2); request.Start(); request.Wait()"},
+        {"after": "world.Ibarrier().Wait()"},
+        {"before": f"{WORLD}; request = world.Irecv(bytearray(1), 2)", "after": "request.Wait()"},
+        {"in_epoch_3": "rank == 2 or world.Recv(bytearray(1), 2)"},
+    ],
+    ids=str,
+)
+def test_no_call_of_the_program_waits_for_a_dead_rank(lines):
+    done = TCP.run(program(**{"before": WORLD} | lines), env=KILL)
+    assert done.status and ENDS in done.stderr, done
+
+
+@pytest.mark.soak
+def test_the_supervisor_repeats_a_program_that_needs_all_its_ranks_after_the_job():
+    source = program(before=WORLD, after="print('ranks', world.allreduce(1), flush=True)")
+    done = TCP.run(source, launcher="taskgraph run", env=KILL)
+    assert done.status == 0 and done.stdout.count("ranks 4") == 4 and ENDS in done.stderr, done
+
+
+# What a sender leaves behind if it dies after it has claimed a place in the queue of another rank. The queue begins
+# with the number of claimed places, and has the pid of its owner at byte 136.
+DIE_WHILE_WRITING = """
+    import ctypes
+    def die_while_writing():
+        for line in open("/proc/self/maps"):
+            start = int(line.partition("-")[0], 16)
+            if "SYSV" in line and os.path.exists(f"/proc/{ctypes.c_int.from_address(start + 136).value}/task"):
+                ctypes.c_uint64.from_address(start).value += 1
+        os.kill(os.getpid(), signal.SIGKILL)
+    is_first_launch = os.environ["TASKGRAPH_SUPERVISED"].startswith("0")
+"""
+
+
+def test_a_death_that_blocks_a_queue_in_shared_memory_costs_a_relaunch():
+    source = program(before=DIE_WHILE_WRITING, in_epoch_3="rank == 2 and is_first_launch and die_while_writing()")
+    done = SHARED_MEMORY.run(source, launcher="taskgraph run")
+    assert done.status == 0 and done.stdout == "sum 40\n" and BLOCKED_QUEUE in done.stderr, done
+
+
+CUT_CONNECTIONS = """
+    import psutil, socket
+    def cut_connections():
+        own = psutil.Process().net_connections("tcp4")
+        ports = {one.laddr.port for one in psutil.net_connections("tcp4") if one.status == "LISTEN"}
+        of_ucx = {port for port in ports if 20000 <= port <= 20100}
+        for one in own:
+            if one.raddr and of_ucx & {one.laddr.port, one.raddr.port} or one.laddr.port in of_ucx:
+                socket.socket(fileno=os.dup(one.fd)).shutdown(socket.SHUT_RDWR)
+    is_first_launch = os.environ["TASKGRAPH_SUPERVISED"].startswith("0")
+"""
+
+
+@pytest.mark.soak
+def test_a_broken_connection_is_not_taken_for_a_death():
+    source = program(before=CUT_CONNECTIONS, in_epoch_3="rank == 2 and is_first_launch and cut_connections()")
+    done = TCP.run(source, launcher="taskgraph run", env={"UCX_TCP_PORT_RANGE": "20000-20100"})
+    assert done.status == 0 and done.stdout == "sum 40\n", done
+    assert "which is alive" in done.stderr and "takes over" not in done.stderr, done
+
+
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize(
+    ("variable", "options", "env", "warning"),
+    [
+        ("0", "", {}, "set TASKGRAPH_UCX_RECOVERY=1 once 'taskgraph doctor' recommends it"),
+        ("1", "ucx_recovery=False", {}, "ULFM does not work with pml ucx"),
+        ("1", "ucx_recovery=len(sys.argv) > 1", {}, "ULFM does not work with pml ucx"),
+        ("1", "", {"UCX_MM_ERROR_HANDLING": "n"}, "no transport of UCX between its ranks tolerates a dead peer"),
+    ],
+)
+def test_without_the_option_or_a_way_a_job_runs_and_says_how_to_survive(variable, options, env, warning):
+    done = SHARED_MEMORY.run(program(options=options), env=env | {"TASKGRAPH_UCX_RECOVERY": variable})
+    assert done.status == 0 and "sum 40\n" in done.stdout, done
+    assert warning in done.stderr and "start it with: taskgraph run -n 4" in done.stderr, done
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("launcher", ["mpirun", "taskgraph run"])
+def test_the_program_can_set_the_option(launcher):
+    done = TCP.run(program(options="ucx_recovery=True"), launcher=launcher, env=KILL | {"TASKGRAPH_UCX_RECOVERY": "0"})
+    assert done.status == 0 and "sum 40\n" in done.stdout and "takes over task 2" in done.stderr, done
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("batch", range(10))
+def test_twenty_kills_at_random_moments(batch, tmp_path):
+    outcomes = Counter()
+    for seed in range(10 * batch, 10 * batch + 10):
+        (directory := tmp_path / str(seed)).mkdir()
+        network, env = [SHARED_MEMORY, TCP][seed % 2], [{}, WITH_BACKUPS][seed // 2 % 2]
+        outcomes.update(over_ucx.kill_twice(network, seed, directory, [(64, 2000), (20_000, 400), (500_000, 80)], env))
+    print(outcomes)
+    assert outcomes["in place"] >= 12

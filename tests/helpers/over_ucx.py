@@ -1,0 +1,129 @@
+"""Jobs of four ranks whose messages go through UCX, and kills at random moments."""
+
+import os
+import random
+import re
+import signal
+import sys
+import tempfile
+import time
+import uuid
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from taskgraph.testing import mpirun
+from taskgraph.testing.leftovers import MARKER
+from taskgraph.testing.spmd import RunningJob
+from tests.programs import large_ring
+
+RING = Path(large_ring.__file__)
+RANKS = 4
+BLOCKED_QUEUE = "receives nothing through UCX's shared memory"
+WITH_BACKUPS = {"TASKGRAPH_RANKS_PER_HOST": "1", "TASKGRAPH_BACKUPS": "1"}
+
+
+@dataclass(frozen=True)
+class Network:
+    """Where jobs run: the words before the launcher, its options, and the variables."""
+
+    name: str
+    prefix: tuple = ()
+    options: tuple = ()
+    env: dict = field(default_factory=dict)
+    limit_s: float = 90.0
+
+    def start(self, program, *arguments, launcher="mpirun", env=None, cwd=None):
+        """Start a file or the source of a program under ``mpirun`` or ``taskgraph run``, with ``ucx_recovery``."""
+        home = Path(tempfile.mkdtemp(prefix="ucx-"))
+        (home / "tmp").mkdir()
+        if isinstance(program, str):
+            (home / "program.py").write_text(program)
+            program = home / "program.py"
+        words = [str(program), *map(str, arguments)]
+        if launcher == "mpirun":
+            command = mpirun.command(RANKS, words, flags=self.options)
+        else:
+            command = [
+                sys.executable,
+                "-m",
+                "taskgraph",
+                "run",
+                "-n",
+                str(RANKS),
+                "--no-replace",
+                *self.options,
+                *words,
+            ]
+        variables = mpirun.environment(os.environ, home / "tmp") | {
+            "TASKGRAPH_UCX_RECOVERY": "1",
+            MARKER: uuid.uuid4().hex,
+        }
+        return RunningJob([*self.prefix, *command], variables | self.env | (env or {}), home, cwd)
+
+    def run(self, program, *arguments, **how):
+        """Run a program to its end."""
+        with self.start(program, *arguments, **how) as job:
+            return job.finish(self.limit_s)
+
+
+OWN_NETWORK = ("unshare", "--map-root-user", "--net", sys.executable, str(Path(__file__).with_name("own_network.py")))
+_FORCED = {
+    "OMPI_MCA_pml": "ucx",
+    "OMPI_MCA_opal_common_ucx_tls": "any",  # by itself Open MPI takes UCX only for Mellanox's devices
+    "OMPI_MCA_opal_common_ucx_devices": "any",
+    "OMPI_MCA_mpi_yield_when_idle": "1",
+    "OMPI_ALLOW_RUN_AS_ROOT": "1",
+    "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
+}
+SHARED_MEMORY = Network("shared memory", OWN_NETWORK, env=_FORCED | {"UCX_TLS": "sm,self"})
+TCP = Network("TCP", OWN_NETWORK, env=_FORCED | {"UCX_TLS": "tcp,self"})
+
+
+def results(done):
+    """Return the results that `large_ring` has printed."""
+    return re.findall(r"^result \w+", done.stdout, re.MULTILINE)
+
+
+def kill_twice(network, seed, directory, sizes, env):
+    """Kill two ranks of a ring at random moments, check the result, and return what became of each kill.
+
+    Parameters
+    ----------
+    sizes
+        Pairs of a size and a number of epochs, of which one is drawn.
+    """
+    draw = random.Random(seed)
+    (size, epochs), launcher = draw.choice(sizes), draw.choice(["mpirun", "taskgraph run"])
+    arguments = ["--kind", draw.choice(["graph", "graph", "run"]), "--size", size, "--epochs", epochs]
+    how = {"launcher": launcher, "env": env | {"TASKGRAPH_CHECKPOINT": str(directory)}, "cwd": directory}
+    marks, kills = [draw.randrange(1, 12), draw.randrange(20, large_ring.MARKS)], 0
+
+    with network.start(RING, *arguments, **how) as job:
+        for victim, mark in zip(draw.sample(range(RANKS), 2), marks, strict=True):
+            if not _has_passed(job, mark, network.limit_s):
+                break
+            time.sleep(draw.uniform(0, 0.03))
+            with suppress(KeyError, ProcessLookupError):  # the job is over
+                os.kill(job.ranks()[victim], signal.SIGKILL)
+                kills += 1
+        done = job.finish(network.limit_s)
+
+    in_place = len(re.findall(r"rank \d on host .* lost, .* this costs a pause", done.stderr))
+    blocked = int(BLOCKED_QUEUE in done.stderr)
+    at_the_end = kills - in_place - blocked
+    assert at_the_end <= ("mark 39" in done.stdout), done
+    if done.status and launcher == "mpirun":  # which launches nothing again
+        assert blocked or at_the_end, done
+        done = network.run(RING, *arguments, **how)
+    assert done.status == 0 and set(results(done)) == set(large_ring.expected(arguments)), done
+    return {"in place": in_place, "blocked queue": blocked, "at the end": max(at_the_end, 0)}
+
+
+def _has_passed(job, mark, limit_s):
+    """Wait until a job has printed a mark. Return False if it has ended instead."""
+    until = time.monotonic() + limit_s
+    while not any(int(one) >= mark for one in re.findall(r"^mark (\d+)", job.stdout, re.MULTILINE)):
+        if job.wait(0.005) or time.monotonic() > until:
+            return False
+    return True
