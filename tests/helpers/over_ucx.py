@@ -4,6 +4,7 @@ import os
 import random
 import re
 import signal
+import subprocess
 import sys
 import tempfile
 import time
@@ -11,6 +12,8 @@ import uuid
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+
+import pytest
 
 from taskgraph.testing import mpirun
 from taskgraph.testing.leftovers import MARKER
@@ -68,6 +71,10 @@ class Network:
 
 
 OWN_NETWORK = ("unshare", "--map-root-user", "--net", sys.executable, str(Path(__file__).with_name("own_network.py")))
+needs_own_network = pytest.mark.skipif(
+    subprocess.run([*OWN_NETWORK[:3], "true"], capture_output=True, check=False).returncode != 0,
+    reason="needs a network namespace, to keep UCX off this machine's networks",
+)
 _FORCED = {
     "OMPI_MCA_pml": "ucx",
     "OMPI_MCA_opal_common_ucx_tls": "any",  # by itself Open MPI takes UCX only for Mellanox's devices

@@ -1,4 +1,4 @@
-"""``taskgraph doctor``: try a cluster with two small jobs, and say what to mend.
+"""``taskgraph doctor``: try a cluster with small jobs, and say what to mend.
 
 It may import `testing`, and all layers below. Read `examination.py` first.
 """

@@ -28,8 +28,9 @@ from taskgraph.launch.supervisor.launch import Launch
 def doctor(checkpoint: str | None, ulfm: bool | None, launcher: str, as_json: bool, options: Sequence[str]) -> None:
     """Test MPI, the hosts, the network, shared memory, etcd and the checkpoint location.
 
-    Two small jobs run on the hosts that 'taskgraph run' would use, and a rank of the second one is killed. The exit
-    status is 1 if there is an error, and 0 if there are only warnings.
+    Small jobs run on the hosts that 'taskgraph run' would use, and a rank is killed. On InfiniBand and RoCE they also
+    test TASKGRAPH_UCX_RECOVERY=1, which takes about two minutes. The exit status is 1 if there is an error, and 0 if
+    there are only warnings.
     """
     from taskgraph.cli.doctor.examination import examine
     from taskgraph.cli.doctor.findings import judge

@@ -1,27 +1,34 @@
-"""Collect the facts: on this machine, and by two jobs with one rank on each host."""
+"""Collect the facts: on this machine, and by small jobs with ranks on each host."""
 
 from __future__ import annotations
 
 import json
+import re
 import secrets
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from taskgraph.cli.doctor.facts import Facts, HostFacts, NetworkLink
-from taskgraph.cli.doctor.probe import MARK, STEPS
-from taskgraph.config import from_environment
+from taskgraph.cli.doctor.facts import Facts, HostFacts, KilledJob, NetworkLink, UcxTrial
+from taskgraph.cli.doctor.probe import MARK
+from taskgraph.cli.doctor.ring import KILL_EPOCH
+from taskgraph.config import from_environment, variable_of
 from taskgraph.core.checkpoints.place import locate, without_login
 from taskgraph.core.etcd.server import find_etcd
+from taskgraph.core.system.network import fast_devices
+from taskgraph.core.system.survival import Survival
 from taskgraph.core.system.user_directory import filesystem_of
 from taskgraph.errors import TaskgraphError
 from taskgraph.launch.hostfile import HostOptions
 from taskgraph.launch.supervisor.launch import Launch
 
-LIMIT_S = 120.0
+RETRIES_S = 45.0
+"""How long a graph goes on after the kill, on a network that retries, in seconds. With UCX's defaults a sender gives up
+after 8 to 35 s, depending on the device, and an idle connection is probed after 20 s."""
+LIMIT_S = 120.0 + RETRIES_S
 _OF_A_JOB = ("CHECKPOINT", "CHECKPOINT_EVERY", "NAME", "NUM_TASKS", "RESUME", "FAULTS", "BACKUPS")
 
 
@@ -36,26 +43,102 @@ def examine(launch: Launch, flags: Sequence[str], checkpoint: str | None) -> Fac
     slots, living = launch.hosts_now(None), launch.hosts_now(())
     facts = Facts(origin=launch.origin, slots=dict(slots), silent=[host for host in slots if host not in living])
     _find_etcd(facts, launch.environ)
-    ranks = max(len(living), 2)
-    hosts = ",".join(f"{host}:{ranks // len(living)}" for host in living)
-    words = ["-n", str(ranks), *flags, *HostOptions.split(launch.options).others]
-    words += [] if launch.is_on_this_machine else ["--host", hosts]
-    environ = {name: one for name, one in launch.environ.items() if name.removeprefix("TASKGRAPH_") not in _OF_A_JOB}
     try:
         facts.mpi, facts.without_ulfm = str(launch.launcher.mpi), launch.why_relaunched
-        with _written(facts, checkpoint, environ) as arguments:
-            found = _run(words, ["look", *arguments], environ)
+        jobs = _Jobs(launch, flags, living)
+        with _written(facts, checkpoint, jobs.environ) as arguments:
+            looked = jobs.run(["look", *arguments])
     except TaskgraphError as error:
         facts.mpi_problem = str(error)
         return facts
-    facts.hosts, facts.link = [HostFacts(**host) for host in found["hosts"]], NetworkLink(**found["link"])
+    facts.hosts, facts.mpi_problem = looked.hosts(list(living)), looked.problem
+    if facts.mpi_problem:
+        return facts
+    facts.link = looked.links[0]
     if not facts.etcd_problem:
-        try:
-            kill = {"TASKGRAPH_FAULTS": f"kill rank={ranks - 1} step={STEPS // 2}", "TASKGRAPH_BACKUPS": "1"}
-            facts.survival_problem = "" if _run(words, ["survive"], environ | kill) else "its result is wrong"
-        except TaskgraphError as error:
-            facts.survival_problem = str(error)
+        facts.killed = jobs.kill_a_rank(outlasts_retries=not facts.without_ulfm)
+        facts.survival_problem = facts.killed.problem
+        if launch.choice is not None and launch.choice.suits_ucx:
+            facts.ucx = _try_ucx(jobs, looked.links, facts.killed, is_set=launch.choice.survival is Survival.UCX)
     return facts
+
+
+def _try_ucx(jobs: _Jobs, links: list[NetworkLink], killed: KilledJob, *, is_set: bool) -> UcxTrial:
+    """Repeat with the other value of the option what is needed to judge it."""
+    other = {variable_of("ucx_recovery"): str(int(not is_set))}
+    other_links = jobs.run(["look", ""], other).links
+    if is_set:
+        return UcxTrial(is_set=True, plain=other_links, tolerant=links, killed=killed)
+    killed = jobs.kill_a_rank(other, outlasts_retries=True)
+    return UcxTrial(is_set=False, plain=links, tolerant=other_links, killed=killed)
+
+
+class _Answers(NamedTuple):
+    """What the ranks of a program have printed, also if it has failed."""
+
+    printed: list[dict[str, Any]]
+    stderr: str
+    problem: str
+
+    def hosts(self, order: list[str]) -> list[HostFacts]:
+        found = {one["host"]["name"]: HostFacts(**one["host"]) for one in self.printed if "host" in one}
+        return [found[name] for name in sorted(found, key=lambda name: ([*order, name].index(name), name))]
+
+    @property
+    def links(self) -> list[NetworkLink]:
+        return [NetworkLink(**link) for one in self.printed for link in one.get("links", ())]
+
+
+class _Jobs:
+    """Runs the programs of `taskgraph.cli.doctor.probe`.
+
+    Each host gets one rank. The first gets more if it has the slots, so that two ranks of one machine outlive the kill.
+    """
+
+    def __init__(self, launch: Launch, flags: Sequence[str], slots: Mapping[str, int]) -> None:
+        ranks_of = dict.fromkeys(slots, 1)
+        for first in list(slots)[:1]:
+            ranks_of[first] = min(slots[first], 2) if len(slots) > 1 else min(max(slots[first], 2), 3)
+        self._ranks = sum(ranks_of.values())
+        self._has_retries = len(slots) > 1 and any(device.suits_ucx for device in fast_devices())
+        self._words = ["-n", str(self._ranks), *flags, *HostOptions.split(launch.options).others]
+        if not launch.is_on_this_machine:
+            self._words += ["--host", ",".join(f"{host}:{ranks}" for host, ranks in ranks_of.items())]
+        self.environ = {
+            name: value for name, value in launch.environ.items() if name.removeprefix("TASKGRAPH_") not in _OF_A_JOB
+        }
+
+    def kill_a_rank(self, more: Mapping[str, str] | None = None, *, outlasts_retries: bool) -> KilledJob:
+        """Run the graph, and kill its last rank while large values are on their way."""
+        lasts_s = RETRIES_S if outlasts_retries and self._has_retries else 0.0
+        kill = {variable_of("faults"): f"kill rank={self._ranks - 1} epoch={KILL_EPOCH} phase=send.pending"}
+        done = self.run(["survive", str(self._ranks), str(lasts_s)], {**kill, **(more or {})})
+        if done.problem or not done.printed[-1]["is_right"]:
+            return KilledJob(problem=done.problem or "its result is wrong")
+        if "fault injected" not in done.stderr:
+            return KilledJob(problem=f"the rank was not killed: {_gist(done.stderr)}")
+        relaunch = _gist(done.stderr) if done.printed[-1]["attempt"] else ""
+        return KilledJob(relaunch=relaunch, lasted_s=lasts_s, **done.printed[-1]["way"])
+
+    def run(self, arguments: Sequence[str], more: Mapping[str, str] | None = None) -> _Answers:
+        """Run a program, with more variables."""
+        run = [sys.executable, "-m", "taskgraph", "run", "--relaunches", "2", "--no-replace", *self._words]
+        command, environ = [*run, "-m", "taskgraph.cli.doctor.probe", *arguments], {**self.environ, **(more or {})}
+        try:
+            done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, env=environ, timeout=LIMIT_S)
+            output, problem = (done.stdout, done.stderr), ""
+        except subprocess.TimeoutExpired as late:
+            output, problem = (late.stdout or b"", late.stderr or b""), f"it did not finish within {LIMIT_S:.0f} s. "
+        stdout, stderr = (text.decode(errors="replace") for text in output)
+        printed = [json.loads(found) for found in re.findall(rf"{MARK}(\{{.*\}})", stdout)]
+        if problem or done.returncode or all("host" in one for one in printed):
+            problem += _gist(stderr + "".join(re.findall(r"UCX +ERROR.*\n", stdout)))
+        return _Answers(printed, stderr, problem)
+
+
+def _gist(text: str) -> str:
+    said = [line.strip() for line in text.splitlines() if line.strip("- ")]
+    return " ".join(said if len(said) <= 8 else [*said[:5], "...", *said[-2:]]) or "it printed no error message"
 
 
 def _find_etcd(facts: Facts, environ: Mapping[str, str]) -> None:
@@ -92,22 +175,3 @@ def _written(facts: Facts, checkpoint: str | None, environ: Mapping[str, str]) -
         if place is not None:
             with suppress(Exception):
                 place.fs.rm_file(f"{place.path}/{token}")
-
-
-def _run(words: Sequence[str], arguments: Sequence[str], environ: Mapping[str, str]) -> Any:
-    """Run a program of `taskgraph.cli.doctor.probe`, and return its answer. Raises TaskgraphError."""
-    run = [sys.executable, "-m", "taskgraph", "run", "--relaunches", "2", *words]
-    command = [*run, "-m", "taskgraph.cli.doctor.probe", *arguments]
-    try:
-        done = subprocess.run(
-            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, env=environ, timeout=LIMIT_S
-        )
-    except subprocess.TimeoutExpired:
-        raise TaskgraphError(f"it did not finish within {LIMIT_S:.0f} s") from None
-    for line in done.stdout.splitlines():
-        if MARK in line and not done.returncode:
-            return json.loads(line.partition(MARK)[2])
-    said = [line.strip() for line in done.stderr.splitlines() if line.strip("- ")]
-    raise TaskgraphError(
-        " ".join(said if len(said) <= 8 else [*said[:5], "...", *said[-2:]]) or "it printed no error message"
-    )

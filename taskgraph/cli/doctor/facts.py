@@ -36,18 +36,64 @@ class HostFacts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NetworkLink:
-    """The way of messages from the first rank to the last one.
+    """The way of messages from the first rank to another one.
 
     Attributes
     ----------
     interface
         The interface whose counters have seen them, so that they went through TCP. Empty: they bypass the kernel.
+    rdma_device
+        The device whose counters have seen them, if any.
     """
 
     hosts: list[str]
     latency_s: float
     bytes_per_s: float
     interface: str
+    rdma_device: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KilledJob:
+    """What became of a graph that has lost a rank during large transfers.
+
+    Attributes
+    ----------
+    problem
+        Why it has not ended with the right result. Empty: it has.
+    relaunch
+        What it said if it was launched again. Empty: it has recovered in place.
+    lasted_s
+        For how long it went on after the kill, at least.
+    interface, rdma_device
+        The way of its messages, as in `NetworkLink`.
+    """
+
+    problem: str = ""
+    relaunch: str = ""
+    lasted_s: float = 0.0
+    interface: str = ""
+    rdma_device: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UcxTrial:
+    """How the option ``ucx_recovery`` does on a network that suits it.
+
+    Attributes
+    ----------
+    is_set
+        Whether the user's environment has the option.
+    plain, tolerant
+        The same links without it and with it. They are missing if that job has failed.
+    killed
+        The graph, with the option.
+    """
+
+    is_set: bool
+    plain: list[NetworkLink]
+    tolerant: list[NetworkLink]
+    killed: KilledJob
 
 
 @dataclass(slots=True, kw_only=True)
@@ -60,8 +106,8 @@ class Facts:
         Where the hosts are listed, their slots, and those that do not answer.
     without_ulfm
         Why jobs are launched again after each death. Empty: they survive in place.
-    survival_problem
-        Why the job with a kill has not ended with the right result.
+    killed, survival_problem
+        The job with a kill, under the user's settings, and its problem.
     checkpoint_filesystem
         The type of the filesystem of `checkpoint`, if that is a path.
     """
@@ -74,7 +120,9 @@ class Facts:
     hosts: list[HostFacts] = field(default_factory=list)
     link: NetworkLink | None = None
     without_ulfm: str = ""
+    killed: KilledJob | None = None
     survival_problem: str = ""
+    ucx: UcxTrial | None = None
     etcd: str = ""
     etcd_problem: str = ""
     checkpoint: str | None = None

@@ -4,14 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Literal, NamedTuple
 
-from taskgraph.cli.doctor.facts import Facts, HostFacts
+from taskgraph.cli.doctor.facts import Facts, HostFacts, KilledJob, NetworkLink, UcxTrial
+from taskgraph.config import variable_of
+from taskgraph.core.system.survival import UCX_ADVICE
 from taskgraph.spelling import size
 
 FEW_BYTES = 1 << 30
 FEW_FILES = 1024
+SLOWER = 1.25
+"""``ucx_recovery`` is not recommended if messages take more than so many times as long with it."""
 _IN_MEMORY = ("tmpfs", "ramfs")
+_OPTION = variable_of("ucx_recovery")
 _UNKNOWN = "not tested, because no job could be run"
 
 
@@ -34,10 +40,11 @@ class Finding:
 
 def judge(facts: Facts) -> list[Finding]:
     """Return a finding for each subject."""
-    subjects = {
+    subjects: dict[str, Callable[[Facts], Said]] = {
         "MPI": _mpi,
         "hosts": _hosts,
         "network": _network,
+        **({} if facts.ucx is None else {"UCX recovery": partial(_ucx, facts.ucx)}),
         "memory": _memory,
         "etcd": _etcd,
         "checkpoints": _checkpoints,
@@ -64,9 +71,61 @@ def _mpi(facts: Facts) -> Said:
         yield facts.mpi
         remedy = "fix the reported cause, or try --no-ulfm, which relaunches a job whenever a rank dies"
         yield Problem("error", f"the test job did not survive a killed rank: {facts.survival_problem}", remedy)
+    elif facts.killed is not None and not facts.killed.relaunch:
+        yield f"{facts.mpi}; the test job survived a killed rank {_in_place(facts.killed, facts)}"
     else:
-        how = f"by relaunching ({facts.without_ulfm})" if facts.without_ulfm else "in place"
-        yield f"{facts.mpi}; the test job survived a killed rank {how}"
+        because = f" ({facts.without_ulfm.removesuffix(f'. {UCX_ADVICE}')})" if facts.without_ulfm else ""
+        yield f"{facts.mpi}; the test job survived a killed rank by relaunching{because}"
+        if facts.killed is not None and not facts.without_ulfm:
+            remedy = "start your jobs with 'taskgraph run', which relaunches them"
+            yield Problem("warning", f"it should have recovered in place: {facts.killed.relaunch}", remedy)
+
+
+def _in_place(killed: KilledJob, facts: Facts) -> str:
+    lasted = f", and went on for {killed.lasted_s:.0f} s" if killed.lasted_s else ""
+    return f"in place, with {_way(killed, is_local=len(facts.hosts) == 1)}{lasted}"
+
+
+def _way(seen: NetworkLink | KilledJob, *, is_local: bool) -> str:
+    """Name the transport. IP over InfiniBand shows in both kinds of counter, so the kernel's come first."""
+    if seen.interface:
+        return f"TCP over {seen.interface}"
+    if seen.rdma_device:
+        return f"RDMA over {seen.rdma_device}"
+    return "shared memory" if is_local else "a network that bypasses the kernel"
+
+
+def _ucx(trial: UcxTrial, facts: Facts) -> Said:
+    ratios = _slowdowns(trial)
+    speed = f"short messages take {ratios[0]:.2f} and long ones {ratios[1]:.2f} times as long" if ratios else ""
+    if trial.killed.problem or trial.killed.relaunch:
+        objection = f"the test job did not recover in place: {trial.killed.problem or trial.killed.relaunch}"
+    elif not ratios:
+        objection = "the speeds could not be compared, because a test job has failed"
+    elif max(ratios) > SLOWER:
+        objection = f"a killed rank was survived {_in_place(trial.killed, facts)}, but {speed}"
+    elif any(map(_locks_little, facts.hosts)):
+        objection = "the limit on locked memory is too low"
+    else:
+        verdict = "it is on, and works" if trial.is_set else f"recommended: set {_OPTION}=1"
+        yield f"{verdict}. A killed rank was survived {_in_place(trial.killed, facts)}; {speed}"
+        return
+    yield "it is on" if trial.is_set else f"not recommended: {objection}"
+    if trial.is_set:
+        yield Problem("warning", objection, f"set {_OPTION}=0, and start your jobs with 'taskgraph run'")
+
+
+def _slowdowns(trial: UcxTrial) -> tuple[float, float] | None:
+    """Return how many times as long short and long messages take with the option, on the link where that is worst."""
+    if not (trial.plain and trial.tolerant):
+        return None
+    pairs = list(zip(trial.plain, trial.tolerant, strict=True))
+    short = max(tolerant.latency_s / plain.latency_s for plain, tolerant in pairs)
+    return short, max(plain.bytes_per_s / tolerant.bytes_per_s for plain, tolerant in pairs)
+
+
+def _locks_little(host: HostFacts) -> bool:
+    return bool(host.devices) and host.locked_bytes is not None and host.locked_bytes < FEW_BYTES
 
 
 def _hosts(facts: Facts) -> Said:
@@ -87,8 +146,7 @@ def _network(facts: Facts) -> Said:
         return
     devices = sorted({device for host in facts.hosts for device in host.devices})
     is_local = len(set(link.hosts)) == 1
-    direct = "shared memory" if is_local else ", ".join(devices) or "a network that bypasses the kernel"
-    way = f"TCP over {link.interface}" if link.interface else direct
+    way = _way(link, is_local=is_local)
     where = f"within {link.hosts[0]}" if is_local else f"from {link.hosts[0]} to {link.hosts[1]}"
     yield f"{way} {where}: {1e6 * link.latency_s:.1f} us, {link.bytes_per_s / 1e9:.2f} GB/s"
     if link.interface and devices and not is_local:
@@ -121,7 +179,7 @@ def _memory(facts: Facts) -> Said:
             f"{hosts}: a rank may open only {files} files",
             f"run 'ulimit -n {FEW_FILES}' before starting the job",
         )
-    for hosts in _where(facts, lambda host: bool(host.devices) and (host.locked_bytes or FEW_BYTES) < FEW_BYTES):
+    for hosts in _where(facts, _locks_little):
         remedy = "run 'ulimit -l unlimited' before starting the job, or ask your administrator to raise the limit"
         yield Problem("warning", f"{hosts}: the limit on locked memory is too low for the fast network", remedy)
 

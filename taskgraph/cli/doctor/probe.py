@@ -1,4 +1,4 @@
-"""The programs of the doctor's jobs: ``look [URL]`` prints facts as JSON, and ``survive`` the result of a loop."""
+"""The programs of the doctor's jobs, ``look TOKEN [URL]`` and ``survive TASKS SECONDS``. They print facts as JSON."""
 
 from __future__ import annotations
 
@@ -17,35 +17,47 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
-import psutil
 
+from taskgraph.cli.doctor.counters import Counters
 from taskgraph.cli.doctor.facts import HostFacts, NetworkLink
+from taskgraph.cli.doctor.ring import KILL_EPOCH, VALUE_BYTES, run_ring
+from taskgraph.config import from_environment
 from taskgraph.core.checkpoints.place import locate
 from taskgraph.core.system.network import fast_devices
+from taskgraph.core.system.supervised import SupervisedAttempt
 from taskgraph.core.system.user_directory import SHARED_MEMORY, filesystem_of, shared_memory
-from taskgraph.loops.run.api import run
-from taskgraph.loops.run.comm import communicator
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Comm, Intracomm
 
 MARK = "doctor: "
-STEPS = 20
-_LONG = 4 << 20
 _MEASURE_S = 0.3
 _LOGIND = ("/usr/lib/systemd", "/etc/systemd", "/run/systemd")
 
 
 def look(checkpoint: str | None, token: str) -> None:
-    """Print what the hosts have, and what the way from the first rank to the last one is like."""
+    """Print what each host has, and what the ways from the first rank to the last and to the second one are like."""
+    _answer(host=asdict(_this_host(checkpoint, token)))  # first: a low limit may keep MPI from starting
     from mpi4py.MPI import COMM_WORLD
 
     names = COMM_WORLD.allgather(socket.gethostname())
-    link = _measure(COMM_WORLD, names)
-    is_first_here = names.index(names[COMM_WORLD.rank]) == COMM_WORLD.rank
-    hosts = COMM_WORLD.gather(asdict(_this_host(checkpoint, token)) if is_first_here else None)
-    if hosts is not None:
-        print(MARK + json.dumps({"hosts": list(filter(None, hosts)), "link": link and asdict(link)}), flush=True)
+    peers = [len(names) - 1, 1] if names[0] == names[1] != names[-1] else [len(names) - 1]
+    links = [_measure(COMM_WORLD, peer, names) for peer in peers]
+    if COMM_WORLD.rank == 0:
+        _answer(links=[asdict(link) for link in links if link is not None])
+
+
+def survive(tasks: int, lasts_s: float) -> None:
+    """Print whether the ring is right, in which attempt, and which way its messages have taken."""
+    counters = Counters()
+    if (is_right := run_ring(tasks, lasts_s)) is not None:
+        attempt, sent = SupervisedAttempt.decode(from_environment("supervised", os.environ)), KILL_EPOCH * VALUE_BYTES
+        way = {"interface": counters.interface(sent), "rdma_device": counters.rdma_device(sent)}
+        _answer(is_right=is_right, attempt=attempt.number, way=way)
+
+
+def _answer(**facts: object) -> None:
+    print(f"{MARK}{json.dumps(facts)}\n", end="", flush=True)  # one write, because other ranks print too
 
 
 def _this_host(checkpoint: str | None, token: str) -> HostFacts:
@@ -83,19 +95,19 @@ def _removes_ipc() -> bool:
     return Path("/run/systemd/seats").is_dir() and values[-1].lower() in ("yes", "true", "on", "1")
 
 
-def _measure(world: Intracomm, names: list[str]) -> NetworkLink | None:
-    """Let the first and the last rank play ping-pong, while the others sleep."""
-    pair, link = world.Split(int(world.rank in (0, world.size - 1))), None
-    if world.rank in (0, world.size - 1):
+def _measure(world: Intracomm, peer: int, names: list[str]) -> NetworkLink | None:
+    """Let the first rank play ping-pong with another, while the others sleep."""
+    pair, link = world.Split(int(world.rank in (0, peer))), None
+    if world.rank in (0, peer):
         latency_s, _ = _one_way(pair, 8)
-        before = psutil.net_io_counters(pernic=True)
-        long_s, rounds = _one_way(pair, _LONG)
-        after = psutil.net_io_counters(pernic=True)
-        sent = {name: after[name].bytes_sent - before[name].bytes_sent for name in before.keys() & after.keys()}
-        busiest = max(sent, key=sent.__getitem__)
-        interface = busiest if sent[busiest] > rounds * _LONG / 4 else ""
+        counters = Counters()
+        long_s, rounds = _one_way(pair, VALUE_BYTES)
         link = NetworkLink(
-            hosts=[names[0], names[-1]], latency_s=latency_s, bytes_per_s=_LONG / long_s, interface=interface
+            hosts=[names[0], names[peer]],
+            latency_s=latency_s,
+            bytes_per_s=VALUE_BYTES / long_s,
+            interface=counters.interface(rounds * VALUE_BYTES),
+            rdma_device=counters.rdma_device(rounds * VALUE_BYTES),
         )
     done = world.Ibarrier()
     while not done.Test():
@@ -104,7 +116,7 @@ def _measure(world: Intracomm, names: list[str]) -> NetworkLink | None:
 
 
 def _one_way(pair: Comm, size: int) -> tuple[float, int]:
-    """Return the median time of a message, and the number of rounds. Its first byte says whether more follow."""
+    """Return the time of a message that nothing disturbs, and the number of rounds. Its first byte says whether more follow."""
     times: list[float] = []
     message, until = np.ones(size, np.uint8), time.monotonic() + _MEASURE_S
     while message[0]:
@@ -117,20 +129,11 @@ def _one_way(pair: Comm, size: int) -> tuple[float, int]:
             pair.Recv(message, 0)
             pair.Send(message, 0)
         times.append((time.perf_counter() - began) / 2)
-    return float(np.median(times)), len(times)
-
-
-def count(comm: communicator.Comm) -> bool:
-    """Return whether the steps of all tasks add up."""
-    total = 0
-    for step in comm.steps(STEPS):
-        time.sleep(0.01)
-        total += comm.allreduce(step)
-    return bool(total == comm.size * sum(range(STEPS)))
+    return float(np.quantile(times, 0.1)), len(times)
 
 
 if __name__ == "__main__":
     if sys.argv[1] == "look":
         look(sys.argv[3] if sys.argv[3:] else None, sys.argv[2])
-    elif (is_right := run(count, name="doctor", progress="off")) is not None:
-        print(f"{MARK}{json.dumps(is_right)}", flush=True)
+    else:
+        survive(int(sys.argv[2]), float(sys.argv[3]))

@@ -1,6 +1,5 @@
 """With ``ucx_recovery``, jobs recover in place over UCX. ``make verbs-test`` runs the same code over RDMA."""
 
-import subprocess
 import textwrap
 from collections import Counter
 
@@ -10,10 +9,7 @@ from tests.helpers import over_ucx
 from tests.helpers.over_ucx import BLOCKED_QUEUE, RING, SHARED_MEMORY, TCP, WITH_BACKUPS, results
 from tests.programs.large_ring import expected
 
-pytestmark = pytest.mark.skipif(
-    subprocess.run(["unshare", "-rn", "true"], capture_output=True, check=False).returncode != 0,
-    reason="needs a network namespace, to keep UCX off this machine's networks",
-)
+pytestmark = over_ucx.needs_own_network
 
 
 def program(*, before="", in_epoch_3="pass", after="", options=""):

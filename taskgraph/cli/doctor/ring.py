@@ -1,0 +1,51 @@
+"""The graph in which the doctor kills a rank: a ring that passes large values, and has a large state."""
+
+from __future__ import annotations
+
+import time
+
+import numpy as np
+
+from taskgraph.core.tasks.channel import InboundChannel, OutboundChannel
+from taskgraph.core.tasks.context import Context
+from taskgraph.core.tasks.framework import Framework
+from taskgraph.core.tasks.task import Task
+from taskgraph.graph.job import Job
+from taskgraph.graph.topology import Ring
+
+KILL_EPOCH = 4
+VALUE_BYTES = 4 << 20
+_ITEMS = VALUE_BYTES // 8
+_EPOCHS = 8
+_PAUSE_S = 1.0
+
+
+class _Link(Task):
+    def init(self, framework: Framework) -> None:
+        self.total = framework.protect("total", np.zeros(_ITEMS, np.int64))
+
+    def set_epoch(self, ctx: Context, epoch: int) -> None:
+        def give(ins: list[InboundChannel], outs: list[OutboundChannel]) -> None:
+            outs[0].put(np.arange(_ITEMS) + epoch, copy=False)
+            time.sleep(_PAUSE_S * (epoch >= _EPOCHS))
+
+        def take(ins: list[InboundChannel], outs: list[OutboundChannel]) -> None:
+            self.total += ins[0].get()
+
+        ctx.compose(give, outs=ctx.outbound(ctx.neighbors("right"), "value"))
+        ctx.compose(take, ins=ctx.inbound(ctx.neighbors("left"), "value"))
+
+    def exit(self) -> object:
+        return self.total
+
+
+def run_ring(tasks: int, lasts_s: float) -> bool | None:
+    """Run the graph, for at least `lasts_s` seconds after `KILL_EPOCH`. The main rank returns whether it is right."""
+    epochs = _EPOCHS + round(lasts_s / _PAUSE_S)
+    job = Job("doctor", num_tasks=tasks, epochs=epochs, backups=1, protect_every=1, results="main", progress="off")
+    job.set_task_builder(lambda task_id: _Link())
+    job.add_topology(Ring())
+    if status := job.start():
+        raise SystemExit(status)
+    expected = epochs * np.arange(_ITEMS) + sum(range(epochs))
+    return all(np.array_equal(job.results[task], expected) for task in range(tasks)) if job.is_main else None

@@ -1,0 +1,62 @@
+"""What the doctor says of ``ucx_recovery``, and that it tries it on this machine's UCX."""
+
+import json
+import os
+import subprocess
+import sys
+from dataclasses import replace
+
+import pytest
+
+from taskgraph.cli.doctor.facts import Facts, HostFacts, KilledJob, NetworkLink, UcxTrial
+from taskgraph.cli.doctor.findings import judge
+from tests.helpers.over_ucx import TCP, needs_own_network
+
+LINK = NetworkLink(hosts=["n1", "n2"], latency_s=1e-6, bytes_per_s=1e10, interface="", rdma_device="mlx5_0")
+IN_PLACE = KilledJob(lasted_s=45, rdma_device="mlx5_0")
+GOOD = UcxTrial(is_set=False, plain=[LINK, LINK], tolerant=[LINK, replace(LINK, latency_s=1.1e-6)], killed=IN_PLACE)
+
+
+def finding(trial, locked_bytes=None):
+    memory = {"directory": "/dev/shm", "free_bytes": 1 << 40, "filesystem": "tmpfs", "is_emptied_at_logout": False}
+    hosts = [
+        HostFacts(name=name, open_files=None, locked_bytes=locked_bytes, devices=["InfiniBand (mlx5_0)"], **memory)
+        for name in LINK.hosts
+    ]
+    return next(one for one in judge(Facts(hosts=hosts, link=LINK, ucx=trial)) if one.subject == "UCX recovery")
+
+
+def test_the_option_is_recommended_with_the_evidence():
+    assert finding(GOOD).summary == (
+        "recommended: set TASKGRAPH_UCX_RECOVERY=1. A killed rank was survived in place, with RDMA over mlx5_0, and "
+        "went on for 45 s; short messages take 1.10 and long ones 1.00 times as long"
+    )
+
+
+@pytest.mark.parametrize(
+    ("changes", "locked_bytes", "objection"),
+    [
+        ({"killed": KilledJob(problem="its result is wrong")}, None, "its result is wrong"),
+        ({"killed": KilledJob(relaunch="retry count exceeded")}, None, "did not recover in place: retry count"),
+        ({"tolerant": [LINK, replace(LINK, bytes_per_s=5e9)]}, None, "long ones 2.00 times"),
+        ({"tolerant": []}, None, "could not be compared"),
+        ({}, 8 << 20, "locked memory"),
+        ({}, 0, "locked memory"),
+    ],
+)
+def test_one_objection_is_enough_and_is_a_warning_if_the_option_is_set(changes, locked_bytes, objection):
+    unset = finding(replace(GOOD, **changes), locked_bytes)
+    assert unset.summary.startswith("not recommended") and objection in unset.summary and not unset.problems
+    (problem,) = finding(replace(GOOD, is_set=True, **changes), locked_bytes).problems
+    assert objection in problem.what and "TASKGRAPH_UCX_RECOVERY=0" in problem.remedy
+
+
+@needs_own_network
+def test_the_doctor_kills_a_rank_with_and_without_the_option():
+    command = [*TCP.prefix, sys.executable, "-m", "taskgraph", "doctor", "--json"]
+    done = subprocess.run(command, env=os.environ | TCP.env, capture_output=True, text=True, timeout=400, check=False)
+    assert done.returncode == 0, done
+    findings, facts = (json.loads(done.stdout)[key] for key in ("findings", "facts"))
+    assert findings["MPI"]["summary"].endswith("by relaunching (ULFM does not work with pml ucx)")
+    assert "killed rank was survived in place, with TCP over lo" in findings["UCX recovery"]["summary"]
+    assert facts["ucx"]["plain"][0]["interface"] == facts["ucx"]["tolerant"][0]["interface"] == "lo"
