@@ -116,7 +116,7 @@ def _measure(world: Intracomm, peer: int, names: list[str]) -> NetworkLink | Non
 
 
 def _one_way(pair: Comm, size: int) -> tuple[float, int]:
-    """Return the time of a message that nothing disturbs, and the number of rounds. Its first byte says whether more follow."""
+    """Return the undisturbed time of a message, and the number of rounds. Its first byte says whether more follow."""
     times: list[float] = []
     message, until = np.ones(size, np.uint8), time.monotonic() + _MEASURE_S
     while message[0]:
