@@ -61,6 +61,21 @@ def test_a_sum_has_the_bits_of_one_tree_on_any_number_of_ranks(ranks, copy):
     assert all(value.tobytes() == noise(task).tobytes() and value.flags.writeable for task, value in enumerate(values))
 
 
+@pytest.mark.parametrize("orders", ["CFFF", "FCCC", "CCFF"])
+def test_the_memory_order_of_a_sum_does_not_depend_on_where_the_tasks_run(orders):
+    """The rounding of a product with the sum may depend on it."""
+    values = [noise(task, 6).reshape(2, 3).copy(order) for task, order in enumerate(orders)]
+    layouts = {
+        value.strides
+        for ranks in (1, 2, 4)
+        for copy in (True, False)
+        for value in exchanged(
+            lambda ctx: ctx.allreduce("x"), values.__getitem__, ranks=ranks, puts_copy=copy, tasks=len(orders)
+        ).values()
+    }
+    assert len(layouts) == 1
+
+
 @pytest.mark.slow
 @on_any_ranks
 @pytest.mark.parametrize("root", [0, 3, 6])

@@ -20,7 +20,7 @@ from torch.nn.functional import cross_entropy, softplus
 from torch.nn.utils import prune
 from torch.optim import SGD, Adagrad, Adam, AdamW, SparseAdam, lr_scheduler, swa_utils
 from torch.utils.checkpoint import checkpoint
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import taskgraph as tg
 
@@ -296,6 +296,20 @@ def early_stopping_by_auc(dropout):
     options = {"eval_data": held, "eval_every": 1, "metrics": lambda model, batch: {"score": model(batch[0])[:, 1]}}
     options |= {"after_eval": after_eval, "schedule": schedule, "state": {"best": best, "kept": kept}}
     return Recipe(loop, arguments(model, optimizer, data, **options), nn.ModuleList([model, kept]))
+
+
+@recipe
+def sampler_with_set_epoch(dropout):
+    model, data = network(dropout), labelled()
+    optimizer, sampler = Adam(model.parameters(), 0.02), DistributedSampler(data, num_replicas=1, rank=0)
+
+    def loop():
+        for number in range(PASSES):
+            sampler.set_epoch(number)
+            for batch in DataLoader(data, BATCH, sampler=sampler):
+                descend(classify(model, batch), optimizer)
+
+    return Recipe(loop, arguments(model, optimizer, data, sampler=sampler), model)
 
 
 def built(make, dropout):

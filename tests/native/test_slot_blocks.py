@@ -97,6 +97,17 @@ def test_only_the_blocks_that_differ_are_changed():
     assert new.frames(new.changes()) == [state[0].data.cast("B")[1024:2048], b"b" * 452]
 
 
+def test_a_change_of_any_single_byte_reaches_the_snapshot():
+    old, new = blocks(), blocks()
+    old.write([bytes(3000), b"", b""], None, 1)
+    for at in range(3000):
+        state = bytearray(3000)
+        state[at] = 0x80  # in the last byte of a block, that is the sign of a number
+        new.write([state, b"", b""], old, 2 + at)
+        assert new.changes() == [(0, at // BLOCK, 1)]
+        assert b"".join(new.frames(new.everything())) == state
+
+
 @pytest.mark.parametrize("grown", [2600, 2048, 2400, 0])
 def test_a_string_of_another_length_is_changed_from_its_last_block_on(grown):
     old, new = blocks(), blocks()

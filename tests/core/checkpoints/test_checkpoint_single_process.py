@@ -249,6 +249,14 @@ def test_the_final_state_can_be_loaded_by_task_and_name(url, right):
         final[2]
 
 
+def test_an_unfinished_job_is_loaded_from_its_newest_checkpoint(tmp_path):
+    with pytest.raises(Failed):
+        job(tmp_path, 14, checkpoint_every=4, snapshots="disk").start()
+    assert complete(tmp_path) == [8, 12]
+    loaded = tg.load_checkpoint(tmp_path)
+    assert (loaded.epoch, loaded[0]["log"].split()[-1]) == (12, b"11")
+
+
 def test_a_job_that_a_task_has_ended_keeps_its_final_state_and_begins_afresh(tmp_path, monkeypatch, capfd):
     monkeypatch.setattr(Node, "committed", lambda self, epoch: None)
     compose = Node.set_epoch

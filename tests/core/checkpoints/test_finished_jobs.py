@@ -191,6 +191,12 @@ def test_a_loop_that_was_extended_is_kept(driver):
     assert driver(EPOCHS=6, TASKGRAPH_RESUME="idempotent") == (0, "6.0")
 
 
+def test_more_epochs_do_not_continue_a_job_that_has_shut_down_in_its_last_epoch(driver):
+    driver.write(graph(step="self.u >= 4 and self.ctx.shutdown()"))
+    assert driver(EPOCHS=4) == (4, "4.0")
+    assert driver(EPOCHS=6) == (4, "4.0")
+
+
 def test_only_require_goes_on_after_a_shutdown_and_only_for_another_end(driver):
     source = graph(before="END = float(sys.argv[1])", step="self.u >= END and self.ctx.shutdown()")
     driver.write(source)

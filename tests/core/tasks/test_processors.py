@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import weakref
+from contextlib import suppress
 from functools import partial
 
 import numpy as np
@@ -167,6 +168,21 @@ def test_a_second_put_is_an_error(ranks):
             epochs=5,
         )
     assert (raised.value.task, raised.value.epoch, raised.value.channel) == (0, 3, (0, 1, "x"))
+
+
+@on_any_ranks
+def test_a_second_put_ends_the_job_even_if_the_processor_catches_the_error(ranks):
+    def twice(ins, outs):
+        outs[0].put(1)
+        with suppress(tg.GraphError):
+            outs[0].put(2)
+
+    with pytest.raises(tg.GraphError, match="was given a second value"):
+        run(
+            lambda ctx, epoch: ctx.compose(twice, outs=ctx.outbound(1, "x")),
+            lambda ctx, epoch: ctx.compose(get_into([]), ins=ctx.inbound(0, "x")),
+            ranks=ranks,
+        )
 
 
 @on_any_ranks
