@@ -232,7 +232,9 @@ def after(attempts: Sequence[EndedAttempt], limit: int) -> Outcome:
     if last.ending is not None and last.ending.status:
         return Done(last.ending.status, last.ending.describe())
     if last.ending is not None and not _was_killed_after_job(last):
-        return Done(_status_of_program(last))
+        status = _status_of_program(last)
+        if last.program_status or not (status and last.interrupted):  # else the launcher has only obeyed the signal
+            return Done(status)
     if last.interrupted:
         return GiveUp(128 + last.interrupted, f"ended by signal {last.interrupted}")
     if last.failure is not None and last.failure.is_of_program:

@@ -153,6 +153,11 @@ def test_who_interrupts_a_job_does_not_want_it_launched_again(status, reached, m
     assert after([attempt(boundary=4), last], 5) == GiveUp(143, "ended by signal 15")
 
 
+def test_a_signal_after_a_finished_job_is_not_reported_as_its_failure():
+    last = attempt(status=1, interrupted=15, met=True, ending=Ending(status=0))
+    assert after([last], 5) == GiveUp(143, "ended by signal 15")
+
+
 def test_who_interrupts_a_job_that_then_stops_is_told_that_it_did():
     stopped = Ending(status=STOPPED_EARLY, message="rank 0 was asked to stop the job")
     assert after([attempt(interrupted=15, met=True, ending=stopped)], 5) == Done(STOPPED_EARLY, stopped.describe())
