@@ -137,15 +137,17 @@ class Player(tg.Task):
 def show(seconds):
     """Print the table, then the JSON line. The first rounds of each size are a warm-up and do not count."""
     print(f"{'bytes':>15} {'channel us':>12} {'mpi4py us':>12} {'C us':>12} {'/ mpi4py':>9} {'/ C':>9}")
-    over_mpi4py, over_c = {}, {}
+    over_mpi4py, over_c, channel_us, mpi4py_us = {}, {}, {}, {}
     for (nbytes, how), rounds in seconds.items():
         name = f"{nbytes} {how}".strip()
         channel, mpi4py, floor = (statistics.median(column) for column in zip(*rounds[WARM_UP:], strict=True))
         over_mpi4py[name] = round(statistics.median(a / b for a, b, _ in rounds[WARM_UP:]), 3)
         over_c[name] = round(statistics.median(a / c for a, _, c in rounds[WARM_UP:]), 3)
+        channel_us[name], mpi4py_us[name] = round(1e6 * channel, 3), round(1e6 * mpi4py, 3)
         times = "".join(f" {1e6 * value:12.2f}" for value in (channel, mpi4py, floor))
         print(f"{name:>15}{times} {over_mpi4py[name]:9.2f} {over_c[name]:9.2f}")
-    report({"channel_over_mpi4py": over_mpi4py, "channel_over_c": over_c})
+    ratios = {"channel_over_mpi4py": over_mpi4py, "channel_over_c": over_c}
+    report(ratios | {"channel_us": channel_us, "mpi4py_us": mpi4py_us})
 
 
 def main():

@@ -1,4 +1,4 @@
-"""Networks that Open MPI cannot use with ULFM. UCX and libfabric run over TCP here."""
+"""Networks that Open MPI cannot use with ULFM, and silent hosts. UCX and libfabric run over TCP here."""
 
 import sys
 from pathlib import Path
@@ -6,6 +6,8 @@ from pathlib import Path
 import pytest
 from batch import RING, ring, undisturbed
 from changes import with_fabric
+
+from tests.programs import large_ring
 
 THREE = ("--nodes=3", "--ntasks-per-node=1")
 MPIRUN = [str(Path(sys.executable).with_name("mpirun")), "--allow-run-as-root", "--bind-to", "none"]
@@ -33,6 +35,25 @@ def test_with_a_fast_network_a_job_goes_without_ulfm_and_mpirun_with_it_warns(la
         assert job.finish() == "COMPLETED" and job.results() == undisturbed(), job.text()
         plain = submit([*MPIRUN, "--with-ft", "ulfm", sys.executable, str(RING), "3", "3", "0"], "--nodes=3")
         assert plain.finish() == "COMPLETED", plain.text()
-    assert "relaunched: with --ulfm messages would use TCP instead of Omni-Path (hfi1_0)" in job.text()
+    assert "relaunched: with ULFM its messages would use TCP instead of Omni-Path (hfi1_0)" in job.text()
     assert job.resumed()[0] >= 59
     assert plain.text().count("with --with-ft ulfm messages take TCP in place of Omni-Path") == 1
+
+
+OVER_UCX = {**ONLY_TCP, "TASKGRAPH_UCX_RECOVERY": "1"}
+
+
+@pytest.mark.parametrize("launcher", [MPIRUN, [sys.executable, "-m", "taskgraph", "run"]], ids=["mpirun", "supervised"])
+@pytest.mark.parametrize(("options", "env"), [([], {}), (UCX, OVER_UCX)], ids=["ULFM", "UCX"])
+def test_the_job_after_a_silent_host_starts_among_the_survivors(lab, submit, launcher, options, env):
+    arguments = ["--size", "50000", "--epochs", "40", "--sleep", "0.1", "--jobs", "2"]
+    python = [sys.executable] if launcher is MPIRUN else ["--no-replace"]
+    command = [*launcher, *options, *python, large_ring.__file__, *arguments]
+    job = submit(command, *THREE, "--no-kill", env=env | {"TASKGRAPH_BACKUPS": "1"})
+    job.wait_for_line("^mark 10$")
+    lab.power_off("n2")
+    result, _ = large_ring.expected(arguments)
+    job.wait_for_line(f"^{result}$(?s:.*)^{result}$")
+    assert "its host stopped responding" in job.text() and "launching it again" not in job.text(), job.text()
+    if launcher is not MPIRUN:  # which waits for its daemon on that host
+        assert job.finish() == "COMPLETED", job.text()

@@ -92,17 +92,17 @@ def results(done):
     return re.findall(r"^result \w+", done.stdout, re.MULTILINE)
 
 
-def kill_twice(network, seed, directory, sizes, env):
+def kill_twice(network, seed, directory, jobs, env):
     """Kill two ranks of a ring at random moments, check the result, and return what became of each kill.
 
     Parameters
     ----------
-    sizes
-        Pairs of a size and a number of epochs, of which one is drawn.
+    jobs
+        Lists of arguments of the ring, of which one is drawn.
     """
     draw = random.Random(seed)
-    (size, epochs), launcher = draw.choice(sizes), draw.choice(["mpirun", "taskgraph run"])
-    arguments = ["--kind", draw.choice(["graph", "graph", "run"]), "--size", size, "--epochs", epochs]
+    job, launcher = draw.choice(jobs), draw.choice(["mpirun", "taskgraph run"])
+    arguments = ["--kind", draw.choice(["graph", "graph", "run"]), *job]
     how = {"launcher": launcher, "env": env | {"TASKGRAPH_CHECKPOINT": str(directory)}, "cwd": directory}
     marks, kills = [draw.randrange(1, 12), draw.randrange(20, large_ring.MARKS)], 0
 

@@ -11,7 +11,7 @@ _PACKETS = ("counters/port_xmit_packets", "hw_counters/sent_pkts", "hw_counters/
 _LONGEST_PACKET = 9000
 
 
-class Counters:
+class SentTraffic:
     """The traffic that this host has sent since the object was made."""
 
     def __init__(self) -> None:

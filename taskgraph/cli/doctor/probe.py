@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from taskgraph.cli.doctor.counters import Counters
+from taskgraph.cli.doctor.counters import SentTraffic
 from taskgraph.cli.doctor.facts import HostFacts, NetworkLink
 from taskgraph.cli.doctor.ring import KILL_EPOCH, VALUE_BYTES, run_ring
 from taskgraph.config import from_environment
@@ -49,7 +49,7 @@ def look(checkpoint: str | None, token: str) -> None:
 
 def survive(tasks: int, lasts_s: float) -> None:
     """Print whether the ring is right, in which attempt, and which way its messages have taken."""
-    counters = Counters()
+    counters = SentTraffic()
     if (is_right := run_ring(tasks, lasts_s)) is not None:
         attempt, sent = SupervisedAttempt.decode(from_environment("supervised", os.environ)), KILL_EPOCH * VALUE_BYTES
         way = {"interface": counters.interface(sent), "rdma_device": counters.rdma_device(sent)}
@@ -100,7 +100,7 @@ def _measure(world: Intracomm, peer: int, names: list[str]) -> NetworkLink | Non
     pair, link = world.Split(int(world.rank in (0, peer))), None
     if world.rank in (0, peer):
         latency_s, _ = _one_way(pair, 8)
-        counters = Counters()
+        counters = SentTraffic()
         long_s, rounds = _one_way(pair, VALUE_BYTES)
         link = NetworkLink(
             hosts=[names[0], names[peer]],

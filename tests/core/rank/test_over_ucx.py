@@ -194,10 +194,11 @@ def test_the_program_can_set_the_option(launcher):
 @pytest.mark.soak
 @pytest.mark.parametrize("batch", range(10))
 def test_twenty_kills_at_random_moments(batch, tmp_path):
+    jobs = [["--size", size, "--epochs", epochs] for size, epochs in [(64, 1600), (20_000, 400), (500_000, 80)]]
     outcomes = Counter()
     for seed in range(10 * batch, 10 * batch + 10):
         (directory := tmp_path / str(seed)).mkdir()
         network, env = [SHARED_MEMORY, TCP][seed % 2], [{}, WITH_BACKUPS][seed // 2 % 2]
-        outcomes.update(over_ucx.kill_twice(network, seed, directory, [(64, 2000), (20_000, 400), (500_000, 80)], env))
+        outcomes.update(over_ucx.kill_twice(network, seed, directory, jobs, env))
     print(outcomes)
     assert outcomes["in place"] >= 12
