@@ -51,9 +51,8 @@ def main():
             ratios = [tolerant[size] / plain[size] for tolerant, plain, _ in rounds]
             over_mpi4py = statistics.median(tolerant[size] / mpi4py[size] for tolerant, _, mpi4py in rounds)
             time_us, ratio = statistics.median(tolerant[size] for tolerant, _, _ in rounds), statistics.median(ratios)
-            print(
-                f"{size:>15} {time_us:10.2f} {ratio:10.2f} {min(ratios):6.2f} to {max(ratios):4.2f} {over_mpi4py:9.2f}"
-            )
+            spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
+            print(f"{size:>15} {time_us:10.2f} {ratio:10.2f} {spread:>14} {over_mpi4py:9.2f}")
             figures.setdefault(name, {})[size] = round(ratio, 3)
     report({"with_over_without": figures})
 

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from taskgraph.core.system.processes import Process, alive
 from taskgraph.testing import mpirun
 from taskgraph.testing.leftovers import MARKER
 from taskgraph.testing.spmd import RunningJob
@@ -93,7 +94,9 @@ def results(done):
 
 
 def kill_twice(network, seed, directory, jobs, env):
-    """Kill two ranks of a ring at random moments, check the result, and return what became of each kill.
+    """Kill two ranks of a ring at random moments, check the result, and print what became of the kills.
+
+    Each is recovered from in place, unless it has blocked a queue in shared memory, or has come after the last epoch.
 
     Parameters
     ----------
@@ -124,13 +127,14 @@ def kill_twice(network, seed, directory, jobs, env):
         assert blocked or at_the_end, done
         done = network.run(RING, *arguments, **how)
     assert done.status == 0 and set(results(done)) == set(large_ring.expected(arguments)), done
-    return {"in place": in_place, "blocked queue": blocked, "at the end": max(at_the_end, 0)}
+    print(f"{network.name}: {kills} kills, {in_place} in place, {blocked} blocked a queue")
 
 
 def _has_passed(job, mark, limit_s):
     """Wait until a job has printed a mark. Return False if it has ended instead."""
-    until = time.monotonic() + limit_s
+    launcher, until = Process.of(job.pid), time.monotonic() + limit_s
     while not any(int(one) >= mark for one in re.findall(r"^mark (\d+)", job.stdout, re.MULTILINE)):
-        if job.wait(0.005) or time.monotonic() > until:
+        if not alive(launcher) or time.monotonic() > until:
             return False
+        time.sleep(0.02)
     return True

@@ -111,3 +111,4 @@ if __name__ == "__main__":
         states = as_graph(name) if given.kind == "graph" else tg.run(as_loop, tasks=TASKS, name=name)
         if states is not None:
             print(digest(states), flush=True)
+        del states

@@ -57,9 +57,9 @@ for host in n2 n3; do
 done
 become n1
 printf '%s\n' '#!/bin/sh' 'host=$1; shift' \
-    'exec nsenter --target $(cat /run/$host.pid) --uts --ipc --mount --pid --wd sh -c "$*"' > /run/ssh
-chmod +x /run/ssh
-export PRTE_MCA_plm_ssh_agent=/run/ssh PRTE_MCA_plm_ssh_no_tree_spawn=1
+    'exec nsenter --target $(cat /run/$host.pid) --uts --ipc --mount --pid --wd sh -c "$*"' > /run/enter
+chmod +x /run/enter
+export PRTE_MCA_plm_ssh_agent=/run/enter PRTE_MCA_plm_ssh_no_tree_spawn=1
 
 "${command[@]}" < /dev/null 2>&1 | cat && echo 'the command has succeeded'
 python3 -c 'import ctypes; ctypes.CDLL(None).reboot(0x4321FEDC)'  # LINUX_REBOOT_CMD_POWER_OFF

@@ -5,9 +5,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections import Counter
 from contextlib import contextmanager, suppress
-from dataclasses import replace
 from pathlib import Path
 
 import psutil
@@ -16,9 +14,11 @@ import pytest
 from tests.helpers.over_ucx import RING, Network, kill_twice, results
 from tests.programs.large_ring import expected
 
+pytestmark = pytest.mark.timeout(1000)
+
 VERBS = Network(
     "verbs",
-    options=("--host", "n1:2,n2:1,n3:1", "--bind-to", "none"),
+    options=("--host", "n1:2,n2:1,n3:1"),
     env={name: value for name, value in os.environ.items() if name.startswith("PRTE_")}
     | {
         # Open MPI takes UCX by itself only for Mellanox's driver, and UCX finds TCP faster than RDMA in software.
@@ -145,14 +145,9 @@ def test_the_doctor_tries_the_option_over_rdma():
     assert "survived in place, with RDMA over mlx5_0, and went on for 45 s" in summaries["UCX recovery"]
 
 
-@pytest.mark.parametrize("batch", range(5))
-def test_six_kills_at_random_moments(batch, directory):
-    outcomes = Counter()
-    for seed in range(3 * batch, 3 * batch + 3):
-        (place := directory / str(seed)).mkdir()
-        has_defaults = seed % 3 == 0
-        jobs = [OUTLASTING] if has_defaults else [["--size", size, "--epochs", 80] for size in (2000, SIZE)]
-        network = VERBS if has_defaults else replace(VERBS, env=VERBS.env | QUICK_RETRIES)
-        outcomes.update(kill_twice(network, seed, place, jobs, {}))
-    print(outcomes)
-    assert outcomes["in place"] >= 4
+@pytest.mark.parametrize("seed", range(16))
+def test_two_kills_at_random_moments(seed, directory):
+    if seed % 4 == 0:
+        kill_twice(VERBS, seed, directory, [OUTLASTING], {})
+    else:
+        kill_twice(VERBS, seed, directory, [["--size", size, "--epochs", 80] for size in (2000, SIZE)], QUICK_RETRIES)

@@ -6,6 +6,7 @@
  */
 #include "ucx.h"
 
+#include <malloc.h>
 #include <string.h>
 
 enum { HAS_ADDRESS = 1, HAS_MODE = 2, HAS_HANDLER = 4, MODE_PEER = 1 };
@@ -19,9 +20,19 @@ struct endpoint_parameters {
     void *argument;
 };
 
+/* The beginning of ucp_worker_attr_t. */
+struct worker_attributes {
+    uint64_t mask;
+    int thread_mode;
+    uint32_t address_flags;
+    char *address;
+    size_t address_bytes;
+};
+enum { WANTS_ADDRESS = 2 };
+
 void *tg_worker;
 int tg_is_wanted;           /* Python sets it before MPI starts */
-int tg_fragile_endpoints;   /* the number of those for which no transport has this mode */
+int tg_fragile_endpoints;   /* the number of those that could not get this mode */
 
 ucs_status ucp_request_check_status(void *request);
 
@@ -35,21 +46,52 @@ static int is_in_pml(void *address) {
     return file != NULL && (strstr(file, "/libmpi.") || strstr(file, "/mca_pml_ucx."));
 }
 
-ucs_status ucp_ep_create(void *worker, const struct endpoint_parameters *given, void **endpoint) {
-    if (tg_is_wanted && given->mask == HAS_ADDRESS && is_in_pml(__builtin_return_address(0))) {
-        struct endpoint_parameters ours = {HAS_ADDRESS | HAS_MODE | HAS_HANDLER, given->address, MODE_PEER,
-                                           ignore_failure, NULL};
-        ucs_status status = UCX(ucp_ep_create)(worker, &ours, endpoint);
-        tg_worker = worker;
-        if (status != UCS_ERR_UNREACHABLE)
-            return status;
+/* Both ends of a connection need the same mode, or it never completes. But a rank may lack the option, for example if
+ * mpirun has not forwarded its variable. So the ranks that have it append a mark to the address that they publish, which
+ * UCX ignores. The mark repeats the worker's id from the beginning of the address, so that no leftover of another
+ * address in the heap can pass for it.
+ */
+enum { ID_BYTES = 10 };
+struct mark {
+    char text[sizeof "tolerant"], id[ID_BYTES];
+};
 
-        /* A healthy job must run wherever plain MPI does. If the peer is dead, this fails too. */
+static struct mark mark_for(const void *address) {
+    struct mark mark = {"tolerant", ""};
+    memcpy(mark.id, address, ID_BYTES);
+    return mark;
+}
+
+/* Open MPI does not pass on the length of an address, but it has the address from malloc. */
+static int is_marked(const void *address) {
+    struct mark mark = mark_for(address);
+    return memmem(address, malloc_usable_size((void *)address), &mark, sizeof mark) != NULL;
+}
+
+ucs_status ucp_worker_query(void *worker, struct worker_attributes *wanted) {
+    ucs_status status = UCX(ucp_worker_query)(worker, wanted);
+    if (tg_is_wanted && status == UCS_OK && wanted->mask & WANTS_ADDRESS && is_in_pml(__builtin_return_address(0))) {
+        struct mark mark = mark_for(wanted->address);
+        if ((wanted->address = realloc(wanted->address, wanted->address_bytes + sizeof mark)) == NULL)
+            abort();
+        memcpy(wanted->address + wanted->address_bytes, &mark, sizeof mark);
+        wanted->address_bytes += sizeof mark;
+    }
+    return status;
+}
+
+ucs_status ucp_ep_create(void *worker, const struct endpoint_parameters *given, void **endpoint) {
+    if (!tg_is_wanted || given->mask != HAS_ADDRESS || !is_in_pml(__builtin_return_address(0)))
+        return UCX(ucp_ep_create)(worker, given, endpoint);
+
+    tg_worker = worker;
+    struct endpoint_parameters ours = {HAS_ADDRESS | HAS_MODE | HAS_HANDLER, given->address, MODE_PEER, ignore_failure};
+    ucs_status status = is_marked(given->address) ? UCX(ucp_ep_create)(worker, &ours, endpoint) : UCS_ERR_UNREACHABLE;
+    if (status == UCS_ERR_UNREACHABLE) {    /* a healthy job must run wherever plain MPI does */
         status = UCX(ucp_ep_create)(worker, given, endpoint);
         tg_fragile_endpoints += status == UCS_OK;
-        return status;
     }
-    return UCX(ucp_ep_create)(worker, given, endpoint);
+    return status;
 }
 
 /* Never reuse a request that has failed.

@@ -6,7 +6,19 @@
  * libibverbs can tell us so. Some of its versions withhold them all the same.
  * https://man7.org/linux/man-pages/man3/ibv_is_fork_initialized.3.html
  *
- * `taskgraph.core.system.network` loads this library only on such a kernel. UCX_IB_FORK_INIT=n would have the same
- * effect, but warns of corrupt data at each fork.
+ * `taskgraph.core.system.network` loads this library before MPI. UCX_IB_FORK_INIT=n would have the same effect, but on
+ * any kernel, and warns of corrupt data at each fork.
  */
-int ibv_fork_init(void) { return 0; }
+#include <dlfcn.h>
+#include <errno.h>
+#include <stddef.h>
+
+enum { IBV_FORK_UNNEEDED = 2 };
+
+int ibv_fork_init(void) {
+    void *verbs = dlopen("libibverbs.so.1", RTLD_LAZY | RTLD_NOLOAD);  /* the copy that the caller has loaded */
+    if (verbs == NULL)
+        return ENOSYS;
+    int (*state)(void) = dlsym(verbs, "ibv_is_fork_initialized"), (*original)(void) = dlsym(verbs, "ibv_fork_init");
+    return state != NULL && state() == IBV_FORK_UNNEEDED ? 0 : original();
+}

@@ -61,22 +61,22 @@ class UcxLinks:
         self._communicator, self._site, self._board = communicator, site, board
         self._has_died, self._end_job = has_died, end_job
         self._patience_s = 2 * lease_s + _GREETING_S
-        self._errors: dict[Rank, str] = {}
-        self._waited_s: dict[Rank, float] = {}
+        self._waited_s: dict[Rank, float] = {}  # for the death of each rank that cannot be reached
 
     def broken(self, rank: Rank, error: str) -> None:
         """Note that a message to or from a rank has failed. The sidecar has yet to confirm its death."""
-        self._errors[rank] = error
+        self._waited_s[rank] = 0.0  # the error says no more than that, and UCX prints the cause
 
     def run(self, coordinator: Coordinator, now: float) -> float:
         """End the job if a rank that cannot be reached stays alive. The time without etcd does not count."""
-        for rank, error in self._errors.copy().items():
-            self._waited_s[rank] = self._waited_s.get(rank, 0.0) + _LOOK_S
+        for rank in list(self._waited_s):
+            waited_s = self._waited_s.pop(rank) + _LOOK_S
             if self._has_died(rank):
-                del self._errors[rank]
-            elif self._waited_s[rank] > self._patience_s:
-                del self._errors[rank]
-                self._give_up(f"rank {self._site.rank} has lost its connection to rank {rank}, which is alive: {error}")
+                continue
+            if waited_s > self._patience_s:
+                self._give_up(f"rank {self._site.rank} has lost its connection to rank {rank}, which is alive")
+            else:
+                self._waited_s[rank] = waited_s
         return _LOOK_S
 
     def finish(self, coordinator: Coordinator) -> None:

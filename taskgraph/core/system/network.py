@@ -20,7 +20,6 @@ UCT_DOMAINS = "OMPI_MCA_btl_uct_memory_domains"
 OF_UCT = {"mlx5_0", "mlx4_0"}
 """The default of that parameter."""
 _FORK_LIBRARY = Path(__file__).resolve().parents[2] / "_native" / "libverbs_fork.so"
-_IBV_FORK_UNNEEDED = 2
 
 
 class Device(NamedTuple):
@@ -55,11 +54,8 @@ def _with_verbs(classes: Path) -> Iterator[Device]:
 
 def keep_memory_in_children() -> None:
     """Let forked children have the memory that MPI will register for RDMA, if the kernel allows it."""
-    if not Path("/sys/class/infiniband").is_dir():
-        return
-    with suppress(OSError, AttributeError):  # libibverbs is missing, or older than such kernels
-        if ctypes.CDLL("libibverbs.so.1").ibv_is_fork_initialized() == _IBV_FORK_UNNEEDED:
-            ctypes.CDLL(str(_FORK_LIBRARY), ctypes.RTLD_GLOBAL)
+    if Path("/sys/class/infiniband").is_dir():
+        ctypes.CDLL(str(_FORK_LIBRARY), ctypes.RTLD_GLOBAL)
 
 
 def lost_to_ulfm() -> Device | None:

@@ -66,7 +66,7 @@ def problem() -> str | None:
     if not ctypes.c_void_p.in_dll(_library(), "tg_worker").value:
         return "Open MPI does not use UCX here, or was loaded before 'import taskgraph'"
     if _integer("tg_fragile_endpoints").value:
-        return "no transport of UCX between its ranks tolerates a dead peer"
+        return "some of its connections through UCX cannot tolerate a dead peer"
     if not hasattr(ctypes.CDLL(sys.modules["mpi4py.MPI"].__file__), "ompi_comm_print_cid"):
         return "ucx_recovery does not support this build of Open MPI"
     return None

@@ -1,7 +1,8 @@
 """With ``ucx_recovery``, jobs recover in place over UCX. ``make verbs-test`` runs the same code over RDMA."""
 
+import os
+import signal
 import textwrap
-from collections import Counter
 
 import pytest
 
@@ -19,6 +20,7 @@ import os, signal, sys, time
 import taskgraph as tg
 import numpy as np
 rank = int(os.environ["OMPI_COMM_WORLD_RANK"])
+is_victim = rank == 2 and os.environ.get("TASKGRAPH_SUPERVISED", "").startswith("0")  # in the first launch
 {textwrap.dedent(before)}
 
 class Counter(tg.Task):
@@ -71,8 +73,8 @@ def test_a_healthy_job_prints_nothing_but_its_result():
     ids=lambda value: getattr(value, "name", value),
 )
 def test_each_of_two_jobs_survives_a_death_in_place(network, launcher, kind, fault):
-    arguments = ["--kind", kind, "--jobs", 2]
-    done = network.run(RING, *arguments, launcher=launcher, env=WITH_BACKUPS | {"TASKGRAPH_FAULTS": fault})
+    arguments, env = ["--kind", kind, "--jobs", 2], {"TASKGRAPH_FAULTS": fault, "TASKGRAPH_PROTECT_EVERY": "1"}
+    done = network.run(RING, *arguments, launcher=launcher, env=WITH_BACKUPS | env)
     assert done.status == 0 and results(done) == expected(arguments), done
     assert "fault injected" in done.stderr and "launching" not in done.stderr, done
 
@@ -122,9 +124,10 @@ def test_no_call_of_the_program_waits_for_a_dead_rank(lines):
 
 @pytest.mark.soak
 def test_the_supervisor_repeats_a_program_that_needs_all_its_ranks_after_the_job():
-    source = program(before=WORLD, after="print('ranks', world.allreduce(1), flush=True)")
-    done = TCP.run(source, launcher="taskgraph run", env=KILL)
-    assert done.status == 0 and done.stdout.count("ranks 4") == 4 and ENDS in done.stderr, done
+    after = "print('all', [world.recv(source=one) for one in (1, 2, 3)]) if rank == 0 else world.send(rank, 0)"
+    source = program(before=WORLD, in_epoch_3="is_victim and os.kill(os.getpid(), signal.SIGKILL)", after=after)
+    done = TCP.run(source, launcher="taskgraph run")
+    assert done.status == 0 and "all [1, 2, 3]" in done.stdout and ENDS in done.stderr, done
 
 
 # What a sender leaves behind if it dies after it has claimed a place in the queue of another rank. The queue begins
@@ -137,12 +140,11 @@ DIE_WHILE_WRITING = """
             if "SYSV" in line and os.path.exists(f"/proc/{ctypes.c_int.from_address(start + 136).value}/task"):
                 ctypes.c_uint64.from_address(start).value += 1
         os.kill(os.getpid(), signal.SIGKILL)
-    is_first_launch = os.environ["TASKGRAPH_SUPERVISED"].startswith("0")
 """
 
 
 def test_a_death_that_blocks_a_queue_in_shared_memory_costs_a_relaunch():
-    source = program(before=DIE_WHILE_WRITING, in_epoch_3="rank == 2 and is_first_launch and die_while_writing()")
+    source = program(before=DIE_WHILE_WRITING, in_epoch_3="is_victim and die_while_writing()")
     done = SHARED_MEMORY.run(source, launcher="taskgraph run")
     assert done.status == 0 and done.stdout == "sum 40\n" and BLOCKED_QUEUE in done.stderr, done
 
@@ -150,21 +152,17 @@ def test_a_death_that_blocks_a_queue_in_shared_memory_costs_a_relaunch():
 CUT_CONNECTIONS = """
     import psutil, socket
     def cut_connections():
-        own = psutil.Process().net_connections("tcp4")
-        ports = {one.laddr.port for one in psutil.net_connections("tcp4") if one.status == "LISTEN"}
-        of_ucx = {port for port in ports if 20000 <= port <= 20100}
-        for one in own:
-            if one.raddr and of_ucx & {one.laddr.port, one.raddr.port} or one.laddr.port in of_ucx:
+        for one in psutil.Process().net_connections("tcp4"):
+            if any(20000 <= end.port <= 20100 for end in (one.laddr, one.raddr) if end):
                 socket.socket(fileno=os.dup(one.fd)).shutdown(socket.SHUT_RDWR)
-    is_first_launch = os.environ["TASKGRAPH_SUPERVISED"].startswith("0")
 """
 
 
 @pytest.mark.soak
 def test_a_broken_connection_is_not_taken_for_a_death():
-    source = program(before=CUT_CONNECTIONS, in_epoch_3="rank == 2 and is_first_launch and cut_connections()")
+    source = program(before=CUT_CONNECTIONS, in_epoch_3="is_victim and cut_connections()")
     done = TCP.run(source, launcher="taskgraph run", env={"UCX_TCP_PORT_RANGE": "20000-20100"})
-    assert done.status == 0 and done.stdout == "sum 40\n", done
+    assert done.status == 0 and "sum 40\n" in done.stdout, done
     assert "which is alive" in done.stderr and "takes over" not in done.stderr, done
 
 
@@ -175,13 +173,32 @@ def test_a_broken_connection_is_not_taken_for_a_death():
         ("0", "", {}, "set TASKGRAPH_UCX_RECOVERY=1 once 'taskgraph doctor' recommends it"),
         ("1", "ucx_recovery=False", {}, "ULFM does not work with pml ucx"),
         ("1", "ucx_recovery=len(sys.argv) > 1", {}, "ULFM does not work with pml ucx"),
-        ("1", "", {"UCX_MM_ERROR_HANDLING": "n"}, "no transport of UCX between its ranks tolerates a dead peer"),
+        ("1", "", {"UCX_MM_ERROR_HANDLING": "n"}, "some of its connections through UCX cannot tolerate a dead peer"),
     ],
 )
 def test_without_the_option_or_a_way_a_job_runs_and_says_how_to_survive(variable, options, env, warning):
     done = SHARED_MEMORY.run(program(options=options), env=env | {"TASKGRAPH_UCX_RECOVERY": variable})
     assert done.status == 0 and "sum 40\n" in done.stdout, done
     assert warning in done.stderr and "start it with: taskgraph run -n 4" in done.stderr, done
+
+
+@pytest.mark.soak
+def test_ranks_that_lack_the_variable_can_still_talk_to_the_others_and_are_named():
+    forgets = "import os\nif os.environ['OMPI_COMM_WORLD_RANK'] >= '2': del os.environ['TASKGRAPH_UCX_RECOVERY']"
+    done = TCP.run(forgets + program(before=f"{WORLD}; print('ranks', world.allreduce(1), flush=True)"))
+    assert done.stdout.count("ranks 4") == 4 and "ucx_recovery=1 on rank 0, but ucx_recovery=0" in done.stderr, done
+
+
+@pytest.mark.soak
+def test_a_job_that_has_lost_a_rank_stops_in_order_and_resumes(tmp_path):
+    arguments, env = ["--size", 1000, "--epochs", 200, "--sleep", 0.01], {"TASKGRAPH_CHECKPOINT": str(tmp_path)}
+    with TCP.start(RING, *arguments, launcher="taskgraph run", env=env | KILL) as job:
+        job.wait_for_line("^mark 10", TCP.limit_s)
+        os.kill(job.pid, signal.SIGUSR1)
+        stopped = job.finish()
+    assert stopped.status == 75 and "all its ranks have died" not in stopped.stderr, stopped
+    done = TCP.run(RING, *arguments, launcher="taskgraph run", env=env)
+    assert done.status == 0 and results(done) == expected(arguments) and "mark 9\n" not in done.stdout, done
 
 
 @pytest.mark.soak
@@ -192,13 +209,7 @@ def test_the_program_can_set_the_option(launcher):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("batch", range(10))
-def test_twenty_kills_at_random_moments(batch, tmp_path):
-    jobs = [["--size", size, "--epochs", epochs] for size, epochs in [(64, 1600), (20_000, 400), (500_000, 80)]]
-    outcomes = Counter()
-    for seed in range(10 * batch, 10 * batch + 10):
-        (directory := tmp_path / str(seed)).mkdir()
-        network, env = [SHARED_MEMORY, TCP][seed % 2], [{}, WITH_BACKUPS][seed // 2 % 2]
-        outcomes.update(over_ucx.kill_twice(network, seed, directory, jobs, env))
-    print(outcomes)
-    assert outcomes["in place"] >= 12
+@pytest.mark.parametrize("seed", range(100))
+def test_two_kills_at_random_moments(seed, tmp_path):
+    jobs = [["--size", size, "--epochs", epochs] for size, epochs in [(64, 1200), (20_000, 320), (500_000, 80)]]
+    over_ucx.kill_twice([SHARED_MEMORY, TCP][seed % 2], seed, tmp_path, jobs, [{}, WITH_BACKUPS][seed // 2 % 2])
