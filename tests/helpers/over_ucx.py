@@ -68,7 +68,7 @@ class Network:
     def run(self, program, *arguments, **how):
         """Run a program to its end."""
         with self.start(program, *arguments, **how) as job:
-            return job.finish(self.limit_s)
+            return job.finish(self.limit_s, settle_s=self.limit_s / 5)
 
 
 OWN_NETWORK = ("unshare", "--map-root-user", "--net", sys.executable, str(Path(__file__).with_name("own_network.py")))
@@ -117,7 +117,7 @@ def kill_twice(network, seed, directory, jobs, env):
             with suppress(KeyError, ProcessLookupError):  # the job is over
                 os.kill(job.ranks()[victim], signal.SIGKILL)
                 kills += 1
-        done = job.finish(network.limit_s)
+        done = job.finish(network.limit_s, settle_s=network.limit_s / 5)
 
     in_place = len(re.findall(r"rank \d on host .* lost, .* this costs a pause", done.stderr))
     blocked = int(BLOCKED_QUEUE in done.stderr)

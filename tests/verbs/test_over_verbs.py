@@ -130,8 +130,9 @@ print("parent", values.min(), values.max(), flush=True)
 """
 
 
-def test_a_forked_child_has_the_memory_that_has_crossed_the_network():
-    done = VERBS.run(FORKS, env={"TASKGRAPH_UCX_RECOVERY": "0"})
+def test_a_forked_child_has_the_memory_that_has_crossed_the_network(directory):
+    (directory / "forks.py").write_text(FORKS)
+    done = VERBS.run(directory / "forks.py", env={"TASKGRAPH_UCX_RECOVERY": "0"})
     assert sorted(done.stdout.splitlines()) == ["child 0"] * 4 + ["parent 16.0 16.0"] * 4, done
 
 
