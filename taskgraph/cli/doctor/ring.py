@@ -18,19 +18,23 @@ VALUE_BYTES = 4 << 20
 _ITEMS = VALUE_BYTES // 8
 _EPOCHS = 8
 _PAUSE_S = 1.0
+"""Any further epochs only keep the connections in use: they pass a single number, and last this long, in seconds."""
 
 
 class _Link(Task):
     def init(self, framework: Framework) -> None:
+        self.is_first = framework.task_id == 0
         self.total = framework.protect("total", np.zeros(_ITEMS, np.int64))
 
     def set_epoch(self, ctx: Context, epoch: int) -> None:
         def give(ins: list[InboundChannel], outs: list[OutboundChannel]) -> None:
-            outs[0].put(np.arange(_ITEMS) + epoch, copy=False)
-            time.sleep(_PAUSE_S * (epoch >= _EPOCHS))
+            outs[0].put(np.arange(_ITEMS if epoch < _EPOCHS else 1) + epoch, copy=False)
+            if self.is_first and epoch >= _EPOCHS:
+                time.sleep(_PAUSE_S)
 
         def take(ins: list[InboundChannel], outs: list[OutboundChannel]) -> None:
-            self.total += ins[0].get()
+            value = ins[0].get()
+            self.total[: len(value)] += value
 
         ctx.compose(give, outs=ctx.outbound(ctx.neighbors("right"), "value"))
         ctx.compose(take, ins=ctx.inbound(ctx.neighbors("left"), "value"))
@@ -47,5 +51,6 @@ def run_ring(tasks: int, lasts_s: float) -> bool | None:
     job.add_topology(Ring())
     if status := job.start():
         raise SystemExit(status)
-    expected = epochs * np.arange(_ITEMS) + sum(range(epochs))
+    expected = _EPOCHS * np.arange(_ITEMS) + sum(range(_EPOCHS))
+    expected[0] = sum(range(epochs))
     return all(np.array_equal(job.results[task], expected) for task in range(tasks)) if job.is_main else None
