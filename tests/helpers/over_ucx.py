@@ -17,7 +17,7 @@ import pytest
 
 from taskgraph.core.system.processes import Process, alive
 from taskgraph.testing import mpirun
-from taskgraph.testing.leftovers import MARKER
+from taskgraph.testing.leftovers import MARKER, processes
 from taskgraph.testing.spmd import RunningJob
 from tests.programs import large_ring
 
@@ -68,7 +68,16 @@ class Network:
     def run(self, program, *arguments, **how):
         """Run a program to its end."""
         with self.start(program, *arguments, **how) as job:
-            return job.finish(self.limit_s, settle_s=self.limit_s / 5)
+            return self.finish(job)
+
+    def finish(self, job):
+        """Wait for a job. Another host that has lost all its ranks waits minutes for a relaunch, so end its keeper."""
+        if "--host" in self.options and job.wait(self.limit_s) and job.settle(5):
+            for process in processes(job.marker):
+                if "/keeper/" in process.command and not os.path.exists(process.command.split()[-1]):
+                    with suppress(ProcessLookupError):
+                        os.kill(process.pid, signal.SIGKILL)
+        return job.finish(self.limit_s, settle_s=30)
 
 
 OWN_NETWORK = ("unshare", "--map-root-user", "--net", sys.executable, str(Path(__file__).with_name("own_network.py")))
@@ -117,7 +126,7 @@ def kill_twice(network, seed, directory, jobs, env):
             with suppress(KeyError, ProcessLookupError):  # the job is over
                 os.kill(job.ranks()[victim], signal.SIGKILL)
                 kills += 1
-        done = job.finish(network.limit_s, settle_s=network.limit_s / 5)
+        done = network.finish(job)
 
     in_place = len(re.findall(r"rank \d on host .* lost, .* this costs a pause", done.stderr))
     blocked = int(BLOCKED_QUEUE in done.stderr)
