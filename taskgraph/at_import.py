@@ -19,6 +19,12 @@ def prepare_process() -> None:
     keep_memory_in_children()
 
     # Only now: these load NumPy, whose threads would make the fork unsafe.
+    import numpy as np
+
+    from taskgraph.core.system.old_packages import require_major
+
+    require_major(np, 2)  # the compiled modules would only say that they cannot import it
+
     from taskgraph.adapters.libraries import offer_adapters
     from taskgraph.core.rank import after_job, exit
     from taskgraph.core.rank.threads import script_calls
