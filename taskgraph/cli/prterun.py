@@ -18,6 +18,7 @@ from taskgraph.core.system.driver_source import shows_job
 
 _PYTHON = re.compile(r"(.*/)?python[\d.]*")
 _RANKS = ("-n", "-np", "--n", "--np", "-c")
+_DIRECTORY = ("-wd", "--wd", "-wdir", "--wdir")
 _ONLY_PRINTS = {"-h", "--help", "-V", "--version"}
 _SEVERAL_PROGRAMS = {":", "--app", "-app"}
 _COUNTS_RANKS = re.compile(r"-N|--?(n?pernode|npersocket|rankfile)|.*(ppr:|pe=|rankfile:).*", re.IGNORECASE)
@@ -38,23 +39,30 @@ def supervised_command(words: Sequence[str], environ: Mapping[str, str]) -> list
             break
     else:
         return None
-    options, program = list(words[:at]), list(words[at:])
+    options, program = [part for word in words[:at] for part in _split(word)], list(words[at:])
     as_python = program if _PYTHON.fullmatch(program[0]) else ["python", shutil.which(program[0]) or ""]
     if as_python[1:3] in (["-m", "mpi4py"], ["-m", "mpi4py.run"]):
         as_python = ["python", *as_python[3:]]
-    directory = next((value for option, value in pairwise(options) if option.lstrip("-") in ("wd", "wdir")), None)
+    directory = next((value for option, value in pairwise(options) if option in _DIRECTORY), None)
     with chdir(directory or "."):
         if _ONLY_PRINTS.intersection(options) or not shows_job(as_python):
             return None
     if directory is not None:
         return "it has --wdir: change to that directory before mpirun instead"
-    if _SEVERAL_PROGRAMS.intersection(words):
+    if _SEVERAL_PROGRAMS.intersection([*options, *program]):
         return "it starts several programs"
     if not _has_only_options(options):
         return "another program starts Python"
     if not set(_RANKS).intersection(options) and any(map(_COUNTS_RANKS.fullmatch, options)):
         return "its options imply the number of ranks: give that number with -n too"
     return [python, "-P", "-m", "taskgraph", "run", *_for_taskgraph(options), "--", *program]
+
+
+def _split(word: str) -> list[str]:
+    """Return an option that is read here, such as ``--np=3``, as two words. Any other stays as it is."""
+    name, equals, value = word.partition("=")
+    is_read = name in (*_RANKS, *_DIRECTORY, *_SEVERAL_PROGRAMS) or _COUNTS_RANKS.fullmatch(name)
+    return [name, value] if equals and name.startswith("-") and is_read else [word]
 
 
 def _python_of(word: str, environ: Mapping[str, str]) -> str | None:

@@ -23,6 +23,7 @@ def command(tmp_path, monkeypatch):
     ("line", "expected"),
     [
         ("-n 6 PY job.py --size 3", "-n 6 -- PY job.py --size 3"),
+        ("--np=3 --bind-to=none PY job.py --np=4", "-n 3 --bind-to=none -- PY job.py --np=4"),
         ("-np 2 --mca btl self,tcp -x A=1 PY -u job.py -n 1", "-n 2 --mca btl self,tcp -x A=1 -- PY -u job.py -n 1"),
         ("-c 4 -npernode 2 ./job.py", "-n 4 -npernode 2 -- ./job.py"),
         ("-report-bindings PY -m mpi4py job.py", "-report-bindings -- PY -m mpi4py job.py"),
@@ -47,6 +48,8 @@ def test_the_launch_of_a_supervisor_is_passed_on(command):
     ("line", "why"),
     [
         ("-n 1 PY job.py : -n 1 hostname", "several programs"),
+        ("--npernode=2 PY job.py", "give that number with -n"),
+        ("-n 2 --wdir=. PY job.py", "it has --wdir"),
         ("--map-by ppr:2:node PY job.py", "give that number with -n"),
         ("-n 2 apptainer exec image.sif PY job.py", "another program starts Python"),
         ("--oversubscribe nice PY job.py", "another program starts Python"),
