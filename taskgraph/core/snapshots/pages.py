@@ -20,6 +20,11 @@ _PIECE = 16 << 20
 """While the kernel maps a piece, no other thread can allocate a large array. After each, this one waits for the GIL."""
 
 
+def whole_pages(size: int) -> int:
+    """Round a number of bytes up to the pages of this machine. They have 64 KiB on many ARM servers."""
+    return -(-size // mmap.PAGESIZE) * mmap.PAGESIZE
+
+
 def populate(mapped: MappedFile, start: int, size: int) -> None:
     """Map the pages of a range that the file has. Linux before 5.14 maps them one by one, when they are written."""
     first = start // mmap.PAGESIZE * mmap.PAGESIZE
@@ -27,8 +32,11 @@ def populate(mapped: MappedFile, start: int, size: int) -> None:
 
 
 def remove(mapped: MappedFile, start: int, size: int) -> None:
-    """Give whole pages back. Not every filesystem can do this: then they stay allocated."""
-    mapped.advise(mmap.MADV_REMOVE, start, size)
+    """Give back the pages that lie wholly within a range. If the filesystem cannot do this, they stay allocated."""
+    # The kernel would round the size up, and so zero the start of a neighbor.
+    first, end = whole_pages(start), (start + size) // mmap.PAGESIZE * mmap.PAGESIZE
+    if first < end:
+        mapped.advise(mmap.MADV_REMOVE, first, end - first)
 
 
 def provide(descriptor: int, mapped: MappedFile, start: int, size: int, cancel: threading.Event | None = None) -> None:

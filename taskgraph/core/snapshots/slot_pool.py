@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from taskgraph._native import slots as native
 from taskgraph._native.blocks import Blocks
-from taskgraph.core.snapshots.pages import Warming
+from taskgraph.core.snapshots.pages import Warming, whole_pages
 from taskgraph.core.snapshots.slot_file import Form, SlotMemory, StoredSnapshot, free_bytes, no_room
 from taskgraph.core.snapshots.slot_space import check_space, claim_space, claim_space_to_resume
 from taskgraph.core.snapshots.slots import SlotDir
@@ -31,6 +31,7 @@ from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 
 _PAGE = 4096
+"""Rooms grow in such steps on any machine."""
 _LINE = 64
 
 
@@ -252,7 +253,7 @@ class SlotPool:
         memory = self._memory(index)
         try:
             if memory.size < needed:
-                size = -(-(needed + needed // 64) // _PAGE) * _PAGE
+                size = whole_pages(needed + needed // 64)
                 check_space(self._slots.path, self._task, size, memory.size)
                 memory = self._place(index, self._slots.files.set_aside(size))
             self._coming = _Coming(index, memory.size, self._slots.files.warm(memory))

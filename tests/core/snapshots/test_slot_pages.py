@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import mmap
 import os
 import platform
 import re
@@ -30,6 +31,17 @@ def huge_bytes(mapped):
     address = np.frombuffer(mapped, np.uint8).ctypes.data
     found = re.search(rf"(?ms)^{address:x}-.*?^ShmemPmdMapped: *(\d+)", Path("/proc/self/smaps").read_text())
     return int(found[1]) << 10
+
+
+@pytest.mark.parametrize(("start", "size"), [(0, 2.25), (0.75, 2.5), (1.25, 0.5)])
+def test_a_range_that_ends_within_a_page_is_given_back_without_its_neighbors(file, start, size):
+    start, size, page = int(start * mmap.PAGESIZE), int(size * mmap.PAGESIZE), mmap.PAGESIZE
+    mapped = MappedFile(file)
+    content = np.frombuffer(mapped, np.uint8, 4 * page)
+    content[:] = 1
+    pages.remove(mapped, start, size)
+    assert content[:start].all() and content[start + size :].all()
+    assert content[page] == (size < page)
 
 
 @pytest.mark.parametrize("has_huge_pages", [True, False])
