@@ -236,8 +236,10 @@ class StoreFiles:
     def put_if_absent(self, path: str, content: bytes) -> None:
         """Write a small file to a remote store, unless it exists."""
         if self.has_objects:
+            # s3fs before 2024.12 ignores the mode, but all versions pass the condition of S3 on.
+            condition = {"IfNoneMatch": "*"} if "s3" in self.fs.protocol else {"mode": "create"}
             with contextlib.suppress(Exception):  # it exists, or the store or its library has no conditional writes
-                self.fs.pipe_file(path, content, mode="create")
+                self.fs.pipe_file(path, content, **condition)
         self.fs.invalidate_cache(path)
         if not self.fs.exists(path):
             self.put_bytes(path, content)

@@ -13,6 +13,7 @@ from test_checkpoint_single_process import RESULTS, complete, fail_in, job
 
 from taskgraph.core.checkpoints.heartbeat import first_heartbeat
 from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.checkpoints.store_files import StoreFiles
 from taskgraph.errors import CheckpointUnavailable, UsageError
 from tests.helpers.checkpointed import NAME, RUN, head_of, make, parts_of
 from tests.helpers.s3 import LoopbackS3
@@ -92,6 +93,15 @@ def test_a_heartbeat_is_read_though_it_was_renewed_since_the_listing(s3, url):
     other_machine.ls(url)
     s3.refuses = renew_before_a_read
     assert store.runs.heartbeats()[RUN].beat == 7
+
+
+def test_the_first_of_two_writers_wins_though_s3fs_does_not_know_the_mode_create(s3, url, monkeypatch):
+    files = StoreFiles(url, "job", trusting=False, patience_s=0)
+    pipe_file = files.fs.pipe_file
+    monkeypatch.setattr(files.fs, "pipe_file", lambda *both, mode=None, **others: pipe_file(*both, **others))
+    for content in (b"first", b"second"):
+        files.put_if_absent(f"{files.path}/note", content)
+    assert files.fs.cat_file(f"{files.path}/note") == b"first"
 
 
 def test_a_misspelt_bucket_is_refused_and_not_created(s3):
