@@ -23,6 +23,10 @@ _INTEL = re.compile(r"Intel\(R\) MPI Library[^\n]*?Version ([\w.]+)")
 _HYDRA = re.compile(r"HYDRA build details:\s*Version:\s*([\w.]+)")
 _ASK_S = 60.0
 
+# Intel's mpirun is a shell script that adapts to the batch system, and then runs mpiexec.hydra as a child, which no
+# signal to the script would reach. With this function the script becomes that program instead.
+_INTEL_IN_PLACE = 'mpiexec.hydra() { exec "${0%/*}/mpiexec.hydra" "$@"; }; . "$0"'
+
 # PRRTE ends the whole job when a host stops answering. taskgraph detects that sooner and continues without the host, so
 # the keep-alive of PRRTE is switched off. Its versions 3 and 4 have different names for it.
 _KEEP_SILENT_HOSTS = ("--prtemca", "oob_tcp_keepalive_time", "0", "--prtemca", "prte_keepalive_time", "0")
@@ -75,8 +79,15 @@ class Launcher:
 
     def line_start(self, *, ulfm: bool) -> list[str]:
         """Return the words with which each command begins. With `ulfm`, the job goes on when a rank dies."""
+        if self.mpi.name == "Intel MPI" and _is_script(self.path) and (bash := shutil.which("bash")):
+            return [bash, "+o", "posix", "-c", _INTEL_IN_PLACE, self.path]
         is_root = self.mpi.name == "Open MPI" and os.geteuid() == 0
         return [self.path, *(["--allow-run-as-root"] if is_root else []), *(["--with-ft", "ulfm"] if ulfm else [])]
+
+
+def _is_script(path: str) -> bool:
+    with open(path, "rb") as file:
+        return re.match(rb"#!.*\b(ba)?sh\b", file.readline(256)) is not None
 
 
 def find_launcher(built: Mpi, environ: Mapping[str, str]) -> Launcher:

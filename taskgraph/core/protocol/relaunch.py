@@ -205,15 +205,17 @@ def from_hydra(attempt: EndedAttempt, *, has_exited_early: bool) -> EndedAttempt
 
     Hydra returns the number of the signal, where others add 128 as a shell does. So 9 may also be the status of the
     program itself. It counts as a kill if a rank was cut off before or after the job, and none has noted its own exit.
+    Intel's Hydra returns 255 instead, as it does if it cannot start any rank.
 
     Parameters
     ----------
     has_exited_early
         Whether a rank has exited by itself before any job.
     """
-    if attempt.status != signal.SIGKILL:
+    if attempt.status not in (signal.SIGKILL, 255):
         return attempt
-    killed_before_job = not attempt.reached and not has_exited_early
+    has_started = attempt.status == signal.SIGKILL or bool(attempt.vanished)
+    killed_before_job = has_started and not attempt.reached and not has_exited_early
     killed_after_job = attempt.reached and attempt.cut_off and not attempt.program_status
     return replace(attempt, status=128 + signal.SIGKILL) if killed_before_job or killed_after_job else attempt
 

@@ -59,6 +59,22 @@ def test_hydras_status_9_is_a_kill_unless_the_program_may_have_chosen_it(fields,
     assert outcome is Relaunch or found.status == 9
 
 
+@pytest.mark.parametrize(
+    ("fields", "outcome"),
+    [
+        ({"reached": False, "vanished": (1,)}, Relaunch),
+        ({"reached": False}, GiveUp),
+        ({"ending": Ending(status=0), "cut_off": True}, Relaunch),
+        ({"ending": Ending(status=0), "cut_off": True, "program_status": 255}, Done),
+    ],
+    ids=["killed before", "no rank starts", "killed after", "exits after"],
+)
+def test_intels_status_255_is_a_kill_if_a_rank_was_cut_off(fields, outcome):
+    found = after([from_hydra(attempt(status=255, **fields), has_exited_early=False)], 5)
+    assert isinstance(found, outcome)
+    assert outcome is Relaunch or found.status == 255
+
+
 def test_a_later_boundary_at_the_same_position_of_a_loop_is_no_progress():
     assert isinstance(after([attempt(boundary=at, position="end") for at in range(4)], 9), GiveUp)
     assert isinstance(after([attempt(boundary=at, position=str(at // 3)) for at in range(4)], 9), Relaunch)
