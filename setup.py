@@ -151,10 +151,8 @@ def _optimization(name: str) -> str:
 
 
 def _add_mpi(modules: list[Extension], mpi: Mpi) -> None:
-    import mpi4py
-
     for module in modules:
-        module.include_dirs += [mpi4py.get_include(), *mpi.include_dirs]
+        module.include_dirs += mpi.include_dirs
         module.library_dirs += mpi.library_dirs
         module.libraries += mpi.libraries
         module.extra_compile_args += mpi.compile_args
