@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from taskgraph.config import from_environment
+from taskgraph.launch.containers import starts_container
 
 LIBRARY = Path(__file__).resolve().parent.parent / "_native" / "libjournal.so"
 
@@ -18,7 +19,10 @@ _SCRIPT = (
 
 
 def preloading(program: Sequence[str], environ: Mapping[str, str]) -> Sequence[str]:
-    """Return the command that a launcher starts for each rank. On a host without the library it runs without it."""
-    if from_environment("outputs", environ) is False or not LIBRARY.exists():
+    """Return the command that a launcher starts for each rank. On a host without the library it runs without it.
+
+    A container does not get it either: it may lack the file, or have an older C library.
+    """
+    if from_environment("outputs", environ) is False or not LIBRARY.exists() or starts_container(program):
         return program
     return ["/bin/sh", "-c", _SCRIPT, "sh", str(LIBRARY), *program]

@@ -39,6 +39,7 @@ HERE: Host = "localhost"
 """The host of a job in one process."""
 _NAP_S, _LONGEST_NAP_S = 0.001, 0.004
 _REPORT_S = 2.0
+_SHARE = "share /dev/shm and the PID namespace with the host, so omit --contain and --pid"
 _SECRET = ("etcd_password",)
 
 
@@ -209,12 +210,21 @@ def meet(communicator: Intracomm, config: Config, attempt: SupervisedAttempt | N
     def compare() -> Site:
         _compare(of_root, options, rank)
         if attempt is not None and not any(beside_supervisor):
+            is_in_container = "SINGULARITY_CONTAINER" in os.environ  # Apptainer sets it too
+            is_on_login_node = "SLURM_JOB_ID" in os.environ and not is_in_container
             raise UsageError(
                 "no rank runs on the machine of 'taskgraph run', which therefore cannot see how the job ends: add that "
                 "machine to the hosts, or start 'taskgraph run' on one of them"
+                + ", as 'srun --interactive --preserve-env taskgraph run ...' does after salloc" * is_on_login_node
+                + f". In a container: {_SHARE}" * is_in_container
             )
         attempt_id = fresh if attempt is None else attempt.attempt_id
         hosts = _hosts(config, places)
+        if len(set(zip(hosts, machines, strict=True))) > len(set(hosts)):
+            raise UsageError(
+                "some ranks have the same host name, but cannot see each other's processes, so none could tell whether "
+                f"another one is alive. Give each machine its own name. In a container: {_SHARE}"
+            )
         home = machines[beside_supervisor.index(True) if attempt is not None else ROOT]
         return Site(rank, attempt_id, hosts, machines, attempt, job, home)
 

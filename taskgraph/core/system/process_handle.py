@@ -15,7 +15,7 @@ import signal
 import struct
 from typing import NamedTuple
 
-from taskgraph.core.system.processes import Condition, Process, open_pidfd, parse_stat
+from taskgraph.core.system.processes import Condition, Process, condition, open_pidfd, parse_stat
 
 _GET_INFO = 0xC040FF0B
 _INFO_EXIT = 1 << 3
@@ -55,13 +55,13 @@ class ProcessHandle:
         self._pidfd = -1 if descriptor is None else descriptor
         self._stat = -1
         self._status: int | None = None
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):  # it has already ended
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):  # it has ended, or is hidden
             self._stat = os.open(f"/proc/{process.pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
 
     def condition(self) -> Condition:
         """Return the current condition of the process."""
         if self._stat < 0:
-            return Condition.GONE
+            return condition(self.process)
         try:
             found = parse_stat(os.pread(self._stat, 4096, 0).decode(errors="replace"))
         except ProcessLookupError:

@@ -125,8 +125,18 @@ def condition(process: Process) -> Condition:
     """Return the current condition of a process."""
     if process.start == _HIDDEN:
         return Condition.RUNNING if _is_of_other_user(process.pid) else Condition.GONE
-    found = read_stat(process.pid)
-    return Condition.GONE if found is None or found.start != process.start else found.condition
+    if (found := read_stat(process.pid)) is None:
+        return Condition.RUNNING if _is_ours(process.pid) else Condition.GONE
+    return found.condition if found.start == process.start else Condition.GONE
+
+
+def _is_ours(pid: int) -> bool:
+    """Return whether a process exists that we may signal. In a container, ``hidepid`` conceals those outside of it."""
+    try:
+        os.kill(pid, 0)
+    except (OSError, OverflowError):
+        return False
+    return pid > 0
 
 
 def _is_of_other_user(pid: int) -> bool:
@@ -316,7 +326,7 @@ def open_pidfd(process: Process) -> int | None:
     except (AttributeError, OSError):
         return -1 if alive(process) else None
     found = read_stat(process.pid)  # after the open: now the descriptor cannot change its process
-    if process.start != (_HIDDEN if found is None else found.start):
+    if not (alive(process) if found is None else found.start == process.start):
         os.close(descriptor)
         return None
     return descriptor

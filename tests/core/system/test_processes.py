@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 
@@ -170,3 +171,13 @@ def test_without_pidfds_a_death_is_found_by_looking(
     while not (gone := watch.wait(LIMIT_S)):
         assert alive(process) or child.wait(LIMIT_S) is not None
     assert gone == [process]
+
+
+def test_an_own_process_that_a_container_cannot_see_counts_as_alive_until_it_ends(child, monkeypatch):
+    process = Process.of(child.pid)
+    monkeypatch.setattr("taskgraph.core.system.processes.read_stat", lambda pid: None)  # as with hidepid
+    with closing(Watch()) as watch:
+        watch.add(process)
+        assert alive(process) and watch.wait(0) == []
+        child.communicate(b"\n", LIMIT_S)
+        assert not alive(process) and watch.wait(LIMIT_S) == [process]
