@@ -26,7 +26,9 @@ from taskgraph.core.protocol.ending import STOPPED_EARLY
 from taskgraph.core.system import slurm
 from taskgraph.core.system.driver_source import shown_config, shows_option, shows_steps
 from taskgraph.errors import CheckpointError, TaskgraphError, UsageError
+from taskgraph.launch.containers import hides_launcher
 from taskgraph.launch.hosts import is_this_machine
+from taskgraph.launch.mpirun import takes_srun
 from taskgraph.launch.supervisor.launch import Launch
 from taskgraph.launch.supervisor.standard_output import relayed_output
 from taskgraph.launch.supervisor.supervisor import Supervisor
@@ -65,9 +67,8 @@ TORCH = click.option(
 LAUNCHER = click.option(
     "--launcher",
     type=click.Choice(["mpirun", "srun"]),
-    default="mpirun",
-    show_default=True,
-    help="The program that starts the ranks. With srun, the job is relaunched whenever a rank dies.",
+    help="The program that starts the ranks. With srun, the job is relaunched whenever a rank dies. Default: mpirun, "
+    "or srun in a Slurm job if the MPI has no mpirun.",
 )
 CHECK = click.option(
     "--check", is_flag=True, help="Verify before the start that the job can be resumed, and remember the verdict."
@@ -163,7 +164,7 @@ def run(
     check_budget: float | None,
     check_ignore: Sequence[str],
     ulfm: bool | None,
-    launcher: str,
+    launcher: str | None,
     dry_run: bool,
     launcher_words: Sequence[str],
     options: Sequence[str],
@@ -195,6 +196,11 @@ def run(
         if not words:
             raise UsageError("no driver: specify a Python file, or write the command after a double dash")
         refuse_unknown(os.environ)  # once, and not in a traceback of each rank
+        if (option := hides_launcher(words)) is not None:
+            say(
+                f"NOT PROTECTED: with {option}, the container lacks the variables of MPI and of 'taskgraph run', "
+                "so each rank is a job of its own, and loses its work if it dies: remove that option"
+            )
         launch = Launch(
             program=words,
             environ=os.environ,
@@ -203,7 +209,7 @@ def run(
             spares=spare_hosts,
             torch=torch,
             ulfm=ulfm,
-            uses_srun=launcher == "srun",
+            uses_srun=takes_srun(launcher, os.environ),
             relaunches=relaunches,
             min_ranks=min_ranks,
         )

@@ -12,8 +12,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from taskgraph.core.system.memory_file import memory_file
-from taskgraph.core.system.mpi import components_are_set, excluded_components
-from taskgraph.core.system.mpi_version import Mpi
+from taskgraph.core.system.mpi import excluded_components
+from taskgraph.core.system.mpi_settings import ULFM_SETTINGS, effective, site_directory
+from taskgraph.core.system.mpi_version import Mpi, built_with
+from taskgraph.core.system.network import BTL
 from taskgraph.core.system.thread_variables import SUPPLIED
 from taskgraph.errors import UsageError
 
@@ -73,6 +75,12 @@ class Launcher:
         return self.mpi.name == "Open MPI" and int(self.mpi.version.split(".")[0]) >= 5
 
     @property
+    def lacks_ulfm(self) -> bool:
+        """True if this Open MPI shows that it was built without fault tolerance. It would accept the option for it."""
+        settings = Path(self.path).resolve().parent.parent / ULFM_SETTINGS
+        return settings.parent.is_dir() and not settings.exists()
+
+    @property
     def daemon(self) -> str:
         """The program that Open MPI runs on other hosts. Version 6 renames it if it brings its own runtime."""
         return "ompi-prted" if Path(self.path).resolve().with_name("ompi-prted").exists() else "prted"
@@ -105,10 +113,25 @@ def find_launcher(built: Mpi, environ: Mapping[str, str]) -> Launcher:
             return found
         others.append(f"{path} ({found.mpi if isinstance(found, Launcher) else found})")
     instead = f"; found: {', '.join(others)}" if others else ""
-    instead += ". If srun starts its programs, as on a Cray, pass --launcher srun" * ("SLURM_JOB_ID" in environ)
+    instead += (
+        ". If only srun starts its programs, as on a Cray, run this in a Slurm job, without --launcher mpirun"
+        * (shutil.which("srun", path=environ.get("PATH")) is not None)
+    )
     raise UsageError(
         f"cannot find the mpirun of {built}, which taskgraph uses, beside {sys.executable} or on PATH{instead}"
     )
+
+
+def takes_srun(wanted: str | None, environ: Mapping[str, str]) -> bool:
+    """Return whether srun starts the ranks: if the user says so, or in a Slurm job if the MPI has no launcher."""
+    if wanted is not None or "SLURM_JOB_ID" not in environ or not shutil.which("srun", path=environ.get("PATH")):
+        return wanted == "srun"
+    built = built_with()
+    try:
+        find_launcher(built, environ)
+    except UsageError:
+        return True
+    return False
 
 
 def _candidates(path: str) -> Iterator[str]:
@@ -233,13 +256,15 @@ def launch_line(
     else:
         # Hydra always oversubscribes, and rejects this option of Open MPI, which many commands carry out of habit.
         options = [option for option in options if option not in ("--oversubscribe", "-oversubscribe")]
-        if where.slots:
-            words += ["-hosts", ",".join(f"{host}:{slots}" for host, slots in where.slots.items())]
+        entries = [f"{host}:{slots}" for host, slots in where.slots.items()]
+        if entries:  # Intel's Hydra ignores the numbers in -hosts
+            is_intel = launcher.mpi.name == "Intel MPI"
+            words += ["-machinefile", _in_memory(entries)] if is_intel else ["-hosts", ",".join(entries)]
     return [*words, "-n", str(where.ranks), *options, *program]
 
 
 _LONGEST_ARGUMENT = 100_000
-_MOST_NODE_FILES = 16  # srun reads its file when it starts
+_MOST_NODE_FILES = 16  # a launcher reads its file when it starts
 _node_files: list[int] = []
 
 
@@ -280,8 +305,11 @@ def srun_line(
 
 def _node_list(hosts: Sequence[str]) -> str:
     """Return hosts for srun: as a list, or as a file in the memory of this process if that is too long for Linux."""
-    if len(listed := ",".join(hosts)) <= _LONGEST_ARGUMENT:
-        return listed
+    return listed if len(listed := ",".join(hosts)) <= _LONGEST_ARGUMENT else _in_memory(hosts)
+
+
+def _in_memory(hosts: Sequence[str]) -> str:
+    """Return the path of a file in the memory of this process that has a line for each host."""
     _node_files.append(descriptor := memory_file("nodelist"))
     if len(_node_files) > _MOST_NODE_FILES:
         os.close(_node_files.pop(0))
@@ -303,7 +331,7 @@ def _open_mpi(launcher: Launcher, where: Where, options: Sequence[str], environ:
     words: list[str] = []
     is_here = _is_on_one_machine(where, options, environ)
     words += [] if "bind-to" in option_text else _binding(where, option_text, is_here=is_here)
-    if is_here and not _chooses_components(launcher, option_text, environ):
+    if is_here and not _chooses_components(launcher, options, environ):
         # Drivers that start MPI before the job need this as an option.
         words += ["--mca", "btl", excluded_components(where.ranks)]
     if where.slots:
@@ -349,10 +377,9 @@ def _is_on_one_machine(where: Where, options: Sequence[str], environ: Mapping[st
     return where.hosts == 1 and not where.slots and not named and not any(map(_NAMES_HOSTS.fullmatch, environ))
 
 
-def _chooses_components(launcher: Launcher, option_text: str, environ: Mapping[str, str]) -> bool:
-    prefix = Path(launcher.path).parent.parent
-    is_known = (prefix / "etc" / "openmpi-mca-params.conf").exists()  # else the settings file may be anywhere
-    return not is_known or "btl" in option_text or "OMPI_MCA_btl" in environ or components_are_set(prefix, Path.home())
+def _chooses_components(launcher: Launcher, options: Sequence[str], environ: Mapping[str, str]) -> bool:
+    is_known = site_directory(environ, launcher.path) is not None
+    return not is_known or "btl" in " ".join(options) or BTL in effective(environ, options, launcher.path)
 
 
 def _srun(where: Where, environ: Mapping[str, str]) -> str:

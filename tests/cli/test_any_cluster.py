@@ -10,8 +10,11 @@ import pytest
 from click.testing import CliRunner
 
 from taskgraph.cli.main import main
+from taskgraph.core.system.mpi_version import Mpi
 from taskgraph.core.system.network import Device, avoid_uct, fast_devices
 from taskgraph.core.system.waiter.obstacles import survival_of
+from taskgraph.launch.mpirun import Launcher
+from taskgraph.launch.supervisor.launch import Launch
 from taskgraph.testing import spmd
 from tests.helpers.supervised import LIMIT_S, RING, results, supervised
 
@@ -42,6 +45,20 @@ def infiniband(monkeypatch):
 def test_plain_mpirun_leaves_a_fast_network_to_the_settings_of_the_site(infiniband):
     obstacle = survival_of({"OMPI_COMM_WORLD_SIZE": "4", "OMPI_COMM_WORLD_LOCAL_SIZE": "2"}, ["python"])
     assert "TCP instead of InfiniBand (mlx5_0)" in obstacle[0]
+
+
+def test_a_script_that_has_started_mpi_is_not_sent_to_ulfm_if_the_site_rules_that_out(monkeypatch):
+    monkeypatch.setattr("taskgraph.core.system.waiter.obstacles.is_mpi_started", lambda: True)
+    here = {"OMPI_COMM_WORLD_SIZE": "2", "OMPI_COMM_WORLD_LOCAL_SIZE": "2"}
+    assert survival_of(here, ["python"]).allows_ulfm
+    assert not survival_of(here | {"OMPI_MCA_pml": "ucx"}, ["python"]).allows_ulfm
+
+
+def test_an_open_mpi_5_that_was_built_without_ulfm_relaunches(tmp_path):
+    (tmp_path / "share/openmpi/amca-param-sets").mkdir(parents=True)
+    launch = Launch(program=["p"], environ={}, ranks=2)
+    launch.launcher = Launcher(str(tmp_path / "bin/mpirun"), Mpi("Open MPI", "5.0.8"))
+    assert "--with-ft" not in launch.command(launch.first).line and "without ULFM" in launch.why_relaunched
 
 
 @pytest.mark.parametrize(("given", "chosen"), [("", "^ofi,usnic,uct"), ("^sm", "^sm,uct"), ("self,uct", "self,uct")])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -19,7 +20,9 @@ from taskgraph.core.system.cores import count_cores
 from taskgraph.core.system.mpi_version import Mpi, built_with
 from taskgraph.core.system.slurm import expand_counts
 from taskgraph.errors import UsageError
-from taskgraph.launch.mpirun import Launcher, Where, find_launcher, launch_line
+from taskgraph.launch.containers import hides_launcher
+from taskgraph.launch.mpirun import Launcher, Where, find_launcher, launch_line, takes_srun
+from taskgraph.launch.preload import preloading
 
 OPEN_MPI_5 = Launcher("/mpi/mpirun", Mpi("Open MPI", "5.0.11"))
 OPEN_MPI_4 = Launcher("/mpi/mpirun", Mpi("Open MPI", "4.1.4"))
@@ -86,6 +89,41 @@ def test_the_launcher_is_found_without_a_home(monkeypatch):
     monkeypatch.delenv("HOME")
     done = CliRunner().invoke(main, ["run", "--dry-run", "d.py"])
     assert done.exit_code == 0, done.output
+
+
+@pytest.mark.usefixtures("no_launcher_here")
+def test_srun_is_taken_in_a_slurm_job_whose_mpi_has_no_launcher(tmp_path, monkeypatch):
+    monkeypatch.setattr("taskgraph.launch.mpirun.built_with", lambda: HYDRA.mpi)
+    installed(tmp_path / "site", "other", "mpiexec")
+    outside = {"PATH": str(installed(tmp_path / "site", "other", "srun").parent)}
+    (tmp_path / "site" / "cat").symlink_to(shutil.which("cat"))
+    in_job = outside | {"SLURM_JOB_ID": "7"}
+    assert [takes_srun(None, in_job), takes_srun("mpirun", in_job), takes_srun(None, outside)] == [True, False, False]
+    installed(tmp_path / "site", "hydra")
+    assert [takes_srun(None, in_job), takes_srun("srun", in_job)] == [False, True]
+
+
+def test_intels_script_becomes_its_launcher_which_gets_the_ranks_of_each_host(tmp_path):
+    (tmp_path / "mpirun").write_text('#!/bin/sh\nexport BOOTSTRAP=slurm\nmpiexec.hydra "$@" <&0\nexit $?\n')
+    (tmp_path / "mpiexec.hydra").write_text('#!/bin/sh\necho $$ $BOOTSTRAP $1 $(cat "$2")\n')
+    (tmp_path / "mpiexec.hydra").chmod(0o755)
+    intel = Launcher(str(tmp_path / "mpirun"), Mpi("Intel MPI", "2021.18"))
+    line = launch_line(intel, Where(ranks=4, cores=4, slots={"a": 1, "b": 3}), [], ["p"], {})
+    with subprocess.Popen(line, stdout=subprocess.PIPE, text=True) as started:
+        assert started.communicate(timeout=60)[0] == f"{started.pid} slurm -machinefile a:1 b:3\n"
+
+
+@pytest.mark.parametrize(
+    ("line", "option"),
+    [
+        ("apptainer exec --nv image.sif python -c pass -e", None),
+        ("/usr/bin/singularity exec -B /scratch -e image python d.py", "-e"),
+        ("apptainer run --containall image.sif", "--containall"),
+    ],
+)
+def test_a_container_gets_no_library_of_the_host_and_must_keep_the_variables(line, option):
+    assert preloading(line.split(), {}) == line.split()
+    assert hides_launcher(line.split()) == option
 
 
 def test_the_real_one_is_found():

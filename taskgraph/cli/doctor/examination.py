@@ -18,6 +18,7 @@ from taskgraph.cli.doctor.ring import KILL_EPOCH
 from taskgraph.config import from_environment, variable_of
 from taskgraph.core.checkpoints.place import locate, without_login
 from taskgraph.core.etcd.server import find_etcd
+from taskgraph.core.system.mpi_version import built_with
 from taskgraph.core.system.network import fast_devices
 from taskgraph.core.system.survival import Survival
 from taskgraph.core.system.user_directory import filesystem_of
@@ -44,7 +45,10 @@ def examine(launch: Launch, flags: Sequence[str], checkpoint: str | None) -> Fac
     facts = Facts(origin=launch.origin, slots=dict(slots), silent=[host for host in slots if host not in living])
     _find_etcd(facts, launch.environ)
     try:
-        facts.mpi, facts.without_ulfm = str(launch.launcher.mpi), launch.why_relaunched
+        facts.mpi, facts.without_ulfm = (
+            str(built_with() if launch.uses_srun else launch.launcher.mpi),
+            launch.why_relaunched,
+        )
         jobs = _Jobs(launch, flags, living)
         with _written(facts, checkpoint, jobs.environ) as arguments:
             looked = jobs.run(["look", *arguments])

@@ -69,7 +69,8 @@ def _mpi(facts: Facts) -> Said:
         yield f"{facts.mpi}; recovery was not tested, because etcd is unavailable"
     elif facts.survival_problem:
         yield facts.mpi
-        remedy = "fix the reported cause, or try --no-ulfm, which relaunches a job whenever a rank dies"
+        relaunch = ", or try --no-ulfm, which relaunches a job whenever a rank dies" * (not facts.without_ulfm)
+        remedy = f"fix the reported cause{relaunch}"
         yield Problem("error", f"the test job did not survive a killed rank: {facts.survival_problem}", remedy)
     elif facts.killed is not None and not facts.killed.relaunch:
         yield f"{facts.mpi}; the test job survived a killed rank {_in_place(facts.killed, facts)}"
@@ -150,7 +151,8 @@ def _network(facts: Facts) -> Said:
     where = f"within {link.hosts[0]}" if is_local else f"from {link.hosts[0]} to {link.hosts[1]}"
     yield f"{way} {where}: {1e6 * link.latency_s:.1f} us, {link.bytes_per_s / 1e9:.2f} GB/s"
     if link.interface and devices and not is_local:
-        remedy = "use the MPI of the cluster, which was built for that network, and do not pass --ulfm"
+        remedy = "use the MPI of the cluster, which was built for that network"
+        remedy += ", and do not pass --ulfm" * (not facts.without_ulfm)
         yield Problem("warning", f"messages are sent over TCP, although {devices[0]} is available", remedy)
 
 

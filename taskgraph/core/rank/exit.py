@@ -204,11 +204,13 @@ class _Exit:
     def _note_driver(self, status: int | None) -> None:
         """Let the supervisor see a death before any job, which a launcher with ULFM takes for a success.
 
-        With other launchers only a failure is noted, since Hydra reports ``sys.exit(9)`` as it reports SIGKILL.
+        Intel's launcher has one status for a death and for its own errors. With other launchers only a failure is
+        noted, since Hydra reports ``sys.exit(9)`` as it reports SIGKILL.
         """
         with suppress(UsageError):  # the job says what is wrong with the option
             attempt, rank = SupervisedAttempt.of(from_environment("supervised", os.environ)), rank_in(os.environ)
-            if attempt is not None and rank is not None and (status or has_ulfm(os.environ)):
+            hides_deaths = has_ulfm(os.environ) or "I_MPI_MPIRUN" in os.environ
+            if attempt is not None and rank is not None and (status or hides_deaths):
                 attempt.note_driver(rank, status)
 
     def done_with_job(self, patience_s: float = BARRIER_S) -> None:

@@ -24,7 +24,7 @@ from taskgraph.core.rank.running import run_job
 from taskgraph.core.system.launcher import launchers, rank_in
 from taskgraph.core.system.mpi import open_communicator
 from taskgraph.core.system.mpi_files import remove_own_segments
-from taskgraph.core.system.network import forced_transport
+from taskgraph.core.system.network import forced_in_rank
 from taskgraph.core.system.once import sharing_warnings
 from taskgraph.core.system.processes import Process, alive
 from taskgraph.core.system.supervised import SupervisedAttempt
@@ -137,7 +137,8 @@ def _refusal_of_transport() -> Ending | None:
     With ULFM over UCX, Open MPI may crash as early as ``MPI_Comm_dup`` and leave the other ranks waiting. So this has
     to precede the first MPI call. https://github.com/open-mpi/ompi/blob/v5.0.10/docs/features/ulfm.rst
     """
-    setting = forced_transport((), os.environ) if has_ulfm(os.environ) else None
+    forced = forced_in_rank(os.environ) if has_ulfm(os.environ) else None
+    setting = forced and forced.setting
     why = (
         f"--with-ft ulfm does not work with {setting}: use 'taskgraph run' without it, which relaunches the job if a "
         "rank dies"

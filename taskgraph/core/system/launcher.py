@@ -318,8 +318,8 @@ def warn_of_mortality(
         log.warning("this job ends when one of its ranks dies; to survive that, start it with: %s", supervised)
     elif obstacle is not None or not survives(environ):
         because, remedy, allows_ulfm, allows_ucx = obstacle or Obstacle("")
-        other = "" if "OMPI_COMM_WORLD_RANK" in environ else " Open MPI 5"
-        start = f"start it with{other}: {survivable_command(ranks, argv) if allows_ulfm else supervised}"
+        allows_ulfm &= "PRTE_LAUNCHED" in environ  # only the launcher of Open MPI 5 or later has that option
+        start = f"start it with: {survivable_command(ranks, argv) if allows_ulfm else supervised}"
         advice = f"{remedy}, or {start}" if remedy and allows_ulfm else remedy or start
         advice += f". {UCX_ADVICE}" * allows_ucx
         because = because and f", because {because}"

@@ -11,16 +11,16 @@ from __future__ import annotations
 
 import logging
 import os
-import re
 import sys
 from collections.abc import MutableMapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from taskgraph.config import Waiting
+from taskgraph.core.system.mpi_settings import effective
 from taskgraph.core.system.mpi_threads import UcxUse
 from taskgraph.core.system.mpi_version import built_with, check, loaded
-from taskgraph.core.system.network import fast_devices, without_uct
+from taskgraph.core.system.network import BTL, exclude_uct, fast_devices
 from taskgraph.core.system.processes import has_other_users
 from taskgraph.errors import UsageError
 
@@ -32,34 +32,24 @@ if TYPE_CHECKING:  # the supervisor uses this module too, and these would import
     from taskgraph.core.system.transport import Handlers, Transport
     from taskgraph.core.tasks.codec import Codec
 
-_VARIABLE = "OMPI_MCA_btl"
 _FRAGMENTS = "OMPI_MCA_btl_sm_free_list_max"
 _WITHOUT = "^ofi,usnic"  # usnic: Open MPI's settings for fault tolerance exclude it, and this replaces them
 _SEGMENT_BYTES = 32 << 20  # Open MPI makes two such files for each rank; if they do not fit, it needs TCP
 _HEADER_TAG = 0  # of the transport's short messages
-_SETTING = re.compile(r"^\s*btl\s*=", re.MULTILINE)
 
 
-def exclude_unused_components(environ: MutableMapping[str, str], home: Path) -> bool:
+def exclude_unused_components(environ: MutableMapping[str, str]) -> bool:
     """Exclude unused components before Open MPI starts, unless the user or an administrator has set the components.
 
-    Return True if this call has excluded TCP.
-
-    Parameters
-    ----------
-    environ
-        ``os.environ``. Without ``OPAL_PREFIX``, which Open MPI from PyPI sets, nothing is changed: the settings files
-        of MPI are not known then.
-    home
-        The user's home directory.
+    Return True if this call has excluded TCP. Nothing is changed without ``OPAL_PREFIX``, which Open MPI from PyPI
+    sets, or between machines with a fast network, which may need ``btl/ofi``.
     """
-    prefix = environ.get("OPAL_PREFIX")
-    if prefix is None or _VARIABLE in environ or components_are_set(Path(prefix), home):
-        return False
     ranks = environ.get("OMPI_COMM_WORLD_SIZE", "")
     alone = ranks.isdigit() and ranks == environ.get("OMPI_COMM_WORLD_LOCAL_SIZE")
-    environ[_VARIABLE] = excluded_components(int(ranks) if alone else None)
-    return environ[_VARIABLE] != _WITHOUT
+    if "OPAL_PREFIX" not in environ or BTL in effective(environ) or (not alone and fast_devices()):
+        return False
+    environ[BTL] = excluded_components(int(ranks) if alone else None)
+    return environ[BTL] != _WITHOUT
 
 
 def excluded_components(ranks: int | None) -> str:
@@ -73,25 +63,12 @@ def excluded_components(ranks: int | None) -> str:
     return f"{_WITHOUT},tcp" if ranks is not None and _has_room(ranks) else _WITHOUT
 
 
-def components_are_set(prefix: Path, home: Path) -> bool:
-    """Return True if a settings file of the installation or of the user sets the components."""
-    files = (prefix / "etc" / "openmpi-mca-params.conf", home / ".openmpi" / "mca-params.conf")
-    return any(map(_sets_components, files))
-
-
 def _has_room(ranks: int) -> bool:
     try:
         space = os.statvfs("/dev/shm")
     except OSError:
         return False
     return space.f_bavail * space.f_frsize >= ranks * _SEGMENT_BYTES
-
-
-def _sets_components(file: Path) -> bool:
-    try:
-        return _SETTING.search(file.read_text(encoding="utf-8", errors="replace")) is not None
-    except OSError:
-        return False
 
 
 log = logging.getLogger(__name__)
@@ -120,7 +97,7 @@ def open_communicator(*, among: Survivors | None = None, needs_threads: bool = F
     UsageError
         mpi4py is configured not to start MPI, and the program has not started it.
     """
-    without_tcp = exclude_unused_components(os.environ, Path.home())
+    without_tcp = exclude_unused_components(os.environ)
     too_late = without_tcp and _has_started()
     if not _has_started():
         _configure(needs_threads=needs_threads)
@@ -146,12 +123,12 @@ def _configure(*, needs_threads: bool) -> None:
 
     use = UcxUse.of(fast_devices(), os.environ) if needs_threads else UcxUse()
     if use.btl:
-        os.environ[_VARIABLE] = without_uct(os.environ.get(_VARIABLE, ""))
+        exclude_uct(os.environ, effective(os.environ))
     needs_multiple = use.pml and use.obstacle(built_with(), is_multiple=False) is not None
     mpi4py.rc.thread_level = "multiple" if needs_multiple else "serialized"
 
     # Each rank that dies keeps up to 192 of its senders' fragments, so Open MPI's 512 would last for only a few deaths.
-    if _FRAGMENTS not in os.environ:
+    if _FRAGMENTS not in effective(os.environ):
         os.putenv(_FRAGMENTS, "2048")
 
 
@@ -161,8 +138,9 @@ def may_use_uct() -> bool:
 
 
 def may_use_ucx() -> bool:
-    """Return whether the running MPI may send through ``pml/ucx``."""
-    return UcxUse.of(fast_devices(), os.environ).pml and _has_loaded_ucx()
+    """Return whether the running MPI may send through the tags of UCX, as ``pml/ucx`` does."""
+    is_open_mpi = loaded().name == "Open MPI"  # any other MPI loads UCX only to use it
+    return (not is_open_mpi or UcxUse.of(fast_devices(), os.environ).pml) and _has_loaded_ucx()
 
 
 def discard_late_messages(communicator: Intracomm) -> None:

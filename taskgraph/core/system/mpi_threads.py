@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from taskgraph.core.system.launcher import is_lone_rank
+from taskgraph.core.system.mpi_settings import effective, selects
 from taskgraph.core.system.mpi_version import Mpi
 from taskgraph.core.system.network import OF_UCT, UCT_DOMAINS, Device, forced_transport
 from taskgraph.core.system.survival import has_ulfm
@@ -31,12 +32,13 @@ class UcxUse:
     @classmethod
     def of(cls, devices: Sequence[Device], environ: Mapping[str, str]) -> UcxUse:
         """Return what Open MPI would choose for a rank with these fast devices and variables."""
-        if not has_ulfm(environ) and _selects(environ.get("OMPI_MCA_pml", ""), "ucx"):
-            return cls(pml=bool(devices) or forced_transport((), environ) is not None)
+        environ = effective(environ)
         is_local = environ.get("OMPI_COMM_WORLD_LOCAL_SIZE", "") == environ.get("OMPI_COMM_WORLD_SIZE")
         is_local = is_local or is_lone_rank(environ)
+        if not has_ulfm(environ) and selects(environ.get("OMPI_MCA_pml", ""), "ucx"):
+            return cls(pml=bool(devices) or forced_transport(environ, devices, is_local=is_local) is not None)
         has_domain = UCT_DOMAINS in environ or any(device.name in OF_UCT for device in devices)
-        return cls(btl=has_domain and not is_local and _selects(environ.get("OMPI_MCA_btl", ""), "uct"))
+        return cls(btl=has_domain and not is_local and selects(environ.get("OMPI_MCA_btl", ""), "uct"))
 
     def obstacle(self, mpi: Mpi, *, is_multiple: bool) -> str | None:
         """Return why a second thread must not call MPI, and the way out. None: it may.
@@ -57,8 +59,3 @@ class UcxUse:
                 "or use Open MPI 4.1.7, 5.0.4 or later"
             )
         return None
-
-
-def _selects(setting: str, component: str) -> bool:
-    """Return whether a list of Open MPI's components, such as ``sm,self`` or ``^tcp``, admits one."""
-    return not setting or (component in setting.removeprefix("^").split(",")) != setting.startswith("^")

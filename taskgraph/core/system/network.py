@@ -8,12 +8,16 @@ retries end, about ten seconds after they have recovered.
 from __future__ import annotations
 
 import ctypes
-import itertools
 from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from taskgraph.core.system.mpi_settings import MCA, described, effective, selects
+
+BTL = f"{MCA}btl"
+_FAST_BTLS = ("uct", "ofi", "usnic", "ugni")
+_MTLS = {"Omni-Path": ("psm2", "ofi"), "Slingshot": ("ofi",), "EFA": ("ofi",)}
 _KINDS = {"hfi": "Omni-Path", "efa": "EFA", "rdmap": "EFA"}
 _IN_SOFTWARE = ("rxe", "siw")
 UCT_DOMAINS = "OMPI_MCA_btl_uct_memory_domains"
@@ -65,8 +69,14 @@ def lost_to_ulfm() -> Device | None:
 
 def avoid_uct(environ: MutableMapping[str, str]) -> None:
     """Keep an Open MPI that is about to start with ULFM from choosing ``btl/uct``, unless the user has selected it."""
-    if UCT_DOMAINS not in environ and any(device.name in OF_UCT for device in fast_devices()):
-        environ["OMPI_MCA_btl"] = without_uct(environ.get("OMPI_MCA_btl", ""))
+    if any(device.name in OF_UCT for device in fast_devices()) and UCT_DOMAINS not in (settings := effective(environ)):
+        exclude_uct(environ, settings)
+
+
+def exclude_uct(environ: MutableMapping[str, str], settings: Mapping[str, str]) -> None:
+    """Add ``uct`` to the components that the settings exclude."""
+    if (value := without_uct(before := settings.get(BTL, ""))) != before:
+        environ[BTL] = value
 
 
 def without_uct(setting: str) -> str:
@@ -76,10 +86,47 @@ def without_uct(setting: str) -> str:
     return f"{setting},uct" if setting.startswith("^") and "uct" not in setting else setting
 
 
-def forced_transport(options: Sequence[str], environ: Mapping[str, str]) -> str | None:
-    """Return the setting by which the user makes Open MPI use UCX or libfabric, with which ULFM crashes; or None."""
-    chosen = [value for name, value in itertools.pairwise(options) if name == "pml"] or [
-        environ.get("OMPI_MCA_pml", "")
-    ]
-    is_forced = chosen[-1] and not chosen[-1].startswith("^") and "ob1" not in chosen[-1].split(",")
-    return f"pml {chosen[-1]}" if is_forced else None
+class ForcedTransport(NamedTuple):
+    """A setting under which ULFM crashes, or reaches no other rank."""
+
+    setting: str
+    is_ucx: bool
+    """Whether Open MPI may then use UCX."""
+
+
+def forced_transport(
+    settings: Mapping[str, str], devices: Sequence[Device], *, is_local: bool
+) -> ForcedTransport | None:
+    """Return the setting that rules ULFM out, or None.
+
+    ULFM needs the PML ob1, and a BTL between any two ranks. It excludes the other PMLs and the MTLs only by default:
+    any setting of the user or the site prevails.
+
+    Parameters
+    ----------
+    settings
+        The result of `mpi_settings.effective`.
+    is_local
+        Whether all ranks run on this machine.
+    """
+    pml, mtl, btl = (settings.get(MCA + name, "") for name in ("pml", "mtl", "btl"))
+    takes_any_device = any(settings.get(f"{MCA}{name}_ucx_devices") == "any" for name in ("pml", "opal_common"))
+    prefers_ucx = pml and selects(pml, "ucx") and (takes_any_device or any(one.suits_ucx for one in devices))
+    if prefers_ucx or not selects(pml, "ob1"):
+        return ForcedTransport(described("pml", settings), selects(pml, "ucx"))
+    has_mtl = any(selects(mtl, one) for device in devices for one in _MTLS.get(device.kind, ()))
+    if pml and selects(pml, "cm") and mtl and (has_mtl or not mtl.startswith("^")):
+        return ForcedTransport(described("mtl", settings), False)
+    ways = ["tcp", *(["sm", "vader", "smcuda"] if is_local else []), *([] if btl.startswith("^") else _FAST_BTLS)]
+    if not selects(btl, "self") or not any(selects(btl, way) for way in ways):
+        may_use_ucx = selects(pml, "ucx") and (not devices or devices[0].suits_ucx)
+        return ForcedTransport(described("btl", settings), may_use_ucx)
+    return None
+
+
+def forced_in_rank(environ: Mapping[str, str]) -> ForcedTransport | None:
+    """Return `forced_transport` for the rank that has an environment."""
+    size = environ.get("OMPI_COMM_WORLD_SIZE")  # a lone rank may have none
+    return forced_transport(
+        effective(environ), fast_devices(), is_local=environ.get("OMPI_COMM_WORLD_LOCAL_SIZE") == size
+    )

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from enum import Enum
 from typing import NamedTuple
 
-from taskgraph.core.system.network import Device
+from taskgraph.core.system.network import Device, ForcedTransport
 
 ULFM = "OMPI_MCA_mpi_ft_enable"
 """``mpirun --with-ft ulfm`` sets it in each rank. Under plain ``mpirun`` taskgraph sets it, for the waiters."""
@@ -42,7 +42,7 @@ class SurvivalChoice(NamedTuple):
     """Whether `Survival.UCX` is possible, as far as can be told before MPI starts."""
 
 
-def choose(forced: str | None, device: Device | None, *, wants_ucx: bool) -> SurvivalChoice:
+def choose(forced: ForcedTransport | None, device: Device | None, *, wants_ucx: bool) -> SurvivalChoice:
     """Return how the ranks of Open MPI 5 survive, if they are to keep their network.
 
     Parameters
@@ -57,7 +57,7 @@ def choose(forced: str | None, device: Device | None, *, wants_ucx: bool) -> Sur
     # ULFM restricts Open MPI to the PML ob1, and so rules out UCX and the MTLs that fast networks use.
     # https://github.com/open-mpi/ompi/blob/v5.0.10/contrib/amca-param-sets/ft-mpi
     if forced is not None:
-        why, suits_ucx = f"ULFM does not work with {forced}", "ucx" in forced
+        why, suits_ucx = f"ULFM does not work with {forced.setting}", forced.is_ucx
     elif device is not None:
         why, suits_ucx = f"with ULFM its messages would use TCP instead of {device}", device.suits_ucx
     else:

@@ -17,8 +17,9 @@ from taskgraph.core.system import slurm
 from taskgraph.core.system.cores import count_cores
 from taskgraph.core.system.driver_source import may_set_flag, shows_default, shows_steps
 from taskgraph.core.system.launcher import LONE_RANK
+from taskgraph.core.system.mpi_settings import effective
 from taskgraph.core.system.mpi_version import built_with
-from taskgraph.core.system.network import forced_transport, lost_to_ulfm
+from taskgraph.core.system.network import fast_devices, forced_transport, lost_to_ulfm
 from taskgraph.core.system.survival import ASKED, OVER_UCX, UCX_ADVICE, Survival, SurvivalChoice, choose
 from taskgraph.core.system.thread_variables import OPENMP, SUPPLIED, count_in, count_of_environment, count_of_slurm
 from taskgraph.errors import UsageError
@@ -309,9 +310,12 @@ class Launch:
         """How the job can survive on its network. None: it is relaunched on any network."""
         if self.ulfm is False or self.uses_srun or self._shows_steps or not self.launcher.survives_ranks:
             return None
-        forced = forced_transport(self.options, self.environ)
+        if self.launcher.lacks_ulfm:
+            return SurvivalChoice(Survival.NONE, "this Open MPI was built without ULFM")
+        settings = effective(self.environ, self.options, self.launcher.path)
+        forced = forced_transport(settings, fast_devices(), is_local=len(self.first.slots) == 1)
         if self.ulfm and forced is not None:
-            raise UsageError(f"--ulfm does not work with {forced}: remove one of them")
+            raise UsageError(f"--ulfm does not work with {forced.setting}: remove one of them")
         insists = self.ulfm or "--with-ft" in self.options
         device = lost_to_ulfm() if len(self.first.slots) > 1 and not insists else None
         wants_ucx = not insists and may_set_flag(self.program, "ucx_recovery", self.environ)
@@ -328,7 +332,7 @@ class Launch:
     def why_relaunched(self) -> str:
         """Why each death takes a new launch. Empty: a job may survive in place."""
         if self.uses_srun or self.ulfm is False:
-            return "--launcher srun" if self.uses_srun else "--no-ulfm"
+            return "srun ends all ranks when one dies" if self.uses_srun else "--no-ulfm"
         if self._shows_steps:
             return "the program uses tg.steps"
         return self.for_network if self.launcher.survives_ranks else "only Open MPI 5 can continue when a rank dies"

@@ -17,7 +17,7 @@ from taskgraph.core.system.launcher import (
     warn_of_mortality,
 )
 
-ULFM = {"OMPI_MCA_mpi_ft_enable": "1", "OMPI_COMM_WORLD_RANK": "0"}
+ULFM = {"OMPI_MCA_mpi_ft_enable": "1", "OMPI_COMM_WORLD_RANK": "0", "PRTE_LAUNCHED": "1"}
 
 
 def test_only_ulfm_survives():
@@ -39,8 +39,9 @@ def test_the_line_to_use_instead_has_the_program_as_it_was_started():
         (4, ULFM, None),
         (1, {"OMPI_COMM_WORLD_RANK": "0"}, None),
         (4, {"PMI_RANK": "0", "TASKGRAPH_SUPERVISED": "an attempt"}, None),
-        (4, {"OMPI_COMM_WORLD_RANK": "0"}, "to survive that, start it with: mpirun --with-ft ulfm -n 4 python d.py"),
-        (4, {"PMI_RANK": "0"}, "to survive that, start it with Open MPI 5: mpirun --with-ft ulfm -n 4 python d.py"),
+        (4, {"PRTE_LAUNCHED": "1"}, "to survive that, start it with: mpirun --with-ft ulfm -n 4 python d.py"),
+        (4, {"OMPI_COMM_WORLD_RANK": "0"}, "to survive that, start it with: taskgraph run -n 4 d.py"),  # Open MPI 4
+        (4, {"PMI_RANK": "0"}, "to survive that, start it with: taskgraph run -n 4 d.py"),
     ],
 )
 def test_the_warning_comes_where_it_is_true(caplog, ranks, environ, words):

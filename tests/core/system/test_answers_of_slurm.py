@@ -5,7 +5,9 @@ import os
 
 import pytest
 
+from taskgraph.core.rank.sweeper.step import SweeperSpec, run_step
 from taskgraph.core.system import slurm
+from taskgraph.core.system.processes import Process
 from taskgraph.errors import UsageError
 
 JOB = {"SLURM_JOB_ID": "42"}
@@ -43,3 +45,12 @@ def test_no_answer_leaves_the_known_time_limit_in_force(without_answer):
 def test_a_setting_comes_from_the_file(without_answer, tmp_path):
     (tmp_path / "slurm.conf").write_text("killwait = 120  # for large jobs\n#KillWait=5\n")
     assert slurm.kill_wait_s(without_answer | {"SLURM_CONF": str(tmp_path / "slurm.conf")}) == 120
+
+
+def test_a_site_that_refuses_the_options_of_the_sweepers_step_gets_a_warning(tmp_path, monkeypatch, capfd):
+    (tmp_path / "srun").write_text("#!/bin/sh\necho 'srun: error: --mem is not supported'; exit 1\n")
+    (tmp_path / "srun").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    run_step(SweeperSpec(launch_id="launch", hosts=("n1",), starter=Process.current()))
+    assert "cannot start its own Slurm step (srun: error: --mem is not supported)" in capfd.readouterr().err

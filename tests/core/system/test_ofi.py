@@ -6,6 +6,7 @@ import pytest
 
 from taskgraph.core.system import mpi
 from taskgraph.core.system.mpi import exclude_unused_components
+from taskgraph.core.system.network import Device
 
 
 @pytest.fixture
@@ -19,8 +20,8 @@ def files(tmp_path):
 
 
 def chosen(tmp_path, **environ):
-    variables = {"OPAL_PREFIX": str(tmp_path / "prefix")} | environ
-    exclude_unused_components(variables, tmp_path / "home")
+    variables = {"OPAL_PREFIX": str(tmp_path / "prefix"), "HOME": str(tmp_path / "home")} | environ
+    exclude_unused_components(variables)
     return variables.get("OMPI_MCA_btl")
 
 
@@ -39,6 +40,11 @@ def test_tcp_is_left_out_where_all_ranks_are_on_one_machine_and_have_room(tmp_pa
     assert chosen(tmp_path, **here) == "^ofi,usnic"
 
 
+def test_it_stays_between_machines_with_a_fast_network(tmp_path, files, monkeypatch):
+    monkeypatch.setattr(mpi, "fast_devices", lambda: [Device("cxi0", "Slingshot")])
+    assert chosen(tmp_path) is None
+
+
 def test_what_the_launch_line_says_stays(tmp_path, files):
     assert chosen(tmp_path, OMPI_MCA_btl="self,tcp") == "self,tcp"
 
@@ -51,7 +57,7 @@ def test_what_a_file_says_stays(tmp_path, files, which):
 
 def test_an_mpi_whose_files_are_not_known_is_left_alone(tmp_path):
     variables: dict[str, str] = {}
-    exclude_unused_components(variables, tmp_path)
+    exclude_unused_components(variables)
     assert variables == {}
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from taskgraph.core.system.driver_source import may_set_flag
-from taskgraph.core.system.network import Device
+from taskgraph.core.system.network import Device, ForcedTransport
 from taskgraph.core.system.survival import Survival, choose
 
 INFINIBAND, OMNI_PATH = Device("mlx5_0", "InfiniBand"), Device("hfi1_0", "Omni-Path")
@@ -16,8 +16,8 @@ INFINIBAND, OMNI_PATH = Device("mlx5_0", "InfiniBand"), Device("hfi1_0", "Omni-P
         (None, INFINIBAND, Survival.NONE, Survival.UCX),
         (None, Device("mlx5_2", "RoCE"), Survival.NONE, Survival.UCX),
         (None, OMNI_PATH, Survival.NONE, Survival.NONE),
-        ("pml ucx", None, Survival.NONE, Survival.UCX),
-        ("pml cm", INFINIBAND, Survival.NONE, Survival.NONE),
+        (ForcedTransport("pml ucx", is_ucx=True), None, Survival.NONE, Survival.UCX),
+        (ForcedTransport("pml cm", is_ucx=False), INFINIBAND, Survival.NONE, Survival.NONE),
     ],
 )
 def test_the_option_matters_only_where_ulfm_would_replace_ucx(forced, device, by_default, with_the_option):

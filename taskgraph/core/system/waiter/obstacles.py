@@ -18,7 +18,8 @@ from taskgraph.config import from_environment, variable_of
 from taskgraph.core.system.driver_source import may_set_flag, shows_steps, shows_tasks
 from taskgraph.core.system.launcher import Obstacle
 from taskgraph.core.system.mpi_files import pmix_library
-from taskgraph.core.system.network import fast_devices, forced_transport, lost_to_ulfm
+from taskgraph.core.system.mpi_settings import ULFM_SETTINGS
+from taskgraph.core.system.network import fast_devices, forced_in_rank, lost_to_ulfm
 from taskgraph.core.system.processes import Condition, Process, read_stat
 from taskgraph.core.system.survival import ULFM, Survival, SurvivalChoice, choose, has_ulfm
 
@@ -33,7 +34,6 @@ WRAPPER = Obstacle("mpirun starts Python through another program", "make that pr
 _DISPENSABLE_THREADS = ("jemalloc_bg_thd",)
 """jemalloc, which pyarrow and so pandas load, frees memory in this thread. It keeps working without it after a fork."""
 _TIMERS = (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)
-_ULFM_SETTINGS = "share/openmpi/amca-param-sets/ft-mpi"  # a build without ULFM lacks this file
 
 
 def survival_of(environ: Mapping[str, str], program: Sequence[str]) -> Survival | Obstacle:
@@ -46,13 +46,15 @@ def survival_of(environ: Mapping[str, str], program: Sequence[str]) -> Survival 
         return Obstacle("mpirun has started several programs", "pass --with-ft ulfm to mpirun", False)
     if shows_steps(program):
         return Obstacle("its driver appears to use only tg.steps")
-    if is_mpi_started():
-        return _too_late("MPI was started")
 
     choice = _choose(environ, wants_ucx=False)
     if choice.suits_ucx and ULFM not in environ and may_set_flag(program, "ucx_recovery", environ):
         choice = _choose(environ, wants_ucx=True)
-    return of_network(environ) if choice.survival is Survival.NONE else choice.survival
+    if choice.survival is Survival.NONE:
+        return of_network(environ)
+    if is_mpi_started():
+        return _too_late("MPI was started")._replace(allows_ulfm=choice.survival is Survival.ULFM)
+    return choice.survival
 
 
 def of_network(environ: Mapping[str, str]) -> Obstacle:
@@ -63,7 +65,7 @@ def of_network(environ: Mapping[str, str]) -> Obstacle:
 
 def _choose(environ: Mapping[str, str], *, wants_ucx: bool) -> SurvivalChoice:
     is_on_one_machine = environ.get("OMPI_COMM_WORLD_LOCAL_SIZE") == environ["OMPI_COMM_WORLD_SIZE"]
-    return choose(forced_transport((), environ), None if is_on_one_machine else lost_to_ulfm(), wants_ucx=wants_ucx)
+    return choose(forced_in_rank(environ), None if is_on_one_machine else lost_to_ulfm(), wants_ucx=wants_ucx)
 
 
 def may_start_with_ulfm(program: Sequence[str]) -> bool:
@@ -97,7 +99,7 @@ def pmix_of(launcher: Process) -> str | None:
     with suppress(OSError):
         program = Path(f"/proc/{launcher.pid}/exe").readlink()
         places = [*program.parents, *Path(os.environ.get("OMPI_LIBDIR_LOC", "/")).parents]
-        if any((place / _ULFM_SETTINGS).exists() for place in places):
+        if any((place / ULFM_SETTINGS).exists() for place in places):
             return pmix_library(launcher)
     return None
 
