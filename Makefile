@@ -30,6 +30,13 @@
 # make verbs-test    recovery over UCX and Soft-RoCE, on three hosts within User-Mode Linux; as root, on x86-64 Debian
 # make open-mpi-6-test  the same cluster with Debian unstable's Open MPI 6. WHEEL=dist/... tests a wheel, not the source
 # make mpich-cluster-test  the tests of plain batch scripts in that cluster, with conda-forge's MPICH; needs micromamba
+# make sites-test    install as the README says, and run the Slurm tutorial in that cluster; needs micromamba. Its parts:
+#     open-mpi-4-site-test  Open MPI 4.1 and mpi4py as modules
+#     open-mpi-5-site-test  Open MPI 5 as a module
+#     mpich-site-test       MPICH as a module
+#     intel-mpi-site-test   Intel MPI as a module; on x86-64
+#     srun-site-test        as on a Cray: MPICH behind a compiler named cc, and no mpirun
+# make apptainer-test  the same study in Apptainer, from an image of the site with Open MPI 5; needs micromamba
 # make scale-test    a job of 128 ranks on 32 such hosts, without Slurm; needs 16 GB. SCALE=8x2: 8 ranks, 2 on each host
 # make kubernetes-test  test jobs in pods: a Kubernetes cluster on this machine, as root, on Debian or Ubuntu with
 #                       cgroup v1; needs micromamba
@@ -228,6 +235,20 @@ verbs-test: build $(VENV)/.extra-test
 mpich-cluster-test: build
 	buildsystem/test-with-conda.sh $(VENV)/mpich \
 	    'tests/cluster/test_own_script.py -k ((cancelled_job)or(dead_rank)or(n2-False))and(mpirun)' python=3.11 mpich
+
+SITE_TESTS := $(addsuffix -site-test,open-mpi-4 open-mpi-5 mpich intel-mpi srun)
+.PHONY: apptainer-test sites-test $(SITE_TESTS)
+
+sites-test: $(SITE_TESTS)
+
+$(SITE_TESTS): %-site-test: build $(VENV)/.extra-test
+	buildsystem/make-site.sh build/sites $*
+	SITE=build/sites/$* python -m pytest -W error tests/cluster/test_first_day.py
+
+apptainer-test: build $(VENV)/.extra-test
+	buildsystem/make-site.sh build/sites open-mpi-5
+	buildsystem/make-image.sh build/sites open-mpi-5
+	SITE=build/sites/open-mpi-5 python -m pytest -W error tests/cluster/test_apptainer.py
 
 open-mpi-6-test: build
 	buildsystem/test-open-mpi-6.sh build/open-mpi-6 tests/cluster/test_open_mpi_6.py

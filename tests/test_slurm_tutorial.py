@@ -14,25 +14,14 @@ import tempfile
 import uuid
 from pathlib import Path
 
-import numpy as np
 import pytest
 
 from taskgraph.testing import mpirun
 from taskgraph.testing.leftovers import MARKER
 from taskgraph.testing.spmd import RunningJob
-from tests.helpers.pages import ROOT, blocks
 from tests.helpers.scripts import LIMIT_S
+from tests.helpers.study import BATCH_SCRIPT, STUDY, assert_results_are_those_of_numpy
 
-DRIVER, BATCH_SCRIPT = (block.code for block in blocks(ROOT / "docs/start/slurm.md"))
-IN_AN_EPOCH = "        ctx = self.ctx\n"
-INTERRUPTIONS = """\
-        if ctx.task_id == 0:
-            ctx.on_commit(print, self.name, ctx.epoch)
-            if ctx.epoch >= 100 and Path(f"slow {self.name}").exists():
-                time.sleep(0.1)
-            if ctx.epoch >= 100 and Path(f"broken {self.name}").exists():
-                raise ValueError("a bug in the model")
-"""
 SCONTROL = """\
 #!/bin/sh
 cd {directory}
@@ -50,7 +39,7 @@ class BatchJob:
 
     def __init__(self, directory, slurmd_port):
         self._directory, self._slurm = directory, directory / "slurm"
-        (directory / "study.py").write_text("import time\n" + DRIVER.replace(IN_AN_EPOCH, IN_AN_EPOCH + INTERRUPTIONS))
+        (directory / "study.py").write_text(STUDY)
         (directory / "study.sh").write_text(BATCH_SCRIPT)
         self._slurm.mkdir()
         scontrol = SCONTROL.format(directory=shlex.quote(str(self._slurm)), host=socket.gethostname())
@@ -101,19 +90,6 @@ class BatchJob:
 def batch_job(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as slurmd:
         yield BatchJob(tmp_path, slurmd.getsockname()[1])
-
-
-def assert_results_are_those_of_numpy(results):
-    def simulate(name, u, rate):
-        for epoch in range(1000):
-            u = u + 0.01 * u * (1 - u - rate)
-            if epoch % 500 == 0:
-                np.testing.assert_array_equal([np.load(results / f"{name}-{task}-{epoch}.npy") for task in range(6)], u)
-        return u
-
-    settled = simulate("spin-up", np.random.default_rng(0).random((6, 100)), 0.0)
-    rows = [[rate, simulate(f"harvest-{rate}", settled, rate).mean()] for rate in (0.2, 0.5, 0.8)]
-    np.testing.assert_array_equal(np.loadtxt(results / "summary.txt"), rows)
 
 
 def test_at_its_time_limit_the_study_is_requeued_and_then_finishes_where_it_was(batch_job, tmp_path):

@@ -36,6 +36,7 @@ def run_pytest(directory, source, *arguments):
 
 def test_make_help_lists_each_target_and_the_guide_gives_its_time():
     targets = set(re.findall(r"^([a-z][-a-z\d]*):", (ROOT / "Makefile").read_text(), re.MULTILINE))
+    targets |= set(make("--eval=sites: ; @echo $(SITE_TESTS)", "sites").split())
     assert set(re.findall(r"^(?:make|   ) ([a-z][-a-z\d]*)", make("help"), re.MULTILINE)) == targets
     times = (ROOT / "CONTRIBUTING.md").read_text().partition("\n### Durations\n")[2].partition("\n#")[0]
     assert targets <= set(re.findall(r"`(?:make )?([-a-z\d]+)", times))

@@ -9,7 +9,8 @@ from functools import lru_cache
 
 import pytest
 from batch import Batch
-from lab import Lab, cluster
+from lab import HEAD, Lab, cluster
+from user import User
 
 
 def site_of(item: pytest.Item) -> dict[str, object]:
@@ -40,6 +41,12 @@ def lab(lab_for: Callable[..., Lab], request: pytest.FixtureRequest) -> Iterator
     lab = lab_for(**site_of(request.node))
     yield lab
     lab.restore()
+
+
+@pytest.fixture
+def user(lab: Lab) -> Iterator[User]:
+    yield User(lab)
+    lab.admin(HEAD, "scancel", "--partition=main")
 
 
 _STOOD_STILL: dict[str, float] = {}
