@@ -40,6 +40,17 @@ def test_under_the_plain_launcher_the_advice_is_a_command_that_works_here(user):
     assert "to survive that, start it with: taskgraph run -n 2 descent.py\n" in said and WEIGHTS in said
 
 
+@pytest.mark.skipif(
+    SITE.name not in ("mpich", "intel-mpi"), reason="only Hydra ignores a rank that has not started MPI"
+)
+@pytest.mark.parametrize(("failure", "status"), [("exit(3)", 3), ("os.kill(os.getpid(), 9)", 0)])
+def test_no_rank_waits_for_one_that_has_failed_before_the_job(lab, user, failure, status):
+    once = f"import os\nif os.environ['PMI_RANK'] == '1' and os.system('mkdir failed') == 0: {failure}\njob = "
+    (user.directory / "descent.py").write_text((ROOT / "examples/descent.py").read_text().replace("job = ", once))
+    said = lab.run("n1", *user.shell("taskgraph run -n 2 descent.py 2>&1 || echo status $?"), timeout_s=120)
+    assert ("status 3\n" if status else WEIGHTS) in said
+
+
 @pytest.mark.skipif(SITE.name == "srun", reason="Slurm ends the ranks together with the batch script")
 def test_no_rank_outlives_taskgraph_run(lab, user):
     (user.directory / "slow spin-up").touch()

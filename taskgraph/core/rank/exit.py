@@ -34,7 +34,7 @@ from taskgraph.core.engine.worker.control import NAP_S
 from taskgraph.core.protocol.ending import status_for_launcher
 from taskgraph.core.rank.refusal import is_first_to_print, print_refusals_once
 from taskgraph.core.system.host_directory import HostDir
-from taskgraph.core.system.launcher import detect, launchers, rank_in
+from taskgraph.core.system.launcher import abort_hydra, detect, launchers, rank_in
 from taskgraph.core.system.mpi_files import own_segments, pmix_library, remove_own_segments
 from taskgraph.core.system.mpi_finalize import finalize_if_asked, never_finalize
 from taskgraph.core.system.processes import Process, open_pidfd
@@ -225,7 +225,7 @@ class _Exit:
             return bool(status) and not self.has_job
         return status not in (0, self.finished.status) or _last_error() is not None
 
-    def _end_others(self, status: int) -> None:
+    def _end_others(self, status: int, afterwards: _AfterExitHandlers) -> None:
         """End the launch after this rank has failed outside a job.
 
         A regular exit could deadlock: this rank would wait for the others in MPI_Finalize, while they wait for it in
@@ -233,8 +233,10 @@ class _Exit:
         """
         launched, mpi, job = detect(os.environ), sys.modules.get("mpi4py.MPI"), self.finished
         waiter.expect_status(0)
-        is_mpi_running = mpi is not None and mpi.Is_initialized() and not mpi.Is_finalized()
-        if launched is None or launched.size == 1 or not is_mpi_running:
+        if launched is None or launched.size == 1 or (mpi is not None and mpi.Is_finalized()):
+            return
+        if mpi is None or not mpi.Is_initialized():
+            afterwards.function = lambda: _end_before_mpi(status)
             return
 
         flush_files()
@@ -255,7 +257,7 @@ class _Exit:
         """Tell the supervisor the status. Exit, if this process must not call MPI_Finalize."""
         status = status_of_program()
         if self._is_rank and self._has_failed(status):
-            self._end_others(status)
+            self._end_others(status, afterwards)
 
         status = self.status or status
         self.done_with_job()
@@ -277,6 +279,12 @@ class _Exit:
         if self.status:  # the supervisor has been told
             _exit_at_once(status_for_launcher(self.status, is_supervised=is_supervised))
         exit_now(status)
+
+
+def _end_before_mpi(status: int) -> None:
+    flush_files()
+    time.sleep(READ_S)
+    abort_hydra(os.environ, status)
 
 
 def fail_launch(status: int) -> NoReturn:

@@ -231,6 +231,17 @@ def has_lost_rank(pid: int) -> bool:
     return len(numbers) < max(numbers, default=0)
 
 
+def abort_hydra(environ: Mapping[str, str], status: int) -> None:
+    """Have the launcher of MPICH or Intel MPI end all ranks, if it has started this one. MPI must not have started.
+
+    Hydra ignores the exit of such a rank, and the others would wait for it in ``MPI_Init``.
+    """
+    is_rank = os.getppid() in (one.pid for one in launchers(Process.current()))  # a rank's child has the variables too
+    if is_rank and "MPI_LOCALRANKID" in environ and environ.get("PMI_FD", "").isdigit():
+        with suppress(OSError):
+            os.write(int(environ["PMI_FD"]), f"cmd=abort exitcode={status}\n".encode())
+
+
 def terminal(process: Process) -> bool:
     """Return True if the standard error of a process is a terminal, judged by its link in ``/proc``.
 

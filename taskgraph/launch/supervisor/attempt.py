@@ -169,6 +169,12 @@ class Attempt(SupervisedAttempt):
         notes = map(read_note, self.directory.glob(f"{self.number}.0.driver.*"))
         return any(note.partition("\n")[2].strip() for note in notes)
 
+    def lost_drivers(self) -> list[str]:
+        """Return the noted status of each rank of this machine that has ended before the first job. Empty: a kill."""
+        paths = self.directory.glob(f"{self.number}.0.driver.*") if self.job == 0 else ()
+        ended = (path for path in paths if (process := read_process(path)) is not None and not alive(process))
+        return [read_note(path).partition("\n")[2].strip() for path in ended]
+
     def _programs(self) -> Iterator[Path]:
         """Yield the file of each rank on this machine that has ended the job."""
         return self.directory.glob(f"{self.number}.{self.job}.program.*")

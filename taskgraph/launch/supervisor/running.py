@@ -18,6 +18,7 @@ from dataclasses import replace
 
 from taskgraph.core.engine.host.roster import read_roster
 from taskgraph.core.engine.host.stale_runs import remove_left_by_launcher
+from taskgraph.core.engine.host.start_cleanup import killed_ranks
 from taskgraph.core.protocol.relaunch import EndedAttempt, from_hydra
 from taskgraph.core.protocol.strength import Plan
 from taskgraph.core.rank.start import inheritance
@@ -93,9 +94,16 @@ class Running:
         is_deserted = not self.ranks_here() and not job.has_running_programs()
         if is_deserted and (job.has_begun or (self.command.keeps_children and has_outlived_children(pid))):
             return "no rank is left on this machine"
-        if job.is_starting and not any(_directories(job)) and has_lost_rank(pid):
+        is_meeting = job.is_starting and not any(_directories(job))
+        if is_meeting and (job.lost_drivers() if self.command.is_hydra else has_lost_rank(pid)):
             return "a rank exited before it reached the start of the job"
         return None
+
+    def has_killed_rank(self) -> bool:
+        """Return whether a rank of this machine was killed while it started."""
+        job = self.attempt.latest_job()
+        is_noted = self.command.is_hydra and job.is_starting and "" in job.lost_drivers()
+        return is_noted or bool(killed_ranks(shared_memory(), self.launcher.pid))
 
     def outcome(self, status: int, interrupted: int) -> EndedAttempt:
         """Return what is known of the attempt, given the status of its launcher."""

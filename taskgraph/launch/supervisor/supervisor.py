@@ -19,7 +19,7 @@ from types import FrameType
 from taskgraph.config import from_environment
 from taskgraph.core.engine.host.early_failures import take_failures
 from taskgraph.core.engine.host.stale_runs import remove_stale_runs
-from taskgraph.core.engine.host.start_cleanup import killed_ranks, wait_for_orphans
+from taskgraph.core.engine.host.start_cleanup import wait_for_orphans
 from taskgraph.core.engine.keeper.guard import find_keepers
 from taskgraph.core.program_needs import OF_GRAPHS, OF_STEPS
 from taskgraph.core.protocol.ending import STOPPED_EARLY
@@ -268,7 +268,7 @@ class Supervisor:
                 hung_at = math.inf if why is None else min(hung_at, now)
                 if now - hung_at > _HUNG_S:
                     self._say(f"{why}, but the launcher has not exited: terminating it")
-                    killed_rank = bool(killed_ranks(shared_memory(), launcher.pid))  # not those that are killed now
+                    killed_rank = running.has_killed_rank()  # not those that are killed now
                     return replace(running.outcome(running.end(), self._wish.end), hung=True, killed_rank=killed_rank)
 
     def _keep_notes(self, attempt: Attempt) -> None:
