@@ -7,7 +7,7 @@ from changes import changed
 from user import SITE
 
 from tests.helpers.pages import ROOT, blocks
-from tests.helpers.study import BATCH_SCRIPT
+from tests.helpers.study import BATCH_SCRIPT, DRIVER, IN_AN_EPOCH, assert_results_are_those_of_numpy
 
 IMAGE = SITE / "image.sif"
 APPTAINER = f"PATH=$PATH:{SITE.parent}/modules/apptainer/bin"
@@ -30,6 +30,17 @@ def test_with_the_recipe_the_study_survives_the_rank_that_started_keeper_and_etc
     recipe = RECIPE.replace("apptainer exec", f"apptainer exec {option}")
     (user.directory / "study.sh").write_text("\n".join([*before, APPTAINER, recipe]))
     user.runs_study("n1", "is repeated by 5 ranks")
+
+
+def test_without_ulfm_the_next_job_does_not_wait_for_a_death_that_a_shared_container_has_hidden(lab, user):
+    """Apptainer outlives the rank that has started the container for as long as the keeper runs."""
+    die = "if 'APPTAINER_SHARENS_MASTER' in os.environ and ctx.epoch == 5 and not os.system('mkdir died'): os.abort()"
+    (user.directory / "study.py").write_text(
+        "import os\n" + DRIVER.replace(IN_AN_EPOCH, f"{IN_AN_EPOCH}        {die}\n")
+    )
+    line = f"{APPTAINER}; taskgraph run --no-ulfm -n 2 -- apptainer exec --sharens image.sif python study.py 2>&1"
+    assert "launching it again" in lab.run("n1", *user.shell(line), timeout_s=180)
+    assert_results_are_those_of_numpy(user.directory / "results")
 
 
 @pytest.mark.parametrize(

@@ -116,6 +116,11 @@ class Attempt(SupervisedAttempt):
         attempts = (replace(self, number=number) for number in range(self.number + 1))
         return Counter(host for attempt in attempts for host in attempt._deaths())
 
+    @property
+    def has_deaths(self) -> bool:
+        """Whether a rank has died in any job of this attempt."""
+        return bool(self._deaths())
+
     def failure(self) -> HostFailure | None:
         """Return the failure of a device that has ended this attempt, or None."""
         text = read_note(self._file("failure"))

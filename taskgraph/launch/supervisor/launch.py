@@ -48,12 +48,15 @@ class Command:
         True if some host has more ranks than cores.
     is_hydra
         True for the launcher of MPICH and the MPIs that derive from it.
+    survives
+        True if MPI can go on without a dead rank.
     """
 
     line: Sequence[str]
     keeps_children: bool
     is_crowded: bool
     is_hydra: bool = False
+    survives: bool = False
 
 
 @dataclass(kw_only=True)
@@ -392,4 +395,5 @@ class Launch:
         asked = ["-x", f"{OVER_UCX}={ASKED}"] if survival is Survival.UCX and not errand else []
         line = launch_line(self.launcher, where, [*asked, *options], program, environ, ulfm=survival is Survival.ULFM)
         is_hydra = self.launcher.mpi.name != "Open MPI"
-        return Command(line, keeps_children(where, options, environ), where.is_crowded, is_hydra)
+        survives = survival is not Survival.NONE or "--with-ft" in options
+        return Command(line, keeps_children(where, options, environ), where.is_crowded, is_hydra, survives)

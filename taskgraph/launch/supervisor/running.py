@@ -97,13 +97,21 @@ class Running:
         is_meeting = job.is_starting and not any(_directories(job))
         if is_meeting and (job.lost_drivers() if self.command.is_hydra else has_lost_rank(pid)):
             return "a rank exited before it reached the start of the job"
+        if is_meeting and self._misses_rank_of_earlier_job(job):
+            return "the next job waits for a rank that has died"
         return None
 
+    def _misses_rank_of_earlier_job(self, job: Attempt) -> bool:
+        """Return whether MPI needs a rank whose death the launcher has not seen, as a container may hide it."""
+        return job.job > 0 and job.is_starting and not self.command.survives and job.has_deaths
+
     def has_killed_rank(self) -> bool:
-        """Return whether a rank of this machine was killed while it started."""
+        """Return whether a rank of this machine was killed while it started, or one that it waits for."""
         job = self.attempt.latest_job()
         is_noted = self.command.is_hydra and job.is_starting and "" in job.lost_drivers()
-        return is_noted or bool(killed_ranks(shared_memory(), self.launcher.pid))
+        return (
+            is_noted or self._misses_rank_of_earlier_job(job) or bool(killed_ranks(shared_memory(), self.launcher.pid))
+        )
 
     def outcome(self, status: int, interrupted: int) -> EndedAttempt:
         """Return what is known of the attempt, given the status of its launcher."""
