@@ -126,12 +126,15 @@ def mpi_option(mpi: Mpi, environ: Mapping[str, str]) -> list[str]:
 
     Without one, each rank would be a job of its own.
     """
-    if "SLURM_MPI_TYPE" in environ:
+    chosen = environ.get("SLURM_MPI_TYPE")
+    if chosen not in (None, "none"):  # the interactive step of salloc sets it to none, which overrides the default
         return []
     with suppress(UsageError):
         default = re.search(r"^MpiDefault\s*=\s*(\S+)", _ask(["scontrol", "show", "config"], environ), re.MULTILINE)
-        if default is None or _connects(default[1], mpi):
+        if default is None and chosen is None:
             return []
+        if default is not None and _connects(default[1], mpi):
+            return [f"--mpi={default[1]}"] if chosen else []
     is_cray = "CRAY_MPICH_VERSION" in environ
     return [f"--mpi={'pmix' if mpi.name == 'Open MPI' else 'cray_shasta' if is_cray else 'pmi2'}"]
 

@@ -7,6 +7,7 @@ import pytest
 
 from taskgraph.core.rank.sweeper.step import SweeperSpec, run_step
 from taskgraph.core.system import slurm
+from taskgraph.core.system.mpi_version import Mpi
 from taskgraph.core.system.processes import Process
 from taskgraph.errors import UsageError
 
@@ -54,3 +55,10 @@ def test_a_site_that_refuses_the_options_of_the_sweepers_step_gets_a_warning(tmp
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     run_step(SweeperSpec(launch_id="launch", hosts=("n1",), starter=Process.current()))
     assert "cannot start its own Slurm step (srun: error: --mem is not supported)" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(("default", "option"), [("none", "--mpi=pmi2"), ("cray_shasta", "--mpi=cray_shasta")])
+def test_the_ranks_are_connected_though_an_interactive_step_has_turned_that_off(tmp_path, default, option):
+    (tmp_path / "scontrol").write_text(f"#!/bin/sh\necho 'MpiDefault = {default}'\n")
+    (tmp_path / "scontrol").chmod(0o755)
+    assert slurm.mpi_option(Mpi("MPICH", "4.2"), {"PATH": str(tmp_path), "SLURM_MPI_TYPE": "none"}) == [option]
