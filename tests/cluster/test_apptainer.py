@@ -34,7 +34,8 @@ def test_with_the_recipe_the_study_survives_the_rank_that_started_keeper_and_etc
 
 def test_without_ulfm_the_next_job_does_not_wait_for_a_death_that_a_shared_container_has_hidden(lab, user):
     """Apptainer outlives the rank that has started the container for as long as the keeper runs."""
-    die = "if 'APPTAINER_SHARENS_MASTER' in os.environ and ctx.epoch == 5 and not os.system('mkdir died'): os.abort()"
+    is_due = "'APPTAINER_SHARENS_MASTER' in os.environ and ctx.epoch == 5 and not os.path.exists('died')"
+    die = f"if {is_due}: os.mkdir('died'); os.kill(os.getpid(), 9)"
     (user.directory / "study.py").write_text(
         "import os\n" + DRIVER.replace(IN_AN_EPOCH, f"{IN_AN_EPOCH}        {die}\n")
     )
