@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from taskgraph.core.checkpoints.series import StoreMark
     from taskgraph.core.checkpoints.store import CheckpointStore
-    from taskgraph.core.protocol.job_facts import JobFacts
+    from taskgraph.core.protocol.job_facts import JobFacts, ReadValue
 
 Conclude = Callable[[Any, Callable[[list[Any]], Any]], Any]
 """Takes a value and a function on each rank. Returns what that function makes of all values, on one rank."""
@@ -166,6 +166,12 @@ class FactSource(Protocol):
 
     def loaded_code(self, facts: JobFacts) -> list[str]:
         """Return the user's compiled code, and the modules that have been imported since the start of the job."""
+
+    def moved_outputs(self, values: Mapping[str, ReadValue], outputs: Collection[str]) -> list[str]:
+        """Describe those of an earlier run's values that had a stamp, and after which it has named its outputs."""
+
+    def has_dated_place(self) -> bool:
+        """Return whether the job's place or name has today's date, which neither its command nor its files contain."""
 
     def watch_driver(self) -> None:
         """Take note of the driver's variables."""

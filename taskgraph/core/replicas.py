@@ -471,10 +471,13 @@ class Replicas:
             self._audit.close()
 
     def explained(self, error: BaseException) -> BaseException:
-        """Return an error of user code, or one that explains it if an attribute is missing because of a failure."""
+        """Return an error of user code, or one that explains why an attribute is missing."""
         if isinstance(error, AttributeError):
             for replica in self:
-                why = replica.names.explain(str(error.name), replica.since) if error.obj is replica.task else None
+                if error.obj is replica.task:
+                    why = replica.names.explain(str(error.name), replica.since)
+                else:
+                    why = replica.names.explain_array(error.obj, str(error.name))
                 if why is not None:
                     explained = UsageError(why)
                     explained.__cause__ = error

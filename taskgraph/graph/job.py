@@ -47,7 +47,7 @@ from taskgraph.graph.audit.audit import GraphAudit
 from taskgraph.graph.driver import DriverVariables
 from taskgraph.graph.objects import ProtectedObjects
 from taskgraph.graph.placing import Place, Placing, Weights
-from taskgraph.graph.random_streams import SeededTask, build_seeded
+from taskgraph.graph.random_streams import SeededTask, UnusedSeeds, build_seeded
 from taskgraph.graph.replay.recorder import TaskRecorder
 from taskgraph.graph.replicated import ReplicatedObject, replicated_of
 from taskgraph.graph.stored_choice import choose_checkpoints
@@ -182,6 +182,7 @@ class Job(BaseJob):
             etcd=etcd,
             **options,
         )
+        self._has_seed = seed is not None or "TASKGRAPH_SEED" in os.environ
         self._linkages: dict[str, Linkage] = {}
         self._placing = None if weights is None and place is None else Placing(self.config.num_tasks, weights, place)
 
@@ -297,7 +298,11 @@ class GraphDefinition(JobDefinition):
         config = job.config
         for cls in _subclasses(Task):
             add_package_of(cls)
-        super().__init__(config, partial(build_seeded, config.seed, build) if config.random_streams else build)
+        self._unused_seeds = None
+        if config.random_streams and type(self) is GraphDefinition and not (job._has_seed or config.seed):
+            self._unused_seeds = UnusedSeeds(with_script=not job._position)
+        seeded = partial(build_seeded, config.seed, build, self._unused_seeds)
+        super().__init__(config, seeded if config.random_streams else build)
         self._job, self.linkages = job, dict(job._linkages)
         module = sys.modules.get(getattr(build, "__module__", None) or "__main__")
         self._variables = {} if module is None else vars(module)
@@ -361,7 +366,7 @@ class GraphDefinition(JobDefinition):
         return TaskRecorder(self.config, [*_started[: self._job._position], self._job.config.name])
 
     def wrap(self, task_id: TaskId, task: Task) -> Task:
-        return SeededTask(self.config.seed, task_id, task) if self.config.random_streams else task
+        return SeededTask(self.config.seed, task_id, task, self._unused_seeds) if self.config.random_streams else task
 
     def device(self) -> Any:
         return own_device.device()

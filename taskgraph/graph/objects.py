@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from numbers import Number
-from types import FrameType, GeneratorType
+from types import FrameType, GeneratorType, ModuleType
 
 import numpy as np
 
@@ -249,6 +249,11 @@ def _roots_of(name: str, value: object) -> Iterator[object]:
     if isinstance(value, tuple):
         for item in value:
             yield from _roots_of(name, item)
+    elif isinstance(value, ModuleType) and value.__name__.rpartition(".")[2] == "random":
+        raise UsageError(
+            f"protect({name!r}) was given the module {value.__name__}, whose generator all tasks of a process share: "
+            "remove this call, and pass random_streams=True and your seed= to the Job, or draw from ctx.rng"
+        )
     elif isinstance(value, (*ATOMS, frozenset)) or kind_of(value) is None:
         raise UsageError(
             f"protect({name!r}) was given a {type(value).__name__}, which cannot be restored in place: protect a dict "

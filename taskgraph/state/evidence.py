@@ -5,8 +5,9 @@ from __future__ import annotations
 import hashlib
 import logging
 import os
+import re
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache
@@ -15,6 +16,7 @@ from taskgraph.config import Config, array_task, from_environment
 from taskgraph.core.checkpoints import file_notes
 from taskgraph.core.checkpoints.place import anchored
 from taskgraph.core.checkpoints.series import StoreMark, series_mark
+from taskgraph.core.checkpoints.stamped_paths import stamp_of_today
 from taskgraph.core.definition import UserCode
 from taskgraph.core.protocol.job_facts import JobFacts, ReadValue
 from taskgraph.core.protocol.paths import differing
@@ -53,6 +55,7 @@ class JobEvidence:
         if not (config.needs.calls_engine or config.check or invocation.is_interactive()):
             self.mark = series_mark(anchored(str(config.checkpoint), os.getcwd()), _command_id())
         self._before: Mapping[str, object] | None = None
+        self._stamp = re.search(stamp_of_today(), f"{config.checkpoint}/{config.name}")
 
     def facts(self) -> JobFacts:
         """Describe the start of the job."""
@@ -100,6 +103,22 @@ class JobEvidence:
         with own_work():
             late = [path for path in _sources() if invocation.without_scratch(path) not in facts.sources]
             return [*late, *compiled_code()]
+
+    def moved_outputs(self, values: Mapping[str, ReadValue], outputs: Collection[str]) -> list[str]:
+        """See `FactSource`."""
+        reader = self._read(complete=False)
+        moved = (reader.moved_output(path, old, outputs) for path, old in values.items() if path in reader.values)
+        return list(filter(None, moved))
+
+    def has_dated_place(self) -> bool:
+        """See `FactSource`."""
+        if (found := self._stamp) is None:
+            return False
+        given = (*sys.orig_argv, *invocation.inherited_environment().values(), invocation.command_directory())
+        if any(found[0] in text for text in given):
+            return False
+        with own_work():
+            return not any(_contains(one.path, found[0]) for one in program_files(with_inputs=True))
 
     def watch_driver(self) -> None:
         """Take note of the driver's variables, once the tasks have been built. A resume builds them too."""
@@ -153,6 +172,12 @@ def _command_as_values(mentioned: set[object], sources: Iterable[str]) -> Iterat
     if not mentioned.isdisjoint(("environ", "getenv")):
         named = [item for item in environment_of(sources, "").items() if item[0] in mentioned]
         yield "os.environ", ReadValue(digest := f"#{_digest(named)}", digest, False)
+
+
+def _contains(path: str, text: str) -> bool:
+    with suppress(OSError), open(path, "rb") as file:
+        return text.encode() in file.read(1 << 20)
+    return False
 
 
 def _sources() -> dict[str, str]:

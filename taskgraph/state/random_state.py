@@ -242,6 +242,23 @@ def quick_positions() -> dict[str, object]:
     return found
 
 
+def just_seeded() -> set[str]:
+    """Return the generators from which nothing has been drawn since their last seed, as far as their states show that.
+
+    Seeding leaves a pattern in the first words of a Mersenne Twister, which its first draw overwrites. That of
+    `np.random` is only recognized after a seed that is one integer.
+    """
+    found = {name for name, one in libraries.generators.items() if getattr(one, "is_just_seeded", bool)()}
+    words = _PYTHON.take()[1]
+    if (words[0], words[-1]) == (1 << 31, 624):
+        found.add("random")
+    if memory := _numpy().memory:
+        first, second = memory[:2]
+        if memory[624] == 624 and second == (1812433253 * (first ^ first >> 30) + 1) % (1 << 32):
+            found.add("np.random")
+    return found
+
+
 def seeded_by_script() -> set[str]:
     """Return the names of the generators that `begin_job` has found seeded."""
     python, numpy, others = _seeded

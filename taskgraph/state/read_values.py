@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy as np
 
+from taskgraph.core.checkpoints.stamped_paths import earlier_text, stamp_of_today
 from taskgraph.core.protocol.job_facts import ReadValue
 from taskgraph.core.protocol.paths import is_within
 from taskgraph.core.system.invocation import batch_job_ids, without_scratch
@@ -68,6 +69,7 @@ class ValueReader:
         self.mentioned: set[object] = set()
         self.cached: set[CodeType] = set()
         self._options: dict[str, str] = {}
+        self._texts: dict[str, str] = {}
         self._met: dict[int, object] = {}
         self._cache = Cache()
         self._path = ""
@@ -98,6 +100,15 @@ class ValueReader:
         options = [path for path, name in self._options.items() if name not in self.mentioned]
         return [path for path in self.values if any(is_within(path, option) for option in options)]
 
+    def moved_output(self, path: str, old: ReadValue, outputs: Collection[str]) -> str | None:
+        """Return what a value was and is, if it differs only in its stamp, and files were named after the old one."""
+        if path not in self._texts:
+            is_in_path = old.stable == "varies" and any(old.exact in one for one in outputs)
+            return f"{path} is {self.values[path].exact} and was {old.exact}" if is_in_path else None
+        text = self._texts[path]
+        earlier = earlier_text(text, _stamp(), outputs, lambda one: _digest(without_scratch(one)) == old.exact)
+        return None if earlier in (None, text) else f"{path} is {text!r} and was {earlier!r}"
+
     def _add_variables(self, *, are_parameters: bool) -> None:
         codes = [code for function in self.reached.functions for code in (function, *code_within(function))]
         self.mentioned = {name for code in codes for name in (*code.co_names, *code.co_consts) if type(name) is str}
@@ -125,6 +136,7 @@ class ValueReader:
             text = repr(float(value)) if isinstance(value, float | np.floating) else str(int(value))
             self.values[path] = ReadValue(text, "varies" if _varies(value) else text, is_parameter)
         elif issubclass(cls, _TEXTS):
+            self._texts[path] = str(value)
             self.values[path] = ReadValue(
                 _digest(without_scratch(str(value))), _digest(_stable_text(str(value))), is_parameter
             )
@@ -230,9 +242,12 @@ def _varies(number: Any) -> bool:
 
 def _stable_text(text: str) -> str:
     """Replace today's date with the time after it, the id of the batch job, and the names of temporary directories."""
-    stamp = time.strftime(r"%Y\W?%m\W?%d") + r"(\D?\d\d\D?\d\d(\D?\d\d(\.\d+)?)?)?"
+    return re.sub(rf"{_stamp()}|/tmp\w{{8}}\b", "*", without_scratch(text))
+
+
+def _stamp() -> str:
     ids = [rf"(?<![\d.]){re.escape(job)}(?!\d)" for job in batch_job_ids(os.environ)]
-    return re.sub("|".join([stamp, r"/tmp\w{8}\b", *ids]), "*", without_scratch(text))
+    return "|".join([stamp_of_today(), *ids])
 
 
 def _digest(value: object) -> str:

@@ -32,7 +32,7 @@ from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.definition import Conclude, FactSource
 from taskgraph.core.protocol.checkpoints import Manifest, Name, Survey, in_order, inputs_of
-from taskgraph.core.protocol.job_facts import JobFacts, JobNote, LatestRun
+from taskgraph.core.protocol.job_facts import JobFacts, JobNote, LatestRun, ReadValue
 from taskgraph.core.protocol.stored_jobs import StoredJob, choose_number, resembles_another
 from taskgraph.core.system import invocation
 from taskgraph.core.system.supervised import SupervisedAttempt
@@ -87,6 +87,12 @@ def _record_run(first: CheckpointStore, jobs: tuple[str, ...], has_skipped: bool
     run, known = LatestRun(jobs, has_skipped, program), first.records.latest_run()
     if run != (known if known.jobs else LatestRun((first.job,))):  # most names stand for one job, and need no record
         first.records.put_latest_run(run)
+
+
+def _with_other_stamps(then: JobFacts, now: JobFacts) -> dict[str, ReadValue]:
+    """Return the earlier values that differ only in what differs in each run."""
+    pairs = ((name, old, now.values.get(name, old)) for name, old in then.values.items() if name not in now.unread)
+    return {name: old for name, old, new in pairs if old.exact != new.exact and not new.differs_from(old)}
 
 
 class JobNumber:
@@ -211,6 +217,9 @@ class JobNumber:
         if then is not None and job.is_of_use(self._given) and not needs.calls_engine:
             self.files = JobFiles.of(store, job.manifest, os.getcwd())
             job = compare_files(job, self._given, self.facts, self.files, self._evidence.sources())
+            stamped = _with_other_stamps(then, self.facts)
+            if stamped and self.files.during.outputs and not needs.saves_process:  # a loop restores its paths
+                job = replace(job, moved=tuple(self._evidence.moved_outputs(stamped, self.files.during.outputs)))
             if job.is_finished and job.manifest.name not in self._other_tasks:  # it was written since `choose`
                 job = replace(job, changes=(*job.changes, "its tasks were not compared"))
             if not self._jobs.started:

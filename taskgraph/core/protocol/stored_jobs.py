@@ -77,6 +77,8 @@ class StoredJob:
         The input files that have changed: those of the tasks, and those that only the driver has read.
     outputs
         The files that it wrote, and that are no longer there.
+    moved
+        The values that have another time stamp now, and after which it has named files.
     code
         Those of `changes` that are edits of the code of the tasks.
     changes, surroundings
@@ -111,6 +113,7 @@ class StoredJob:
     files: tuple[str, ...] = ()
     driver_files: tuple[str, ...] = ()
     outputs: tuple[str, ...] = ()
+    moved: tuple[str, ...] = ()
     code: tuple[str, ...] = ()
     changes: tuple[str, ...] = ()
     surroundings: tuple[str, ...] = ()
@@ -279,6 +282,11 @@ def _go_on(job: StoredJob, config: Config, action: StartAction, why: str) -> Sta
         warnings.append(
             f"job {config.name!r} repeats none of its work, although {_listed(job.outputs)}. To get these files back, "
             "delete the checkpoints of this job"
+        )
+    if job.moved:
+        warnings.append(
+            f"the output of job {config.name!r} is split: {_listed(job.moved)}, and the files of the earlier epochs "
+            "have the old name. Move them, or use a name that is the same in each run"
         )
     has_other_tasks = job.tasks and config.needs.takes_other_task_count == "never"  # a trainer applies its edits
     is_changed = bool(doubts or job.outputs or job.has_other_objects or has_other_tasks)

@@ -12,13 +12,14 @@ from functools import partial
 from taskgraph.core.checkpoints import file_notes
 from taskgraph.core.checkpoints.catalog import ResumePoint
 from taskgraph.core.checkpoints.job_files import JobFiles
+from taskgraph.core.checkpoints.place import without_login
 from taskgraph.core.checkpoints.same_name import JobNumber
 from taskgraph.core.checkpoints.series import is_stalled
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.definition import Conclude, JobDefinition
 from taskgraph.core.protocol.checkpoint_requests import Requests
-from taskgraph.core.protocol.ending import Ending
+from taskgraph.core.protocol.ending import STOPPED_EARLY, Ending
 from taskgraph.core.protocol.job_facts import EDITED, MIXED, JobFacts, JobNote
 from taskgraph.core.protocol.paths import listed
 from taskgraph.core.protocol.stored_jobs import StartAction
@@ -52,6 +53,7 @@ class StoredRun:
         self._store: CheckpointStore | None = None
         self._note: RankNote | None = None
         self._why_stalled = FILE_USE.log = ""
+        self._is_first_on_root = False
         self.number = JobNumber(definition.config)
         self.evidence = definition.evidence()
         definition.config = self.number.config
@@ -64,7 +66,7 @@ class StoredRun:
         """Act on the verdict. Return the resume point with the facts that checkpoints shall store."""
         config, facts, mark = self._definition.config, self.number.facts, self.evidence.mark
         assert facts is not None
-        self._store = store
+        self._store, self._is_first_on_root = store, is_root and point.newest is None
         PROGRAM_END.has_found_checkpoint |= point.newest is not None and not invocation.is_interactive()
         if mark is not None and PROGRAM_END.add_series(mark) and is_root:
             self._try(lambda: mark.read() == facts.series or mark.write(facts.series))
@@ -110,6 +112,14 @@ class StoredRun:
             self._try(partial(self._note.add_log, FILE_USE.log))
         if self._store is not None:
             self.number.end(is_finished=status == 0, changed=self.evidence.effects())
+        if status == STOPPED_EARLY and self._is_first_on_root and self.evidence.has_dated_place():
+            config = self.number.config
+            log.warning(
+                "the checkpoint's path contains today's date. If the program takes that from the clock, the same "
+                "command will not find the checkpoint: resume with checkpoint=%r and name=%r",
+                without_login(str(config.checkpoint)),
+                config.name,
+            )
         if status == 0:
             PROGRAM_END.finished = self.number.config
 

@@ -124,6 +124,7 @@ class ProtectedNames:
         self._views = {name: value for name, value in state.items() if isinstance(value, np.ndarray)}
         self._state_of = {id(view.base): name for name, view in self._views.items()}
         self._deleted: dict[str, ProtectedName] = {}
+        self._lists = {name for name, value in given.items() if type(value) is list}
         for name, view in self._views.items():
             if not is_referred_to(view):
                 raise self._dropped(name, given.get(name))
@@ -232,6 +233,19 @@ class ProtectedNames:
             f"set {name} in each epoch before reading it"
         )
 
+    def of_empty_lists(self) -> list[ProtectedName]:
+        """Return the names of the arrays that `protect` has made of empty lists."""
+        return [name for name in self._names if name.state in self._lists and not self._views[name.state].size]
+
+    def explain_array(self, array: object, attribute: str) -> str | None:
+        """Return why a protected array lacks a method of the list that it was made of, or None if it was none."""
+        if (state := self._protected(array)) not in self._lists or not hasattr(list, attribute):
+            return None
+        return (
+            f"task {self._id} calls {attribute} on the protected {state!r}, but protect has turned that list into an "
+            f"array. To keep it a list, write framework.protect({state!r}, [...], copy=False)"
+        )
+
     def _set_aside(self, name: ProtectedName, now: Any) -> bool:
         """Delete a changed name if its array may lose it. Return False if the change is an error."""
         if now is _NOTHING:
@@ -279,7 +293,7 @@ class ProtectedNames:
             )
         how = f"Write into it, as in {_written(name)}, instead of assigning another object to the name"
         if isinstance(now, np.ndarray) and now.shape != name.array.shape:
-            how += ". For state that grows, use save= and load="
+            how += ". For state that grows, protect a list with copy=False, or use save= and load="
         elif len(name.path) > 1 and not name.path[-1].is_item:
             how += ". If a library does this, protect the library's object with save= and load="
         is_now = "gone" if now is _NOTHING else "something else"

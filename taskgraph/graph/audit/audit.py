@@ -27,9 +27,11 @@ from taskgraph.core.tasks.processor import refuse_if_suspending
 from taskgraph.core.tasks.task import Task
 from taskgraph.graph.audit.carried import CarriedValues, LossCause, Question
 from taskgraph.graph.audit.committed_files import CommittedFiles
+from taskgraph.graph.audit.empty_lists import extended_empty_arrays
 from taskgraph.graph.audit.first_epoch import FirstEpochCheck, read_after_epochs
 from taskgraph.graph.audit.imports import around_imports
 from taskgraph.graph.audit.init_comparison import AttributeDifference, InitComparison
+from taskgraph.graph.audit.mpi_calls import MpiCalls
 from taskgraph.graph.audit.protected_twice import ProtectedTwice
 from taskgraph.graph.audit.shared_generators import SharedGenerators
 from taskgraph.graph.audit.shared_values import SharedValues
@@ -72,7 +74,7 @@ def next_look(epochs: int, running_s: float, cost_s: float) -> int:
 def _drawn(sources: Sequence[str]) -> LossCause:
     remedy = (
         "After a failure the task would have different values. Draw from np.random.default_rng(framework.task_id), or "
-        "pass random_streams=True to the Job to use the global generators"
+        "pass random_streams=True and your seed= to the Job to use the global generators"
     )
     return LossCause(f"different each time that init runs, because init draws from {' and '.join(sources)}", remedy)
 
@@ -103,6 +105,7 @@ class GraphAudit:
         self._inits = None if board is None else InitComparison(board)
         self._protected_twice = ProtectedTwice(self._driver, board)
         self._files = CommittedFiles(board, is_strict=bool(definition.config.strict))
+        self._mpi_calls = MpiCalls()
         self._replicated: list[ReplicatedObject] = []
         self._builds = 0
         self._read_by_builds: Cache = {}
@@ -135,6 +138,8 @@ class GraphAudit:
         replica.check_first_epoch = FirstEpochCheck(replica)
         with self._harmless():
             self._digest(replica, files, since)
+            for warning in extended_empty_arrays(replica):
+                self._reporter.ask(warning, warning)
             if isinstance(replica.objects, ProtectedObjects) and self._builds <= FIRST_TASKS:
                 for gap in replica.objects.gaps():
                     self._note(gap.subject, gap)
@@ -159,6 +164,7 @@ class GraphAudit:
             self._protected_twice.begin(primaries)
             self._compare_with_earlier_ranks(self._adopt(primaries))
             self._files.begin(boundary)
+            self._mpi_calls.watch()
         self._has_begun = True
         self._began = self._looked_at = time.perf_counter()
         self._report()
@@ -189,6 +195,7 @@ class GraphAudit:
         with self._harmless():
             self._collect_news()
             self._files.look()
+            self._mpi_calls.watch()
         if epoch >= self._next_watched:
             self._next_watched = self._look_at_epoch(epoch)
         else:
@@ -229,6 +236,7 @@ class GraphAudit:
         """Stop watching the tasks."""
         self._is_watching = False
         around_imports(None)
+        self._mpi_calls.close()
         self._files.close()
         for gap in self._files.findings():  # the job may be stopping, and there may be no further look
             self._reporter.report(gap, may_raise=False)
@@ -419,7 +427,7 @@ class GraphAudit:
         for name in self._generators.drawn_from():
             generator = self._generators.of_program.get(name)
             if generator is None:
-                remedy = "Pass random_streams=True to the Job, or draw from ctx.rng"
+                remedy = "Pass random_streams=True and your seed= to the Job, or draw from ctx.rng"
             elif any(carried.digests.is_protected(generator) for carried in self._tasks.values()):
                 continue
             else:

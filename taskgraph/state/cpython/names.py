@@ -57,6 +57,18 @@ def attributes_assigned(code: types.CodeType) -> set[str]:
 
 
 @cache
+def attributes_extended(code: types.CodeType) -> set[str]:
+    """Return the attributes to which code adds a list or a tuple that it spells out, as in ``self.losses += [x]``."""
+    found = instructions_of(code)
+    return {
+        store.argval
+        for items, operation, _, store in zip(found, found[1:], found[2:], found[3:], strict=False)
+        if items.opname in ("BUILD_LIST", "BUILD_TUPLE") and items.arg
+        if operation.argrepr == "+=" and store.opname == "STORE_ATTR"
+    }
+
+
+@cache
 def attributes_needed(method: types.CodeType) -> set[str]:
     """Return the attributes of ``self`` that a method reads, except those that it also sets or asks for by name."""
     if not method.co_argcount:

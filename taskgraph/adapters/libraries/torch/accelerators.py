@@ -132,6 +132,10 @@ class DefaultGenerators:
         """Return whether the script has seeded PyTorch."""
         return bool(torch.initial_seed() < _LONGEST_SEED)
 
+    def is_just_seeded(self) -> bool:
+        """Return whether nothing has been drawn on the CPU since the last seed."""
+        return bool(self.take()[0] == self.seeded(torch.initial_seed())[0])
+
     def seeded(self, seed: int) -> Any:
         """Return the state that follows from a seed."""
         state = torch.Generator().manual_seed(seed).get_state()

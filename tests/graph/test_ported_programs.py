@@ -1,0 +1,183 @@
+"""The mistakes of a program that was ported from mpi4py are named, their remedies work, and look-alikes are not."""
+
+from __future__ import annotations
+
+import os
+import random
+import signal
+import time
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+import taskgraph as tg
+from tests.helpers.program_runs import end_program
+
+
+def run(cls, num_tasks=1, epochs=3, status=0, **options):
+    job = tg.Job("ported", num_tasks, epochs=epochs, progress="off", threads=1, **options)
+    job.set_task_builder(lambda task_id: cls())
+    assert job.start() == status
+    return None if status else job.results[0]
+
+
+class Stepping(tg.Task):
+    def set_epoch(self, ctx, epoch):
+        ctx.compose(self.step)
+
+
+def learner(**options):
+    class Learner(Stepping):
+        def init(self, framework):
+            self.losses = framework.protect("losses", [], **options)
+
+        def step(self, ins, outs):
+            self.losses += [self.ctx.epoch]
+
+        def exit(self):
+            return list(self.losses)
+
+    return Learner
+
+
+def test_a_list_that_cannot_grow_is_named_once_with_a_remedy_that_works(caplog):
+    assert run(learner(copy=False)) == [0, 1, 2] and not caplog.text
+    assert run(learner(), num_tasks=2) == []
+    assert caplog.text.count("self.losses += [...] in") == 1 and "protect('losses', [], copy=False)" in caplog.text
+
+
+def test_a_task_without_rows_may_add_to_its_empty_array(caplog):
+    class Idle(Stepping):
+        def init(self, framework):
+            self.sums, self.pair = framework.protect("sums", []), framework.protect("pair", [0, 0])
+
+        def step(self, ins, outs):
+            self.sums += 1
+            self.sums += [2 * one for one in self.sums]
+            self.pair += [1, self.ctx.epoch]
+
+    run(Idle)
+    assert not caplog.text
+
+
+def test_appending_to_a_list_that_has_become_an_array_points_to_copy():
+    class Appending(learner()):
+        def step(self, ins, outs):
+            self.losses.append(1)
+
+    with pytest.raises(tg.UsageError, match=r"calls append on the protected 'losses'.*copy=False"):
+        run(Appending)
+
+
+def walker(in_init, draw):
+    class Walker(Stepping):
+        def init(self, framework):
+            in_init()
+            self.x = framework.protect("x", 0.0)
+
+        def step(self, ins, outs):
+            self.x += draw()
+
+        def exit(self):
+            return float(self.x)
+
+    return Walker
+
+
+def is_reported_until_the_job_has_it(module_name, seed, draw, caplog):
+    task = walker(lambda: seed(1), draw)
+    ends = [run(task, random_streams=True, seed=number) for number in (0, 1)]
+    assert ends[0] != ends[1] and not caplog.text
+    assert run(task, num_tasks=2, random_streams=True) == ends[0]
+    return caplog.text.count(f"gives to {module_name} in init has no effect") == 1 and "seed=" in caplog.text
+
+
+@pytest.mark.parametrize(("name", "module"), [("np.random", np.random), ("random", random)])
+def test_a_seed_in_init_that_the_streams_replace_is_named(name, module, caplog):
+    np.random.random()  # the seed of the tests has been used
+    assert is_reported_until_the_job_has_it(name, module.seed, module.random, caplog)
+
+
+@pytest.mark.torch
+def test_so_is_a_seed_for_pytorch(caplog):
+    import torch
+
+    assert is_reported_until_the_job_has_it("torch", torch.manual_seed, lambda: torch.rand(()).item(), caplog)
+
+
+def test_so_is_a_seed_of_the_script(caplog):
+    np.random.seed(5)
+    run(walker(bool, np.random.random), random_streams=True)
+    assert "gives to np.random before the job has no effect" in caplog.text
+
+
+@pytest.mark.parametrize("in_init", [lambda: (np.random.seed(0), np.random.rand(312)), lambda: random.seed(0)])
+def test_a_seed_for_initial_weights_or_for_an_unused_generator_is_not(in_init, caplog):
+    np.random.random()
+    run(walker(in_init, np.random.random), random_streams=True)
+    assert not caplog.text
+
+
+def test_protecting_a_module_of_random_numbers_points_to_the_streams():
+    class Protecting(Stepping):
+        def init(self, framework):
+            framework.protect("rng", np.random)
+
+    with pytest.raises(tg.UsageError, match=r"module numpy\.random.*random_streams=True and your seed="):
+        run(Protecting)
+
+
+def test_a_call_of_mpi_in_an_epoch_is_named_unless_it_stays_within_the_process(mpirun):
+    program = """
+        import taskgraph as tg
+        from mpi4py import MPI
+
+        class Summing(tg.Task):
+            def set_epoch(self, ctx, epoch):
+                ctx.compose(self.sum)
+
+            def sum(self, ins, outs):
+                assert MPI.COMM_SELF.bcast(1) == MPI.COMM_WORLD.Get_size()
+                if self.ctx.epoch >= 50:
+                    assert MPI.COMM_WORLD.allreduce(1) == 1
+
+        before = dict(vars(MPI.Comm))
+        job = tg.Job("sums", 3, epochs=MPI.COMM_WORLD.bcast(60), progress="off")
+        job.set_task_builder(lambda task_id: Summing())
+        assert job.start() == 0 and vars(MPI.Comm) == before
+    """
+    done = mpirun.run(program, ranks=1)
+    assert done.status == 0 and done.stderr.count("of mpi4py while the graph runs") == 1, done
+    assert "calls COMM_WORLD.allreduce" in done.stderr, done
+
+
+def writer(folder, stops, title=""):
+    stops = tg.scratch([stops])
+
+    class Writer(Stepping):
+        def step(self, ins, outs):
+            self.ctx.on_commit(Path.write_text, Path(folder, f"10-{self.ctx.epoch}"), title)
+            if stops[0] and self.ctx.epoch == 1:
+                os.kill(os.getpid(), signal.SIGUSR1)
+
+    Path(folder).mkdir(exist_ok=True)
+    end_program()
+    return Writer
+
+
+@pytest.mark.parametrize("is_in_path", [True, False])
+def test_a_resume_names_a_folder_that_has_another_time_but_no_other_text(is_in_path, tmp_path, caplog):
+    first, second = (f"{tmp_path}/{time.strftime('%Y%m%d')}_{clock}" for clock in ("0101", "0102"))
+    folders = (first, second) if is_in_path else (tmp_path / "frames",) * 2
+    run(writer(folders[0], True, first), epochs=5, status=75, checkpoint=tmp_path / "saved")
+    run(writer(folders[1], False, second), epochs=5, checkpoint=tmp_path / "saved")
+    assert (f"is {second!r} and was {first!r}, and the files" in caplog.text) == is_in_path
+    assert is_in_path or not caplog.text
+
+
+@pytest.mark.parametrize("is_of_today", [True, False])
+def test_a_stop_warns_if_the_path_of_its_checkpoint_comes_from_the_clock(is_of_today, tmp_path, caplog):
+    name = time.strftime("%Y-%m-%d_%H%M%S") if is_of_today else "2001-02-03_040506"
+    run(writer(tmp_path / "frames", True), epochs=5, status=75, checkpoint=tmp_path / name)
+    assert (f"resume with checkpoint='{tmp_path / name}'" in caplog.text) == is_of_today
