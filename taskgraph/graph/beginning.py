@@ -18,9 +18,10 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from pathlib import PurePath
 
 from taskgraph.core.checkpoints.beginning import ANY_LENGTH, FILE, LINKAGES, STEADY, VERSION_KEY, TaskBeginning
@@ -28,7 +29,9 @@ from taskgraph.core.definition import JobDefinition
 from taskgraph.core.system.invocation import without_scratch
 from taskgraph.core.tasks.framework import Framework
 from taskgraph.core.tasks.task import Task
+from taskgraph.graph.audit.attribute_watch import attributes_of_task
 from taskgraph.graph.audit.task_digests import Digests, TaskDigests, sampled_digests
+from taskgraph.graph.edited_values import Source, combined, watch_restore
 from taskgraph.graph.replicated import replicated_of
 from taskgraph.state.clocks import is_reading
 from taskgraph.state.contents import VERSION, Cache
@@ -51,8 +54,8 @@ def beginning_of(
     since
         What `time.monotonic` showed before it was built.
     """
-    replicated = replicated_of(framework)
-    surroundings = {one.id.name: checksum(sorted(one.built.items())) for one in replicated}
+    replicated, names_of_attributes = replicated_of(framework), list(attributes_of_task(task))
+    surroundings = {one.id.name: combined(one.built) for one in replicated}
     surroundings[LINKAGES] = checksum(_neighbors(definition, framework))
     surroundings |= {FILE + path: version for path, version in files.items()}
 
@@ -62,17 +65,25 @@ def beginning_of(
         older = TaskDigests(task, (), (), replicated, complete=True, version=version).of_all()
         return _by_attribute(task, older) | surroundings | ({VERSION_KEY: version} if version > 1 else {})
 
+    def parts_of(name: str) -> list[tuple[str, object, int]]:
+        return list(TaskDigests(task, (), (), replicated, complete=True).parts_of(name))
+
+    def before_restore(saved: Mapping[str, int], names: Collection[str]) -> Callable[[], str]:
+        sources = {name: Source(f"self.{name}", partial(parts_of, name)) for name in names_of_attributes}
+        sources |= {one.id.name: Source("", one.comparable_parts) for one in replicated}
+        return watch_restore({name: one for name, one in sources.items() if f"self.{name}" in names}, current, saved)
+
     digests, further = {}, {}
     for name, parts in TaskDigests(task, (), (), replicated, complete=True).with_values(cache):
         exact = digests[name] = {path: digest for path, _, digest in parts}
         steady = exact | {path: checksum(text) for path, value, _ in parts if (text := _steady(value, since))}
         lengths = {path: 0 for path, value, _ in parts if type(value) is int and value == definition.config.epochs}
         if steady != exact:
-            further[STEADY + name] = _combined(steady)
+            further[STEADY + name] = combined(steady)
         if lengths:
-            further[ANY_LENGTH + name] = _combined(steady | lengths)
-    current = _by_attribute(task, digests) | further | surroundings | {VERSION_KEY: VERSION}
-    return TaskBeginning(current, in_older_version)
+            further[ANY_LENGTH + name] = combined(steady | lengths)
+    current: dict[str, int] = _by_attribute(task, digests) | further | surroundings | {VERSION_KEY: VERSION}
+    return TaskBeginning(current, in_older_version, before_restore)
 
 
 def _neighbors(definition: JobDefinition, framework: Framework) -> list[tuple[str, list[int]]]:
@@ -109,8 +120,4 @@ def _is_time(value: object, since: float) -> bool:
 
 
 def _by_attribute(task: Task, digests: Mapping[str, Digests]) -> dict[str, int]:
-    return {"__class__": checksum(type(task).__qualname__)} | {name: _combined(one) for name, one in digests.items()}
-
-
-def _combined(digests: Digests) -> int:
-    return checksum(sorted(digests.items()))
+    return {"__class__": checksum(type(task).__qualname__)} | {name: combined(one) for name, one in digests.items()}

@@ -85,6 +85,11 @@ class ReplicatedObject(ReplicatedState):
             with self._explained():
                 self._as_built = list(map(copy_of_part, self._state.to_parts(frozenset(), is_readable=False).parts))
 
+    def comparable_parts(self) -> list[tuple[str, object, int]]:
+        """Return the path, the value and the digest that the parts in `built` have now."""
+        entries = self._state.entries()
+        return [(path, entries[path].slot.value, digest) for path, digest in comparable_digests(entries).items()]
+
     # ---- the tasks' references ----
 
     def _roots(self) -> tuple[object, ...]:

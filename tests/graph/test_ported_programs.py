@@ -7,6 +7,7 @@ import random
 import signal
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -181,3 +182,59 @@ def test_a_stop_warns_if_the_path_of_its_checkpoint_comes_from_the_clock(is_of_t
     name = time.strftime("%Y-%m-%d_%H%M%S") if is_of_today else "2001-02-03_040506"
     run(writer(tmp_path / "frames", True), epochs=5, status=75, checkpoint=tmp_path / name)
     assert (f"resume with checkpoint='{tmp_path / name}'" in caplog.text) == is_of_today
+
+
+class Thermostat:
+    def __init__(self, temperature):
+        self.temperature, self.steps, self.t = temperature, 0, np.zeros(3)
+
+    def step(self):
+        self.steps, self.t[:] = self.steps + 1, self.temperature
+
+
+def box(how, temperature, stops):
+    stops = tg.scratch([stops])
+
+    class Box(Stepping):
+        def init(self, framework):
+            if how == "replicated":
+                self.model = framework.replicated("model", lambda: Thermostat(temperature))
+            elif how == "unprotected":
+                self.model = SimpleNamespace(temperature=temperature, t=framework.protect("t", np.zeros(3)))
+            else:
+                self.model = framework.protect("model", Thermostat(temperature))
+
+        def set_epoch(self, ctx, epoch):
+            ctx.update(Thermostat.step, "model") if how == "replicated" else ctx.compose(self.step)
+            if stops[0] and epoch == 1:
+                os.kill(os.getpid(), signal.SIGUSR1)
+
+        def step(self, ins, outs):
+            if how == "assigned":
+                self.model.temperature = temperature
+            if how == "scheduled":
+                self.model.temperature -= 1
+            self.model.t.fill(self.model.temperature) if how == "unprotected" else self.model.step()
+
+        def exit(self):
+            return self.model.t[0]
+
+    end_program()
+    return Box
+
+
+@pytest.mark.parametrize(
+    ("how", "result", "said"),
+    [
+        ("protected", 300, "the checkpoint's self.model.temperature = 300 (not 350). To apply a new value"),
+        ("assigned", 350, "assign it in an epoch"),
+        ("replicated", 300, "the checkpoint's model.temperature = 300 (not 350). To apply a new value"),
+        ("scheduled", 295, "the checkpoint's self.model.temperature = 298 (not 350), self.model.steps = 2 (not 0)"),
+        ("unprotected", 350, "It uses the new values in the rest of self.model. To keep an old value"),
+    ],
+)
+def test_a_resume_says_whether_an_edited_setting_applies(how, result, said, tmp_path, caplog):
+    options = {"epochs": 5, "num_tasks": 2, "checkpoint": tmp_path}
+    run(box(how, 300, stops=True), status=75, inputs=300, **options)
+    assert run(box(how, 350, stops=False), inputs=350, resume="changed", **options) == result
+    assert caplog.text.count(said) == 1, caplog.text

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
 from taskgraph.core.protocol.paths import differing
@@ -28,11 +28,25 @@ class TaskDifferences(NamedTuple):
 
 
 class TaskBeginning(dict[str, int]):
-    """The digests of a task. Until the task changes, `in_version` returns those that older checkpoints have."""
+    """The digests of a task.
 
-    def __init__(self, digests: Mapping[str, int], in_version: Callable[[int], Mapping[str, int]]) -> None:
+    Attributes
+    ----------
+    in_version
+        Until the task changes, this returns the digests that older checkpoints have.
+    before_restore
+        Takes the saved digests, and the names of what differs. Returns a function that says, after the restore, which
+        values the task has.
+    """
+
+    def __init__(
+        self,
+        digests: Mapping[str, int],
+        in_version: Callable[[int], Mapping[str, int]],
+        before_restore: Callable[[Mapping[str, int], Collection[str]], Callable[[], str]],
+    ) -> None:
         super().__init__(digests)
-        self.in_version = in_version
+        self.in_version, self.before_restore = in_version, before_restore
 
 
 def identity(began: Mapping[str, int]) -> dict[str, int]:

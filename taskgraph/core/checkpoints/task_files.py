@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 
 from taskgraph import trace
-from taskgraph.core.checkpoints.beginning import differences
+from taskgraph.core.checkpoints.beginning import TaskBeginning, differences
 from taskgraph.core.checkpoints.blocks import Memory
 from taskgraph.core.checkpoints.descriptions import TaskDescription, encode_descriptions, kept_descriptions
 from taskgraph.core.checkpoints.file import LOOP, OBJECTS, WAITING, Head, describe, memory_of, parts_of_file
@@ -33,6 +33,9 @@ from taskgraph.errors import CheckpointDamaged, CheckpointError, UsageError
 from taskgraph.ids import Epoch, TaskId
 
 log = shared_logger(__name__)
+
+_MOST_WARNINGS = 4
+"""Tasks may differ from their checkpoints in different attributes. A rank reports so many combinations."""
 
 
 class TaskFiles:
@@ -232,7 +235,8 @@ class CheckpointReader:
         self._store = store
         self._num_tasks = num_tasks
         self._manifest: Manifest | None = None
-        self._has_warned = False
+        self._warned: set[tuple[str, ...]] = set()
+        self._warn: Callable[[], None] | None = None
         self.called: set[tuple[Name, TaskId]] = set()
 
     def restore(self, name: Name, replica: Replica) -> Epoch:
@@ -256,33 +260,46 @@ class CheckpointReader:
     def _restore(self, name: Name, replica: Replica) -> Epoch:
         if replica.read_checkpoint is not None:
             return replica.read_checkpoint(replica, self._store, self._store.patiently(lambda: self._manifest_of(name)))
+        self._warn = None
         head, strings = self._store.patiently(lambda: self._read(name, replica))
         if WAITING not in head.parts:
             strings.insert(len(replica.state) - len(replica.arrays), bytearray())
         elif head.task != replica.id:  # the rank that has the number of this file makes its calls
             strings[len(replica.state) - len(replica.arrays)] = bytearray()
         replica.load(strings, head.made, from_file=True)
+        warn, self._warn = self._warn, None
+        if warn is not None:
+            warn()
         return head.delivered
 
     def _compare_beginnings(self, name: Name, replica: Replica, saved: Mapping[str, int]) -> None:
-        """Warn if the task began otherwise in the job that wrote the checkpoint."""
+        """Prepare a warning if the task began otherwise in the job that wrote the checkpoint."""
         manifest, (others, lengths) = self._manifest_of(name), differences(replica.began, saved)
         if others and not (self._accepts_edits or manifest.final):  # the root has compared a finished job
             with suppress(CheckpointError):
                 self._store.records.put_note(manifest.origin, EDITED, JobNote(incomparable=(MIXED,)))
         differing = others + lengths
-        self._has_warned = bool(differing)
-        if differing:
+        if not differing or differing in self._warned:
+            return
+        outcome: Callable[[], str] = str
+        if isinstance(replica.began, TaskBeginning):
+            outcome = replica.began.before_restore(saved, differing)
+
+        def warn() -> None:
+            self._warned.add(differing)
             log.warning(
                 "job %r resumes from checkpoint %s, although task %d began with other values there: %s. That is "
-                "expected after an edit, or without a seed. If this is a different computation, give it another "
+                "expected after an edit, or without a seed. %sIf this is a different computation, give it another "
                 "name=, or start from scratch with resume='never'",
                 self._store.job,
                 name,
                 replica.id,
                 few(differing),
-                extra={"subject": f"other values in {name}"},
+                outcome(),
+                extra={"subject": f"other values in {name}: {differing}"},
             )
+
+        self._warn = warn
 
     def _manifest_of(self, name: Name) -> Manifest:
         if self._manifest is None or self._manifest.name != name:
@@ -297,7 +314,8 @@ class CheckpointReader:
         with self._store.open_task(manifest, template_of(replica.id, manifest.num_tasks)) as reader:
             head = reader.head
             _compare(name, replica, head)
-            if head.began and not self._has_warned:
+            # A second attempt to read must not compare again: it may find some arrays filled.
+            if head.began and self._warn is None and len(self._warned) < _MOST_WARNINGS:
                 self._compare_beginnings(name, replica, dict(head.began))
             if head.num_tasks != self._num_tasks:  # a loop on other ranks reads by itself what it needs
                 return head, [reader.read(at) for at, part in enumerate(head.parts) if part == WAITING]

@@ -159,6 +159,11 @@ class TaskDigests:
         for name, value in attributes_of_task(self._task).items():
             yield name, list(self._read(value, cache))
 
+    def parts_of(self, name: str) -> Iterable[tuple[str, object, int]]:
+        """Return the same for one attribute, or nothing if it is missing."""
+        attributes = attributes_of_task(self._task)
+        return self._read(attributes[name], {}) if name in attributes else ()
+
     def _read(self, value: object, cache: Cache) -> Iterable[tuple[str, object, int]]:
         # Most attributes are protected arrays or numbers, and a rank may have thousands of tasks.
         if (id(value) in self._arrays and id(value) not in self._protected) or self._is_replicated(value):
