@@ -161,3 +161,20 @@ class CheckpointDamaged(CheckpointError):
 
 class EpochAborted(BaseException):
     """The epoch is over for this rank. It unwinds user code, so ``except Exception`` must not catch it."""
+
+
+def hide_our_frames(error: BaseException) -> None:
+    """Remove the frames of taskgraph above those of the program, from an error and from its causes.
+
+    An error of taskgraph explains itself. Any other keeps its traceback if the program has no part in it.
+    """
+    seen: set[int] = set()
+    one: BaseException | None = error
+    while one is not None and id(one) not in seen:
+        seen.add(id(one))
+        found = one.__traceback__
+        while found is not None and str(found.tb_frame.f_globals.get("__name__")).startswith("taskgraph."):
+            found = found.tb_next
+        if found is not None or isinstance(one, TaskgraphError):
+            one.__traceback__ = found
+        one = one.__cause__ or one.__context__

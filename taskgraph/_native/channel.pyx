@@ -359,9 +359,17 @@ cdef object composed_twice(id, Processor earlier, Processor later, int64_t epoch
     """Return the error for a channel end that two processors of a task have, or one processor twice."""
     first, last = sorted((earlier.index, later.index))
     by = f"processors {first} and {last}" if earlier is not later else f"processor {first}"
+    if earlier is later:
+        remedy = "If two tasks exchange several values, as the two ends of a ring of two do, "
+        remedy += "use a tag for each direction"
+    else:
+        remedy = "Use another tag for each value of an epoch"
+        if not earlier.outs and hasattr(id, "kind"):  # a collective fits both arguments
+            remedy += ". If the first processor puts the value, write compose(processor, outs=...): without outs=, it "
+            remedy += "is an input"
     return GraphError(
         f"channel {id} was composed twice, by {by} of task {earlier.task}: a channel end belongs to one processor. "
-        "If two tasks exchange several values, as the two ends of a ring of two do, use a tag for each direction",
+        f"{remedy}",
         task=earlier.task, epoch=epoch, channel=id,
     )
 

@@ -25,7 +25,7 @@ from taskgraph.core.system.processes import Process
 from taskgraph.core.system.warning_handler import name_warnings
 from taskgraph.core.tasks.task import Task
 from taskgraph.core.watch.console.reporter import Reporter
-from taskgraph.errors import UsageError
+from taskgraph.errors import UsageError, hide_our_frames
 from taskgraph.garbage import JobGarbage, while_importing
 from taskgraph.ids import TaskId
 from taskgraph.notices import note_launchers
@@ -175,13 +175,17 @@ class BaseJob:
         UsageError
             The job has no task builder, or the ranks have started different jobs.
         Exception
-            In a job with a single process, any exception of user code, unchanged.
+            In a job with a single process, any exception of user code. Its traceback omits the engine's frames.
         """
         self._before_start()
         launched = detect(os.environ)
         run = _runner(launched)
-        with _garbage.collected():
-            return self._start(run, launched)
+        try:
+            with _garbage.collected():
+                return self._start(run, launched)
+        except Exception as error:
+            hide_our_frames(error)
+            raise
 
     def _start(self, run: _Runner, launched: Launched | None) -> int:
         PROGRAM_END.begin_job()

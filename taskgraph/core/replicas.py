@@ -34,6 +34,7 @@ from taskgraph.core.tasks.callbacks import CallbackProgress
 from taskgraph.core.tasks.context import Context, EndMaker
 from taskgraph.core.tasks.device_memory import DeviceMemory
 from taskgraph.core.tasks.framework import Framework
+from taskgraph.core.tasks.mpi_habits import advice_on
 from taskgraph.core.tasks.on_commit import CommitCalls
 from taskgraph.core.tasks.own_context import AMBIGUOUS, set_context
 from taskgraph.core.tasks.task import Task
@@ -471,17 +472,21 @@ class Replicas:
             self._audit.close()
 
     def explained(self, error: BaseException) -> BaseException:
-        """Return an error of user code, or one that explains why an attribute is missing."""
+        """Return an error of user code, perhaps with advice, or one that explains why an attribute is missing."""
         if isinstance(error, AttributeError):
-            for replica in self:
-                if error.obj is replica.task:
-                    why = replica.names.explain(str(error.name), replica.since)
+            for one in self:
+                if error.obj is one.task:
+                    why = one.names.explain(str(error.name), one.since)
                 else:
-                    why = replica.names.explain_array(error.obj, str(error.name))
+                    why = one.names.explain_array(error.obj, str(error.name))
                 if why is not None:
                     explained = UsageError(why)
                     explained.__cause__ = error
                     return explained
+        running = self._runner.running
+        replica = None if running is None else self._all.get(running.task)
+        if advice := advice_on(error, running, None if replica is None else replica.context):
+            error.add_note(f"{advice}.")
         return error
 
     def parts(self, task: TaskId) -> list[Any]:

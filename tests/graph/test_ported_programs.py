@@ -6,6 +6,7 @@ import os
 import random
 import signal
 import time
+import traceback
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -238,3 +239,50 @@ def test_a_resume_says_whether_an_edited_setting_applies(how, result, said, tmp_
     run(box(how, 300, stops=True), status=75, inputs=300, **options)
     assert run(box(how, 350, stops=False), inputs=350, resume="changed", **options) == result
     assert caplog.text.count(said) == 1, caplog.text
+
+
+def puts(task, ins, outs):
+    outs[0].put(1)
+
+
+def gets(task, ins, outs):
+    ins[0].get()
+
+
+def positional(ctx, put, get):
+    ctx.compose(put, ctx.allreduce("sum"))
+    ctx.compose(get, ctx.allreduce("sum"))
+
+
+def twice(ctx, put, get):
+    for _ in range(2):
+        ctx.compose(put, outs=ctx.allreduce("sum"))
+        ctx.compose(get, ins=ctx.allreduce("sum"))
+
+
+@pytest.mark.parametrize(
+    ("compose", "advice"),
+    [
+        (lambda ctx, put, get: ctx.rank, "write ctx.task_id"),
+        (lambda ctx, put, get: ctx.Get_size(), "write ctx.num_tasks"),
+        (lambda ctx, put, get: ctx.bcast(1), "Use ctx.broadcast. A collective takes a name"),
+        (lambda ctx, put, get: ctx.Send(1, 0), "outs=ctx.outbound(receiver, tag)"),
+        (lambda ctx, put, get: ctx.compose(lambda ins, outs: ctx.allreduce(np.ones(3))), "takes a name, not a value"),
+        (lambda ctx, put, get: ctx.compose(lambda ins, outs: ctx.allreduce(7) / 2), "takes a name, not a value"),
+        (lambda ctx, put, get: ctx.compose(put), "has no outs: in set_epoch, write ctx.compose(processor, outs=...)"),
+        (lambda ctx, put, get: ctx.compose(get, ins=ctx.allreduce("sum")), "Write ctx.compose(processor, outs=...)"),
+        (positional, "write compose(processor, outs=...)"),
+        (twice, "Use another tag for each value"),
+    ],
+)
+def test_a_habit_of_mpi_gets_advice_in_a_short_traceback(compose, advice):
+    class Ported(tg.Task):
+        put, get = puts, gets
+
+        def set_epoch(self, ctx, epoch):
+            compose(ctx, self.put, self.get)
+
+    with pytest.raises((tg.UsageError, AttributeError, TypeError, IndexError)) as raised:
+        run(Ported)
+    assert advice in "".join(traceback.format_exception_only(raised.value))
+    assert len(raised.traceback) <= 8

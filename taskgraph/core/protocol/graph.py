@@ -115,6 +115,7 @@ def _check_members(
             raise _unmatched_update(collective, min(ends[side]), missing, others, epoch)
         others = [other for other in others if plain_tag(other.tag) == plain_tag(collective.tag)] or others
         has = f"it has {' and '.join(map(str, others[:_SHOWN]))}" if others else "it has no collective there"
+        has += "" if others else f". Write ctx.compose(processor, {side}=...)"
         present = min(task for tasks in ends.values() for task in tasks)
         raise GraphError(
             f"task {present} composed {collective}, but task {missing} composed no processor that {verb}, with this "

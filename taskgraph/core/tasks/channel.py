@@ -113,7 +113,7 @@ def checked_tag(tag: object) -> Tag:
         return tuple(checked_tag(part) for part in tag)
     if isinstance(tag, bool) or not isinstance(tag, str | int):
         raise UsageError(
-            f"tag={tag!r} is a {type(tag).__name__}: a channel's tag is a str or an int, or a tuple of these"
+            f"tag={tag!r:.60} is a {type(tag).__name__}: a channel's tag is a str or an int, or a tuple of these"
         )
     # Subclasses, such as numpy.str_ and enumerations, are equal to the plain value, so they must name the same channel.
     if isinstance(tag, str):

@@ -23,6 +23,12 @@ _SAME_AS = {
     "min": (min, np.minimum, np.min),
 }
 
+HOW_TO_COMPOSE = (
+    "A collective takes a name, not a value, and returns a channel: call it in set_epoch, put the value in a processor "
+    "that has it in outs=, and get the result in a later one that has it in ins=. To keep the calls of mpi4py, use "
+    "tg.run instead of a graph"
+)
+
 
 class Absent(Enum):
     """The type of `ABSENT`."""

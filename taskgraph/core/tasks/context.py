@@ -10,6 +10,7 @@ import numpy as np
 from taskgraph.core.protocol.graph import Ends, TaskGraph
 from taskgraph.core.tasks.channel import InboundChannel, OutboundChannel, checked_tag, delayed_tag
 from taskgraph.core.tasks.collective import (
+    HOW_TO_COMPOSE,
     CollectiveChannel,
     Operation,
     checked_group,
@@ -101,6 +102,7 @@ class Context:
 
     _belongs_to_one_task = True
     _replicated: Mapping[str, Updatable] = {}
+    _stray_collective_in: Epoch | None = None
 
     def __init__(
         self,
@@ -445,6 +447,11 @@ class Context:
         """Sends values to tasks, outside of channels. For loop programs."""
         return self._maker.messenger
 
+    @property
+    def has_stray_collective(self) -> bool:
+        """Whether a processor has made a collective in this epoch, too late to compose it. For the framework."""
+        return self._stray_collective_in == self.epoch
+
     def begin(self, epoch: Epoch) -> None:
         """Start the composition of an epoch. For the framework."""
         self.epoch = epoch
@@ -540,12 +547,18 @@ class Context:
         return known
 
     def _make_collective(self, kind: str, tag: Tag, among: Any, root: TaskId | None, op: Any) -> CollectiveChannel:
+        try:
+            tag = _checked(tag)
+        except UsageError as error:
+            raise UsageError(f"{error}. {HOW_TO_COMPOSE}") from None
+        if not self._composing:
+            self._stray_collective_in = self.epoch
         pattern, group = COLLECTIVES[kind], range(self._num_tasks) if among is None else among
         if type(among) is range:
             group = checked_group(kind, among, self._num_tasks)
         root = self._task_id(root, f"{kind}: root=") if "root" in (pattern.puts, pattern.gets) else None
         name = checked_operation(kind, op)[0] if pattern.joins == "op" else ""
-        collective = CollectiveId(kind, _checked(tag), group, root, name)
+        collective = CollectiveId(kind, tag, group, root, name)
         key = collective, op is max or op is min, None
         if key not in self._outbound:  # other arguments may have named it
             self._outbound[key] = self._maker.collective(collective, self._task)

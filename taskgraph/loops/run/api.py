@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import types
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
@@ -27,7 +26,7 @@ from taskgraph.core.system.supervised import SupervisedAttempt
 from taskgraph.core.system.warning_handler import name_warnings
 from taskgraph.core.tasks.task_messenger import MOST_TASKS
 from taskgraph.core.watch.console.reporter import Reporter
-from taskgraph.errors import TaskgraphError, UsageError
+from taskgraph.errors import TaskgraphError, UsageError, hide_our_frames
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.loops.definition import LoopDefinition
 from taskgraph.loops.resume.provenance import Provenance
@@ -151,14 +150,6 @@ def _number_of_tasks(config: Config) -> int:
     return launched.size
 
 
-def _of_program(error: Exception) -> types.TracebackType | None:
-    """Return the part of the traceback that lies in the program. An error of taskgraph explains itself."""
-    found = error.__traceback__
-    while found is not None and found.tb_frame.f_globals.get("__name__", "").startswith("taskgraph."):
-        found = found.tb_next
-    return found if found is not None or isinstance(error, TaskgraphError) else error.__traceback__
-
-
 def run(
     function: Callable[..., Any],
     args: tuple[Any, ...] = (),
@@ -219,7 +210,7 @@ def run(
         try:
             status = _start(stack, job, program)
         except Exception as error:
-            error.__traceback__ = _of_program(error)
+            hide_our_frames(error)
             raise
     if status:
         raise SystemExit(status)
