@@ -1,6 +1,9 @@
-"""The table of all that taskgraph replaces in Python and in libraries, and the only code that replaces it.
+"""The table of the functions that taskgraph wraps in Python and in libraries to follow a program's state.
 
-Rule 1: what is not in the table cannot be replaced. Adapters add the rows of their libraries.
+Other changes to the process, such as those to its exit, are made where they are needed. ``docs/reference/patches.md``
+lists both.
+
+Rule 1: this module replaces only what is in the table. Adapters add the rows of their libraries.
 Rule 2: each replacement is undone when its time is over, unless the program has replaced the same name again.
 Rule 3: after its time a replacement does what the original does. A module may have kept it.
 """
