@@ -5,6 +5,8 @@ These functions look at an exception once it has been raised, so a correct epoch
 
 from __future__ import annotations
 
+import linecache
+import re
 import traceback
 
 from taskgraph.core.tasks.collective import HOW_TO_COMPOSE
@@ -30,9 +32,9 @@ def advice_on(error: BaseException, running: Processor | None, context: Context 
     if isinstance(error, TypeError | AttributeError) and context is not None and context.has_stray_collective:
         return f"This processor has asked ctx for a collective. {HOW_TO_COMPOSE}"
     if isinstance(error, IndexError) and error.args == ("tuple index out of range",):
-        line = traceback.extract_tb(error.__traceback__)[-1].line or ""
-        for side in ("outs", "ins"):
-            if not getattr(running, side) and f"{side}[" in line:
+        *_, (frame, number) = traceback.walk_tb(error.__traceback__)
+        for side in re.findall(r"\b(ins|outs)\[", linecache.getline(frame.f_code.co_filename, number)):
+            if not (channels := getattr(running, side)) and frame.f_locals.get(side) is channels:
                 return f"This processor has no {side}: in set_epoch, write ctx.compose(processor, {side}=...)"
     return None
 
