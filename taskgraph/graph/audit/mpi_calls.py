@@ -6,6 +6,7 @@ The warning comes before the call, which may never return: the ranks run differe
 from __future__ import annotations
 
 import sys
+import threading
 from collections.abc import Callable
 from functools import partial, wraps
 from types import FrameType
@@ -25,6 +26,8 @@ _WITH_OBJECTS = (
 _WITH_BUFFERS = "Allgatherv", "Gatherv", "Scatterv", "Alltoallv", "Reduce_scatter", "Iallreduce", "Sendrecv_replace"
 _METHODS = *_WITH_OBJECTS, *map(str.capitalize, _WITH_OBJECTS), *_WITH_BUFFERS
 
+_lock = threading.Lock()  # `taskgraph.testing.run` runs ranks as threads
+
 
 class MpiCalls:
     """Watches the communicators of mpi4py for one job, until its first warning."""
@@ -36,12 +39,14 @@ class MpiCalls:
         """Begin to watch, if the program has imported mpi4py by now."""
         is_watching = patches.is_applied(When.GRAPH, f"mpi4py.MPI.Comm.{_METHODS[0]}")
         if "mpi4py.MPI" in sys.modules and not (is_watching or self._has_warned):
-            for name in _METHODS:
-                patches.wrap(When.GRAPH, "mpi4py.MPI.Comm", partial(self._watched, name), name)
+            with _lock:
+                for name in _METHODS:
+                    patches.wrap(When.GRAPH, "mpi4py.MPI.Comm", partial(self._watched, name), name)
 
     def close(self) -> None:
         """Give the communicators their own methods back."""
-        patches.undo(When.GRAPH)
+        with _lock:
+            patches.undo(When.GRAPH)
 
     def _watched(self, name: str, method: Callable[..., object]) -> Callable[..., object]:
         @wraps(method)
