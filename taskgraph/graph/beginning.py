@@ -31,7 +31,7 @@ from taskgraph.core.tasks.framework import Framework
 from taskgraph.core.tasks.task import Task
 from taskgraph.graph.audit.attribute_watch import attributes_of_task
 from taskgraph.graph.audit.task_digests import Digests, TaskDigests, sampled_digests
-from taskgraph.graph.edited_values import Source, combined, watch_restore
+from taskgraph.graph.edited_values import ValueSource, combined, watch_restore
 from taskgraph.graph.replicated import replicated_of
 from taskgraph.state.clocks import is_reading
 from taskgraph.state.contents import VERSION, Cache
@@ -69,8 +69,8 @@ def beginning_of(
         return list(TaskDigests(task, (), (), replicated, complete=True).parts_of(name))
 
     def before_restore(saved: Mapping[str, int], names: Collection[str]) -> Callable[[], str]:
-        sources = {name: Source(f"self.{name}", partial(parts_of, name)) for name in names_of_attributes}
-        sources |= {one.id.name: Source("", one.comparable_parts) for one in replicated}
+        sources = {name: ValueSource(f"self.{name}", partial(parts_of, name)) for name in names_of_attributes}
+        sources |= {one.id.name: ValueSource("", one.comparable_parts) for one in replicated}
         return watch_restore({name: one for name, one in sources.items() if f"self.{name}" in names}, current, saved)
 
     digests, further = {}, {}

@@ -20,17 +20,17 @@ _MOST_EDITS, _MOST_DIGESTS = 4, 200_000
 _MOST_NAMED = 20
 
 
-class Part(NamedTuple):
+class SeenValue(NamedTuple):
     """The digest of a value, and its text if it is short enough for a message."""
 
     digest: int
     text: str
 
 
-Parts = Mapping[str, Part]
+Parts = Mapping[str, SeenValue]
 
 
-class Source(NamedTuple):
+class ValueSource(NamedTuple):
     """An attribute or a replicated object. `read` returns the path after `start`, value and digest of each part."""
 
     start: str
@@ -38,7 +38,7 @@ class Source(NamedTuple):
 
     def parts(self) -> Parts:
         """Return the parts as they are now, by their full paths."""
-        return {self.start + path: Part(digest, _text(value)) for path, value, digest in self.read()}
+        return {self.start + path: SeenValue(digest, _text(value)) for path, value, digest in self.read()}
 
     def digests(self, parts: Parts) -> dict[str, int]:
         """Return the digests of parts by the paths that a checkpoint has combined."""
@@ -50,7 +50,9 @@ def combined(digests: Mapping[str, int]) -> int:
     return checksum(sorted(digests.items()))
 
 
-def watch_restore(sources: Mapping[str, Source], own: Mapping[str, int], saved: Mapping[str, int]) -> Callable[[], str]:
+def watch_restore(
+    sources: Mapping[str, ValueSource], own: Mapping[str, int], saved: Mapping[str, int]
+) -> Callable[[], str]:
     """Note some values before a restore. Return a function that describes what the restore has made of them.
 
     `own` and `saved` have the digests with which they began, in this run and in that of the checkpoint.
@@ -88,7 +90,7 @@ def _has_texts(path: str, new: Parts, old: Parts) -> bool:
     return path in new and path in old and "" != new[path].text != old[path].text != ""
 
 
-def _edited(source: Source, new: Parts, old: Parts, paths: Sequence[str], saved: int | None) -> Sequence[str]:
+def _edited(source: ValueSource, new: Parts, old: Parts, paths: Sequence[str], saved: int | None) -> Sequence[str]:
     """Return the fewest paths whose restored values give the saved digest, or none."""
     candidates = sorted((path for path in paths if path in new and path in old), key=lambda path: not new[path].text)
     digests = source.digests(new)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from numpy.typing import NDArray
 
-from taskgraph.config import Inputs, Placement, Resuming
+from taskgraph.config import Inputs, Placement, Resuming, from_environment
 from taskgraph.core.base_job import BaseJob
 from taskgraph.core.checkpoints.inputs import describe
 from taskgraph.core.checkpoints.store import CheckpointStore
@@ -182,7 +182,7 @@ class Job(BaseJob):
             etcd=etcd,
             **options,
         )
-        self._has_seed = seed is not None or "TASKGRAPH_SEED" in os.environ
+        self._has_seed = seed is not None or from_environment("seed", os.environ) is not None
         self._linkages: dict[str, Linkage] = {}
         self._placing = None if weights is None and place is None else Placing(self.config.num_tasks, weights, place)
 

@@ -13,12 +13,12 @@ from taskgraph.core.tasks.collective import HOW_TO_COMPOSE
 from taskgraph.core.tasks.context import Context
 from taskgraph.core.tasks.framework import Framework
 from taskgraph.core.tasks.processor import Processor
+from taskgraph.ids import COLLECTIVES
 
 _IDS = {"rank": "task_id", "get_rank": "task_id", "size": "num_tasks", "get_size": "num_tasks"}
-_COLLECTIVES = {
-    **{name: name for name in ("allreduce", "reduce", "allgather", "gather", "scatter", "reduce_scatter")},
-    "bcast": "broadcast",
-    "alltoall": "exchange",
+_METHODS = {name: name for name in COLLECTIVES} | {
+    "bcast": Context.broadcast.__name__,
+    "alltoall": Context.exchange.__name__,
 }
 _MESSAGES = "send", "isend", "recv", "irecv", "sendrecv"
 
@@ -42,7 +42,7 @@ def advice_on(error: BaseException, running: Processor | None, context: Context 
 def _instead_of(name: str, owner: str) -> str | None:
     if name in _IDS:
         return f"A graph has tasks in place of ranks: write {owner}.{_IDS[name]}"
-    if collective := _COLLECTIVES.get(name.removesuffix("v")):
+    if collective := _METHODS.get(name.removesuffix("v")):
         return f"Use ctx.{collective}. {HOW_TO_COMPOSE}"
     if name in _MESSAGES:
         return (

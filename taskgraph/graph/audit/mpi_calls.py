@@ -19,12 +19,12 @@ from taskgraph.state.patches import When
 
 log = shared_logger(__name__)
 
-_WITH_OBJECTS = (
-    "allreduce", "reduce", "bcast", "allgather", "gather", "scatter", "alltoall", "barrier",
-    "send", "recv", "isend", "irecv", "sendrecv",
+_IN_BOTH_CASES = (
+    "Allreduce", "Reduce", "Bcast", "Allgather", "Gather", "Scatter", "Alltoall", "Barrier",
+    "Send", "Recv", "Isend", "Irecv", "Sendrecv",
 )  # fmt: skip
-_WITH_BUFFERS = "Allgatherv", "Gatherv", "Scatterv", "Alltoallv", "Reduce_scatter", "Iallreduce", "Sendrecv_replace"
-_METHODS = *_WITH_OBJECTS, *map(str.capitalize, _WITH_OBJECTS), *_WITH_BUFFERS
+_ONLY_BUFFERS = "Allgatherv", "Gatherv", "Scatterv", "Alltoallv", "Reduce_scatter", "Iallreduce", "Sendrecv_replace"
+_METHODS = *_IN_BOTH_CASES, *map(str.lower, _IN_BOTH_CASES), *_ONLY_BUFFERS
 
 _lock = threading.Lock()  # `taskgraph.testing.run` runs ranks as threads
 
