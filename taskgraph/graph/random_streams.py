@@ -81,7 +81,8 @@ class UnusedSeeds:
 
     def call(self, key: tuple[int | str, ...], function: Callable[..., _Result], *arguments: Any) -> _Result:
         """Do the same as `call_seeded`, and see what the function does with the generators."""
-        return call_seeded(key, self._watched, function, arguments, key)
+        result: _Result = call_seeded(key, self._watched, function, arguments, key)
+        return result
 
     def _watched(self, function: Callable[..., _Result], arguments: tuple[Any, ...], key: tuple[Any, ...]) -> _Result:
         before = random_state.quick_positions()

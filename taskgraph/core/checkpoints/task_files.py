@@ -267,10 +267,13 @@ class CheckpointReader:
         elif head.task != replica.id:  # the rank that has the number of this file makes its calls
             strings[len(replica.state) - len(replica.arrays)] = bytearray()
         replica.load(strings, head.made, from_file=True)
+        self._warn_of_beginning()
+        return head.delivered
+
+    def _warn_of_beginning(self) -> None:
         warn, self._warn = self._warn, None
         if warn is not None:
             warn()
-        return head.delivered
 
     def _compare_beginnings(self, name: Name, replica: Replica, saved: Mapping[str, int]) -> None:
         """Prepare a warning if the task began otherwise in the job that wrote the checkpoint."""
