@@ -54,27 +54,30 @@ def rounds_for(nbytes, most):
     return int(np.clip((1 << 28) / nbytes, 8, most))
 
 
-def plan(rounds):
+def plan(rounds, sizes):
     """Return for each epoch the number of bytes to send, and how."""
-    rows = [(nbytes, "") for nbytes in SIZES] + [(nbytes, how) for how in ("lent", "new") for nbytes in LONG]
+    rows = [(nbytes, "") for nbytes in sizes or SIZES]
+    rows += [] if sizes else [(nbytes, how) for how in ("lent", "new") for nbytes in LONG]
     return [row for row in rows for _ in range(rounds_for(row[0], rounds))]
 
 
 class Player(tg.Task):
     """One of two tasks that send a value back and forth."""
 
-    def __init__(self, comm, loop, rounds):
+    def __init__(self, comm, loop, epochs):
         self.comm, self.loop = comm, loop
-        self.plan = plan(rounds)
+        self.plan = epochs
 
     def init(self, framework):
         self.me, self.other = framework.task_id, 1 - framework.task_id
-        self.seconds = {row: [] for row in self.plan}
+        self.seconds = tg.scratch({row: [] for row in self.plan})
 
     def set_epoch(self, ctx, epoch):
         self.row = self.nbytes, self.how = self.plan[epoch]
         self.trips = trips_for(self.nbytes)
         self.array = np.zeros(self.nbytes, dtype=np.uint8)
+        # Not in a processor: a short value may be held back for others, while its receiver waits in the barrier.
+        self.plain = self.with_mpi4py(np.ones_like(self.array)), self.with_c(np.ones_like(self.array))
         hops = 2 + 2 * self.trips
         if self.me == 0:
             ctx.compose(self.serve, outs=ctx.outbound(1, 0))
@@ -83,8 +86,6 @@ class Player(tg.Task):
             ctx.compose(self.play, ctx.inbound(self.other, hop), ctx.outbound(self.other, hop + 1))
         if self.me == 0:
             ctx.compose(self.finish, ctx.inbound(1, hops - 1))
-        else:
-            ctx.compose(self.compare)
 
     def serve(self, ins, outs):
         if self.how == "new":
@@ -102,12 +103,7 @@ class Player(tg.Task):
 
     def finish(self, ins, outs):
         ins[0].get()
-        self.compare(ins, outs, (time.perf_counter() - self.started) / (2 * self.trips))
-
-    def compare(self, ins, outs, channel=0.0):
-        mpi4py = self.with_mpi4py(np.ones_like(self.array))
-        floor = self.with_c(np.ones_like(self.array))
-        self.seconds[self.row].append((channel, mpi4py, floor))
+        self.seconds[self.row].append(((time.perf_counter() - self.started) / (2 * self.trips), *self.plain))
 
     def with_mpi4py(self, buffer):
         new = self.how == "new"
@@ -153,7 +149,9 @@ def show(seconds):
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=100, help="rounds of each size (%(default)s)")
+    parser.add_argument("--sizes", type=int, nargs="+", help="only these numbers of bytes, and only copied")
     options = parser.parse_args()
+    epochs = plan(options.rounds, options.sizes)
     as_ranks(2)
 
     import mpi4py
@@ -164,8 +162,8 @@ def main():
     with tempfile.TemporaryDirectory() as directory:
         loop = compiled(directory)
     comm = MPI.COMM_WORLD.Dup()
-    job = tg.Job("channel", 2, epochs=len(plan(options.rounds)), progress="off", waiting="spin")
-    job.set_task_builder(lambda task_id: Player(comm, loop, options.rounds))
+    job = tg.Job("channel", 2, epochs=len(epochs), progress="off", waiting="spin")
+    job.set_task_builder(lambda task_id: Player(comm, loop, epochs))
     return job.start()
 
 

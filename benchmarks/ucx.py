@@ -24,12 +24,14 @@ from taskgraph.testing import mpirun
 CHANNEL = Path(__file__).with_name("channel.py")
 OWN_NETWORK = ["unshare", "-rn", sys.executable, str(Path(__file__).parents[1] / "tests/helpers/own_network.py")]
 UCX = ["--mca", "pml", "ucx", "--mca", "opal_common_ucx_tls", "any", "--mca", "opal_common_ucx_devices", "any"]
+SIZES = [8, 4096, 1 << 16, 1 << 20, 1 << 26]
 TRANSPORTS = {"shared memory": "sm,self", "TCP": "tcp,self"}
 
 
 def measure(transports, has_option):
     """Return the figures of one run of the channel's benchmark."""
-    command = [*OWN_NETWORK, *mpirun.command(2, [str(CHANNEL), "--rounds", "40"], flags=["--allow-run-as-root", *UCX])]
+    program = [str(CHANNEL), "--rounds", "100", "--sizes", *map(str, SIZES)]
+    command = [*OWN_NETWORK, *mpirun.command(2, program, flags=UCX)]
     env = os.environ | {"UCX_TLS": transports, "TASKGRAPH_UCX_RECOVERY": str(int(has_option))}
     done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=900, check=True)
     if ("ends when one of its ranks dies" in done.stderr) == has_option:
