@@ -102,10 +102,11 @@ enum { GRACE_S = 3 };   /* the main rank may be storing the results */
 int tg_waiter;          /* its pid, which Python sets */
 
 static void end_launch(const char *why) {
+    const char *own_rank = getenv("OMPI_COMM_WORLD_RANK");
     fprintf(stderr,
-            "taskgraph: the launch ends, because an MPI call of the program on rank %s %s. Send data through channels, "
-            "which survive a death, or start the program with 'taskgraph run', which launches it again\n",
-            getenv("OMPI_COMM_WORLD_RANK"), why);
+            "taskgraph: the launch ends, because an MPI call of the program on rank %s %s. So rank %s kills itself. "
+            "To avoid this, exchange data only within jobs, and take their results from the main rank\n",
+            own_rank, why, own_rank);
     sleep(GRACE_S);
     if (tg_waiter)      /* within a job it would hide the death of this rank */
         kill(tg_waiter, SIGKILL);

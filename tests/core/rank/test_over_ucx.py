@@ -183,6 +183,12 @@ def test_without_the_option_or_a_way_a_job_runs_and_says_how_to_survive(variable
 
 
 @pytest.mark.soak
+def test_an_option_that_the_source_does_not_show_is_reported():
+    done = SHARED_MEMORY.run(program(options="**{'ucx_' + 'recovery': True}"), env={"TASKGRAPH_UCX_RECOVERY": "0"})
+    assert done.status == 0 and "does not show ucx_recovery=" in done.stderr, done
+
+
+@pytest.mark.soak
 def test_ranks_that_lack_the_variable_can_still_talk_to_the_others_and_are_named():
     forgets = "import os\nif os.environ['OMPI_COMM_WORLD_RANK'] >= '2': del os.environ['TASKGRAPH_UCX_RECOVERY']"
     done = TCP.run(forgets + program(before=f"{WORLD}; print('ranks', world.allreduce(1), flush=True)"))

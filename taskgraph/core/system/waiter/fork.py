@@ -109,6 +109,9 @@ def prepare_for(config: Config) -> None:
     if is_over_ucx(os.environ) and not config.ucx_recovery and not obstacles.is_mpi_started():
         ucx.turn_off(is_mpi_started=False)
         _outcome.obstacle = obstacles.of_network(os.environ)
+    elif config.ucx_recovery and _outcome.obstacle is not None and _outcome.obstacle.allows_ucx:
+        remedy = f"set {variable_of('ucx_recovery')}=1"
+        _outcome.obstacle = Obstacle("its source does not show ucx_recovery=, which is needed at import", remedy, False)
     if config.needs.recovers_in_place and is_in_charge() and not survives(os.environ):
         # Open MPI reads this setting once, while it initializes, and selects its transports accordingly.
         # https://github.com/open-mpi/ompi/blob/v5.0.10/ompi/runtime/ompi_mpi_params.c#L444
