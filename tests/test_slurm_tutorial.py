@@ -20,7 +20,7 @@ from taskgraph.testing import mpirun
 from taskgraph.testing.leftovers import MARKER
 from taskgraph.testing.spmd import RunningJob
 from tests.helpers.scripts import LIMIT_S
-from tests.helpers.study import BATCH_SCRIPT, STUDY, assert_results_are_those_of_numpy
+from tests.helpers.tutorial_study import BATCH_SCRIPT, STUDY, assert_results_are_those_of_numpy
 
 SCONTROL = """\
 #!/bin/sh

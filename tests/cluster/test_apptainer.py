@@ -7,7 +7,7 @@ from changes import changed
 from user import SITE
 
 from tests.helpers.pages import ROOT, blocks
-from tests.helpers.study import BATCH_SCRIPT, DRIVER, IN_AN_EPOCH, assert_results_are_those_of_numpy
+from tests.helpers.tutorial_study import BATCH_SCRIPT, DRIVER, IN_AN_EPOCH, assert_results_are_those_of_numpy
 
 IMAGE = SITE / "image.sif"
 APPTAINER = f"PATH=$PATH:{SITE.parent}/modules/apptainer/bin"

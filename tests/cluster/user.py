@@ -15,7 +15,7 @@ from pathlib import Path
 from batch import LIMIT_S, assert_nothing_left, kill, pids
 from lab import HEAD, Lab
 
-from tests.helpers.study import BATCH_SCRIPT, STUDY, assert_results_are_those_of_numpy
+from tests.helpers.tutorial_study import BATCH_SCRIPT, STUDY, assert_results_are_those_of_numpy
 
 SITE = Path(os.environ.get("SITE", "")).absolute()
 RANK = r"^\S*python\S* \S*study.py"

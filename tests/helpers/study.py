@@ -1,30 +1,35 @@
-"""The study of the Slurm tutorial, with a way to slow it down or break it, and what NumPy computes for it."""
+"""The results of ``examples/study.py``, by a plain NumPy program that shares no code with it."""
 
 import numpy as np
 
-from tests.helpers.pages import ROOT, blocks
-
-DRIVER, BATCH_SCRIPT = (block.code for block in blocks(ROOT / "docs/start/slurm.md"))
-IN_AN_EPOCH = "        ctx = self.ctx\n"
-INTERRUPTIONS = """\
-        if ctx.task_id == 0:
-            ctx.on_commit(print, f"{self.name} {ctx.epoch}", flush=True)
-            if ctx.epoch >= 100 and Path(f"slow {self.name}").exists():
-                time.sleep(0.1)
-            if ctx.epoch >= 100 and Path(f"broken {self.name}").exists():
-                raise ValueError("a bug in the model")
-"""
-STUDY = "import time\n" + DRIVER.replace(IN_AN_EPOCH, IN_AN_EPOCH + INTERRUPTIONS)
+SIZE, RATES = 14, (0.2, 0.5)  # the strips are of unequal size
+ARGUMENTS = ("--size", SIZE, "--spin-up", 100, "--steps", 200, "--rates", *RATES)
 
 
-def assert_results_are_those_of_numpy(results):
-    def simulate(name, u, rate):
-        for epoch in range(1000):
-            u = u + 0.01 * u * (1 - u - rate)
-            if epoch % 500 == 0:
-                np.testing.assert_array_equal([np.load(results / f"{name}-{task}-{epoch}.npy") for task in range(6)], u)
-        return u
+def after_100_steps(u, harvest):
+    capacity = 1 + np.sin(np.linspace(0, 2 * np.pi, SIZE, endpoint=False)).reshape(-1, 1) / 2
+    for _ in range(100):
+        inflow = sum(np.roll(u, shift, axis) - u for shift in (1, -1) for axis in (0, 1))
+        u = u + 0.05 * (2 * inflow + (1 - harvest) * u - u**2 / capacity)
+    return u
 
-    settled = simulate("spin-up", np.random.default_rng(0).random((6, 100)), 0.0)
-    rows = [[rate, simulate(f"harvest-{rate}", settled, rate).mean()] for rate in (0.2, 0.5, 0.8)]
-    np.testing.assert_array_equal(np.loadtxt(results / "summary.txt"), rows)
+
+def plain_study():
+    """Return the frames by their paths, and the rows of the summary."""
+    settled = after_100_steps(np.random.default_rng(0).uniform(0, 0.2, (SIZE, SIZE)), 0)
+    frames, rows = {"spin-up/000100.npy": settled}, []
+    for rate in RATES:
+        u, harvest = settled, np.full(SIZE, rate)
+        harvest[: SIZE // 4] = 0
+        for step in (100, 200):
+            frames[f"harvest-{rate}/000{step}.npy"] = u = after_100_steps(u, harvest)
+        rows.append([rate, u.mean(), (harvest * u).mean()])
+    return frames, rows
+
+
+def assert_results_are_right(results):
+    frames, rows = plain_study()
+    assert {str(path.relative_to(results)) for path in results.glob("*/*")} == set(frames)
+    for name, frame in frames.items():
+        np.testing.assert_allclose(np.load(results / name), frame, rtol=1e-12)
+    np.testing.assert_allclose(np.loadtxt(results / "summary.csv", delimiter=",", skiprows=1), rows, atol=1e-6)
