@@ -105,7 +105,7 @@ WRONG = {
     "one that has grown": (
         one,
         set_to("w", lambda w: np.append(w, 1)),
-        r"self\.w of task 0 .*that grows, use save= and",
+        r"self\.w of task 0 .*that grows, protect a list with copy=False, or use save= and",
     ),
     "a number": (
         lambda self, framework: setattr(self, "n", framework.protect("n", 0)),
