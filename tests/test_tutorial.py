@@ -89,7 +89,9 @@ def follow_the_tutorial(directory, program, commands):
 
 def test_with_shorter_steps_the_commands_of_the_tutorial_give_the_result_of_numpy(tmp_path):
     result = result_of_numpy(moves=1)
-    commands = [(line, re.sub(r"(?<=distance: )\S+", result, shown)) for line, shown in COMMANDS]
+    # The steps before the kill now take about a second, in which a slow machine may not find a snapshot worth its cost.
+    paced = [(re.sub("(?=TASKGRAPH_FAULTS)", "TASKGRAPH_MAX_LOST_S=0.1 ", line), shown) for line, shown in COMMANDS]
+    commands = [(line, re.sub(r"(?<=distance: )\S+", result, shown)) for line, shown in paced]
     follow_the_tutorial(tmp_path, PROGRAM.replace("range(100)", "range(1)"), commands)
 
 
