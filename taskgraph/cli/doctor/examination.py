@@ -29,6 +29,9 @@ from taskgraph.launch.supervisor.launch import Launch
 RETRIES_S = 45.0
 """How long a graph goes on after the kill, on a network that retries, in seconds. With UCX's defaults a sender gives up
 after 8 to 35 s, depending on the device, and an idle connection is probed after 20 s."""
+LAUNCHER_S = 20.0
+"""How long it goes on if the launcher is expected to end it, in seconds. mpirun takes about a second for that, in which
+a short graph would recover and finish, although no real job would."""
 LIMIT_S = 120.0 + RETRIES_S
 _OF_A_JOB = ("CHECKPOINT", "CHECKPOINT_EVERY", "NAME", "NUM_TASKS", "RESUME", "FAULTS", "BACKUPS")
 
@@ -60,7 +63,7 @@ def examine(launch: Launch, flags: Sequence[str], checkpoint: str | None) -> Fac
         return facts
     facts.link = looked.links[0]
     if not facts.etcd_problem:
-        facts.killed = jobs.kill_a_rank(outlasts_retries=not facts.without_ulfm)
+        facts.killed = jobs.kill_a_rank(in_place=not facts.without_ulfm)
         facts.survival_problem = facts.killed.problem
         if launch.choice is not None and launch.choice.suits_ucx:
             facts.ucx = _try_ucx(jobs, looked.links, facts.killed, is_set=launch.choice.survival is Survival.UCX)
@@ -73,7 +76,7 @@ def _try_ucx(jobs: _Jobs, links: list[NetworkLink], killed: KilledJob, *, is_set
     other_links = jobs.run(["look", ""], other).links
     if is_set:
         return UcxTrial(is_set=True, plain=other_links, tolerant=links, killed=killed)
-    killed = jobs.kill_a_rank(other, outlasts_retries=True)
+    killed = jobs.kill_a_rank(other, in_place=True)
     return UcxTrial(is_set=False, plain=links, tolerant=other_links, killed=killed)
 
 
@@ -112,9 +115,12 @@ class _Jobs:
             name: value for name, value in launch.environ.items() if name.removeprefix("TASKGRAPH_") not in _OF_A_JOB
         }
 
-    def kill_a_rank(self, more: Mapping[str, str] | None = None, *, outlasts_retries: bool) -> KilledJob:
-        """Run the graph, and kill its last rank while large values are on their way."""
-        lasts_s = RETRIES_S if outlasts_retries and self._has_retries else 0.0
+    def kill_a_rank(self, more: Mapping[str, str] | None = None, *, in_place: bool) -> KilledJob:
+        """Run the graph, and kill its last rank while large values are on their way.
+
+        `in_place` says whether the job is expected to recover without a relaunch.
+        """
+        lasts_s = RETRIES_S * self._has_retries if in_place else LAUNCHER_S
         kill = {variable_of("faults"): f"kill rank={self._ranks - 1} epoch={KILL_EPOCH} phase=send.pending"}
         done = self.run(["survive", str(self._ranks), str(lasts_s)], {**kill, **(more or {})})
         if done.problem or not done.printed[-1]["is_right"]:

@@ -49,9 +49,9 @@ def look(checkpoint: str | None, token: str) -> None:
 
 def survive(tasks: int, lasts_s: float) -> None:
     """Print whether the ring is right, in which attempt, and which way its messages have taken."""
-    counters = SentTraffic()
-    if (is_right := run_ring(tasks, lasts_s)) is not None:
-        attempt, sent = SupervisedAttempt.decode(from_environment("supervised", os.environ)), KILL_EPOCH * VALUE_BYTES
+    counters, attempt = SentTraffic(), SupervisedAttempt.decode(from_environment("supervised", os.environ))
+    if (is_right := run_ring(tasks, lasts_s, is_relaunched=attempt.number > 0)) is not None:
+        sent = KILL_EPOCH * VALUE_BYTES
         way = {"interface": counters.interface(sent), "rdma_device": counters.rdma_device(sent)}
         _answer(is_right=is_right, attempt=attempt.number, way=way)
 

@@ -22,14 +22,16 @@ _PAUSE_S = 1.0
 
 
 class _Link(Task):
+    def __init__(self, *, pauses: bool) -> None:
+        self.pauses = pauses
+
     def init(self, framework: Framework) -> None:
-        self.is_first = framework.task_id == 0
         self.total = framework.protect("total", np.zeros(_ITEMS, np.int64))
 
     def set_epoch(self, ctx: Context, epoch: int) -> None:
         def give(ins: list[InboundChannel], outs: list[OutboundChannel]) -> None:
             outs[0].put(np.arange(_ITEMS if epoch < _EPOCHS else 1) + epoch, copy=False)
-            if self.is_first and epoch >= _EPOCHS:
+            if self.pauses and epoch >= _EPOCHS:
                 time.sleep(_PAUSE_S)
 
         def take(ins: list[InboundChannel], outs: list[OutboundChannel]) -> None:
@@ -43,11 +45,14 @@ class _Link(Task):
         return self.total
 
 
-def run_ring(tasks: int, lasts_s: float) -> bool | None:
-    """Run the graph, for at least `lasts_s` seconds after `KILL_EPOCH`. The main rank returns whether it is right."""
+def run_ring(tasks: int, lasts_s: float, *, is_relaunched: bool) -> bool | None:
+    """Run the graph. The main rank returns whether it is right.
+
+    In the first launch it goes on for at least `lasts_s` seconds after `KILL_EPOCH`.
+    """
     epochs = _EPOCHS + round(lasts_s / _PAUSE_S)
     job = Job("doctor", num_tasks=tasks, epochs=epochs, backups=1, protect_every=1, results="main", progress="off")
-    job.set_task_builder(lambda task_id: _Link())
+    job.set_task_builder(lambda task_id: _Link(pauses=task_id == 0 and not is_relaunched))
     job.add_topology(Ring())
     if status := job.start():
         raise SystemExit(status)
