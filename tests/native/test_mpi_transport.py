@@ -83,9 +83,9 @@ def test_nothing_is_left_of_a_wire_after_close(scenario):
     assert scenario("nothing_is_left_after_close") == ["closed"] * 2
 
 
-def test_a_waiting_rank_uses_little_of_a_core(scenario):
-    ((word, used),) = (line.split() for line in scenario("a_waiting_rank_uses_little_of_a_core"))
-    assert (word, float(used) < 0.05) == ("used", True), used
+def test_a_waiting_rank_sleeps_for_about_a_millisecond_between_polls(scenario):
+    (naps_per_s,) = scenario("a_waiting_rank_sleeps")
+    assert 20 < int(naps_per_s) < 1500  # a busy machine only makes them fewer
 
 
 def test_an_interrupt_ends_a_wait(scenario):

@@ -336,22 +336,22 @@ def nothing_is_left_after_close() -> None:
     print("closed")
 
 
-def a_waiting_rank_uses_little_of_a_core() -> None:
+def a_waiting_rank_sleeps() -> None:
     if RANK == 1:
         line = Line()
         timer = threading.Timer(1.5, lambda: line.word.__setitem__(0, -1))
         timer.start()
         try:
-            started, used = time.monotonic(), _cpu_s()
+            started, naps = time.monotonic(), _naps()
             line.transport.pump()
         except EpochAborted:
-            print(f"used {(_cpu_s() - used) / (time.monotonic() - started):.4f}")
+            print(round((_naps() - naps) / (time.monotonic() - started)))
         line.transport.close()
 
 
-def _cpu_s() -> float:
-    usage = resource.getrusage(resource.RUSAGE_SELF)
-    return usage.ru_utime + usage.ru_stime
+def _naps() -> int:
+    """Return how often this thread has gone to sleep. Yielding the core does not count."""
+    return resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw
 
 
 def an_interrupt_ends_a_wait() -> None:
