@@ -13,7 +13,6 @@ sums        allreduce of an array, and Allreduce of mpi4py
 reductions  Allreduce of both
 heat        a stencil on a square of each rank, with its state copied to another host; one run after the other. It also
             prints where the time of a step goes.
-objects     a boundary of a loop whose state is 10,000 small objects, in CPU time, and `pickle.dumps` of these
 grain       the shortest time that a step may compute if half of the time shall be spent on that (in Task Bench: METG)
 watching    a step of 10 us with samples and a record, and in the second column with watch=0; one run after the other
 
@@ -27,19 +26,15 @@ snapshots; the rest is noise.
 import argparse
 import functools
 import itertools
-import pickle
 import statistics
 import sys
 import time
 import types
-from unittest import mock
 
 import numpy as np
 from launch import as_ranks, report
 
 import taskgraph as tg
-from taskgraph.core.protocol import pacing
-from taskgraph.loops.run import scheduler
 
 SIZES = [8, 512, 4096, 16384, 65536, 1 << 18, 1 << 20, 1 << 22, 1 << 24, 1 << 26]
 FEWER = [8, 4096, 65536, 1 << 20]
@@ -47,7 +42,6 @@ SQUARES = {128: 30_000, 1024: 1500}
 """Edge of the square of a rank, and number of steps."""
 
 GRAINS = [1e-6 * 1.5**power for power in range(10)]
-OBJECTS = 10_000
 WARM_UP = 3
 JOB = {"tasks": 2, "progress": "off", "waiting": "spin"}
 
@@ -259,37 +253,6 @@ def watching(options):
 # ---- a boundary ----
 
 
-class Particle:
-    def __init__(self, number):
-        self.number, self.mass, self.neighbors = number, 1.0, [number - 1, number + 1]
-
-
-def particles(comm, steps):
-    """Return for each step the CPU time before it, and that of a pickle of the same objects."""
-    many = [Particle(number) for number in range(OBJECTS)]
-    times, ended = [], None
-    for step in comm.steps(steps):
-        began = time.process_time()
-        many[step].mass += 1
-        pickle.dumps(many)
-        if ended is not None:
-            times.append((began - ended, time.process_time() - began))
-        ended = time.process_time()
-    return times
-
-
-def boundaries(options):
-    with (
-        mock.patch.object(pacing, "WORK_PER_COST", 0),
-        mock.patch.object(scheduler, "SHORTEST_S", 0),
-    ):  # as often as possible
-        found = tg.run(particles, args=(2 * (options.blocks + WARM_UP),), **JOB)
-    if found is None:
-        return None
-    with_boundary = [(before, pickled) for before, pickled in found if before > pickled]  # a boundary pickles too
-    return show(f"boundary, {OBJECTS} objects", *median_of(with_boundary[WARM_UP:]))
-
-
 PARTS = {
     "values": functools.partial(calls, "send, recv", SIZES, back_and_forth, back_and_forth_in_buffers),
     "buffers": functools.partial(calls, "Send, Recv", FEWER, back_and_forth_in_buffers, back_and_forth_in_buffers),
@@ -298,7 +261,6 @@ PARTS = {
     "reductions": functools.partial(calls, "Allreduce", FEWER, add_in_buffers, add_in_buffers),
     "heat": heats,
     "grain": grains,
-    "objects": boundaries,
     "watching": watching,
 }
 

@@ -3,6 +3,7 @@ from typing import Any, Generic, TypeVar, final
 
 from numpy.typing import NDArray
 
+__pyx_capi__: dict[str, object]
 _T = TypeVar("_T")
 
 def checksum_of_atoms(container: object) -> int: ...
@@ -13,7 +14,13 @@ class SkipsAtoms:
     paths: Mapping[int, str]
     watched: Container[int]
     replaced: Container[type]
+    ordinary: set[type]
+    exceptions: tuple[Container[int], ...]
+    make_array: Callable[..., NDArray[Any]] | None
     def persistent_id(self, value: object) -> object: ...
+    def reducer_override(self, value: Any) -> Any: ...
+
+def attributes_in(value: object, slots: list[str]) -> dict[str, object]: ...
 
 @final
 class Seen:

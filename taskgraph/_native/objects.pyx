@@ -6,7 +6,7 @@ from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from cpython.dict cimport PyDict_Next, PyDict_Size
 from cpython.list cimport PyList_GET_ITEM, PyList_GET_SIZE
 from cpython.long cimport PyLong_AsLongLongAndOverflow
-from cpython.object cimport PyObject
+from cpython.object cimport PyObject, PyObject_GenericGetAttr
 from cpython.tuple cimport PyTuple_GET_ITEM, PyTuple_GET_SIZE
 from libc.stdint cimport uint64_t
 from libc.string cimport memcmp, memcpy
@@ -42,15 +42,6 @@ cdef enum:
     DEPTH = 100             # of tuples within tuples
     MANY = 8                # items of a container that are worth a look at all of them at once
     LONG = 4096             # longer bytes are stored apart from a pickle
-
-
-cdef inline uint64_t mixed(uint64_t hash, uint64_t word) noexcept:
-    """Add a word to a checksum (the finalizer of SplitMix64). The result is never 0."""
-    hash = hash * <uint64_t>0x9E3779B97F4A7C15 + word
-    hash = (hash ^ (hash >> 30)) * <uint64_t>0xBF58476D1CE4E5B9
-    hash = (hash ^ (hash >> 27)) * <uint64_t>0x94D049BB133111EB
-    hash ^= hash >> 31
-    return hash if hash else 1
 
 
 cdef uint64_t of_atom(object value, int depth) except? 0:
@@ -120,7 +111,7 @@ cdef bint is_among(object value, tuple tables) except -1:
     return False
 
 
-cdef inline uint64_t of_text(object text) noexcept:
+cdef uint64_t of_text(object text) noexcept:
     """Return a checksum of a string. For a short one, such as a field of a table, `hash_bytes` starts too slowly."""
     cdef const unsigned char* data = <const unsigned char*>PyUnicode_DATA(text)
     cdef Py_ssize_t size = PyUnicode_GET_LENGTH(text) * PyUnicode_KIND(text), at
@@ -206,9 +197,12 @@ def integers_above(container, long long least):
 class SkipsAtoms:
     """A base class for a pickler that replaces some objects: pickle asks for each number and text, too.
 
-    An object with an id in `paths` is replaced by ``("at", path)``. The pickler's `stand_in` returns what stands for
+    An object with an id in `paths` is replaced by its path. The pickler's `stand_in` returns what stands for
     another one, or None. It is asked about the ids in `watched`, the types in `replaced`, texts in `paths`, NaN, long
-    bytes, and containers of at least 8 items.
+    bytes and arrays, and containers of at least 8 items.
+
+    Likewise, `reduce` returns how to make an object again. It is not asked about the types in `ordinary`, except for
+    the ids in a table of `exceptions`, nor about a plain array of numbers if `make_array` can make that.
     """
 
     def persistent_id(self, value):
@@ -217,18 +211,50 @@ class SkipsAtoms:
         if kind is int or kind is bool or value is None or (kind is float and value == value):
             return None
         cdef object number = <size_t><void*>value
-        path = self.paths.get(number)
+        paths = self.paths
+        path = (<dict>paths).get(number) if type(paths) is dict else paths.get(number)
         if kind is str:
             return None if path is None else self.stand_in(value)
         if number in self.watched:
             return self.stand_in(value)
         if path is not None:
-            return "at", path
+            return path
         if kind is list or kind is tuple or kind is dict:
             return self.stand_in(value) if len(value) >= MANY else None
         if kind is bytes:
             return self.stand_in(value) if len(value) >= LONG else None
+        if kind is cnp.ndarray:
+            return self.stand_in(value) if cnp.PyArray_NBYTES(value) >= LONG else None
         return self.stand_in(value) if kind is float or kind in self.replaced else None
+
+    def reducer_override(self, value):
+        """Return how to make an object again, or ``NotImplemented`` if pickle knows that."""
+        cdef object kind = type(value)
+        cdef cnp.ndarray array
+        if kind is cnp.ndarray:
+            array = value
+            if cnp.PyArray_BASE(array) == NULL and cnp.PyArray_IS_C_CONTIGUOUS(array) and cnp.PyArray_ISNUMBER(array):
+                if (make := self.make_array) is not None:
+                    data = (<char*>cnp.PyArray_DATA(array))[:cnp.PyArray_NBYTES(array)]
+                    return make, (data, array.descr, value.shape)
+        elif kind in self.ordinary and not is_among(value, self.exceptions):
+            return NotImplemented
+        return self.reduce(value)
+
+
+def attributes_in(value, list slots):
+    """Return the attributes of an object itself, given the names of its slots. No hook of its class is called."""
+    cdef dict found
+    try:
+        found = dict(PyObject_GenericGetAttr(value, "__dict__"))
+    except AttributeError:
+        found = {}
+    for name in slots:
+        try:
+            found[name] = PyObject_GenericGetAttr(value, name)
+        except AttributeError:      # it was never assigned
+            continue
+    return found
 
 
 # ---- whether an object still contains the same items, whatever these contain ----

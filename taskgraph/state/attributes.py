@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from taskgraph._native.objects import PerType
+from taskgraph._native.objects import PerType, attributes_in
 from taskgraph.core.system.origin import is_of_program
 from taskgraph.state.kind import Parts
 
@@ -32,16 +32,7 @@ def named(attributes: Mapping[str, object]) -> Parts:
 
 def attributes_of(value: object) -> dict[str, object]:
     """Return the attributes of an object itself, including those in slots."""
-    try:
-        found = dict(object.__getattribute__(value, "__dict__"))  # as `dict_of`, without another call
-    except AttributeError:
-        found = {}
-    for name in slots_of(type(value)):
-        try:
-            found[name] = object.__getattribute__(value, name)
-        except AttributeError:  # it was never assigned
-            continue
-    return found
+    return attributes_in(value, slots_of(type(value)))
 
 
 def dict_of(value: object) -> dict[str, object]:

@@ -15,8 +15,8 @@ from taskgraph.state.kind import Reduced
 def reduce_constant(value: Any) -> Reduced | None:
     """Return how to make an object again. None: pickle knows how."""
     cls = type(value)
-    if id(value) in _names and (isinstance(value, type) or is_sentinel(value)):
-        return _constant, _names[id(value)]
+    if id(value) in NAMES and (isinstance(value, type) or is_sentinel(value)):
+        return _constant, NAMES[id(value)]
     if isinstance(value, type) and cls in copyreg.dispatch_table:  # cloudpickle does not ask the metaclass
         found = copyreg.dispatch_table[cls](value)
         return found if isinstance(found, tuple) else None
@@ -36,7 +36,7 @@ def is_sentinel(value: object) -> bool:
 
 _variables: dict[str, dict[str, object]] = {}
 """The variables of each module of a library, as they were before any task could assign them."""
-_names: dict[int, tuple[str, str]] = {}
+NAMES: dict[int, tuple[str, str]] = {}
 """The module and the name of each of their values, by its id."""
 
 
@@ -45,7 +45,7 @@ def note_constants() -> None:
     for module in sorted(sys.modules.keys() - _variables.keys()):
         _variables[module] = {} if is_of_program(module) else dict(dict_of(sys.modules[module]))
         for name, value in _variables[module].items():
-            _names.setdefault(id(value), (module, name))
+            NAMES.setdefault(id(value), (module, name))
 
 
 def _constant(module: str, name: str) -> object:

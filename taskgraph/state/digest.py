@@ -17,19 +17,24 @@ import xxhash
 from numpy.typing import NDArray
 
 from taskgraph._native.objects import checksum_of_atoms
+from taskgraph._native.records import RecordSums
 from taskgraph.core.snapshots.hashed import hash_of
 from taskgraph.old_paths import name_in_digests
-from taskgraph.state.adapter import adapter_of
+from taskgraph.state.adapter import SCRATCH_OBJECTS, adapter_of
 from taskgraph.state.attributes import ATOMS, attributes_of, attributes_without_caches, lasting_attributes
 from taskgraph.state.draws import reduce_without_draws
-from taskgraph.state.kind import Kind
-from taskgraph.state.kinds import BASE, MEMORY, OBJECT, OPAQUE, REDUCED, SCRATCH
+from taskgraph.state.kind import Kind, Parts
+from taskgraph.state.kinds import BASE, LOWEST_ADDRESS, MEMORY, OBJECT, OPAQUE, REDUCED, SCRATCH, label_of_item
 from taskgraph.state.random_state import is_of_process
+from taskgraph.state.records import form_of_class
 from taskgraph.state.views import offset_of
 from taskgraph.state.walk import Rules, reach, reach_outside, walk
 
 Prints = Mapping[str, int]
 """A checksum for each path."""
+
+WITH_ITEMS = " (with its items)"
+"""Ends the path of a container that has one checksum for itself and its records."""
 
 _LONG = 64 << 10
 _PLAIN = (int, str, bytes, type(None))
@@ -43,6 +48,7 @@ def fingerprint(
     shared: bool = False,
     known: Container[object] = (),
     hashed: Container[str] = (),
+    records: RecordPrints | None = None,
 ) -> dict[str, int]:
     """Return a checksum of each object that can be reached, without the objects that it refers to.
 
@@ -61,19 +67,23 @@ def fingerprint(
         Objects to skip.
     hashed
         With `arrays`, long tensors count as 0 too, except for those with these paths.
+    records
+        With `arrays`, it gives each long container a single checksum, together with the records in it.
     """
     atoms = {path: value for path, value in roots.items() if issubclass(type(value), ATOMS)}
     found = {path: checksum(value) for path, value in atoms.items()}
     if shared:
         objects = reach_outside(roots, leave_out, known=known)
     else:
-        objects = walk(roots, _WITHOUT_CACHES, leave_out, known=known)
+        objects = walk(roots, _WITHOUT_CACHES if records is None else records.rules, leave_out, known=known)
     for path, value, kind in objects:
         if kind is SCRATCH or path.endswith(BASE) or (not shared and adapter_of(type(value)).is_whole):
             continue
         if isinstance(value, np.ndarray) and not kind.is_given:
             content = _checksum_of_array(value, shared) if arrays is None else arrays.get(id(value), 0)
-            found[path] = content if value.base is None else content ^ offset_of(value)
+            content ^= 0 if value.base is None else offset_of(value)
+            if content or records is None or not records.covers(value):
+                found[path] = content
         elif arrays is not None and kind.is_tensor and path not in hashed and _is_costly(value, kind):
             found[path] = 0
         elif arrays is not None or not kind.has_hidden_state:
@@ -82,7 +92,45 @@ def fingerprint(
             found[path] = checksum(kind.hidden(value))
         if kind is REDUCED:  # `__setstate__` does not restore the arguments of the constructor
             found[path] ^= checksum([checksum_of_atoms((one,)) for one in reduce_without_draws(value, 4)[1]])
-    return found
+    return found if records is None else found | records.prints
+
+
+class RecordPrints:
+    """The checksums of the long containers of one `fingerprint` (`taskgraph.state.records`).
+
+    Parameters
+    ----------
+    leave_out, arrays
+        As for `fingerprint`.
+    saved
+        The checksums that these will be compared with. Snapshots of earlier releases have one for each record instead.
+    """
+
+    def __init__(self, leave_out: tuple[type, ...], arrays: Container[int], saved: Prints | None = None) -> None:
+        self._saved, excluded = saved, (arrays, SCRATCH_OBJECTS)
+        self._sums = RecordSums(
+            form_of_class, attributes_of, label_of_item, _checksum_of_atom, leave_out, excluded, LOWEST_ADDRESS
+        )
+        self.prints: dict[str, int] = {}
+
+    @property
+    def rules(self) -> Rules:
+        """The rules for a walk that computes the checksums."""
+        return _WITHOUT_CACHES._replace(parts_of_many=self._add)
+
+    def _add(self, path: str, container: object, seen: dict[int, object]) -> Parts | None:
+        if self._saved is not None and path + WITH_ITEMS not in self._saved:
+            return None
+        self.prints[path + WITH_ITEMS], rest = self._sums.checksum(container, seen)
+        return rest
+
+    def covers(self, array: object) -> bool:
+        """Return whether one of the checksums shows that an array is there."""
+        return id(array) in self._sums.arrays
+
+
+def _checksum_of_atom(value: object) -> int:
+    return checksum(value) if issubclass(type(value), ATOMS) else 0
 
 
 def form_of(value: object, leave_out: tuple[type, ...]) -> int:

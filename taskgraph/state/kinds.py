@@ -58,7 +58,7 @@ from taskgraph.state.draws import plain_pickle, reduce_without_draws
 from taskgraph.state.generators import SUSPENDED
 from taskgraph.state.iterators import ITERATOR
 from taskgraph.state.kind import Kind, Memory, Parts
-from taskgraph.state.packed import ArrayContent, is_large
+from taskgraph.state.packed import LARGE, ArrayContent, is_large
 from taskgraph.state.pointers import pointer_bytes
 from taskgraph.state.random_state import GENERATOR, PYTHON_GENERATOR, SEED_SEQUENCE, STATEFUL_GENERATOR
 from taskgraph.state.reopened import FILE_TO_WRITE, can_be_reopened
@@ -104,6 +104,8 @@ class _Array(Kind):
         return np.array(value, copy=True, subok=False), attributes
 
     def borrow(self, value: Any) -> Any:
+        if type(value) is np.ndarray and value.nbytes < LARGE and value.flags.owndata and value.base is None:
+            return value.copy(order="K"), {}  # as `content`, for each of thousands of records
         return (ArrayContent(value), {}) if is_large(value) and value.flags.writeable else self.content(value)
 
     def fill(self, value: Any, content: Any) -> None:
@@ -149,7 +151,7 @@ class _Sequence(Kind):
         return _items(_elements(value))
 
     def content(self, value: Any) -> Any:
-        return _elements(value), attributes_of(value)
+        return (value.copy(), {}) if type(value) is list else (_elements(value), attributes_of(value))
 
     def fill(self, value: Any, content: Any) -> None:
         builtin = _builtin(value, (list, collections.deque))
@@ -229,6 +231,12 @@ def _elements(value: Any) -> list[object]:
     return list(_builtin(value, (list, set, collections.deque)).__iter__(value))
 
 
+def label_of_item(key: object, at: int) -> str:
+    """Return what the item of a dictionary adds to its path, given its key and its position."""
+    is_plain = isinstance(key, (str, int, float, bytes, tuple)) and len(repr(key)) < 40 and not may_be_address(key)
+    return f"[{key!r}]" if is_plain else f"[#{at}]"
+
+
 class _Dict(Kind):
     """A dictionary. Its attributes may be its items, after ``self.__dict__ = self``."""
 
@@ -237,11 +245,13 @@ class _Dict(Kind):
 
     def parts(self, value: Any) -> Parts:
         for at, (key, item) in enumerate(self._copy(value).items()):
-            plain = isinstance(key, (str, int, float, bytes, tuple)) and len(repr(key)) < 40 and not may_be_address(key)
-            yield (f"[{key!r}]" if plain else f"[#{at}]"), item
+            yield label_of_item(key, at), item
         yield from named(self._attributes(value) or {})
 
     def content(self, value: Any) -> Any:
+        if type(value) is dict:
+            copy = value.copy()
+            return list(copy), list(copy.values()), {}
         copy = self._copy(value)
         return list(copy), list(copy.values()), self._attributes(value)
 
@@ -645,7 +655,7 @@ def kind_of(value: object) -> Kind | None:
     """Return how to restore an object in place. None: it is pickled with the object that refers to it."""
     if id(value) in SCRATCH_OBJECTS:
         return SCRATCH
-    known = _of_types(type(value))
+    known = kind_of_type(type(value))
     if known is METHOD:
         owner = getattr(value, "__self__", None)  # if it is pickled, it is another one after a restart
         return METHOD if isinstance(owner, _WITH_LASTING_METHODS) or kind_of(owner) is not None else None
@@ -722,7 +732,7 @@ def _kind_of_type(cls: type) -> Kind:
     return OBJECT if is_ordinary and (cls.__dictoffset__ or slots_of(cls)) else _DEPENDS
 
 
-_of_types = PerType(_kind_of_type)
+kind_of_type = PerType(_kind_of_type)
 
 
 def is_data(value: object) -> bool:

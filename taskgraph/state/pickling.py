@@ -18,7 +18,7 @@ import sys
 import types
 import warnings
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from concurrent import futures
 from contextlib import contextmanager
 from typing import Any
@@ -35,7 +35,7 @@ from taskgraph.core.tasks.pickled_names import Unpickler, is_at_module_level, re
 from taskgraph.core.tasks.pickled_names import find as find_ours
 from taskgraph.state.adapter import SCRATCH_OBJECTS, adapter_of, libraries, mark_as_scratch
 from taskgraph.state.attributes import array_attributes
-from taskgraph.state.constants import reduce_constant
+from taskgraph.state.constants import NAMES, reduce_constant
 from taskgraph.state.cpython.flow import assigned
 from taskgraph.state.cpython.sets import fill_set, layout_of
 from taskgraph.state.devices import AllocationOf
@@ -47,10 +47,11 @@ from taskgraph.state.generators import reduce_generator
 from taskgraph.state.iterators import reduce_wrapper
 from taskgraph.state.kinds import SCRATCH, can_be_pickled, reduced
 from taskgraph.state.packed import ArrayContent, Large, Packed, from_parts, is_large
+from taskgraph.state.records import AS_NUMBER, in_pieces, joined, reduce_number
 from taskgraph.state.reopened import reduce_output
-from taskgraph.state.views import base_of, reduce_array, reduce_memoryview, reduce_view
-from taskgraph.state.walk import TEACH_HOLDER, Unkeepable
-from taskgraph.state.whole import fill_whole, reduce_plain, reduce_whole
+from taskgraph.state.views import array_of, base_of, reduce_array, reduce_memoryview, reduce_view
+from taskgraph.state.walk import MANY, TEACH_HOLDER, Unkeepable
+from taskgraph.state.whole import fill_whole, is_kept_whole, reduce_plain, reduce_whole
 
 
 class CannotCopy(pickle.PicklingError):
@@ -89,7 +90,7 @@ _DEPTH = 10_000
 _CONTAINERS = (list, tuple, dict)
 _MOST_NESTED = 100
 _LIST_ITERATORS: tuple[type, ...] = (type(iter([])), type(reversed([])))
-_REPLACED = frozenset({set, frozenset, ArrayContent, np.ndarray, *_LIST_ITERATORS})
+_REPLACED = frozenset({set, frozenset, ArrayContent, *_LIST_ITERATORS})
 
 
 @contextmanager
@@ -111,7 +112,8 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
     the code of the function, and tells whether they may be assigned again. `is_deep` says that long chains of objects
     need a deeper recursion than Python allows. Then some objects are made first, and filled later. `is_state`
     says that the value is the state of a loop, and no result or message. If `left_out` is a dictionary, it takes the
-    scratch objects that have no pickle, by id.
+    scratch objects that have no pickle, by id. Unless `copies` is None, the records of long lists are pickled in bulk.
+    It has the ids of the lists that are copies of those in `paths`.
     """
 
     def __init__(
@@ -137,8 +139,12 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         self._task = task
         self.large = large
         self.types: set[type] = set()
+        self.ordinary, self.exceptions = set(), (SCRATCH_OBJECTS, NAMES)
+        self.make_array = None if self._memory else array_of
         self.weak: list[weakref.ref[Any]] = []
         self._containers: dict[int, object] = {}
+        self.copies: Container[int] | None = None
+        self._lists: dict[int, tuple[object, bool]] = {}  # each long one, and whether it is in pieces
         self._indices: dict[int, int] = {}
         self.around: dict[types.CodeType, dict[str, bool]] = {}
 
@@ -163,7 +169,7 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
 
     def _reduce_function(self, function: types.FunctionType) -> Any:
         """Return how to make a function again. It keeps the variables that it shares with other functions."""
-        make, (*arguments, _), (attributes, slots), *more = super().reducer_override(function)
+        make, (*arguments, _), (attributes, slots), *more = cloudpickle.Pickler.reducer_override(self, function)
         return make, (*arguments, function.__closure__), (attributes, slots | {"__closure__": None}), *more
 
     def _reduce_proxy(self, proxy: Any) -> tuple[Any, ...]:
@@ -207,7 +213,7 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
             return ("find",)
         path = self.paths.get(id(value))
         if path is not None:
-            return ("at", path) if type(value) is not str else ("text", path, value.encode(errors="surrogatepass"))
+            return path if type(value) is not str else ("text", path, value.encode(errors="surrogatepass"))
         if id(value) in SCRATCH_OBJECTS and id(value) not in self._scratch and self._is_state:
             if self._leaves_out(value):
                 return None
@@ -219,6 +225,8 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
             return self._set(value)
         if self.large is not None and type(value) in _CONTAINERS and checksum_of_atoms(value):
             return self._plain(value)
+        if type(value) is list and self.copies is not None and len(value) >= MANY:
+            return self._records(value)
         if type(value) in _LIST_ITERATORS:
             return self._iterator(value)
         if type(value) is ArrayContent:
@@ -245,6 +253,15 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         self._containers[id(value)] = value
         return ("plain", id(value), pickle.dumps(value, protocol=5))
 
+    def _records(self, value: list[Any]) -> Any:
+        """Pickle the plain records of a list at once. Others may refer to it, so it is made first and filled later."""
+        assert self.copies is not None
+        if id(value) in self._lists:
+            return ("records", id(value)) if self._lists[id(value)][1] else None
+        pieces = in_pieces(value, self.paths, is_copy=id(value) in self.copies)
+        self._lists[id(value)] = value, bool(pieces)
+        return ("records", id(value), *pieces) if pieces else None
+
     def _set(self, value: Any) -> Any:
         """Keep the order of a set. It may contain objects that refer to it, so it is made first and filled later."""
         if id(value) in self._containers:
@@ -268,9 +285,11 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
             return ("array", index, np.dtype(np.uint8), (value.nbytes,), "C")
         return ("array", index, value.dtype, value.shape, "C" if value.flags.c_contiguous else "F")
 
-    def reducer_override(self, value: Any) -> Any:
+    def reduce(self, value: Any) -> Any:
         """Return how to make an object again, or ``NotImplemented`` if pickle knows that."""
         cls, is_state = type(value), self._is_state
+        if is_state and cls in AS_NUMBER:
+            return reduce_number(value)
         if cls is np.ndarray:
             return self._reduce_array(value, is_state)
         if issubclass(cls, types.ModuleType) and (name := _name_to_import(value)):
@@ -289,6 +308,8 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         if made := reduce_constant(value) or self._reduce_object(value):
             return made
         is_asked = takes_part_in_saving(cls) and cls not in self.dispatch_table
+        if not (is_asked or reduce or self._is_deep or is_kept_whole(value)):
+            self.ordinary.add(cls)
         return reduce_without_draws(value, 5) if is_asked else NotImplemented
 
     def _reduce_array(self, array: NDArray[Any], is_state: bool) -> Any:
@@ -317,7 +338,7 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         if made := reduce_constant(value):
             return made
         if isinstance(value, type):
-            return _with_full_name(value, super().reducer_override(value))
+            return _with_full_name(value, cloudpickle.Pickler.reducer_override(self, value))
         if wrapper := reduce_wrapper(value):
             return wrapper
         if type(value).__module__ == "itertools":
@@ -353,7 +374,7 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
             return types.CellType, (), content, None, None, _fill_cell
         if isinstance(value, np.ndarray) and (made := _reduce_subclass(value)):
             return made
-        return super().reducer_override(value)
+        return cloudpickle.Pickler.reducer_override(self, value)
 
 
 def _name_to_import(module: types.ModuleType) -> str | None:
@@ -574,7 +595,7 @@ class StateUnpickler(Unpickler):
                 return self._task
             case ("find",):
                 return find_ours
-            case ("at", path):
+            case str(path) | ("at", path):
                 if path in self._known:
                     return self._known[path]
                 if self._find is None:
@@ -592,6 +613,10 @@ class StateUnpickler(Unpickler):
                 if pickled:
                     self._made[number] = pickle.loads(*pickled)
                 return self._made[number]
+            case ("records", number, *pieces):
+                records: Any = self._made.setdefault(number, [])
+                records += joined(pieces)
+                return records
             case ("set", number, cls, *content):
                 made: Any = self._made.setdefault(number, cls())
                 if content:

@@ -29,10 +29,10 @@ from taskgraph.garbage import without_collections
 from taskgraph.state import cached_results, holdings, pickling, random_state, settings
 from taskgraph.state.adapter import adapter_of, full_name, libraries, load_adapters
 from taskgraph.state.cpython.flow import code_within, rebound_after
-from taskgraph.state.digest import Prints, checksum, fingerprint
+from taskgraph.state.digest import WITH_ITEMS, Prints, RecordPrints, checksum, fingerprint
 from taskgraph.state.entries import Entry, LeftOut, Slot, assign, delete
 from taskgraph.state.kind import Hooks, Kind
-from taskgraph.state.kinds import BASE, LOCK, OBJECT, SCRATCH, can_be_pickled, kind_of
+from taskgraph.state.kinds import BASE, LOCK, OBJECT, SCRATCH, SEQUENCE, can_be_pickled, kind_of
 from taskgraph.state.listing import sizes_of
 from taskgraph.state.locks import is_held
 from taskgraph.state.outside import Outside
@@ -42,7 +42,7 @@ from taskgraph.state.remedies import how_to_save
 from taskgraph.state.shared import in_memory_of
 from taskgraph.state.table import with_table
 from taskgraph.state.views import base_of, shift
-from taskgraph.state.walk import INSTEAD, Refused, RefusedPart, Unkeepable, reach
+from taskgraph.state.walk import INSTEAD, Refused, RefusedPart, Unkeepable, reach, walk
 from taskgraph.state.writes import written_in_each_step
 
 CONSTANT = 1 << 20
@@ -156,6 +156,7 @@ class LoopState:
         self._found = self._find(variables | random_state.of_thread())
         self._types = [(path, value, type(value)) for path, (value, kind) in self._found.items() if kind is OBJECT]
         self._memory = [path for path, (one, kind) in self._found.items() if kind.is_tensor or type(one) is np.ndarray]
+        self._lists = {path for path, (_, kind) in self._found.items() if kind is SEQUENCE}
         self._sharing = [one for one, _ in self._found.values() if adapter_of(type(one)).shared is not None]
         self._hooks = _FirstHooks(self._tensors())
         self._paths = {id(value): path for path, value in self.known().items()}
@@ -277,6 +278,7 @@ class LoopState:
             for path, (value, kind) in self._found.items()
             if not self._is_same(path, value) and (content := content_at(path, value, kind)) is not None
         ]
+        copies = {id(content[0]) for path, content in contents if path in self._lists}
         outside, names, kept_settings = self._take_outside()
         types_ = [(path, type(value)) for path, value, cls in self._types if type(value) is not cls]
         deleted = [name for name in self._names if name not in variables]
@@ -286,7 +288,7 @@ class LoopState:
         self._weak.clear()
         try:
             parts = contents, types_, variables, deleted, results, prints, outside, names, kept_settings
-            state = self._dump((*parts, *hooks.values()))
+            state = self._dump((*parts, *hooks.values()), copies)
         except Exception as error:
             assigned = [(path + name, value) for path, (found, *_) in names for name, value in found.items()]
             hooked = [(f"a hook of {path}", one) for path, one in hooks.items()]
@@ -376,18 +378,23 @@ class LoopState:
             del self._first[path]
         return path in self._first
 
-    def _fingerprint(self, variables: Mapping[str, object], hashed: Container[str] = ()) -> dict[str, int]:
-        """Return the checksums of all that is not stored."""
-        same = {id(self._found[path][0]): number or 0 for path, number in self._first.items()}
-        return fingerprint(variables, self._leave_out, same, hashed=hashed)
+    def _fingerprint(self, variables: Mapping[str, object], saved: Prints | None = None) -> dict[str, int]:
+        """Return the checksums of all that is not stored. A restore computes those that its snapshot has."""
+        same = self._unchanged_arrays()
+        hashed = {path for path, number in (saved or {}).items() if number}  # format 2 has checksums of all tensors
+        records = RecordPrints(self._leave_out, same, saved)
+        return fingerprint(variables, self._leave_out, same, hashed=hashed, records=records)
 
-    def _dump(self, value: object) -> Packed:
+    def _unchanged_arrays(self) -> dict[int, int]:
+        return {id(self._found[path][0]): number or 0 for path, number in self._first.items()}
+
+    def _dump(self, value: object, copies: Container[int] = ()) -> Packed:
         stream = io.BytesIO()
         memory = [self._found[path][0] for path in self._memory]
         pickler = pickling.StatePickler(
             stream, self._all_paths(), self._task, [], memory, is_state=True, is_deep=self._is_deep
         )
-        pickler.left_out = self._left_out
+        pickler.left_out, pickler.copies = self._left_out, copies
         for frame in self._frames:
             rebound = rebound_after(frame.f_code, frame.f_lasti)
             for code in code_within(frame.f_code):
@@ -400,7 +407,7 @@ class LoopState:
             if self._is_deep or not isinstance(error.__cause__, RecursionError):
                 raise
             self._is_deep = True
-            return self._dump(value)
+            return self._dump(value, copies)
         self._weak += pickler.weak
         self._pickled |= pickler.types
         state = Packed(stream.getvalue(), tuple(pickler.large or ()))
@@ -448,8 +455,7 @@ class LoopState:
             raise Unkeepable(added[0], "not in the saved state")
         self.apply(saved)
         now = {name: one for name, one in self._variables().items() if name in saved.variables}  # `break` needs fewer
-        hashed = {path for path, number in saved.prints.items() if number}  # format 2 has checksums of all tensors
-        prints = self._fingerprint(now, hashed)
+        prints = self._fingerprint(now, saved.prints)
         changed = [path for path in differing(saved.prints, prints) if not self._is_in_scratch(path)]
         if changed:
             moved = self._follow_views(now, saved.prints, prints)
@@ -457,7 +463,7 @@ class LoopState:
         if changed:
             raise Unkeepable(
                 changed[0],
-                f"different after the restart: {self._why_different(changed[0])}",
+                f"different after the restart: {self._why_different(changed[0].removesuffix(WITH_ITEMS))}",
             )
         self._let_arrays_end()
 
@@ -477,12 +483,14 @@ class LoopState:
         The checksum of a view is its offset.
         """
         views = collections.defaultdict[str, list[str]](list)
-        for path, value, _ in reach(variables, self._leave_out):
-            if isinstance(value, np.ndarray) and path in then and path in now and (base := base_of(value)) is not None:
+        records = RecordPrints(self._leave_out, self._unchanged_arrays(), then)
+        for path, value, _ in walk(variables, records.rules, self._leave_out):
+            base = base_of(value) if isinstance(value, np.ndarray) else None
+            if base is not None and (records.covers(value) or (path in then and path in now)):
                 views[self._paths.get(id(base), "")].append(path)
         moved = set()
         for name, paths in views.items():
-            by, *others = {now[path] - then[path] for path in paths}
+            by, *others = {now.get(path, 0) - then.get(path, 0) for path in paths}
             if name.endswith(BASE) and not others and 0 < abs(by) < _ALIGNED and self._found[name][0].flags.carray:
                 shift(self._found[name][0], by)
                 moved.update(paths)

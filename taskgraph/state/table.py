@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import bisect
 import collections
-import json
-from collections.abc import Callable, Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 from weakref import ProxyTypes
 
@@ -17,15 +16,18 @@ from numpy.lib.array_utils import byte_bounds
 from numpy.lib.format import dtype_to_descr
 from numpy.typing import NDArray
 
+from taskgraph._native.records import Form
+from taskgraph._native.table_writer import TableWriter, as_numbers
 from taskgraph.core.checkpoints.values import MASKED, Node, label_of
 from taskgraph.core.protocol.paths import listed
 from taskgraph.core.tasks.device_memory import DeviceMemory
-from taskgraph.state.adapter import adapter_of
-from taskgraph.state.attributes import ATOMS, array_attributes, attributes_without_caches
+from taskgraph.state.adapter import SCRATCH_OBJECTS, adapter_of
+from taskgraph.state.attributes import ATOMS, array_attributes, attributes_of, attributes_without_caches
 from taskgraph.state.entries import is_ours
 from taskgraph.state.kind import Memory
 from taskgraph.state.kinds import OBJECT, REDUCED, SCRATCH, kind_of
 from taskgraph.state.packed import LARGE, Large, Packed
+from taskgraph.state.records import form_of_class
 
 MOST_NODES = 20_000
 """A variable gets at most so many nodes. What lies deeper is left to the program."""
@@ -42,25 +44,26 @@ _UNCHANGED = "it is not stored, because the program recreates it"
 def with_table(state: Packed, variables: Mapping[str, object]) -> Packed:
     """Return a state with the table of its variables."""
     table = _Table(state.large)
-    nodes = {name: table.describe(name, value) for name, value in variables.items() if not is_ours(value)}
-    large = (*state.large, *table.more, b"".join(table.small))
-    for node in table.in_small:
-        node["array"] = len(large) - 1
-    return Packed(state.pickled, large, json.dumps(nodes, separators=(",", ":")).encode())
+    for name, value in variables.items():
+        if not is_ours(value):
+            table.add_variable(name, value)
+    text, small = table.finish()
+    return Packed(state.pickled, (*state.large, *table.more, small), text)
 
 
-class _Table:
-    """Makes the nodes.
+class _Table(TableWriter):
+    """Makes the nodes of the values that the compiled base class does not know.
 
     Attributes
     ----------
     more
-        Arrays that the table adds to the large values.
-    small, in_small
-        The bytes of the small arrays, which are stored together, and their nodes.
+        Arrays that the table adds to the large values. The small ones follow these, as a single part.
     """
 
     def __init__(self, large: tuple[Large, ...]) -> None:
+        super().__init__(
+            form_of_class, attributes_of, SCRATCH_OBJECTS, most_nodes=MOST_NODES, long_list=_MANY, large=LARGE
+        )
         self._num_large = len(large)
         arrays = {at: _bytes_in(one) for at, one in enumerate(large) if not isinstance(one, DeviceMemory)}
         self._on_devices = {
@@ -70,24 +73,27 @@ class _Table:
         self._by_ends: dict[tuple[int, bytes], list[tuple[int, NDArray[Any]]]] = collections.defaultdict(list)
         for at, one in arrays.items():
             self._by_ends[_ends(one)].append((at, one))
-        self._seen: dict[int, tuple[object, str]] = {}
-        self._todo: collections.deque[tuple[str, object, Callable[[Node], object]]] = collections.deque()
-        self._room = self._small_bytes = 0
         self.more: list[Large] = []
-        self.small: list[bytes] = []
-        self.in_small: list[Node] = []
+        self._in_small: list[Node] = []
 
-    def describe(self, name: str, value: object) -> Node:
-        """Return the node of a variable. What lies near it comes first."""
-        found: list[Node] = []
-        self._room = MOST_NODES
-        self._todo.append((name, value, found.append))
-        while self._todo:
-            path, one, put = self._todo.popleft()
-            put(self._node(path, one))
-        return found[0]
+    def finish(self) -> tuple[bytes, bytes]:
+        """Return the table, and the bytes of the small arrays."""
+        for node in self._in_small:
+            node["array"] = self._num_large + len(self.more)
+        return self.written(self._num_large + len(self.more))
 
-    def _node(self, path: str, value: Any) -> Node:
+    label_of = staticmethod(label_of)
+
+    def key_of(self, key: object) -> Node:
+        """Return the node of a dictionary's key."""
+        if isinstance(key, np.generic):
+            key = key.item()
+        if type(key) is tuple:
+            return {"tuple": [self.key_of(one) for one in key]}
+        return key if type(key) in (str, int, float, bool, type(None)) else _absent(key)
+
+    def describe(self, path: str, value: Any) -> Node:
+        """Return the node of a value, unless it has been opened."""
         cls = type(value)
         if cls in (str, float, bool, type(None)) or (cls is int and value.bit_length() < 10_000):
             return value
@@ -101,9 +107,8 @@ class _Table:
             return self._array(Memory(np.frombuffer(value, np.uint8), "bytes"))
         if issubclass(type(value), ATOMS):
             return _absent(value)
-        if id(value) in self._seen:
-            return {"same": self._seen[id(value)][1]}
-        self._seen[id(value)] = value, path
+        if (earlier := self.earlier_path(path, value)) is not None:
+            return {"same": earlier}
         try:
             return self._object(path, value)
         except Exception:  # no library may keep the state from being saved
@@ -124,54 +129,34 @@ class _Table:
             return {"absent": _SCRATCH, "type": type(value).__name__}
         named_state = adapter_of(type(value)).named_state
         if named_state is not None and (named := named_state(value)) is not None:
-            return self._named(path, value, named)
+            return self._named(value, named)
         if isinstance(value, dict):
-            return self._dict(path, value)
+            return self._opened(value, Form.DICT, dict.items(value) if type(value) is dict else value.items())
         if isinstance(value, list | tuple | collections.deque):
-            return self._sequence(path, value)
-        if isinstance(value, set | frozenset) and all(type(one) in (str, int) for one in value) and self._fits(value):
+            return self._sequence(value)
+        if (
+            isinstance(value, set | frozenset)
+            and all(type(one) in (str, int) for one in value)
+            and self.fits(len(value))
+        ):
             return {"set": list(value)}
         if kind is OBJECT or kind is REDUCED:
-            return self._named(path, value, attributes_without_caches(value))
+            return self._named(value, attributes_without_caches(value))
         return _absent(value)
 
-    def _fits(self, items: Any) -> bool:
-        if len(items) > self._room:
-            return False
-        self._room -= len(items)
-        return True
-
-    def _named(self, path: str, value: object, named: Mapping[str, object]) -> Node:
-        if not named or not self._fits(named):
+    def _opened(self, value: object, form: Form, items: Collection[object]) -> Node:
+        if not self.fits(len(items)):
             return _absent(value)
-        pairs = [[name, None] for name in named]
-        for pair, (name, one) in zip(pairs, named.items(), strict=True):
-            self._later(f"{path}.{name}", one, pair, 1)
-        return {"object": pairs, "type": type(value).__name__}
+        self.open(form, items)
+        return None
 
-    def _dict(self, path: str, value: dict[Any, Any]) -> Node:
-        if not self._fits(value):
-            return _absent(value)
-        pairs = []
-        for at, (key, one) in enumerate(dict.items(value) if type(value) is dict else value.items()):
-            pairs.append([_key(key), None])
-            self._later(path + label_of(pairs[-1][0], at), one, pairs[-1], 1)
-        return {"dict": pairs}
+    def _named(self, value: object, named: Mapping[str, object]) -> Node:
+        return self._opened(value, Form.OBJECT, named.items()) if named else _absent(value)
 
-    def _sequence(self, path: str, value: Any) -> Node:
-        if isinstance(value, list) and len(value) >= _MANY and set(map(type, value)) in ({float}, {int}, {np.float64}):
-            numbers = np.array(value)
-            if not numbers.dtype.hasobject:
-                return self._array(Memory(numbers, "list"), is_new=True)
-        if not self._fits(value):
-            return _absent(value)
-        nodes: list[Node] = [None] * len(value)
-        for at, one in enumerate(value):
-            self._later(f"{path}[{at}]", one, nodes, at)
-        return {"tuple" if isinstance(value, tuple) else "list": nodes}
-
-    def _later(self, path: str, value: object, nodes: list[Node], at: int) -> None:
-        self._todo.append((path, value, lambda node: nodes.__setitem__(at, node)))
+    def _sequence(self, value: Any) -> Node:
+        if isinstance(value, list) and len(value) >= _MANY and (numbers := as_numbers(value)) is not None:
+            return self._array(Memory(numbers, "list"), is_new=True)
+        return self._opened(value, Form.TUPLE if isinstance(value, tuple) else Form.LIST, value)
 
     # ---- arrays ----
 
@@ -179,7 +164,7 @@ class _Table:
         """Describe an array. The numbers of a subclass may mean something else without its attributes."""
         node, attributes = self._array(memory), array_attributes(value)
         if isinstance(value, np.ma.MaskedArray):
-            rest = [[name, self._node(f"{path}.{name}", attributes[f"_{name}"])] for name in ("mask", "fill_value")]
+            rest = [[name, self.describe(f"{path}.{name}", attributes[f"_{name}"])] for name in ("mask", "fill_value")]
             return {"object": [["data", node], *rest], "type": MASKED}
         if attributes:
             node["subclass"] = f"a {type(value).__name__}, without its attributes {listed(attributes)}"
@@ -200,10 +185,8 @@ class _Table:
             node["array"] = self._num_large + len(self.more)
             self.more.append(array)
         else:
-            node["offset"] = self._small_bytes
-            self.small.append(array.tobytes().ljust(-(-array.nbytes // 16) * 16, b"\0"))
-            self._small_bytes += len(self.small[-1])
-            self.in_small.append(node)
+            node["offset"] = self.add_small(array.tobytes())
+            self._in_small.append(node)
         return node
 
     def _place(self, array: NDArray[Any], whole: NDArray[Any] | None) -> tuple[int, int] | None:
@@ -227,14 +210,6 @@ def _bytes_in(value: NDArray[Any] | bytes) -> NDArray[np.uint8]:
 
 def _ends(data: NDArray[np.uint8]) -> tuple[int, bytes]:
     return data.size, data[:_ENDS].tobytes() + data[-_ENDS:].tobytes()
-
-
-def _key(key: object) -> Node:
-    if isinstance(key, np.generic):
-        key = key.item()
-    if type(key) is tuple:
-        return {"tuple": [_key(one) for one in key]}
-    return key if type(key) in (str, int, float, bool, type(None)) else _absent(key)
 
 
 def _absent(value: object) -> Node:

@@ -116,9 +116,9 @@ def reduce_array(array: NDArray[Any]) -> Reduced:
     That order decides in which order NumPy adds elements, and so the last bits of a sum.
     """
     if array.flags.c_contiguous:
-        return _array, (array.tobytes(), array.dtype, array.shape)
+        return array_of, (array.tobytes(), array.dtype, array.shape)
     order = _order(array.strides)
-    return _array, (array.transpose(order).tobytes(), array.dtype, array.shape, array.strides)
+    return array_of, (array.transpose(order).tobytes(), array.dtype, array.shape, array.strides)
 
 
 def _order(strides: tuple[int, ...]) -> list[int]:
@@ -139,7 +139,8 @@ def _view(base: NDArray[Any], offset: int, shape: Any, strides: Any, dtype: Any)
     return as_strided(memory.reshape(-1)[offset // base.itemsize :], shape, strides)
 
 
-def _array(memory: bytes, dtype: Any, shape: tuple[int, ...], strides: tuple[int, ...] | None = None) -> NDArray[Any]:
+def array_of(memory: bytes, dtype: Any, shape: tuple[int, ...], strides: tuple[int, ...] | None = None) -> NDArray[Any]:
+    """Return an array that owns a copy of some bytes."""
     if strides is None:
         return np.frombuffer(memory, dtype).reshape(shape).copy()
     like = as_strided(np.empty(1, dtype), shape, strides)

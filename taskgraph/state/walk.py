@@ -36,13 +36,18 @@ from taskgraph.state.attributes import (
 from taskgraph.state.files import is_closed_file, is_file, is_for_reading, is_standard_stream
 from taskgraph.state.generators import why_not
 from taskgraph.state.iterators import ITERATOR, is_of_python
-from taskgraph.state.kind import Kind
+from taskgraph.state.kind import Kind, Parts
 from taskgraph.state.kinds import AS_IT_IS, LOWEST_ADDRESS, OBJECT, OPAQUE, REDUCED, TUPLE, is_filled_once, kind_of
 from taskgraph.state.reopened import can_be_reopened
 from taskgraph.state.views import address_of, base_of
 
 LONGEST_PATH = 400
 """Only the beginning of a longer path is readable. In a linked list the paths would need more memory than the list."""
+
+MANY = 32
+"""A container with so many items is long (`Rules.parts_of_many`)."""
+
+_WITH_RECORDS = list, dict, collections.deque
 
 INSTEAD = (
     "Create it within each step. If it has no state that changes, each step may get it from a function with "
@@ -165,12 +170,16 @@ class Rules(NamedTuple):
     only_data
         Whether it follows only containers, arrays and generators of random numbers. From other objects of a library
         it would soon come to all of it.
+    parts_of_many
+        Gets each long list, deque and dictionary with its path, and the objects that the walk has met, by id. It may
+        deal with the container itself, and then returns what is left to follow, with labels.
     """
 
     attributes: Callable[[object], dict[str, object]] = attributes_of
     is_outside: bool = False
     refuses: bool = True
     only_data: bool = False
+    parts_of_many: Callable[[str, object, dict[int, object]], Parts | None] | None = None
 
 
 def walk(
@@ -217,11 +226,14 @@ def walk(
             continue
         if kind is None:
             continue
-        if kind is not TUPLE:
+        parts = None
+        if rules.parts_of_many and cls in _WITH_RECORDS and not kind.is_given and len(value) >= MANY:
+            parts = rules.parts_of_many(path, value, seen)
+        if kind is not TUPLE and parts is None:
             yield path + CELL * (cls is types.CellType), value, kind
         if not kind.is_given and (rules.is_outside or not adapter_of(cls).is_whole):
             start = path if len(path) <= LONGEST_PATH else f"{path[:100]}...{xxhash.xxh3_128_hexdigest(path.encode())}"
-            for label, part in _parts_of(value, kind, rules):
+            for label, part in _parts_of(value, kind, rules) if parts is None else parts:
                 todo.append((start + label, part))
     if numbers and not rules.is_outside:
         _refuse_addresses(numbers, seen)

@@ -36,11 +36,15 @@ def reduce_whole(value: Any, is_known: Callable[[object], bool]) -> tuple[Any, .
     is_known
         Tells whether the restored function has an object too.
     """
+    return reduce_by_attributes(value, is_known) if is_kept_whole(value) else None
+
+
+def is_kept_whole(value: object) -> bool:
+    """Return whether the objects of a class are copied with all their attributes, whatever its pickle has."""
     known = _kept_whole(type(value))
     if not known:
         known.append(_has_to_be_whole(value))
-    has_to = known[0]
-    return reduce_by_attributes(value, is_known) if has_to else None
+    return known[0]
 
 
 def reduce_by_attributes(value: Any, is_known: Callable[[object], bool] = lambda _: False) -> tuple[Any, ...] | None:

@@ -53,7 +53,7 @@ TABLE: tuple[tuple[str, str, str], ...] = (
     ("UsageError", "errors.UsageError", "errors.UsageError"),
     ("GraphError", "errors.GraphError", "errors.GraphError"),
     # What makes objects of Python and NumPy again
-    ("array", "state.views._array", "loop.state.views._array"),
+    ("array", "state.views.array_of", "loop.state.views._array"),
     ("view", "state.views._view", "loop.state.views._view"),
     ("memoryview", "state.views._memoryview", "loop.state.views._memoryview"),
     ("array of a subclass", "state.pickling._of_subclass", "loop.state.pickling._of_subclass"),

@@ -38,6 +38,7 @@ from taskgraph.state.beside import IfPossible, Unsaved
 from taskgraph.state.constants import note_constants
 from taskgraph.state.cpython.flow import code_within, live_after, set_by_next_step
 from taskgraph.state.cpython.names import names_used
+from taskgraph.state.digest import Prints
 from taskgraph.state.directories import InSharedDirectory
 from taskgraph.state.dry_run import DryRun, views_among
 from taskgraph.state.entries import Entry, LeftOut, Slot, assign, entries_of, is_ours
@@ -230,9 +231,9 @@ class Variables(LoopState):
         self._enclosed = Enclosed(found, self._codes)
         return found | self._enclosed.found
 
-    def _fingerprint(self, variables: Mapping[str, object], hashed: Container[str] = ()) -> dict[str, int]:
+    def _fingerprint(self, variables: Mapping[str, object], saved: Prints | None = None) -> dict[str, int]:
         own = {path: one for path, one in variables.items() if path not in libraries.globals}
-        return super()._fingerprint(own, hashed)
+        return super()._fingerprint(own, saved)
 
     def _look_for_scratch(self) -> None:
         known = {name for frame in self._frames for name in (*frame.f_code.co_varnames, *frame.f_locals)}

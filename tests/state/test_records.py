@@ -1,0 +1,256 @@
+"""Long containers of records take shortcuts. They still come back as they were, are checked, and can be read."""
+
+from __future__ import annotations
+
+import collections
+import copy
+import json
+import math
+import struct
+import sys
+from dataclasses import dataclass
+from types import SimpleNamespace
+from typing import NamedTuple
+
+import numpy as np
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+import taskgraph as tg
+from taskgraph.graph.objects import ObjectState
+from taskgraph.state.digest import RecordPrints, fingerprint
+from taskgraph.state.packed import Packed
+from taskgraph.state.pickling import NO_TASK
+from taskgraph.state.table import MOST_NODES, with_table
+from taskgraph.state.walk import Unkeepable
+
+ODD_NAN = np.float64(struct.unpack("<d", struct.pack("<Q", 0xFFF8_0000_0000_0123))[0])
+
+
+@dataclass
+class Particle:
+    mass: object
+    position: object
+
+
+@dataclass(slots=True)
+class Slotted:
+    value: object
+
+
+class Pair(NamedTuple):
+    left: object
+    right: object
+
+
+def history(length=99):
+    return [
+        {"step": at, "loss": np.float64(at / 7), "of": (Particle(np.float32(at), np.ones(2)),)} for at in range(length)
+    ]
+
+
+def protected(**objects):
+    return ObjectState(NO_TASK, None, objects)
+
+
+# ---- a restore ----
+
+LEAVES = st.one_of(
+    st.none(),
+    st.booleans(),
+    st.integers(),
+    st.floats(),
+    st.text(max_size=3),
+    st.binary(max_size=2),
+    st.builds(np.float64, st.floats()),
+    st.builds(np.float32, st.floats(width=32)),
+    st.builds(np.int16, st.integers(-9, 9)),
+    st.sampled_from([ODD_NAN, np.True_, np.complex64(1j), np.uint64(2**64 - 1), 1j]),
+    st.builds(np.full, st.sampled_from([(), 0, 3, (2, 2), 600]), st.floats(), order=st.sampled_from("CF")),
+)
+RECORDS = st.recursive(
+    LEAVES,
+    lambda inner: st.one_of(
+        st.lists(inner, max_size=3),
+        st.tuples(inner, inner),
+        st.dictionaries(st.sampled_from(["a", "ü", 1, 2.5, None, (1, 2)]), inner, max_size=3),
+        st.builds(Particle, inner, inner),
+        st.builds(Slotted, inner),
+        st.builds(Pair, inner, inner),
+        st.builds(SimpleNamespace, x=inner),
+    ),
+    max_leaves=6,
+)
+HISTORIES = st.lists(st.tuples(RECORDS, st.sampled_from([1, 9, 40])), min_size=1, max_size=4)
+"""Records, each with the number of its copies."""
+
+
+def made(runs):
+    return [copy.deepcopy(record) for record, count in runs for _ in range(count)]
+
+
+def outline(value, seen):
+    """Return the types and bits of a value, and which of its mutable parts are the same object."""
+    if isinstance(value, np.generic | float):
+        return type(value), np.asarray(value).tobytes() if value == value or type(value) is not float else None
+    if value is None or isinstance(value, int | str | bytes | complex):
+        return type(value), value
+    if not isinstance(value, tuple) and id(value) in seen:
+        return seen[id(value)]
+    seen[id(value)] = len(seen) if not isinstance(value, tuple) else None
+    if isinstance(value, np.ndarray):
+        return value.dtype, value.shape, value.tobytes("A"), value.flags.owndata
+    if isinstance(value, dict):
+        return [(key, outline(item, seen)) for key, item in value.items()]
+    if isinstance(value, list | tuple | collections.deque):
+        return type(value), [outline(item, seen) for item in value]
+    return type(value), [outline(getattr(value, name), seen) for name in dir(value) if not name.startswith("_")]
+
+
+@given(HISTORIES, HISTORIES, st.sampled_from([list, collections.deque]), st.lists(st.integers(0, 200), max_size=3))
+def test_records_come_back_with_their_types_bits_and_second_names(first, later, container, chosen):
+    state, heir = ({"rows": container(made(first))} for _ in range(2))
+    saver, restorer, before = protected(state=state), protected(state=heir), list(heir["rows"])
+    state["rows"] += made(later)
+    state["new"], state["by index"] = made(later), dict(enumerate(made(later)))
+    state["best"] = [rows[at % len(rows)] for at in chosen for rows in (state["rows"], state["new"])]
+    state["new"].append(state["new"])
+
+    restorer.restore(saver.take(is_readable=True).frozen(), needs_all=True)
+    assert outline(heir, {}) == outline(state, {})
+    assert all(
+        old is new for old, new in zip(before, heir["rows"], strict=False) if isinstance(old, dict | list | Particle)
+    )
+
+
+def test_a_row_that_two_lists_have_stays_one_row():
+    state, heir = {"all": []}, {"all": []}
+    saver, restorer = protected(state=state), protected(state=heir)
+    state["all"] += [{"step": at} for at in range(99)]
+    state["copy"] = list(state["all"])
+    restorer.restore(saver.take().frozen(), needs_all=True)
+    assert heir["all"] == state["all"] and all(one is other for one, other in zip(*heir.values(), strict=True))
+
+
+def test_views_within_records_stay_views_and_those_of_foreign_memory_become_arrays():
+    state, heir = {"u": np.zeros(99)}, {"u": np.zeros(99)}
+    saver, restorer = protected(state=state), protected(state=heir)
+    state["rows"] = [{"view": state["u"][at:], "read": np.frombuffer(bytes(8))} for at in range(99)]
+    restorer.restore(saver.take().frozen(), needs_all=True)
+    heir["u"][70] = 1
+    assert [row["view"].sum() for row in heir["rows"]] == [1] * 71 + [0] * 28
+
+
+# ---- the checks ----
+
+
+def prints(**roots):
+    return fingerprint(roots, (), {}, records=RecordPrints((), {}))
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda rows: rows[50].update(loss=np.float64(1)),
+        lambda rows: rows[50].update(loss=float(rows[50]["loss"])),
+        lambda rows: rows[0].update(loss=np.int64(0)),
+        lambda rows: rows[50].update(step=None),
+        lambda rows: rows[50].update(step=1j),
+        lambda rows: rows[50].update(other=rows[50].pop("of")),
+        lambda rows: setattr(rows[50]["of"][0], "mass", np.float32(1)),
+        lambda rows: setattr(rows[50]["of"][0], "position", rows[0]["of"][0].position),
+        lambda rows: setattr(rows[50]["of"][0], "position", np.ones(3)[1:]),
+        lambda rows: rows.reverse(),
+    ],
+)
+def test_a_change_to_any_record_changes_the_checksums(change):
+    rows = history()
+    assert prints(rows=rows) == prints(rows=history())
+    change(rows)
+    assert prints(rows=rows) != prints(rows=history())
+
+
+def test_so_does_a_second_name_that_has_become_a_copy():
+    rows = history()
+    assert prints(rows=rows, best=rows[3]) != prints(rows=rows, best=history()[3])
+    assert prints(best=rows[3], rows=rows) != prints(best=history()[3], rows=rows)
+
+
+def test_what_cannot_be_kept_is_refused_with_its_path_within_a_record(tmp_path):
+    rows = history()
+    with pytest.raises(Unkeepable, match=r"^best is based on the id\(\)"):
+        prints(rows=rows, best=id(rows[3]))
+    rows[5]["step"] = id(rows[3])
+    with pytest.raises(Unkeepable, match=r"^rows\[5\]\['step'\] is based on the id\(\)"):
+        prints(rows=rows)
+    with (tmp_path / "log").open("w") as rows[7]["of"][0].mass:
+        with pytest.raises(Unkeepable, match=r"^rows\[7\]\['of'\]\[0\]\.mass is an open file"):
+            prints(rows=rows)
+
+
+# ---- the cost ----
+
+
+@pytest.mark.parametrize(
+    "make",
+    [lambda at: (at, at / 7), lambda at: {"epoch": at, "loss": at / 7}, lambda at: np.full(3, at / 7)],
+    ids=["tuples", "rows", "arrays"],
+)
+def test_the_calls_of_python_in_a_snapshot_do_not_grow_with_the_records(make):
+    def calls(length):
+        events, rows = [], []
+        state = protected(rows=rows)
+        rows += map(make, range(length))
+        state.take(is_readable=True)
+        sys.setprofile(lambda frame, event, argument: events.append(event))
+        try:
+            state.take(is_readable=True)
+        finally:
+            sys.setprofile(None)
+        return events.count("call")
+
+    assert calls(2000) < calls(100) + 20  # a long pickle is stored apart
+
+
+# ---- the table ----
+
+
+def table_of(**variables):
+    return json.loads(with_table(Packed(), variables).table)
+
+
+@given(st.lists(st.floats() | st.floats(-1e15, 1e15) | st.integers(), max_size=60))
+@example([np.nextafter(10.0**power, side).item() for power in range(-15, 15) for side in (0, math.inf)])
+@example([np.nextafter(2.0**power, side).item() for power in range(-48, 48, 4) for side in (0, 2.0**power)])
+@example([-0.0, 2**63 - 1, -(2**63), 2**63])
+def test_the_table_has_each_number_exactly(numbers):
+    assert repr(table_of(numbers=numbers)["numbers"]["list"]) == repr(numbers)
+
+
+def test_what_lies_near_a_variable_gets_the_room_first():
+    state = {"rows": [(at, (at,)) for at in range(MOST_NODES // 3 - 9)], "late": {"best": 0.5}}
+    (_, rows), (_, late) = table_of(state=state)["state"]["dict"]
+    assert late == {"dict": [["best", 0.5]]}
+    assert all("tuple" in row for row in rows["list"]) and "absent" in rows["list"][-1]["tuple"][1]
+
+
+def test_other_programs_read_the_records(tmp_path):
+    last = np.True_, np.int32(3), np.eye(2), 1 << 70, {(1, np.int8(2)): "ü", 5: b"x"}, np.complex64(1j)
+
+    class Keeper(tg.Task):
+        def init(self, framework):
+            self.rows = framework.protect("rows", history(), copy=False)
+
+        def set_epoch(self, ctx, epoch):
+            ctx.compose(lambda ins, outs: self.rows.extend([Slotted(self.rows[7]["of"][0]), last]))
+
+    job = tg.Job("rows", 1, epochs=1, checkpoint=tmp_path)
+    job.set_task_builder(lambda task_id: Keeper())
+    assert job.start() == 0
+    values = tg.load_checkpoint(tmp_path)[0]
+    rows = values["rows"]
+    assert repr(rows[-1]) == repr(last).replace("np.int8(2)", "2")
+    particle = {"mass": np.float32(7), "position": np.ones(2)}
+    assert repr(rows[7]) == repr({"step": 7, "loss": np.float64(1), "of": (particle,)})
+    assert rows[-2]["value"] is rows[7]["of"][0] and values["rows[8]['of'][0].mass"] == 8
