@@ -242,6 +242,11 @@ class SkipsAtoms:
         return self.reduce(value)
 
 
+def data_address(cnp.ndarray array not None):
+    """Return the address of an array's first element. `__array_interface__` would describe all of the array."""
+    return <size_t>cnp.PyArray_DATA(array)
+
+
 def attributes_in(value, list slots):
     """Return the attributes of an object itself, given the names of its slots. No hook of its class is called."""
     cdef dict found

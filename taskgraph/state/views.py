@@ -11,6 +11,7 @@ import numpy as np
 from numpy.lib.stride_tricks import as_strided
 from numpy.typing import NDArray
 
+from taskgraph._native.objects import data_address
 from taskgraph.state.adapter import adapter_of
 from taskgraph.state.kind import Reduced
 
@@ -128,8 +129,7 @@ def _order(strides: tuple[int, ...]) -> list[int]:
 
 def address_of(array: NDArray[Any]) -> int:
     """Return the address of the first element."""
-    address: int = array.__array_interface__["data"][0]
-    return address
+    return data_address(array)
 
 
 def _view(base: NDArray[Any], offset: int, shape: Any, strides: Any, dtype: Any) -> NDArray[Any]:

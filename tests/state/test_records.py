@@ -19,6 +19,7 @@ from hypothesis import strategies as st
 
 import taskgraph as tg
 from taskgraph.graph.objects import ObjectState
+from taskgraph.state.adapter import libraries
 from taskgraph.state.digest import RecordPrints, fingerprint
 from taskgraph.state.packed import Packed
 from taskgraph.state.pickling import NO_TASK
@@ -197,7 +198,9 @@ def test_what_cannot_be_kept_is_refused_with_its_path_within_a_record(tmp_path):
     [lambda at: (at, at / 7), lambda at: {"epoch": at, "loss": at / 7}, lambda at: np.full(3, at / 7)],
     ids=["tuples", "rows", "arrays"],
 )
-def test_the_calls_of_python_in_a_snapshot_do_not_grow_with_the_records(make):
+def test_the_calls_of_python_in_a_snapshot_do_not_grow_with_the_records(make, monkeypatch):
+    monkeypatch.setattr(libraries, "shared_memory", [])  # PyTorch's adapter asks of each array whether it is a tensor's
+
     def calls(length):
         events, rows = [], []
         state = protected(rows=rows)
