@@ -66,6 +66,7 @@ class TaskVariables(LoopState):
         self.is_within_step, self._is_alone = False, True
         self._num_shared = len(private.objects)
         super().__init__(list(_up_to(frame, top.__code__)), task, outer)
+        self._forget_local_paths()
 
     @property
     def callers(self) -> Sequence[types.FrameType]:
@@ -105,7 +106,13 @@ class TaskVariables(LoopState):
         if len(self._private.objects) != self._num_shared:  # a step has imported a module
             self._num_shared = len(self._private.objects)
             self._paths = {id(value): path for path, value in self._private.objects.items()} | self._paths
+            self._forget_local_paths()
         return self._paths
+
+    def _forget_local_paths(self) -> None:
+        for path in self._private.only_here:
+            if self._paths.get(number := id(self._private.objects[path])) == path:
+                del self._paths[number]
 
     def differs_between_processes(self, path: str) -> bool:
         """Return whether a value at module level was not the same in each process when the job began."""

@@ -211,6 +211,27 @@ def test_a_task_that_moves_to_another_process_finds_all_that_it_had(mpirun, tmp_
     assert found in done.stdout, done
 
 
+def test_a_second_job_survives_the_rank_that_has_the_result_of_the_first(mpirun):
+    program = """
+        import time
+        import numpy as np
+        import taskgraph as tg
+
+        def add(comm, steps):
+            total = np.zeros(1)
+            for step in comm.steps(steps):
+                time.sleep(0.005)
+                total += comm.allreduce(step)
+            return [total]
+
+        first = tg.run(add, args=(3,))
+        if (second := tg.run(add, args=(60,), max_lost_s=0.1)) is not None:
+            print(first, second)
+    """
+    done = mpirun.run(program, ranks=2, ulfm=True, env={"TASKGRAPH_FAULTS": "kill rank=0 step=50"})
+    assert "1 failure survived" in done.stderr and done.stdout == "[array([6.])] [array([3540.])]\n", done
+
+
 def test_a_task_that_moves_to_another_process_writes_each_row_of_its_database_once(mpirun, tmp_path):
     env = {"TASKGRAPH_FAULTS": "kill rank=1 step=40"}
     done = mpirun.run(ALL, ranks=3, ulfm=True, cwd=tmp_path, args=["writes_to_a_database"], env=env)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import sys
 import threading
 import time
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, NamedTuple
@@ -94,6 +94,8 @@ class PrivateValues:
         All objects that tasks share, by path. They are the same in each process.
     differing
         The paths of what was not the same in each process when the job began (`keep`).
+    only_here
+        The paths of the objects that another process lacks. A snapshot cannot refer to them, so it has copies.
     tensors
         The tensors of which each task has its own content, each with its kind, by path.
     thread_locals
@@ -109,6 +111,7 @@ class PrivateValues:
     def __init__(self) -> None:
         self.objects: dict[str, object] = {}
         self.differing: Container[str] = ()
+        self.only_here: Collection[str] = ()
         self.thread_locals: list[threading.local] = []
         self._starts: list[FirstContent] = []
         self._differing: list[FirstContent] = []
@@ -197,9 +200,9 @@ class PrivateValues:
         """Return the objects that do not belong to the process."""
         return self._starts[self._num_of_process :]
 
-    def keep(self, differing: Container[str]) -> None:
+    def keep(self, differing: Container[str], only_here: Collection[str]) -> None:
         """Let tasks take along objects and variables, given by path, when they move to another process."""
-        self.differing = differing
+        self.differing, self.only_here = differing, only_here
         for one in self.of_program():
             names = one.content if one.kind.has_names else ()
             if one.path in differing or any(one.path + name in differing for name in names):

@@ -5,6 +5,7 @@ Examples are random numbers without a seed, and the time. A task keeps these val
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
@@ -37,13 +38,25 @@ def keep_differing(private: PrivateValues, communicator: Intracomm) -> None:
     differs = np.array([prints.get(path) != one for path, one in first.items()], dtype=np.uint8)
     communicator.Allreduce(MPI.IN_PLACE, differs, MPI.MAX)
     found = [path for path, one in zip(first, differs, strict=True) if one]
-    for path in found:
+    private.keep(frozenset(found), _not_in_all(private, communicator) if found else ())
+    for path in found:  # after all collectives, since only some processes may raise
         if path in private.objects and private.objects[path] not in private:
             raise UsageError(
                 f"{path} is not the same in each process, and a task that moves to another one would find different "
-                "data there: if it is random, seed the generator; otherwise create it in the function"
+                "data there: if it is random, seed the generator; otherwise create it in the function, or delete the "
+                "variable if the function does not need it"
             )
-    private.keep(frozenset(found))
+
+
+def _not_in_all(private: PrivateValues, communicator: Intracomm) -> frozenset[str]:
+    """Return the paths of the objects that another process lacks, such as the result of an earlier `taskgraph.run`."""
+    from mpi4py import MPI
+
+    own = frozenset(one.path for one in private.of_program())
+    first: list[str] = communicator.bcast(list(own))
+    is_common = np.array([path in own for path in first], dtype=np.uint8)
+    communicator.Allreduce(MPI.IN_PLACE, is_common, MPI.MIN)
+    return own.difference(itertools.compress(first, is_common))
 
 
 def _prints(private: PrivateValues) -> dict[str, int]:
