@@ -139,6 +139,7 @@ class Merge:
             for path, one in self._new.items()
             if path in self._old and (one.digest, one.form) != self._old[path][:2] and not self._is_accidental(one)
         ]
+        self._texts = {path: text_of(self._new[path]) for path in self._changed}  # a restore refills a list in place
         self._added = [path for path in self._new if path not in self._old]
         self._gone = [path for path in self._old if path not in self._new]
         self._missing: weakref.WeakValueDictionary[str, Missing] = weakref.WeakValueDictionary()
@@ -350,7 +351,7 @@ class Merge:
         return some_of(lines, "\n  ", 3 * _NAMED)
 
     def _change(self, path: str) -> str:
-        now, then = text_of(self._new[path]), self._old[path].text
+        now, then = self._texts[path], self._old[path].text
         return f"{path} begins as {now}, not {then}" if now and then else f"{path} begins with different values"
 
     def _shown(self, paths: list[str]) -> list[str]:

@@ -35,12 +35,13 @@ PROGRAM = """
         rate = 1
         decay = 8.0
         grid = np.linspace(0, 1, 5)
-        sizes = [1, 2]
+        sizes, peak = [1, 2], [5]
         noise = np.random.default_rng().random(4)
         for step in comm.steps(deck["steps"]):
             model.total += comm.allreduce(step)
             model.w += 1
             decay /= 2
+            peak[0] += 1
             seen = {"rate": rate, "lr": model.options["lr"], "grid": list(grid), "sizes": sizes, "scale": SCALE}
             seen |= {"nu": comm.allgather(deck["nu"]), "noise": noise.sum(), "decay": decay}
             if step == 2 and comm.rank == 0 and os.environ.pop("STOP", None):
@@ -104,6 +105,7 @@ def test_a_comment_changes_nothing_and_not_the_numbers_drawn_without_a_seed(run,
         (("[1, 2]", "[1, 2, 3]"), "sizes", [1, 2, 3], "sizes begins as [1, 2, 3], not [1, 2]"),
         (("self.total = 0", "self.total = 0; self.calls = 7"), "calls", 7, "model.calls is new"),
         (("decay = 8.0", "decay = 3.0"), "decay", 0.125, "decay begins as 3.0, not 8.0, but the loop has changed it"),
+        (("], [5]", "], [6]"), "rate", 1, "peak begins as [6], not [5], but the loop has changed it"),
         (("np.zeros(3)", "np.ones(3)"), "rate", 1, "model.w begins with different values, but the loop has changed it"),
     ],
 )
