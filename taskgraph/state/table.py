@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from taskgraph._native.records import Form
 from taskgraph._native.table_writer import TableWriter, as_numbers
-from taskgraph.core.checkpoints.values import MASKED, Node, label_of
+from taskgraph.core.checkpoints.values import CUT_OFF, MASKED, Node, label_of
 from taskgraph.core.protocol.paths import listed
 from taskgraph.core.tasks.device_memory import DeviceMemory
 from taskgraph.state.adapter import SCRATCH_OBJECTS, adapter_of
@@ -146,7 +146,7 @@ class _Table(TableWriter):
 
     def _opened(self, value: object, form: Form, items: Collection[object]) -> Node:
         if not self.fits(len(items)):
-            return _absent(value)
+            return {"absent": CUT_OFF, "type": type(value).__name__}
         self.open(form, items)
         return None
 

@@ -257,3 +257,21 @@ def test_other_programs_read_the_records(tmp_path):
     particle = {"mass": np.float32(7), "position": np.ones(2)}
     assert repr(rows[7]) == repr({"step": 7, "loss": np.float64(1), "of": (particle,)})
     assert rows[-2]["value"] is rows[7]["of"][0] and values["rows[8]['of'][0].mass"] == 8
+
+
+def test_a_history_that_is_read_only_in_part_says_so(tmp_path, caplog):
+    class Keeper(tg.Task):
+        def init(self, framework):
+            self.log = framework.protect("log", {"short": [], "long": []})
+
+        def set_epoch(self, ctx, epoch):
+            self.log["short"] += [{"step": at} for at in range(99)]
+            self.log["long"] += [{"step": at, "best": Particle(1, 2)} for at in range(MOST_NODES // 4)]
+
+    job = tg.Job("rows", 1, epochs=1, checkpoint=tmp_path)
+    job.set_task_builder(lambda task_id: Keeper())
+    assert job.start() == 0
+    values = tg.load_checkpoint(tmp_path)[0]
+    assert len(values["log['short']"]) == 99 and "incomplete" not in caplog.text
+    assert values["log['long']"][-1] == {"step": MOST_NODES // 4 - 1}
+    assert "log['long'] is incomplete: log['long'][2400]['best']" in caplog.text

@@ -13,8 +13,19 @@ from numpy.typing import NDArray
 
 from taskgraph.core.checkpoints.file import LOOP, OBJECTS, WAITING, Reader
 from taskgraph.core.checkpoints.store import CheckpointStore
-from taskgraph.core.checkpoints.values import MASKED, SEQUENCES, Node, children, dtype_of, form_of, leaves, numbers_in
+from taskgraph.core.checkpoints.values import (
+    MASKED,
+    SEQUENCES,
+    Node,
+    children,
+    dtype_of,
+    form_of,
+    is_cut_off,
+    leaves,
+    numbers_in,
+)
 from taskgraph.core.protocol.checkpoints import Manifest, few
+from taskgraph.core.protocol.paths import listed
 from taskgraph.core.protocol.summary import Summary
 from taskgraph.core.snapshots.object_index import MARK, ObjectIndex
 from taskgraph.core.system.once import shared_logger
@@ -127,10 +138,22 @@ class Values(Mapping[str, Any]):
         node = self.node(path)
         if form_of(node) == "absent":
             raise CheckpointError(f"{path} ({node['type']}) cannot be read without the program: {node['absent']}")
+        self._warn_if_cut_off(path, node)
         return self._reading(lambda reader: self._value(node, reader, _as_it_was, {}))
+
+    @staticmethod
+    def _warn_if_cut_off(path: str, node: Node) -> None:
+        if missing := [at for at, one in leaves(path, node) if is_cut_off(one)]:
+            log.warning(
+                "%s is incomplete: %s lie beyond the values that other programs can read of one variable. They are "
+                "None in a list or a tuple, and left out elsewhere. To read a long history, keep its columns in arrays",
+                path,
+                listed(missing),
+            )
 
     def arrays(self, path: str) -> dict[str, NDArray[Any]]:
         """Return the arrays, numbers and texts below a path as arrays of NumPy, each by the rest of its path."""
+        self._warn_if_cut_off(path, self.node(path))
         nodes = {rest: self._follow(one) for rest, one in leaves("", self.node(path))}
         wanted = {rest: one for rest, one in nodes.items() if form_of(one) not in ("absent", "dict", "object", "set")}
         found = self._reading(

@@ -35,6 +35,8 @@ Node: TypeAlias = Any
 SEQUENCES: Mapping[str, type] = {"list": list, "tuple": tuple, "set": set}
 MASKED = "numpy.ma.MaskedArray"
 """The type of the object that stands for a masked array. Its attributes are the arguments of that class."""
+CUT_OFF = "it is stored only as a pickle, because its variable has too many values"
+"""Why a value is absent for which the table had no room."""
 
 
 def form_of(node: Node) -> str:
@@ -66,6 +68,11 @@ def leaves(path: str, node: Node) -> Iterator[tuple[str, Node]]:
         return
     for label, one in inner:
         yield from leaves(path + label, one)
+
+
+def is_cut_off(node: Node) -> bool:
+    """Return whether a value is absent for lack of room. In a table of an earlier release, only its type shows that."""
+    return form_of(node) == "absent" and (node["absent"] == CUT_OFF or node["type"] in ("list", "tuple", "dict"))
 
 
 def dtype_of(described: Any) -> np.dtype[Any]:
