@@ -28,7 +28,7 @@ from taskgraph.state.kinds import BASE, LOWEST_ADDRESS, MEMORY, OBJECT, OPAQUE, 
 from taskgraph.state.random_state import is_of_process
 from taskgraph.state.records import form_of_class
 from taskgraph.state.views import offset_of
-from taskgraph.state.walk import Rules, reach, reach_outside, walk
+from taskgraph.state.walk import BUILTINS, Rules, reach, reach_outside, walk
 
 Prints = Mapping[str, int]
 """A checksum for each path."""
@@ -107,7 +107,7 @@ class RecordPrints:
     """
 
     def __init__(self, leave_out: tuple[type, ...], arrays: Container[int], saved: Prints | None = None) -> None:
-        self._saved, excluded = saved, (arrays, SCRATCH_OBJECTS)
+        self._saved, excluded = saved, (arrays, SCRATCH_OBJECTS, {id(BUILTINS)})
         self._sums = RecordSums(
             form_of_class, attributes_of, label_of_item, _checksum_of_atom, leave_out, excluded, LOWEST_ADDRESS
         )

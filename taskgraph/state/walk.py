@@ -37,7 +37,18 @@ from taskgraph.state.files import is_closed_file, is_file, is_for_reading, is_st
 from taskgraph.state.generators import why_not
 from taskgraph.state.iterators import ITERATOR, is_of_python
 from taskgraph.state.kind import Kind, Parts
-from taskgraph.state.kinds import AS_IT_IS, LOWEST_ADDRESS, OBJECT, OPAQUE, REDUCED, TUPLE, is_filled_once, kind_of
+from taskgraph.state.kinds import (
+    AS_IT_IS,
+    DICT,
+    LOWEST_ADDRESS,
+    OBJECT,
+    OPAQUE,
+    REDUCED,
+    SEQUENCE,
+    TUPLE,
+    is_filled_once,
+    kind_of,
+)
 from taskgraph.state.reopened import can_be_reopened
 from taskgraph.state.views import address_of, base_of
 
@@ -227,7 +238,7 @@ def walk(
         if kind is None:
             continue
         parts = None
-        if rules.parts_of_many and cls in _WITH_RECORDS and not kind.is_given and len(value) >= MANY:
+        if rules.parts_of_many and cls in _WITH_RECORDS and kind in (SEQUENCE, DICT) and len(value) >= MANY:
             parts = rules.parts_of_many(path, value, seen)
         if kind is not TUPLE and parts is None:
             yield path + CELL * (cls is types.CellType), value, kind
@@ -249,7 +260,7 @@ def _is_left_out(path: str, value: object, rules: Rules, leave_out: tuple[type, 
 
 def _kind_at(path: str, value: object) -> Kind | None:
     """Return how to restore an object. None: it is pickled, and has no parts."""
-    if value is _BUILTINS:
+    if value is BUILTINS:
         return AS_IT_IS
     try:
         return kind_of(value)
@@ -324,7 +335,7 @@ def _has_own_state(value: object) -> bool:
     return origin.is_class_of_function(value) or has_attributes(value)
 
 
-_BUILTINS = vars(builtins)
+BUILTINS = vars(builtins)
 """`exec` and `runpy` add it to the names that they are given."""
 
 

@@ -178,6 +178,13 @@ def test_so_does_a_second_name_that_has_become_a_copy():
     assert prints(best=rows[3], rows=rows) != prints(best=history()[3], rows=rows)
 
 
+def test_the_builtins_that_exec_adds_to_a_namespace_are_no_records():
+    names = {}
+    exec("rate = 1", names)
+    assert prints(names=names).keys() == {"names", "names['__builtins__']"}
+    assert prints(rows=[names] * 99).keys() == {"rows (with its items)", "rows[0]['__builtins__']"}
+
+
 def test_what_cannot_be_kept_is_refused_with_its_path_within_a_record(tmp_path):
     rows = history()
     with pytest.raises(Unkeepable, match=r"^best is based on the id\(\)"):
