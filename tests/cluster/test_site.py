@@ -161,13 +161,13 @@ def study_that_loses_a_host(lab, script, *sbatch):
     job = script.submit(f"exec bash {ROOT}/examples/study.sh {arguments}", "--ntasks-per-node=1", *sbatch)
     job.wait_for_line("(advancing\n){30}")
     lab.power_off("n2", silently=True)
-    (script.directory / "slow").unlink()
     return job
 
 
 @OUTLIVES_HOST
 def test_the_recommended_script_finishes_a_study_whose_first_job_has_survived_a_silent_host(lab, script):
     job = study_that_loses_a_host(lab, script, "--no-kill")
+    (script.directory / "slow").unlink()
     assert (job.finish(240), restarts(lab, job)) == ("COMPLETED", 0), job.text()
     assert "1 failure survived" in job.text(), job.text()
     study.assert_results_are_right(script.directory / "results")
@@ -176,6 +176,7 @@ def test_the_recommended_script_finishes_a_study_whose_first_job_has_survived_a_
 def test_without_no_kill_the_recommended_script_finishes_that_study_after_a_requeue(lab, script):
     job = study_that_loses_a_host(lab, script)
     lab.wait_for(lambda: lab.state(job.number) not in ("RUNNING", "COMPLETING"), "the job has left its hosts", 120)
+    (script.directory / "slow").unlink()  # only now, or the survivors might finish before Slurm notices the loss
     lab.reboot("n2")
     assert (job.finish(240), restarts(lab, job)) == ("COMPLETED", 1), job.text()
     assert re.search(r"checkpoint [1-9].* job 'spin-up'", job.text()), job.text()
