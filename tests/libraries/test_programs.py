@@ -113,10 +113,15 @@ def result_in(stdout):
     return result
 
 
+def words_of(done):
+    """The progress bar of Lightning moves our lines to stdout, and wraps them."""
+    return " ".join((done.stderr + done.stdout).split())
+
+
 def assert_kept_work(done):
     assert done.status == 0, done
-    assert "NOT PROTECTED" not in done.stderr + done.stdout, done  # the progress bar of Lightning redirects
-    assert int(re.findall(r"goes on at step (\d+)", done.stderr + done.stdout)[-1]) > 0, done
+    assert "NOT PROTECTED" not in words_of(done), done
+    assert int(re.findall(r"goes on at step (\d+)", words_of(done))[-1]) > 0, done
 
 
 @pytest.mark.timeout(900)
@@ -134,11 +139,12 @@ def test_a_program_ends_as_without_taskgraph(tmp_path, name):
     faults = f"kill rank={case.ranks - 1} step=17; kill rank=0 step=20"
     done = run(killed, checkpoint=tmp_path / "first", faults=faults, **options)
     assert_kept_work(done)
-    said = done.stderr + done.stdout
+    said = words_of(done)
     assert re.findall(r"goes on at step (\d+)", said)[1:] == ["20"], done
     assert re.search("taskgraph: (not )?verified", said), done
     assert not re.search("cannot be saved now|are not rolled back", said), done
-    print(*re.findall("taskgraph: (?:.*was repeated|.*verified|the repeated|on rank).*", said), sep="\n")
+    verdicts = "taskgraph: (?:.*was repeated|.*verified|the repeated|on rank).*"
+    print(*re.findall(verdicts, done.stderr + done.stdout), sep="\n")
     assert (result_in(done.stdout), contents_of(killed.parent)) == expected
 
     stopped = script_in(tmp_path / "stopped", STOPPING + text)
