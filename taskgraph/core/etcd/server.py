@@ -178,7 +178,7 @@ def _port(address: str) -> int:
 
 def _free_ports() -> Iterator[int]:
     for _ in range(_TRIES):
-        port = random.choice(_PORTS)
+        port = random.SystemRandom().choice(_PORTS)  # the global generator is the program's
         if _is_free(port):
             yield port
 

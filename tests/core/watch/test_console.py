@@ -8,11 +8,11 @@ import fcntl
 import io
 import logging
 import os
-import subprocess
 import sys
 import threading
 
 import pytest
+from rich.cells import cell_len
 
 import taskgraph as tg
 from taskgraph.core.protocol.decision import initial_decision
@@ -21,6 +21,7 @@ from taskgraph.core.protocol.lost_time import Ledger
 from taskgraph.core.protocol.placement import Layout
 from taskgraph.core.protocol.pulse import JobPosition
 from taskgraph.core.protocol.tombstone import Evidence, Tombstone
+from taskgraph.core.watch.console import bar
 from taskgraph.core.watch.console.progress import BAR_EVERY_S, LINE_EVERY_S, Progress, Rate
 from taskgraph.core.watch.console.reporter import (
     Reporter,
@@ -85,6 +86,22 @@ def test_the_bar_stays_in_one_line_whatever_happens(clock, stream):
         progress.update(epoch, 50)
     assert "\n" not in stream.getvalue()
     assert "[brackets]" in last_line(stream)
+
+
+@pytest.mark.parametrize("name", ["long " * 40, "訓練" * 40, "two\nlines"], ids=["long", "wide", "lines"])
+def test_no_name_makes_the_bar_wrap_or_hides_the_count(name, clock, stream, monkeypatch):
+    monkeypatch.setattr(bar, "_width", lambda stream: 60)
+    progress = Progress("bar", name=name, stream=stream, clock=clock)
+    progress.logged = lambda: "loss 0.5, " * 20
+    progress.update(5, 10)
+    line = last_line(stream).removesuffix(bar.CLEAR_TO_END)
+    assert (cell_len(line) < 60, line.isprintable(), "█" * 10 + "░" * 10 + "  5/10" in line) == (True, True, True), line
+
+
+def test_the_bar_is_ascii_on_a_terminal_without_unicode(clock):
+    stream = io.TextIOWrapper(io.BytesIO(), "ascii")
+    Progress("bar", stream=stream, clock=clock).update(1, 4)
+    assert stream.buffer.getvalue() == b"\r#####--------------- 1/4\x1b[K"
 
 
 def test_the_bar_hides_no_cursor_that_a_killed_rank_would_leave_hidden(clock, stream):
@@ -260,17 +277,6 @@ def test_threads_may_feed_it_together(stream):
         feeder.join(timeout=30)
     progress.close()
     assert "500/500" in last_line(stream)
-
-
-def test_rich_is_imported_only_when_a_bar_is_drawn():
-    code = """
-import sys
-from taskgraph.core.watch.console.progress import Progress
-Progress("lines").close()
-print("rich" in sys.modules)
-"""
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
-    assert done.stdout == "False\n"
 
 
 def test_pace_is_that_of_the_last_seconds_not_of_the_whole_job():

@@ -45,3 +45,20 @@ def test_a_reader_that_rewinds_when_a_loop_begins_goes_on_after_a_stop(tmp_path,
         say(seen == list({items}))
     """
     assert stopped_and_resumed(write(tmp_path, source))[1].stdout == "True\n"
+
+
+def test_the_progress_bar_takes_none_of_the_random_numbers_of_the_program(tmp_path):
+    source = """
+        import random, time
+        random.seed(1)
+        drawn = []
+        for step in tg.steps(20):
+            time.sleep(0.05)
+            drawn.append(random.random())
+        import rich.style  # draws a number, unless something else has imported it
+        say([*drawn, random.random()])
+    """
+    plain = run(write(tmp_path / "plain", source.replace("tg.steps(", "range(")), ranks=None)
+    done = run(write(tmp_path, source), ranks=1, progress="bar", checkpoint="saved")
+    assert "20/20" in done.stderr
+    assert (done.status, done.stdout) == (0, plain.stdout), done

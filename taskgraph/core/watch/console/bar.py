@@ -3,53 +3,56 @@
 from __future__ import annotations
 
 import os
+import unicodedata
 from typing import TextIO
 
-from rich.console import Console
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
-from rich.text import Text
-
+from taskgraph.core.record.words import printable
 from taskgraph.ids import Epoch
 
 CLEAR_TO_END = "\x1b[K"
+_CELLS = 20
 
 
 class Bar:
     """A progress bar on a stream that leads to a terminal. The stream itself may be a pipe.
 
-    rich only renders the bar; its live display is not used. The live display hides the cursor, and a killed rank would
-    leave it hidden. It also moves the cursor up, which garbles the output when other ranks print to the same terminal.
+    It does not use rich, because it runs in the program's process: importing `rich.style` draws from the global
+    generator of `random`, which would change the program's numbers. It never hides the cursor, which a killed rank
+    would leave hidden, and never moves it up, which garbles the output when other ranks print to the same terminal.
     """
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
-        self._console = Console(file=stream, force_terminal=True, highlight=False)
-        self._picture = Progress(
-            TextColumn("{task.description}", markup=False),
-            BarColumn(bar_width=20),
-            MofNCompleteColumn(),
-            console=self._console,
-            auto_refresh=False,
-        )
-        self._line = self._picture.add_task("", total=None)
+        encoding = getattr(stream, "encoding", None) or "utf-8"
+        self._full, self._empty = "█░" if encoding.lower().startswith("utf") else "#-"
 
     def draw(self, name: str, epoch: Epoch, epochs: int | None, figures: str) -> None:
         """Replace the bar that was drawn before, in a single write."""
-        self._picture.tasks[0].total = epochs  # `update` would ignore None
-        self._picture.update(self._line, description=name, completed=epoch)
-        with self._console.capture() as captured:
-            width = _width(self._stream) - 1  # some terminals wrap when the last column is used
-            self._console.print(self._picture.get_renderable(), width=width, no_wrap=True, crop=True, end="")
-        bar = captured.get().rstrip("\n")
-        rest = Text(f" {figures}")  # not a column, since many logged numbers would squeeze the others out
-        rest.truncate(max(width - Text.from_ansi(bar).cell_len, 1), overflow="ellipsis")
-        self._stream.write(f"\r{bar}{rest.plain if len(rest) > 1 else ''}{CLEAR_TO_END}")
+        if epochs is None:
+            count = f"{epoch}/?"
+        else:
+            full = min(_CELLS * max(epoch, 0) // epochs, _CELLS) if epochs else _CELLS
+            count = f"{self._full * full}{self._empty * (_CELLS - full)} {epoch:{len(str(epochs))}}/{epochs}"
+        width = _width(self._stream) - 1  # some terminals wrap when the last column is used
+        name = _shortened(printable(name), width - len(f" {count} ..."))  # the figures give way first, then the name
+        line = " ".join(filter(None, [name, count, printable(figures)]))
+        self._stream.write(f"\r{_shortened(line, width)}{CLEAR_TO_END}")
         self._stream.flush()
 
     def finish(self) -> None:
         """Keep the bar, and begin a new line."""
         self._stream.write("\n")
         self._stream.flush()
+
+
+def _shortened(text: str, width: int) -> str:
+    """Return as much of a text as fits into a number of columns."""
+    columns = [1 + (unicodedata.east_asian_width(letter) in "WF") for letter in text]
+    if sum(columns) <= width:
+        return text
+    while columns and sum(columns) > width - 3:
+        columns.pop()
+    return text[: len(columns)] + "..."[: max(width, 0)]
 
 
 def _width(stream: TextIO) -> int:

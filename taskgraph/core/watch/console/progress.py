@@ -10,15 +10,13 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Literal, TextIO
+from typing import Literal, TextIO
 
 from taskgraph.core.protocol.pulse import OwnProgress
 from taskgraph.core.record.words import duration, speed
+from taskgraph.core.watch.console.bar import Bar
 from taskgraph.ids import Epoch
 from taskgraph.notices import discard_standard_error, notice, write_lines
-
-if TYPE_CHECKING:
-    from taskgraph.core.watch.console.bar import Bar
 
 WINDOW_S = 10.0
 
@@ -179,8 +177,6 @@ class Progress:
 
     def _draw(self, epoch: Epoch, epochs: int | None) -> None:
         if self._bar is None:
-            from taskgraph.core.watch.console.bar import Bar  # rich takes a tenth of a second to import
-
             self._bar = Bar(self._stream)
         figures = ["" if self._own is None else self._own.detail, self._figures(epoch, epochs)]
         self._bar.draw(self._name, epoch, epochs, ", ".join(filter(None, figures)))
