@@ -13,7 +13,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, given, settings, strategies
 from hypothesis.internal.conjecture import providers
 
 from taskgraph.core.checkpoints import stop_signals
@@ -62,6 +62,8 @@ def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest
 
 def pytest_collection_finish() -> None:
     """Keep the collected tests out of later garbage collections, which would each walk all of them."""
+    # Its first test makes Hypothesis ask what refers to its generator. Python 3.14 would have frozen the answer.
+    given(strategies.none())(lambda _: None)()
     gc.collect()
     gc.freeze()
 
