@@ -53,7 +53,7 @@ def test_the_progress_bar_takes_none_of_the_random_numbers_of_the_program(tmp_pa
         random.seed(1)
         drawn = []
         for step in tg.steps(20):
-            time.sleep(0.05)
+            time.sleep(0.05)  # so that the bar is drawn during the loop, not only at its end
             drawn.append(random.random())
         import rich.style  # draws a number, unless something else has imported it
         say([*drawn, random.random()])
