@@ -25,7 +25,15 @@ from taskgraph.core.system.thread_variables import OPENMP, SUPPLIED, count_in, c
 from taskgraph.errors import UsageError
 from taskgraph.launch.batch_hosts import hosts_of_environment
 from taskgraph.launch.hostfile import HostOptions
-from taskgraph.launch.hosts import Hosts, ListedHosts, ThisMachine, is_this_machine, keeping_last, living_hosts
+from taskgraph.launch.hosts import (
+    Hosts,
+    ListedHosts,
+    ThisMachine,
+    is_this_machine,
+    keeping_last,
+    living_hosts,
+    reachable_hosts,
+)
 from taskgraph.launch.lone_rank import without_variables
 from taskgraph.launch.mpirun import Launcher, Where, find_launcher, keeps_children, launch_line, srun_line
 from taskgraph.launch.preload import preloading
@@ -146,6 +154,11 @@ class Launch:
     def hosts_now(self, running: Collection[str] | None) -> Mapping[str, int]:
         """Return the slots of the hosts, as `Hosts.answering` does."""
         return self._source[1].answering(running)
+
+    def has_lost(self, hosts: Collection[str]) -> bool:
+        """Probe the hosts of an attempt, and return whether one of them is gone. This may take seconds."""
+        silent = sorted(set(hosts).difference(self.hosts_now(())))
+        return len(reachable_hosts(silent, self.options, self.environ)) < len(silent)
 
     @property
     def spare_hosts(self) -> list[str]:
