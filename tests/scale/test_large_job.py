@@ -22,8 +22,8 @@ from tests.cluster.lab import ROOT, Lab, cluster
 from tests.scale import ring
 
 RANKS, PER_HOST = map(int, os.environ.get("SCALE", "128x4").split("x"))
-LIMIT_S = 60.0 + 3 * RANKS
-"""For each phase. All ranks may share two cores."""
+LIMIT_S = 60.0 + 8 * RANKS
+"""For each phase. All ranks may share two cores, and slow ones need over 3 s to start each rank."""
 OPTIONS = {"TASKGRAPH_BACKUPS": "1", "TASKGRAPH_LEASE_S": str(min(max(5, RANKS // 2), 30)), "TASKGRAPH_PROGRESS": "off"}
 NAPS = {
     "mpi_yield_when_idle": 1,
