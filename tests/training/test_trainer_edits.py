@@ -319,6 +319,7 @@ def test_a_longer_trial_does_not_continue_a_skipped_one_and_says_what_differs(tm
     assert f"differs in its {part}." in caplog.text
 
 
+@pytest.mark.filterwarnings("ignore:The epoch parameter in")  # SequentialLR of PyTorch 2.6 warns about its own call
 @pytest.mark.soak_except(3, 4, 5)
 @pytest.mark.parametrize(
     "schedule",
