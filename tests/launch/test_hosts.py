@@ -20,5 +20,6 @@ def test_a_host_that_is_too_busy_for_a_login_is_not_lost_but_one_that_refuses_is
         )
         options = ["--host", "busy,gone", "--prtemca", "plm_ssh_agent", f"ssh -F {config}"]
         launch = Launch(program=["true"], environ={"PATH": os.environ["PATH"]}, options=options)
-        assert not launch.has_lost(["busy"])
-        assert launch.has_lost(["busy", "gone"])
+        assert not launch.has_lost(["busy"], are_busy=True)
+        assert launch.has_lost(["busy", "gone"], are_busy=True)
+        assert launch.has_lost(["busy"], are_busy=False), "no relaunch could start ranks there"

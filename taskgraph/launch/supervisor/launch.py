@@ -155,10 +155,14 @@ class Launch:
         """Return the slots of the hosts, as `Hosts.answering` does."""
         return self._source[1].answering(running)
 
-    def has_lost(self, hosts: Collection[str]) -> bool:
-        """Probe the hosts of an attempt, and return whether one of them is gone. This may take seconds."""
+    def has_lost(self, hosts: Collection[str], *, are_busy: bool) -> bool:
+        """Probe the hosts of an attempt, and return whether one of them is gone. This may take seconds.
+
+        While the attempt keeps its hosts busy, they need only accept a connection. Afterwards a login has to succeed.
+        """
         silent = sorted(set(hosts).difference(self.hosts_now(())))
-        return len(reachable_hosts(silent, self.options, self.environ)) < len(silent)
+        excused = reachable_hosts(silent, self.options, self.environ) if are_busy else ()
+        return len(excused) < len(silent)
 
     @property
     def spare_hosts(self) -> list[str]:

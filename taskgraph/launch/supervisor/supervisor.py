@@ -197,7 +197,7 @@ class Supervisor:
         """Return whether a host of an attempt is gone. Without an orchestrator only a probe tells, in seconds."""
         if self._orchestrator is not None:
             return self._orchestrator.has_lost(running.plan.ranks_of)
-        return probes and self._launch.has_lost(running.plan.ranks_of)
+        return probes and self._launch.has_lost(running.plan.ranks_of, are_busy=running.launcher.returncode is None)
 
     def _start(self, attempt: Attempt) -> Running:
         replacement, self._replacement = self._replacement, None
