@@ -222,9 +222,9 @@ class Reporter:
         """Show the progress, if the last time was long enough ago. A program on its way to its loop has none yet."""
         if (own := self._own_progress(epochs)) is not None:
             self._progress.update_own(own)
-            return
-        at = self.position(epochs)
-        if at.is_in_loop or at.done:
+        elif self._step is None:  # making a `JobPosition` would take a third of the time of an empty epoch
+            self._progress.update(epochs, self._config.epochs)
+        elif (at := self._step()).is_in_loop or at.done:
             self._progress.update(at.done, at.total, at.name or self._config.name, at.where)
 
     def follow_gaps(self, gaps: Callable[[], Sequence[str]], doubts: Callable[[], Sequence[str]]) -> None:
