@@ -6,12 +6,10 @@ import gc
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 import numpy as np
-from numpy.typing import NDArray
 
 from taskgraph._native.bindings import Bindings, first_changed
 from taskgraph._native.channel import EpochRunner, Port
@@ -56,20 +54,6 @@ def copy_of_part(part: Any) -> bytearray:
     """Return the bytes of a part of a snapshot."""
     piece = as_piece(part)
     return bytearray((piece.copy() if isinstance(piece, DeviceMemory) else piece).data)
-
-
-@contextmanager
-def _read_only(views: Sequence[NDArray[Any]]) -> Iterator[None]:
-    """Make the protected arrays behind `views` read-only: a change would be lost after a failure."""
-    arrays = [view.base for view in views if isinstance(view.base, np.ndarray)]
-    writeable = [array for array in arrays if array.flags.writeable]
-    for array in writeable:
-        array.flags.writeable = False
-    try:
-        yield
-    finally:
-        for array in writeable:
-            array.flags.writeable = True
 
 
 class RestoreSource(Protocol):
@@ -543,9 +527,7 @@ class Replicas:
             for epoch in range(start if replica.overrides_committed else max(start, stop - 1), stop):
                 callbacks.proceed()
                 if replica.calls.is_due(epoch):
-                    made = partial(self._made, snapshots, task)
-                    with _read_only(replica.arrays):
-                        self._call(replica, partial(replica.calls.make_all, epoch, made))
+                    self._make_calls(replica, epoch, snapshots)
                 if replica.overrides_committed:
                     self._call(replica, partial(replica.task.committed, epoch))
                     if task not in self.shutdowns.late:  # else a resume has to repeat the call that ends the job
@@ -554,6 +536,18 @@ class Replicas:
             callbacks.is_calling = False
         self.shutdowns.callback = None
         self._note_if_done(replica.calls)
+
+    def _make_calls(self, replica: Replica, epoch: Epoch, snapshots: RestoreSource) -> None:
+        """Make the due `on_commit` calls with read-only protected arrays: a change would be lost after a failure."""
+        arrays = [view.base for view in replica.arrays if isinstance(view.base, np.ndarray)]
+        writeable = [array for array in arrays if array.flags.writeable]
+        for array in writeable:
+            array.flags.writeable = False
+        try:
+            self._call(replica, partial(replica.calls.make_all, epoch, partial(self._made, snapshots, replica.id)))
+        finally:
+            for array in writeable:
+                array.flags.writeable = True
 
     def _made(self, snapshots: RestoreSource, task: TaskId, calls_done: int) -> None:
         if task in self.shutdowns.late:
