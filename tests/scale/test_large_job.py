@@ -93,7 +93,9 @@ def launched(lab: Lab, ssh: str, hosts: list[str], ranks: int, kind: str) -> Ite
     options += [word for setting in NAPS.items() for word in ("--mca", *setting)]
     env = {"PYTHONPATH": str(ROOT), "TASKGRAPH_CHECKPOINT": str(lab.directory / "store"), **OPTIONS}
     env["PATH"] = with_urgent_etcd(lab)
-    if kind == "steps":  # spaced by their cost, its snapshots may still be those of step 0 at the first kill
+    if kind == "steps":
+        # By default, snapshots are spaced by their cost, so the newest one may be that of step 0 at the first kill.
+        # The test could not tell a recovery from that snapshot from a job that has lost its state.
         env["TASKGRAPH_MAX_LOST_S"] = str(2 * ring.STEP_S)
     command = [sys.executable, "-m", "taskgraph", "run", *options, ring.__file__, kind, RANKS]
     words = lab.command(hosts[0], ["env", "--chdir", lab.directory, *command], env)  # for its journal of files
