@@ -64,12 +64,12 @@ class Copying:
         inbox.release_copies = self._release_copies
 
     def adopt(self) -> None:
-        """Enter a generation."""
+        """Enter a generation. The copies that were on their way to this rank will never be completed."""
+        self.long.give_up()
         self.shared = SharedCopies(self._member, self._snapshots, self._transport)
 
     def interrupted(self) -> None:
-        """Drop the copies that have not left or arrived, as the generation is over."""
-        self.long.give_up()
+        """Drop the copies that have not left, as the generation is over."""
         self.outbox.clear()
         self._awaits_copies = False
 
