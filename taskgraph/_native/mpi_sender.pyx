@@ -265,7 +265,9 @@ cdef class MpiSender(Pump):
         if self.epoch.hook is not None and kind != BULK:
             self.epoch.hook("replicate.middle" if kind == COPY else "send.middle", None)
         if is_streamed:
-            return 0 if self.traffic[peer].is_gone else self.streams.add(peer, True, frames, tuple(frames))
+            if self.traffic[peer].is_gone:
+                return 0
+            return self.streams.add(peer, True, frames, tuple(frames), self.generation)
         for i in range(count):
             frame = frames[i]
             if frame.shape[0]:

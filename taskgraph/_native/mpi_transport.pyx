@@ -4,8 +4,9 @@ This module receives, waits and notices deaths. Its base class turns values into
 
 MPI keeps the order of messages between two ranks, so a payload needs no id: the receiver posts the receive for it after
 it has read the header. For each peer one receive for headers is always open when this rank polls. The header contains
-the generation. A message of an older generation is received and dropped, so that the request of the sender completes.
-A message of a later one is kept until this rank adopts that generation.
+the generation, by which `taskgraph.core.protocol.messages.fate` decides. A message of a generation that is over is
+received and dropped, so that the request of the sender completes. A message of a later one is kept until this rank
+adopts that generation.
 
 Payloads complete in any order. This does not matter for values of channels, which are identified by channel and epoch.
 But a copy of a snapshot may be a change of the one before, and a task receives values from another task in the order in
@@ -52,6 +53,7 @@ from taskgraph._native.requests cimport Arriving, Receives
 
 from collections import deque
 
+from taskgraph.core.protocol.messages import Fate, fate
 from taskgraph.errors import CannotPickle, EpochAborted, GraphError, TaskgraphError, TransportError
 
 cnp.import_array()
@@ -146,7 +148,7 @@ cdef class MpiTransport(MpiSender):
     handlers
         ``on_control(source, topic, epoch, data)`` is called for every control message of this generation,
         ``on_copy(source, frames)`` for every copy of a snapshot, and ``on_stray(source, generation)`` for every
-        message of another generation (one of a later generation is kept). ``on_lost(rank)`` is called when MPI reports
+        message that is dropped or kept for its generation. ``on_lost(rank)`` is called when MPI reports
         that a peer has died, and ``on_broken(rank, error)`` when it reports another error. The rank is then no longer a
         peer. ``on_blocks(source)`` returns the arrays into which a message of `send_blocks` is received.
     spin_s, doze_s : float
@@ -159,6 +161,7 @@ cdef class MpiTransport(MpiSender):
     """
     cdef object handlers
     cdef public object urgent   # topics of control messages that are delivered in every generation
+    cdef bint has_left          # this rank has left its generation, which the abort word may not show yet
     cdef Committer committer    # gets control messages and copies first; may be None
     cdef dict peers
     cdef int64_t lost           # messages that were on the way to ranks that have died
@@ -173,7 +176,7 @@ cdef class MpiTransport(MpiSender):
     # receives
     cdef Receives receives
     cdef int closed             # index of the receive to open again before the next poll; -1: none
-    cdef list later             # messages of later generations, in the order received
+    cdef object later           # messages of later generations, in the order received
     cdef int* strangers         # ranks that may send, but have no open receive yet: see `listen`
     cdef int num_strangers
     cdef int next_stranger      # index of the one to probe next
@@ -197,7 +200,7 @@ cdef class MpiTransport(MpiSender):
         self.doze_ns = <int64_t>(doze_s * 1e9)
         self.idle_ns = <int64_t>(idle_s * 1e9)
         self.urgent = frozenset()
-        self.peers, self.pieces, self.copies, self.mail, self.later = {}, {}, {}, {}, []
+        self.peers, self.pieces, self.copies, self.mail, self.later = {}, {}, {}, {}, deque()
         epoch.attach(self)
 
     def __dealloc__(self):
@@ -310,6 +313,10 @@ cdef class MpiTransport(MpiSender):
     cdef inline bint is_over(self) noexcept nogil:
         """Return True if the generation of this rank is over."""
         return self.word[0] < 0 or self.word[0] > <int64_t>self.generation
+
+    cdef inline bint is_current(self, uint32_t generation) noexcept:
+        """Return True if `fate` would deliver a message of a generation now. Calling it would take too long."""
+        return generation == self.generation and not (self.has_left or self.is_over())
 
     cpdef int pump(self) except -1:
         cdef int _turn
@@ -600,12 +607,17 @@ cdef class MpiTransport(MpiSender):
             at += part
         return 0
 
+    def end_generation(self):
+        """Leave the current generation. Its messages are dropped from now on, unless they are urgent."""
+        self.has_left = True
+        self.flush()    # or a batch would mix the values of two generations
+
     def adopt(self, uint32_t generation):
-        """Change to a later generation. Messages of older ones are no longer delivered, and their sends not awaited."""
-        self.generation = generation
+        """Change to a later generation. The sends of older ones are no longer awaited, and their memory may change."""
+        self.generation, self.has_left = generation, False
         self.sends.await_none()
         self.backlog.await_none()
-        self.streams.end_generation()
+        self.streams.discard_before(generation)
 
         # The rest of a half-received control message will be dropped as old, and its first parts must not be joined to
         # the next message of that topic. The rest of an urgent message is still delivered.
@@ -619,8 +631,9 @@ cdef class MpiTransport(MpiSender):
         for source in list(self.copies):
             self.deliver_complete(self.copies[source])
 
-        early, self.later = self.later, []
-        for source, generation, kind, more, channel, epoch, memory in early:
+        # If a handler raises an error, the rest has to stay: it may belong to a still later generation.
+        for _turn in range(len(self.later)):
+            source, generation, kind, more, channel, epoch, memory = self.later.popleft()
             self.dispatch(source, generation, kind, more, channel, epoch, memory)
         for source in list(self.mail):
             self.deliver_complete(self.mail[source])
@@ -697,12 +710,12 @@ cdef class MpiTransport(MpiSender):
 
     cdef int dispatch(self, int source, uint32_t generation, int kind, bint more, uint64_t channel, uint64_t epoch,
                       object memory) except -1:
-        """Deliver a message if it is urgent or of this generation. Keep it if it is of a later one, else drop it."""
+        """Deliver, keep or drop a message that has arrived completely."""
         # Receipts count the messages of all generations. If an old one were dropped, the window might never open again.
         if kind == CONTROL and channel == RECEIPT:
             self.traffic[source].confirmed = epoch
             return 0
-        if generation == self.generation or (kind == CONTROL and channel in self.urgent):
+        if self.is_current(generation) or (kind == CONTROL and channel in self.urgent):
             if kind == COPY:
                 if channel != BLOCKS:
                     self.deliver_copy(source, memory)
@@ -716,7 +729,7 @@ cdef class MpiTransport(MpiSender):
 
         # Ranks adopt a decision at different times. A faster one does not send its message a second time, so dropping
         # it would leave this rank waiting forever once it has caught up.
-        if generation > self.generation:
+        if fate(self.generation, generation, self.has_left or self.is_over()) is Fate.KEEP:
             self.later.append((source, generation, kind, more, channel, epoch, memory))
         self.handlers.on_stray(source, generation)
         return 0
@@ -770,7 +783,7 @@ cdef class MpiTransport(MpiSender):
         if queue is not None and header.flags & INLINE:
             return self.deliver_complete(queue)
         if arriving is None:
-            if header.generation == self.generation and header.kind == ARRAY:
+            if header.kind == ARRAY and self.is_current(header.generation):
                 return self.epoch.deliver(header.channel, header.epoch, memory)
             self.dispatch(peer, header.generation, header.kind, header.flags & MORE, header.channel, header.epoch,
                           memory)
@@ -812,14 +825,14 @@ cdef class MpiTransport(MpiSender):
 
         # This is the user's memory. A message that will be dropped must not overwrite it, and neither must one that
         # would overtake an earlier message, for which the buffer may be meant.
-        if header.generation != self.generation or not self.is_next(peer, header):
+        if not self.is_current(header.generation) or not self.is_next(peer, header):
             return None
         return self.epoch.recipient.buffer_for(header.channel, header.epoch, header.dtype, header.nbytes)
 
     cdef list memory_for_blocks(self, int peer, const Header* header, const char* buffer):
         """Return the arrays that the worker provides for the blocks of a long copy, or None."""
         cdef const int64_t* sizes = <const int64_t*>(buffer + sizeof(Header)) + header.ndim
-        cdef list arrays = self.handlers.on_blocks(peer) if header.generation == self.generation else None
+        cdef list arrays = self.handlers.on_blocks(peer) if self.is_current(header.generation) else None
         cdef ndarray array
         cdef uint32_t i
         if arrays is not None:
@@ -869,8 +882,7 @@ cdef class MpiTransport(MpiSender):
                                      header.flags & PIECEMEAL, arriving)
         if header.flags & STREAMED:
             arriving.parts += 1
-            return self.streams.add(arriving.source, False, arriving.memory, arriving,
-                                    arriving.generation < self.generation)
+            return self.streams.add(arriving.source, False, arriving.memory, arriving, arriving.generation)
         cdef int64_t start = now_ns()
         for array in <list>arriving.memory:
             self.post_payload(<char*>cnp.PyArray_DATA(array), cnp.PyArray_NBYTES(array), False, arriving)

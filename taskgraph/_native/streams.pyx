@@ -11,6 +11,7 @@ Both sides cut the frames in the same way, so a piece needs no header. The copie
 
 cimport cython
 from cpython.ref cimport Py_DECREF, Py_INCREF
+from libc.stdint cimport uint32_t
 from libc.stdlib cimport calloc, free
 
 from taskgraph._native.clock cimport now_ns
@@ -29,7 +30,7 @@ cdef enum:
 cdef class Streams:
     """The copies that one rank sends and receives in pieces. The caller sets `comm` and `tag`."""
 
-    cdef int add(self, int peer, bint is_send, list frames, object owner, bint is_unwanted=False) except -1:
+    cdef int add(self, int peer, bint is_send, list frames, object owner, uint32_t generation) except -1:
         """Begin to send or receive some buffers. `owner` must keep them alive, and is returned by `collect`."""
         cdef Stream* stream = <Stream*>calloc(1, sizeof(Stream) + len(frames) * sizeof(Frame))
         cdef Stream** end = &self.first
@@ -44,8 +45,9 @@ cdef class Streams:
                 stream.count += 1
                 total += frame.shape[0]
         stream.piece_bytes = min(max(total // MANY_PIECES, <size_t>LEAST_PIECE), <size_t>MOST_PIECE)
-        stream.peer, stream.is_send, stream.is_timed, stream.code = peer, is_send, not is_send, MPI_SUCCESS
-        stream.is_unwanted = is_unwanted
+        stream.peer, stream.is_send, stream.code = peer, is_send, MPI_SUCCESS
+        stream.generation, stream.is_unwanted = generation, generation < self.generation
+        stream.is_timed = not (is_send or stream.is_unwanted)
         Py_INCREF(owner)
         stream.owner = <PyObject*>owner
         while end[0] != NULL:
@@ -92,10 +94,17 @@ cdef class Streams:
 
     cdef void open_piece(self, Stream* stream) noexcept nogil:
         cdef Frame* frame = &stream.frames[stream.frame]
-        # Unwanted pieces overwrite each other, so that they take no further pages.
-        cdef char* memory = frame.memory + (0 if stream.is_unwanted else stream.offset)
+        cdef char* memory = frame.memory + stream.offset
         cdef int length = <int>min(frame.nbytes - stream.offset, stream.piece_bytes)
         cdef int at = (stream.oldest + stream.open) % MOST_OPEN
+
+        # The frames of an unwanted stream may lie in a slot whose pages have been given back. Reading or writing them
+        # would allocate the pages again.
+        if stream.is_unwanted and stream.scratch == NULL:
+            stream.scratch = <char*>calloc(1, stream.piece_bytes)
+        if stream.scratch != NULL:
+            memory = stream.scratch
+
         if stream.is_send:
             stream.code = MPI_Issend(memory, length, MPI_BYTE, stream.peer, self.tag, self.comm, &stream.requests[at])
         else:
@@ -152,17 +161,19 @@ cdef class Streams:
             link[0] = stream.next
             self.done -= 1
             Py_DECREF(<object>stream.owner)
+            free(stream.scratch)
             free(stream)
         return found
 
-    cdef void end_generation(self) noexcept:
-        """Discard the rest of all streams, and stop timing and awaiting them: a silent peer may never finish."""
+    cdef void discard_before(self, uint32_t generation) noexcept:
+        """Discard the rest of the streams of earlier generations. Nothing waits for them: a peer may never finish."""
         cdef Stream* stream = self.first
         while stream != NULL:
-            stream.is_unwanted = True
-            self.stop_timing(stream)
+            if stream.generation < generation:      # a faster rank may have begun a stream of the new one
+                stream.is_unwanted = True
+                self.stop_timing(stream)
             stream = stream.next
-        self.sending = 0
+        self.generation, self.sending = generation, 0
 
     cdef int abandon(self, int peer) except -1:
         """Give up the streams with a rank, or with all if `peer` is -1. Return how many sends were not done.
@@ -191,6 +202,7 @@ cdef class Streams:
             self.stop_timing(stream)
             if not stream.open:
                 Py_DECREF(<object>stream.owner)
+                free(stream.scratch)
             link[0] = stream.next
             free(stream)
         return unsent

@@ -139,6 +139,9 @@ class LoopbackTransport(Pump):
         """Deliver one message if one is waiting. Return True if there was one."""
         return bool(self.poll())
 
+    def end_generation(self) -> None:
+        """Do nothing. A generation ends only with the job."""
+
     def adopt(self, generation: Generation) -> None:
         """Do nothing. Threads do not die, so there is only one generation."""
 

@@ -71,6 +71,14 @@ def test_a_value_passes_the_copies_that_were_sent_before_it(scenario):
     ]
 
 
+def test_a_stream_of_the_next_generation_is_not_discarded_with_those_of_the_old_one(scenario):
+    assert scenario("a_stream_of_the_next_generation_outlives_this_one") == ["intact True"]
+
+
+def test_messages_are_delivered_kept_or_dropped_as_in_the_simulator(scenario):
+    assert scenario("the_transport_follows_the_rule_of_the_simulator") == ["agrees 12 of 12"]
+
+
 def test_an_urgent_message_in_pieces_outlives_its_generation(scenario):
     assert scenario("an_urgent_message_outlives_its_generation") == ["whole True"]
 

@@ -16,6 +16,7 @@ from probes import be_late
 
 import taskgraph as tg
 from taskgraph.core.engine.worker.copying import Copying
+from taskgraph.core.engine.worker.job_warnings import JobWarnings
 from taskgraph.core.engine.worker.results import ResultExchange
 
 RANK = int(os.environ["OMPI_COMM_WORLD_RANK"])
@@ -54,13 +55,23 @@ class Counter(tg.Task):
         return self.x
 
 
-def run(lengths, **options):
+class Warner(Counter):
+    def set_epoch(self, ctx, epoch):
+        super().set_epoch(ctx, epoch)
+        if epoch == 3 and ctx.task_id in (0, 1):  # only rank 1 adds the booleans, which is the cause of the warning
+            flags = ctx.reduce("flags", root=1, among=[0, 1])
+            ctx.compose(lambda ins, outs: outs[0].put(np.True_), outs=flags)
+            if ctx.task_id == 1:
+                ctx.compose(lambda ins, outs: ins[0].get(), ins=flags)
+
+
+def run(lengths, task=Counter, **options):
     Path(f"pid.{RANK}").write_text(str(os.getpid()))
     job = tg.Job("late", num_tasks=len(lengths), epochs=EPOCHS, backups=1, protect_every=1, **options)
-    job.set_task_builder(lambda task: Counter(lengths[task]))
+    job.set_task_builder(lambda task_id: task(lengths[task_id]))
     status = job.start()
     if job.is_main:
-        plain = [-(np.arange(length) + task + EPOCHS) for task, length in enumerate(lengths)]
+        plain = [-(np.arange(length) + task_id + EPOCHS) for task_id, length in enumerate(lengths)]
         print("right" if all(map(np.array_equal, job.results, plain)) else "wrong")
     sys.exit(status)
 
@@ -90,6 +101,13 @@ def overwritten_result():
     if RANK == 0:
         be_late(1.0, 0.5)
     run([1, 100_000, 1], results="main")
+
+
+def dropped_warning():
+    """A warning reaches the root after its generation has ended."""
+    if RANK == 1:
+        kill_before(JobWarnings, "warn", 1)
+    run([1, 1, 1], task=Warner)
 
 
 globals()[sys.argv[1]]()

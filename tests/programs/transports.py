@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import resource
 import signal
@@ -18,6 +19,7 @@ from programs.forged import forged, header, mutated
 from taskgraph._native.channel import EpochRunner, InboundChannel, Processor
 from taskgraph._native.message import eager_bytes
 from taskgraph._native.mpi_transport import MpiTransport
+from taskgraph.core.protocol.messages import Fate, fate
 from taskgraph.core.system.mpi import DOZE_S, SPIN_S
 from taskgraph.core.system.transport import Handlers
 from taskgraph.core.tasks.codec import Codec
@@ -307,6 +309,60 @@ def a_copy_behind_the_last_of_a_generation_arrives() -> None:
         line.transport.send_control(0, 0, 0, b"done")
     WORLD.Barrier()
     line.transport.close()
+
+
+def a_stream_of_the_next_generation_outlives_this_one() -> None:
+    """Its sender has adopted the decision first, and the receiver does so in the middle of the stream."""
+    line, copy = Line(), np.arange(1 << 20)
+    line.transport.streams_copies = True
+    if RANK == 0:
+        line.transport.adopt(1)
+        line.transport.send_copy(1, [copy.view("u1")])
+        line.transport.finish_copies()
+    else:
+        while not line.transport.serve():
+            pass
+        line.transport.adopt(1)
+        line.pump_until(lambda: bool(line.copies))
+        print("intact", np.array_equal(line.copies[0][1][0].view(copy.dtype), copy))
+    WORLD.Barrier()
+    line.transport.close()
+
+
+def the_transport_follows_the_rule_of_the_simulator() -> None:
+    """For each generation of a message, and each way in which that of its receiver may be over."""
+    agrees = []
+    for generation, has_left, is_fenced in itertools.product((0, 1, 2), (False, True), (False, True)):
+        line = Line()
+        line.transport.urgent = frozenset({12})
+        line.transport.adopt(generation if RANK == 0 else 1)
+        if RANK == 0:
+            line.peer.send(1, 0, np.ones(3), True)
+            line.peer.send(2, 0, "an object", True)
+            line.transport.send_copy(1, [b"a copy"])
+            line.transport.send_control(1, 7, 0, b"")
+            line.transport.send_control(1, 12, 0, b"")
+        else:
+            line.listen(1, 2)
+            line.word[0] = 2 * is_fenced
+            if has_left:
+                line.transport.end_generation()
+            while not any(topic == 12 for _, topic, *_ in line.controls):
+                line.transport.serve()
+            at_once = _delivered(line)
+            line.transport.adopt(2)
+            line.transport.deliver_early()
+            found = {(4, 4): Fate.DELIVER, (0, 4): Fate.KEEP, (0, 0): Fate.DRAIN}.get((at_once, _delivered(line)))
+            agrees.append(found is fate(1, generation, has_left or is_fenced))
+        WORLD.Barrier()
+        line.transport.close()
+        WORLD.Barrier()
+    if RANK == 1:
+        print("agrees", agrees.count(True), "of", len(agrees))
+
+
+def _delivered(line: Line) -> int:
+    return 2 - len(line.epoch.awaited()) + len(line.copies) + sum(topic == 7 for _, topic, *_ in line.controls)
 
 
 def abort_once() -> Callable[[], None]:

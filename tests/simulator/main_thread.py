@@ -18,7 +18,7 @@ from taskgraph.core.protocol.failover import Over
 from taskgraph.core.protocol.history import in_current_history
 from taskgraph.core.protocol.inventory import NO_END, SnapshotId
 from taskgraph.core.protocol.member import RankPhase
-from taskgraph.core.protocol.messages import ALWAYS, Fate, Topic, fate
+from taskgraph.core.protocol.messages import ALWAYS, Fate, Topic, fate, is_cut_off
 from taskgraph.core.protocol.rollback import Failure, FailureDue, has_effects
 from taskgraph.core.protocol.shared_pieces import WaitingCopies
 from taskgraph.core.protocol.snapshot_plan import Vote
@@ -386,22 +386,21 @@ class MainThreads:
             rank.actions.extend(member.receive(message.source, *message.body))
             return
         listed = member.decision is not None and message.source in member.decision.host_of
-        match fate(member.generation, generation_of(message, member.generation, self._world.schedule.tag_bits), listed):
+        generation = generation_of(message, member.generation, self._world.schedule.tag_bits)
+        match fate(member.generation, generation, member.phase is RankPhase.AWAY or not self._may_act(rank)):
             case Fate.DELIVER:
                 self._deliver(rank, message)
             case Fate.KEEP:
                 rank.stash.append(message)
-            case Fate.FENCE:
+            case Fate.DRAIN if is_cut_off(member.generation, generation, listed):
                 self.send(rank, message.source, "control", (Topic.FENCED, b""))
 
     def _deliver(self, rank: Rank, message: Message) -> None:
         member = rank.member
         if message.generation != member.generation:
             self._world.checks.bad("a message crosses generations", str(message))
-        if member.phase is RankPhase.AWAY or not self._may_act(rank):
-            return
         if message.kind == "value":
-            value = self._pulled(message)
+            value = self._pulled(rank, message)
             if value is None:
                 return
             rank.values[value.epoch, value.task, value.source] = value
@@ -425,7 +424,7 @@ class MainThreads:
                 self._world.happens(Moment.REFILLED, rank)
             rank.actions.extend(member.receive(message.source, topic, data))
 
-    def _pulled(self, message: Message) -> Value | None:
+    def _pulled(self, rank: Rank, message: Message) -> Value | None:
         """Return the value of a message, or None. Rendezvous reads it from the sender's memory only now."""
         value: Value = message.body
         sender = self._world.ranks[message.source]
@@ -435,6 +434,8 @@ class MainThreads:
             return None
         if sender.member.generation == message.generation:
             return value
+        if rank.number in sender.member.decision.host_of:
+            self._world.checks.bad("a survivor receives memory that a restore has overwritten", str(message))
         self._world.stats["garbage received"] += 1
         garbage = hash((value.value, "garbage", self._world.now))
         is_gathered = isinstance(value.value, tuple)

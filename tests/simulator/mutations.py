@@ -76,12 +76,6 @@ def _first_live(replicas: Sequence[int], host_of: Mapping[int, str], holding: ob
     return next(rank for rank in (*replicas, *host_of) if rank in host_of)
 
 
-def _no_fence(own: int, message: int, sender_listed: bool) -> Fate:
-    if message == own:
-        return Fate.DELIVER
-    return Fate.KEEP if message > own else Fate.DRAIN
-
-
 MUTATIONS = {
     "in_current_history": Mutation(
         "snapshots of an abandoned history do not count",
@@ -137,9 +131,14 @@ MUTATIONS = {
         {etcd_keys.must_be_current: lambda rank, generation: ()},
         1962,
     ),
-    "fate": Mutation(
+    "is_old": Mutation(
+        "a rank drops the messages of a generation that is over",
+        {messages.is_old: lambda own, message, is_over: message < own},
+        19,
+    ),
+    "is_cut_off": Mutation(
         "a rank that is cut off learns that its generation is over",
-        {messages.fate: _no_fence, replication.to_fence: lambda decision, rank, contacts: ()},
+        {messages.is_cut_off: lambda own, message, listed: False, replication.to_fence: lambda *arguments: ()},
         75,
     ),
     "first_is_held": Mutation(

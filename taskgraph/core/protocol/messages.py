@@ -1,7 +1,7 @@
 """The messages between ranks, the actions of a rank, and which generation may still act.
 
-A message carries its generation in the header. The compiled transport (`taskgraph._native.mpi_transport`) delivers,
-keeps or drops it by that number. `fate` is the same rule for the simulator.
+A message carries its generation in the header. `fate` decides whether it is delivered, kept or dropped, both in the
+compiled transport (`taskgraph._native.mpi_transport`) and in the simulator.
 
 The floor of a host is the lowest generation that may still change anything there (`may_act`). It rises before the host
 publishes its snapshots, and with each decision.
@@ -137,29 +137,40 @@ class Fate(Enum):
     """Keep it until the receiver adopts its generation."""
     DRAIN = auto()
     """Receive it, so that the sender's MPI request completes, and drop it."""
-    FENCE = auto()
-    """Drain it and answer with `Topic.FENCED`."""
 
 
 ALWAYS = frozenset({Topic.LEAVE, Topic.FENCED})
 """Topics that are valid in any generation, and while a rank waits for the next one."""
 
 
-def fate(own: Generation, message: Generation, sender_listed: bool) -> Fate:
-    """Return what the receiver does with a message, given the generation in its header.
+def fate(own: Generation, message: Generation, is_over: bool) -> Fate:
+    """Return what the receiver does with a message that has arrived completely, given the generation in its header.
+
+    Nothing of an old generation reaches a new one: a message is delivered only while its generation is running on the
+    receiver. So no handler has to expect a message between two generations, and none sees damaged data. A sender may
+    overwrite the memory of its unfinished sends once it has the next decision, but that decision waits until the
+    generation is over on each of its hosts.
 
     Parameters
     ----------
     own
         The newest generation that the receiver has adopted; -1 if none.
-    sender_listed
-        Whether the receiver's generation includes the sender.
+    is_over
+        Whether the receiver has left that generation, or its host has fenced it.
     """
-    if message == own:
-        return Fate.DELIVER
     if message > own:
         return early(message)
-    return Fate.DRAIN if sender_listed else Fate.FENCE
+    return Fate.DRAIN if is_old(own, message, is_over) else Fate.DELIVER
+
+
+def is_old(own: Generation, message: Generation, is_over: bool) -> bool:
+    """Return True if the generation of a message has ended for its receiver."""
+    return message < own or (message == own and is_over)
+
+
+def is_cut_off(own: Generation, message: Generation, sender_listed: bool) -> bool:
+    """Return True if the receiver answers with `Topic.FENCED`, because its generation goes on without the sender."""
+    return message < own and not sender_listed
 
 
 def early(message: Generation) -> Fate:

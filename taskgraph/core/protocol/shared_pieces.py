@@ -73,9 +73,16 @@ class _Waiting(NamedTuple, Generic[_Copy]):
 
 
 class WaitingCopies(Generic[_Copy]):
-    """The copies that a rank has received in one generation, and has not stored for lack of pieces."""
+    """The copies that a rank has received in one generation, and has not stored for lack of pieces.
 
-    def __init__(self) -> None:
+    Parameters
+    ----------
+    discard
+        Frees what belongs to a copy that will never be stored.
+    """
+
+    def __init__(self, discard: Callable[[_Copy], object] = lambda copy: None) -> None:
+        self._discard = discard
         self.copies: list[_Waiting[_Copy]] = []
         self._asked: dict[Epoch, set[Digest]] = {}
 
@@ -101,6 +108,9 @@ class WaitingCopies(Generic[_Copy]):
         held_at
             Returns the pieces of a boundary that this host has.
         """
+        for one in self.copies:
+            if one.snapshot.boundary < safe:
+                self._discard(one.copy)
         ready, requests = [], []
         copies, self.copies = [one for one in self.copies if one.snapshot.boundary >= safe], []
         held = {boundary: held_at(boundary) for boundary in {one.snapshot.boundary for one in copies}}

@@ -52,6 +52,11 @@ class ArrivedCopy(NamedTuple):
     pieces: tuple[Digest, ...] = ()
     landing: Landing | None = None
 
+    def discard(self) -> None:
+        """Give back the slot of this copy, unless it has been stored there."""
+        if self.landing is not None:
+            self.landing.give_up()
+
 
 class OutgoingCopy(NamedTuple):
     """A copy to send: the commit and the header, a frame for each run of blocks, and any list of pieces."""

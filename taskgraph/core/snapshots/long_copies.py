@@ -69,7 +69,7 @@ class LongCopies:
             if copy.landing is None:
                 copy.frames = [np.empty(length, np.uint8) for length in copy.head.lengths_of_runs()]
             else:
-                copy.frames = [np.frombuffer(frame, np.uint8) for frame in copy.landing.frames]
+                copy.frames = copy.landing.frames
                 self._landings = [*(one for one in self._landings if one.is_open), copy.landing]
             copy.messages.extend(in_messages(copy.frames))
         return copy.messages.popleft()

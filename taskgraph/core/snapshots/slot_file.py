@@ -12,7 +12,8 @@ import hashlib
 import itertools
 import mmap
 import os
-from collections.abc import Iterator, Mapping, Sequence
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from pathlib import Path
@@ -215,16 +216,25 @@ class SlotFiles:
             os.ftruncate(descriptor, size)
             self._size = size
 
-    def release(self, memory: SlotMemory) -> None:
-        """Take back memory that no slot refers to any more."""
+    def release(self, memory: SlotMemory, views: Sequence[NDArray[Any]] = ()) -> None:
+        """Take back memory that no slot refers to any more.
+
+        Parameters
+        ----------
+        views
+            Arrays in that memory to which MPI may still write. The transport keeps them alive until it has finished.
+            Only then may another slot get the memory, and the pages that MPI has touched are given back then too.
+        """
         first = -(-memory.start // _PAGE) * _PAGE
         pages = (memory.start + memory.size) // _PAGE * _PAGE - first
-        if pages < _STEP:
-            self._free.setdefault(memory.size, []).append(memory)
-        elif pages < _LONG:
-            remove(self.map(memory), first, pages)
-        else:  # no slot gets this range again
+        if views:
+            _after_the_last(views, partial(self.release, memory))
+        if pages >= _LONG:  # no slot gets this range again
             in_background(partial(remove, self.map(memory), first, pages))
+        elif pages >= _STEP:
+            remove(self.map(memory), first, pages)
+        elif not views:
+            self._free.setdefault(memory.size, []).append(memory)
 
     def _create(self) -> int:
         """Make a file for this process. Return its number."""
@@ -235,6 +245,14 @@ class SlotFiles:
 
     def _path(self, number: int) -> str:
         return f"{self._directory}/slots-{number}"
+
+
+def _after_the_last(arrays: Sequence[NDArray[Any]], call: Callable[[], None]) -> None:
+    """Call a function once none of some arrays is alive any more."""
+    token = partial(call)  # an object that only the finalizers of the arrays refer to
+    weakref.finalize(token, call).atexit = False
+    for array in arrays:
+        weakref.finalize(array, id, token).atexit = False
 
 
 def _open(path: str, flags: int = 0) -> int:

@@ -210,10 +210,10 @@ class SlotPool:
         free = self._free()
         return (free[-1], self._take(free[-1]).warm) if free else (self._new(), 0)
 
-    def abandon(self, index: int) -> None:
-        """Give back a slot that was begun and not completed, and its memory."""
+    def abandon(self, index: int, views: Sequence[NDArray[Any]]) -> None:
+        """Give back a slot that was begun and not completed. Its memory is not used again while `views` of it live."""
         if self.own.pop(index, None) is not None:
-            self._slots.drop(index)
+            self._slots.drop(index, views)
 
     # ---- for a large state ----
 

@@ -242,12 +242,12 @@ class SlotDir:
         self._gone.add(owner)
         return True
 
-    def drop(self, index: int) -> None:
-        """Give back a slot of this process that holds no complete snapshot, and its memory."""
+    def drop(self, index: int, views: Sequence[NDArray[Any]] = ()) -> None:
+        """Give back a slot of this process that holds no complete snapshot, and its memory (`SlotFiles.release`)."""
         memory = SlotMemory(*self.table.memory(index))
         self.table.place(index, 0, 0, 0)
         if memory.size:
-            self.files.release(memory)
+            self.files.release(memory, views)
         self.table.give_back(index, self.table.look(index)[2])
 
     def drop_orphans(self, task: TaskId) -> None:

@@ -46,14 +46,16 @@ class Landing:
     """
 
     def __init__(self, pool: SlotPool, index: int, cycle: int, frames: list[memoryview]) -> None:
-        self._pool, self.index, self.cycle, self.frames = pool, index, cycle, frames
+        self._pool, self.index, self.cycle = pool, index, cycle
+        self.frames = [np.frombuffer(frame, np.uint8) for frame in frames]
         self.is_open = True
 
     def give_up(self) -> None:
-        """Give the slot back, unless it is complete. It cannot be used again, because MPI may still write to it."""
+        """Give the slot back, unless it is complete. MPI may go on writing to `frames` for as long as they live."""
         if self.is_open:
             self.is_open = False
-            self._pool.abandon(self.index)
+            self._pool.abandon(self.index, self.frames)
+            self.frames = []
 
 
 class SnapshotWriter:

@@ -14,7 +14,7 @@ OnControl = Callable[[Rank, int, Epoch, Any], None]
 """Called as ``on_control(source, topic, epoch, data)`` from within `pump`, `poll` and `finish_sends`."""
 
 OnStray = Callable[[Rank, Generation], None]
-"""Called as ``on_stray(source, generation)`` for a message of another generation: older are dropped, newer kept."""
+"""Called as ``on_stray(source, generation)`` for a message that is dropped as old, or kept as early."""
 
 OnLost = Callable[[Rank], None]
 """Called as ``on_lost(rank)`` when the transport itself finds that a peer has died."""
@@ -114,13 +114,16 @@ class Transport(Protocol):
         """Deliver all messages that have arrived, without waiting, and return their number."""
 
     def serve(self) -> bool:
-        """Deliver one message if there is one, even if the abort word is set. Return True if there was one."""
+        """Receive one message if there is one, even if the generation is over. Return True if there was one."""
 
     def attach_committer(self, committer: Committer) -> bool:
         """Pass control messages and copies to `committer` first. Return False if this transport does not support it."""
 
+    def end_generation(self) -> None:
+        """Leave the current generation. Its messages are dropped from now on, unless they are `urgent`."""
+
     def adopt(self, generation: Generation) -> None:
-        """Switch to a newer generation. Messages of older ones are no longer delivered or waited for."""
+        """Switch to a newer generation. Nothing waits for the messages of older ones any more."""
 
     def deliver_early(self) -> None:
         """Deliver the messages of this generation that arrived before it was adopted."""

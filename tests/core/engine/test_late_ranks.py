@@ -8,8 +8,17 @@ PROGRAM = Path(__file__).parents[2] / "programs" / "late_rank.py"
 OVER_TCP = ("--mca", "btl", "self,tcp", "--mca", "btl_tcp_if_include", "lo")
 
 
-@pytest.mark.parametrize("scenario", ["announced_copy"])
-def test_a_message_that_arrives_between_two_generations_has_no_effect(mpirun, tmp_path, scenario):
+def run(mpirun, directory, scenario):
     env = {"TASKGRAPH_RANKS_PER_HOST": "1"}
-    done = mpirun.run(PROGRAM, ranks=3, args=[scenario], env=env, flags=OVER_TCP, cwd=tmp_path, timeout_s=30)
-    assert (done.status, done.stdout, done.stderr.count(" lost, ")) == (0, "right\n", 1), done
+    done = mpirun.run(PROGRAM, ranks=3, args=[scenario], env=env, flags=OVER_TCP, cwd=directory, timeout_s=40)
+    assert (done.status, done.stdout) == (0, "right\n") and "1 failure survived (rank 2 lost)" in done.stderr, done
+    return done
+
+
+@pytest.mark.parametrize("scenario", ["announced_copy", "garbled_stream", "overwritten_result"])
+def test_a_message_that_arrives_between_two_generations_has_no_effect(mpirun, tmp_path, scenario):
+    run(mpirun, tmp_path, scenario)
+
+
+def test_a_warning_that_was_dropped_with_its_generation_is_printed_once(mpirun, tmp_path):
+    assert run(mpirun, tmp_path, "dropped_warning").stderr.count("adds NumPy booleans") == 1

@@ -56,6 +56,15 @@ def test_a_copy_below_the_safe_boundary_holds_up_no_later_one():
     assert review(waiting_for((0, 4, [BUFFER]), (0, 6, [])), {}, saved=6, safe=5) == ([(0, 6)], [])
 
 
+def test_the_slot_of_a_copy_below_the_safe_boundary_is_given_back():
+    discarded = []
+    waiting = WaitingCopies(discarded.append)
+    for boundary in (4, 6):
+        waiting.add(SOURCE, SnapshotId(0, boundary, 0), [BUFFER], boundary)
+    review(waiting, {}, saved=6, safe=5)
+    assert discarded == [4]
+
+
 @given(st.integers(0, 2**62), st.lists(st.binary(min_size=DIGEST_BYTES, max_size=DIGEST_BYTES)).map(tuple))
 def test_a_list_of_pieces_is_read_as_it_was_written(boundary, digests):
     assert PieceList.decode(PieceList(boundary, digests).encode()) == (boundary, digests)

@@ -1,5 +1,8 @@
 """A backup receives a long copy into its slot, between the slots of two real hosts."""
 
+import tempfile
+from pathlib import Path
+
 import numpy as np
 import pytest
 
@@ -73,3 +76,31 @@ def test_blocks_that_arrive_after_their_generation_reach_no_snapshot(pair):
     stored = pair.backup.apply(head, [pair.state.view(np.uint8)], 0)
     late[:] = 0
     assert pair.other.verify(stored) is None
+
+
+def begin_landing(path, nbytes):
+    """Return a backup, and the memory to which MPI writes a copy whose generation has just ended."""
+    state = np.ones(nbytes, np.uint8)
+    form = Form.of({"u": state})
+    head = SnapshotWriter(SlotDir.create(path / "home"), 0, form).write(0, 0, [state]).delta().head
+    backup = SnapshotWriter(SlotDir.create(path / "other"), 0, Form.opaque(form.digest), reserves=False)
+    copies = LongCopies(lambda head: backup.begin_copy(head, 0, 2))
+    copies.announce(7, head)
+    (late,) = copies.next_blocks(7)
+    copies.give_up()
+    return backup, head, late
+
+
+def test_a_short_landing_is_not_used_again_while_mpi_writes_to_it(tmp_path):
+    backup, head, late = begin_landing(tmp_path, 40_000)
+    stored = backup.apply(head, [np.ones(40_000, np.uint8)], 0)
+    late[:] = 0
+    assert SlotDir.open(tmp_path / "other").verify(stored) is None
+
+
+def test_the_pages_that_mpi_touches_late_are_given_back_when_it_has_finished():
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
+        _, _, late = begin_landing(Path(directory), 4 << 20)
+        late[:] = 1
+        del late
+        assert 512 * Path(directory, "other", "slots-0").stat().st_blocks < 128 << 10

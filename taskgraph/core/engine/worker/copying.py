@@ -232,8 +232,8 @@ class Copying:
         )
         if any(isinstance(action, do.Store) for action in actions):
             self._arrived = copy
-        elif copy.landing is not None:
-            copy.landing.give_up()
+        else:
+            copy.discard()
         return actions
 
     @counts_as("saving")
@@ -247,8 +247,7 @@ class Copying:
         trace.reached("replicate.arrived")
         began = time.monotonic()
         is_stored = self._snapshots.store(arrived)
-        if arrived.landing is not None:
-            arrived.landing.give_up()  # unless it is complete
+        arrived.discard()
         self._replicas.note_copy(action.snapshot.task, sum(arrived.head.lengths))
         if not (self._inbox.is_computing or self._inbox.is_committing):  # else the transport counts this time
             self._saving_s += time.monotonic() - began

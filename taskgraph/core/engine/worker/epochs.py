@@ -132,7 +132,9 @@ class Epochs:
         self.balancing.restored(setup_s)
 
     def interrupted(self) -> None:
-        """Reset the state of the epoch that was interrupted, as the generation is over."""
+        """Leave the generation, and reset the state of the epoch that was interrupted."""
+        if self._transport is not None:
+            self._transport.end_generation()
         self._inbox.is_computing = self._inbox.is_committing = False
         if self._committer is not None:
             self._committer.end()

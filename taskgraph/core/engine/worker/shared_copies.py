@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from taskgraph.core.protocol.member import Member, RankPhase
+from taskgraph.core.protocol.member import Member
 from taskgraph.core.protocol.messages import Topic
 from taskgraph.core.protocol.shared_pieces import PieceList, WaitingCopies
 from taskgraph.core.record.activity import counts_as
@@ -28,17 +28,11 @@ class SharedCopies:
 
     def __init__(self, member: Member, snapshots: SnapshotStore, transport: Transport | None) -> None:
         self._member, self._snapshots, self._transport = member, snapshots, transport
-        self.waiting: WaitingCopies[ArrivedCopy] = WaitingCopies()
-
-    @property
-    def _is_over(self) -> bool:
-        return self._member.phase in (RankPhase.AWAY, RankPhase.LEFT)
+        self.waiting: WaitingCopies[ArrivedCopy] = WaitingCopies(ArrivedCopy.discard)
 
     def review(self) -> list[tuple[Rank, ArrivedCopy]]:
         """Ask for the pieces that will not come otherwise. Return the copies to store now, each with its source."""
         assert self._transport is not None
-        if self._is_over:
-            return []
         ready, requests = self.waiting.review(self._member.saved, self._member.safe, self._snapshots.pieces_at)
         for source, wanted in requests:
             self._transport.send_control(source, Topic.WANT_PIECES, 0, wanted.encode())
@@ -49,7 +43,7 @@ class SharedCopies:
         """Send the pieces that a backup has asked for. It does not need those that have been freed."""
         assert self._transport is not None
         wanted = PieceList.decode(request)
-        held = {} if self._is_over else self._snapshots.pieces_at(wanted.boundary)
+        held = self._snapshots.pieces_at(wanted.boundary)
         for frames in encode_pieces(wanted.boundary, {one: held[one].memory for one in wanted.digests if one in held}):
             self._transport.send_copy(backup, frames)
 
@@ -57,6 +51,6 @@ class SharedCopies:
     def store(self, frames: list[Any]) -> None:
         """Store the pieces that a primary has sent."""
         listed, pieces = decode_pieces(frames)
-        if not self._is_over and listed.boundary >= self._member.safe:
+        if listed.boundary >= self._member.safe:
             self._snapshots.add_pieces(listed.boundary, pieces)
             self.waiting.received(listed)

@@ -38,7 +38,7 @@ from taskgraph.core.protocol.ending import Ending, JobEnded
 from taskgraph.core.protocol.fast_member import FastMember
 from taskgraph.core.protocol.history import History
 from taskgraph.core.protocol.member import RankPhase
-from taskgraph.core.protocol.messages import ALWAYS, Fate, RankActions, Topic, fate
+from taskgraph.core.protocol.messages import ALWAYS, RankActions, Topic, is_cut_off
 from taskgraph.core.protocol.reasons import Disagreement
 from taskgraph.core.protocol.rollback import Rollbacks
 from taskgraph.core.protocol.snapshot_plan import ON_DISK, SLOTS, SnapshotPlan
@@ -130,7 +130,7 @@ class Worker:
             self._transport = connect(self._runner, codec, handlers)
             self._transport.urgent = ALWAYS
             self._transport.streams_copies = definition.calls_mpi == "never" and self._transport.moves_in_background
-        self._warnings = JobWarnings(rank, self._transport)
+        self._warnings = JobWarnings(rank, self._member, self._transport)
         self._collectives: Collectives | None = None
         self._delays: Delays | None = None
         if isinstance(self._runner, GraphRunner):
@@ -415,7 +415,6 @@ class Worker:
     def _run_generation(self, decision: Decision, history: History) -> None:
         """Adopt a decision, and execute the actions of the member until the rank leaves or the generation is over."""
         self._decision = decision
-        self._inbox.queue.clear()
         self._errors.rollbacks.adopt(decision)
         self._epochs.adopt(decision)
         way = self._epochs.composing.way
@@ -475,15 +474,13 @@ class Worker:
         return answer
 
     def _serve(self) -> bool:
-        """Between generations: receive messages, and execute only those that end the job.
+        """Between generations: receive a message, and return True if there was one.
 
-        Returns True if a message has arrived.
+        The transport delivers only those that end the job (`taskgraph.core.protocol.messages.ALWAYS`).
         """
         came = self._transport is not None and self._transport.serve()
         while self._inbox.queue:
-            actions = self._inbox.next()
-            if actions and isinstance(actions[-1], do.Leave):  # all others belong to the generation that is over
-                self._execute(actions)
+            self._execute(self._inbox.next())
         return came
 
     # ---- actions ----
@@ -588,9 +585,6 @@ class Worker:
         self._awaits_results = True
         return self._pass_results_on()
 
-    def _on_results(self) -> RankActions:
-        return self._pass_results_on() if self._member.phase is not RankPhase.AWAY else ()
-
     def _pass_results_on(self) -> RankActions:
         """Send results on, and tell the member that the tasks have exited once this rank has all that it needs."""
         self._results.pass_on()
@@ -623,7 +617,7 @@ class Worker:
         if kind is Topic.RESULTS:
             self._results.receive(source, data)
             # Always queued: passing them on may wait, and this is called within a wait.
-            self._inbox.queue.append((self._on_results, ()))
+            self._inbox.queue.append((self._pass_results_on, ()))
             return
         if kind in census.TOPICS:
             self._census.receive(source, kind, data)
@@ -664,5 +658,5 @@ class Worker:
     def _on_stray(self, source: Rank, generation: Generation) -> None:
         """Tell a rank that still sends in an old generation that the job has gone on without it, if that is so."""
         listed = source in self._decision.host_of
-        if fate(self._member.generation, generation, listed) is Fate.FENCE and self._transport is not None:
+        if is_cut_off(self._member.generation, generation, listed) and self._transport is not None:
             self._transport.send_control(source, Topic.FENCED, 0, b"")
