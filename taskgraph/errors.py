@@ -21,6 +21,7 @@
         └── CheckpointDamaged   this checkpoint can never be read: the one before it is used
 
     EpochAborted (BaseException)    unwinds user code; internal, only the worker catches it
+    ProtocolFault (BaseException)   the same, but the job ends: launch it again
 """
 
 from __future__ import annotations
@@ -161,6 +162,19 @@ class CheckpointDamaged(CheckpointError):
 
 class EpochAborted(BaseException):
     """The epoch is over for this rank. It unwinds user code, so ``except Exception`` must not catch it."""
+
+
+class ProtocolFault(BaseException):
+    """The ranks cannot make progress, through no fault of the program.
+
+    It may be raised while user code sends or receives a value. If ``except Exception`` caught it, the job would hang.
+    """
+
+    def __str__(self) -> str:
+        return (
+            f"{super().__str__()}. Either a host or the network damages data, or this is a bug in taskgraph: launch "
+            "the job again, and report it if the error returns on other hosts"
+        )
 
 
 def hide_our_frames(error: BaseException) -> None:

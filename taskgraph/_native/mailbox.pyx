@@ -29,7 +29,7 @@ from taskgraph._native.clock cimport now_ns
 from taskgraph._native.memory_handler cimport PyDataMem_Handler
 from taskgraph._native.message cimport PIECEWISE_BYTES, is_plain
 
-from taskgraph.errors import EpochAborted, UsageError
+from taskgraph.errors import EpochAborted, ProtocolFault, UsageError
 
 cnp.import_array()
 
@@ -289,7 +289,7 @@ cdef class Mailbox:
                 waiting, self.waiting = self.waiting, set()
                 for source in waiting:
                     self.router.tell_scheduler(self.id, source, HAS_ROOM, b"")
-        except EpochAborted as error:
+        except (EpochAborted, ProtocolFault) as error:
             self.owner.interrupted(error)
             raise
         return 0
@@ -363,7 +363,7 @@ cdef class Mailbox:
             self.owner.before_send(destination)
         try:
             self.router.send(self.id, destination, context, tag, value, copy)
-        except EpochAborted as error:
+        except (EpochAborted, ProtocolFault) as error:
             self.owner.interrupted(error)
             raise
         self.balance += 1

@@ -54,7 +54,7 @@ from taskgraph._native.requests cimport Arriving, Receives
 from collections import deque
 
 from taskgraph.core.protocol.messages import Fate, fate
-from taskgraph.errors import CannotPickle, EpochAborted, GraphError, TaskgraphError, TransportError
+from taskgraph.errors import CannotPickle, EpochAborted, GraphError, ProtocolFault, TransportError
 
 cnp.import_array()
 
@@ -666,8 +666,8 @@ cdef class MpiTransport(MpiSender):
         # Payloads are matched by their order alone. MPI accepts a message that is shorter than its receive, so without
         # this check a mismatch would deliver uninitialized memory.
         if count != self.receives.entries[i].nbytes:
-            raise TaskgraphError(f"a payload of rank {self.receives.entries[i].peer} has {count} bytes, but its "
-                                 f"header announced {self.receives.entries[i].nbytes}")
+            raise ProtocolFault(f"a payload of rank {self.receives.entries[i].peer} has {count} bytes, but its "
+                                f"header announced {self.receives.entries[i].nbytes}")
         arriving = <Arriving>self.receives.entries[i].arriving
         self.receives.remove(i)
         arriving.parts -= 1
@@ -753,7 +753,7 @@ cdef class MpiTransport(MpiSender):
             if memory is None:
                 memory = self.make_memory(&header, buffer)
         except Exception as error:
-            raise TaskgraphError(f"a message of rank {peer} cannot be read: {error}") from error
+            raise ProtocolFault(f"a message of rank {peer} cannot be read: {error}") from error
         self.fill(&header, buffer + lead_bytes(&header), memory)
 
         # Unless the message can be delivered right now, remember it. The receives for its payload are opened even if
@@ -807,7 +807,7 @@ cdef class MpiTransport(MpiSender):
                     raise ValueError("a batch holds something other than a short value")
                 memory = self.make_memory(header, <char*>header)
             except Exception as error:
-                raise TaskgraphError(f"a message of rank {peer} cannot be read: {error}") from error
+                raise ProtocolFault(f"a message of rank {peer} cannot be read: {error}") from error
             self.fill(header, <char*>header + lead_bytes(header), memory)
             values.append((header.generation, header.kind, header.channel, header.epoch, memory))
             at += padded(nbytes)

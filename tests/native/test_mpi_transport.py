@@ -51,7 +51,7 @@ def test_a_message_that_does_not_add_up_is_refused(scenario):
 def test_a_payload_of_the_wrong_length_is_refused(scenario):
     refused = scenario("payloads_of_the_wrong_length_are_refused")
     assert len(refused) == 4
-    assert "refused: a payload of rank 0 has 99999 bytes, but its header announced 100000" in refused
+    assert "refused: a payload of rank 0 has 99999 bytes, but its header announced 100000. " in "".join(refused)
 
 
 def test_control_messages_keep_their_order_whatever_their_length(scenario):

@@ -23,7 +23,7 @@ from taskgraph.core.protocol.messages import Fate, fate
 from taskgraph.core.system.mpi import DOZE_S, SPIN_S
 from taskgraph.core.system.transport import Handlers
 from taskgraph.core.tasks.codec import Codec
-from taskgraph.errors import EpochAborted, TaskgraphError
+from taskgraph.errors import EpochAborted, ProtocolFault, TaskgraphError
 from taskgraph.ids import ChannelId
 
 WORLD = MPI.COMM_WORLD
@@ -175,7 +175,7 @@ def _refused(data: bytes) -> bool:
         line.listen(1)
         try:
             line.transport.pump()
-        except TaskgraphError:
+        except (ProtocolFault, TaskgraphError):
             refused = True
         line.transport.close()
     WORLD.Barrier()
@@ -193,7 +193,7 @@ def payloads_of_the_wrong_length_are_refused() -> None:
             line.listen(1)
             try:
                 line.epoch.run()
-            except TaskgraphError as error:
+            except (ProtocolFault, TaskgraphError) as error:
                 print("refused:", error)
             line.transport.close()
         WORLD.Barrier()

@@ -30,6 +30,7 @@ class Pieces:
 
     def __init__(self, world: World) -> None:
         self._world = world
+        self._damaged: set[tuple[int, bytes]] = set()
 
     def of(self, task: int, boundary: int, value: int) -> tuple[bytes, ...]:
         """Return the pieces of a snapshot."""
@@ -94,6 +95,13 @@ class Pieces:
 
     def store(self, rank: Rank, pieces: PieceList) -> None:
         """Store pieces that have arrived. Some are damaged on their way, and so have another digest."""
-        stored = [one if self._world.rng.random() > 0.15 else one[::-1] for one in pieces.digests]
+        stored = [one[::-1] if self._is_damaged(rank, one) else one for one in pieces.digests]
         if pieces.boundary >= rank.member.safe:
             self.add(rank, pieces.boundary, stored, lambda rank: rank.waiting.received(pieces))
+
+    def _is_damaged(self, rank: Rank, piece: bytes) -> bool:
+        """Damage a piece at most once on its way to a rank. Lasting damage rightly ends the job."""
+        if self._world.rng.random() > 0.15 or (rank.number, piece) in self._damaged:
+            return False
+        self._damaged.add((rank.number, piece))
+        return True

@@ -23,7 +23,7 @@ from taskgraph.core.protocol.snapshot_plan import ON_DISK, SLOTS
 from taskgraph.core.replicas import Replicas
 from taskgraph.core.snapshots import copies, notes
 from taskgraph.core.snapshots.commit_record import CommitRecords
-from taskgraph.core.snapshots.packs import Packs, as_piece
+from taskgraph.core.snapshots.packs import Packs, as_piece, digest_of
 from taskgraph.core.snapshots.pieces import StoredPiece, references_of
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.snapshots.shared_memory import PackMemory
@@ -36,7 +36,7 @@ from taskgraph.core.snapshots.snapshot_writer import Landing, SnapshotWriter
 from taskgraph.core.system.transport import Transport
 from taskgraph.core.tasks.framework import LARGE_STATE, Stored
 from taskgraph.core.tasks.on_commit import CALLS
-from taskgraph.errors import EpochAborted, TaskgraphError
+from taskgraph.errors import EpochAborted, ProtocolFault, TaskgraphError
 from taskgraph.ids import Epoch, Generation, TaskId
 
 if TYPE_CHECKING:
@@ -339,10 +339,10 @@ class HostSnapshots:
         """Begin a slot to receive a copy into. Return None if none is free, or if the copy needs none."""
         return self._writer_of_copy(head).begin_copy(head, self._generation, self._level.slots)
 
-    def store(self, copy: copies.ArrivedCopy) -> bool:
+    def store(self, copy: copies.ArrivedCopy) -> Refusal | None:
         """Write a copy that has arrived into a slot of this rank.
 
-        Returns False if the copy was damaged, or if the host lacks the snapshot that its changes apply to.
+        Returns the refusal if the copy was damaged, or if the host lacks the snapshot that its changes apply to.
 
         Raises
         ------
@@ -353,23 +353,25 @@ class HostSnapshots:
         writer = self._writer_of_copy(copy.head)
         self._copy_writers[snapshot.task] = writer.writer
         stored = writer.apply(copy.head, copy.blocks, self._generation, copy.landing)
-        if stored in (Refusal.NO_BASE, Refusal.DAMAGED):
-            return False
+        if stored is Refusal.NO_BASE or stored is Refusal.DAMAGED:
+            return stored
         if not isinstance(stored, Refusal):
             if not self._is_large:
                 writer.prepare(None)
         elif stored is not Refusal.HELD:
             what = f"the copy of snapshot {snapshot.boundary} of task {snapshot.task} was not stored"
             raise self._refused(stored, what)
-        return True
+        return None
 
     def pieces_at(self, boundary: Epoch) -> Mapping[Digest, StoredPiece]:
         """Return the pieces of shared state that the host has of a boundary."""
         return self._packs.index.at(boundary)
 
-    def add_pieces(self, boundary: Epoch, pieces: Sequence[Any]) -> None:
-        """Store pieces that have arrived. Raises EpochAborted if the generation is over."""
-        self._packs.add(boundary, self._generation, list(map(as_piece, pieces)))
+    def add_pieces(self, boundary: Epoch, pieces: Mapping[Digest, Any]) -> None:
+        """Store the pieces that have arrived intact. Raises EpochAborted if the generation is over."""
+        intact = {digest: as_piece(piece) for digest, piece in pieces.items() if digest_of(piece) == digest}
+        if intact:
+            self._packs.add(boundary, self._generation, list(intact.values()), list(intact))
 
     def mark_over(self, generation: Generation, status: int) -> None:
         """Record that the job is over."""
@@ -379,6 +381,8 @@ class HostSnapshots:
         """Return the exception to raise: EpochAborted if the generation is over, as the refusal is then expected."""
         if refusal is Refusal.FENCED or not self._slots.admits(self._generation):
             return EpochAborted()
+        if refusal is Refusal.FULL:
+            return ProtocolFault(f"{what}: the host has no free slot")
         return TaskgraphError(f"{what}: {refusal.value}")
 
 

@@ -28,6 +28,7 @@ from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.protocol.history import History
 from taskgraph.core.protocol.inventory import NO_END, CommitPoint, SnapshotId
+from taskgraph.core.protocol.refusals import Refusals
 from taskgraph.core.protocol.replication import OwnSnapshots, Sending, arrived
 from taskgraph.core.protocol.snapshot_plan import ON_DISK, SLOTS, SnapshotPlan, Vote
 from taskgraph.core.protocol.strides import UNBOUNDED, Strides, may_finish
@@ -259,6 +260,7 @@ class Member:
         self.decision, self.generation = decision, decision.generation
         self._tree = self._progress.tree
         self._callbacks, self._agreement = CommitCallbacks(), ReplicaAgreement(decision, self._rank)
+        self._refusals = Refusals()
         self._asked = NO_END
         self._contributed = True  # there is no finished epoch to report yet
         self._finishing = False
@@ -636,6 +638,14 @@ class Member:
     def stored(self, source: Rank, snapshot: SnapshotId) -> do.RankActions:
         """Continue after `Store`: acknowledge the copy. Only now may it count toward a safe boundary."""
         return (do.Send(source, do.Topic.ACK, do.Copy(snapshot.task, snapshot.boundary).encode()),)
+
+    def refused(self, source: Rank, snapshot: SnapshotId, why: str) -> do.RankActions:
+        """Continue after a `Store` that has failed: ask for the complete snapshot. Raises ProtocolFault in the end."""
+        task, boundary = snapshot[:2]
+        what = f"the copy of snapshot {boundary} of task {task} from rank {source} was refused because {why}"
+        self._refusals.forget_below(self.safe)
+        self._refusals.count(boundary, task, what)
+        return (do.Send(source, do.Topic.WANT_FULL_COPY, do.Copy(task, boundary).encode()),)
 
     def _replicate(self, sendings: Iterable[Sending]) -> list[do.RankAction]:
         commit_point = self._progress.commit_point

@@ -18,6 +18,7 @@ from collections.abc import Callable, Collection, Container, Iterable
 from typing import Generic, NamedTuple, TypeAlias, TypeVar
 
 from taskgraph.core.protocol.inventory import SnapshotId
+from taskgraph.core.protocol.refusals import Refusals
 from taskgraph.ids import Epoch, Rank, TaskId
 
 Digest: TypeAlias = bytes
@@ -85,6 +86,8 @@ class WaitingCopies(Generic[_Copy]):
         self._discard = discard
         self.copies: list[_Waiting[_Copy]] = []
         self._asked: dict[Epoch, set[Digest]] = {}
+        self._answered: dict[Epoch, set[Digest]] = {}
+        self._refusals = Refusals()
 
     def add(self, source: Rank, snapshot: SnapshotId, digests: Collection[Digest], copy: _Copy) -> None:
         """Take a copy that has arrived. While any copy waits, those without pieces have to come here too."""
@@ -93,6 +96,7 @@ class WaitingCopies(Generic[_Copy]):
     def received(self, pieces: PieceList) -> None:
         """Note that pieces have arrived. One that was damaged on its way is asked for again."""
         self._asked.get(pieces.boundary, set()).difference_update(pieces.digests)
+        self._answered.get(pieces.boundary, set()).update(pieces.digests)
 
     def review(
         self, saved: Epoch, safe: Epoch, held_at: Callable[[Epoch], Container[Digest]]
@@ -107,7 +111,13 @@ class WaitingCopies(Generic[_Copy]):
             The safe boundary. A copy of an earlier one is dropped, since its source may have freed the pieces.
         held_at
             Returns the pieces of a boundary that this host has.
+
+        Raises
+        ------
+        ProtocolFault
+            A piece has arrived damaged too often.
         """
+        self._refusals.forget_below(safe)
         for one in self.copies:
             if one.snapshot.boundary < safe:
                 self._discard(one.copy)
@@ -115,6 +125,7 @@ class WaitingCopies(Generic[_Copy]):
         copies, self.copies = [one for one in self.copies if one.snapshot.boundary >= safe], []
         held = {boundary: held_at(boundary) for boundary in {one.snapshot.boundary for one in copies}}
         self._asked = {boundary: self._asked.get(boundary, set()) for boundary in held}
+        self._answered = {boundary: self._answered.get(boundary, set()) for boundary in held}
         waiting: set[TaskId] = set()
         for one in copies:
             task, boundary = one.snapshot[:2]
@@ -124,6 +135,9 @@ class WaitingCopies(Generic[_Copy]):
             self.copies.append(one)
             waiting.add(task)
             if may_ask(boundary, saved) and (missing := self._not_asked(one, held[boundary])):
+                for digest in self._answered[boundary].intersection(missing):
+                    what = f"shared state of snapshot {boundary} from rank {one.source} did not match its digest"
+                    self._refusals.count(boundary, digest, what)
                 self._asked[boundary].update(missing)
                 requests.append((one.source, PieceList(boundary, missing)))
         return ready, requests

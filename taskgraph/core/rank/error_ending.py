@@ -11,7 +11,15 @@ from typing import Any
 
 from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.system.causes import Cause, fault_of
-from taskgraph.errors import CheckpointError, DeviceFailed, GraphError, Interrupted, TaskgraphError, TransportError
+from taskgraph.errors import (
+    CheckpointError,
+    DeviceFailed,
+    GraphError,
+    Interrupted,
+    ProtocolFault,
+    TaskgraphError,
+    TransportError,
+)
 from taskgraph.ids import Epoch, Rank, TaskId
 
 _OURS = str(Path(__file__).parents[2])
@@ -36,6 +44,8 @@ def ending_of_error(error: BaseException, rank: Rank, task: TaskId | None, epoch
         task = error.task if error.task is not None else task
         epoch = error.epoch if error.epoch is not None else epoch
         channel = str(error.channel) if error.channel is not None else None
+    if isinstance(error, ProtocolFault):  # whichever task was running has nothing to do with it
+        return Ending(status=status, message=str(error), lost=True, rank=rank)
     if isinstance(error, SystemExit):
         code = error.code
         message = f"the program called sys.exit({code!r})" if isinstance(code, int | str | None) else message

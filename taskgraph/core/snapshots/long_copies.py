@@ -16,6 +16,7 @@ import numpy as np
 
 from taskgraph.core.snapshots.slot_delta import DeltaHead
 from taskgraph.core.snapshots.snapshot_writer import Landing
+from taskgraph.errors import ProtocolFault
 from taskgraph.ids import Rank
 
 LONG_BYTES = 32 << 10
@@ -75,10 +76,20 @@ class LongCopies:
         return copy.messages.popleft()
 
     def arrived(self, source: Rank, head: DeltaHead) -> tuple[Sequence[Any], Landing | None] | None:
-        """Return the blocks of a copy whose last part has arrived, and their slot. None: it is no long copy."""
+        """Return the blocks of a copy whose last part has arrived, and their slot. None: it is no long copy.
+
+        Raises
+        ------
+        ProtocolFault
+            The copy has overtaken one that was announced earlier. That one would hold its slot forever.
+        """
         coming = self._coming.get(source)
-        if not coming or coming[0].head != head:
+        if not coming or all(copy.head != head for copy in coming):
             return None
+        if (first := coming[0].head) != head:
+            raise ProtocolFault(
+                f"rank {source} has announced a copy of snapshot {first.boundary} of task {first.task}, and not sent it"
+            )
         copy = coming.popleft()
         return copy.frames, copy.landing
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence, Sized
+from collections.abc import Collection, Iterable, Mapping, Sized
 from typing import Any, Protocol
 
 from taskgraph._native.committer import Committer
@@ -19,6 +19,7 @@ from taskgraph.core.snapshots.notes import END_BITS
 from taskgraph.core.snapshots.pieces import StoredPiece
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.snapshots.slot_delta import DeltaHead
+from taskgraph.core.snapshots.slots import Refusal
 from taskgraph.core.snapshots.snapshot_writer import Landing
 from taskgraph.core.system.transport import Transport
 from taskgraph.ids import Epoch, Generation, TaskId
@@ -112,14 +113,14 @@ class SnapshotStore(Protocol):
     def begin_copy(self, head: DeltaHead) -> Landing | None:
         """Begin a slot to receive a copy into. Return None if none is free, or if the copy needs none."""
 
-    def store(self, copy: ArrivedCopy) -> bool:
-        """Write a copy that has arrived into a slot of this rank. Return False if it could not be completed."""
+    def store(self, copy: ArrivedCopy) -> Refusal | None:
+        """Write a copy that has arrived into a slot of this rank. Return the reason if it has to be sent again."""
 
     def pieces_at(self, boundary: Epoch) -> Mapping[Digest, StoredPiece]:
         """Return the pieces of shared state that the host has of a boundary."""
 
-    def add_pieces(self, boundary: Epoch, pieces: Sequence[Any]) -> None:
-        """Store pieces that have arrived. Raises EpochAborted if the generation is over."""
+    def add_pieces(self, boundary: Epoch, pieces: Mapping[Digest, Any]) -> None:
+        """Store the pieces that have arrived intact. Raises EpochAborted if the generation is over."""
 
     def mark_over(self, generation: Generation, status: int) -> None:
         """Record that the job is over."""
@@ -199,7 +200,7 @@ class NoSnapshots:
         """Never called: no copies are sent."""
         raise AssertionError(head)
 
-    def store(self, copy: ArrivedCopy) -> bool:
+    def store(self, copy: ArrivedCopy) -> Refusal | None:
         """Never called: no copies are sent."""
         raise AssertionError(copy)
 
@@ -207,7 +208,7 @@ class NoSnapshots:
         """Return nothing."""
         return {}
 
-    def add_pieces(self, boundary: Epoch, pieces: Sequence[Any]) -> None:
+    def add_pieces(self, boundary: Epoch, pieces: Mapping[Digest, Any]) -> None:
         """Never called: no copies are sent."""
         raise AssertionError(boundary)
 

@@ -12,11 +12,13 @@ from taskgraph import trace
 from taskgraph._native import slots as native
 from taskgraph._native.blocks import Blocks
 from taskgraph._native.slotwriter import SlotWriter
+from taskgraph.core.protocol.refusals import MOST_REFUSALS
 from taskgraph.core.snapshots.slot_delta import DeltaHead, WrittenSnapshot
 from taskgraph.core.snapshots.slot_file import BLOCK, Form, Part, StoredSnapshot
 from taskgraph.core.snapshots.slot_pool import SlotPool
 from taskgraph.core.snapshots.slots import Refusal, SlotDir
 from taskgraph.core.tasks.device_memory import DeviceMemory
+from taskgraph.errors import ProtocolFault
 from taskgraph.ids import Epoch, Generation, TaskId
 
 _Fill: TypeAlias = Callable[[Blocks, Blocks | None], bool]
@@ -285,14 +287,11 @@ class SnapshotWriter:
         """Reserve a slot unless a copy has landed in one, fill it, and mark it complete."""
         table = self._table
         self.writer.forget()
-        refused = table.refuses(self.task, draft.boundary, draft.generation, self._slots.room, generation)
-        index, cycle = (-1, native.GONE) if landing is None else (landing.index, landing.cycle)
-        while not refused and cycle == native.GONE:
-            index = self.pool.ready(draft.lengths)
-            cycle = table.begin(index, generation)
-            refused = cycle if cycle == native.FENCED else 0
-        if refused:
+        if refused := table.refuses(self.task, draft.boundary, draft.generation, self._slots.room, generation):
             return _REFUSALS[refused]
+        index, cycle = self._begin(draft, generation) if landing is None else (landing.index, landing.cycle)
+        if cycle == native.FENCED:
+            return Refusal.FENCED
         own = self.pool.own[index]
         blocks = own.blocks
         self._version = self.writer.version = self.writer.version + 1
@@ -314,6 +313,17 @@ class SnapshotWriter:
             raise
         table.cancel(index, cycle)
         return refusal
+
+    def _begin(self, draft: Draft, generation: Generation) -> tuple[int, int]:
+        """Begin to write a free slot. Return its index, and its cycle or `native.FENCED`."""
+        for _ in range(MOST_REFUSALS):
+            index = self.pool.ready(draft.lengths)
+            if (cycle := self._table.begin(index, generation)) != native.GONE:
+                return index, cycle
+        raise ProtocolFault(
+            f"the slot for snapshot {draft.boundary} of task {self.task} was taken by another process, "
+            f"{MOST_REFUSALS} times in a row"
+        )
 
     def _base(self, snapshot: StoredSnapshot | None) -> Blocks | None:
         """Return the blocks of a snapshot; None if it has been freed. Slots of other processes are mapped for this."""

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from taskgraph.core.protocol.inventory import SnapshotId
+from taskgraph.core.protocol.refusals import MOST_REFUSALS
 from taskgraph.core.protocol.shared_pieces import DIGEST_BYTES, PieceList, WaitingCopies
+from taskgraph.errors import ProtocolFault
 
 MODEL, BUFFER = b"m" * DIGEST_BYTES, b"b" * DIGEST_BYTES
 SOURCE = 7
@@ -44,6 +47,16 @@ def test_a_piece_that_was_damaged_on_its_way_is_asked_for_again():
     (wanted,) = review(waiting, {}, saved=4)[1]
     waiting.received(wanted)
     assert review(waiting, {}, saved=4) == ([], [wanted])
+
+
+def test_a_piece_that_is_always_damaged_ends_the_job_however_long_each_answer_takes():
+    waiting = waiting_for((0, 4, [BUFFER]))
+    for _ in range(MOST_REFUSALS):
+        (wanted,) = review(waiting, {}, saved=4)[1]
+        assert all(review(waiting, {}, saved=4) == ([], []) for _ in range(100))
+        waiting.received(wanted)
+    with pytest.raises(ProtocolFault, match="shared state of snapshot 4 from rank 7 did not match its digest, 5 times"):
+        review(waiting, {}, saved=4)
 
 
 def test_a_copy_waits_behind_an_earlier_one_of_its_own_task_only():

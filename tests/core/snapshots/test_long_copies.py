@@ -10,6 +10,7 @@ from taskgraph.core.snapshots.long_copies import LongCopies, in_messages
 from taskgraph.core.snapshots.slot_file import BLOCK, Form
 from taskgraph.core.snapshots.slots import SlotDir
 from taskgraph.core.snapshots.snapshot_writer import SnapshotWriter
+from taskgraph.errors import ProtocolFault
 
 BLOCKS = 1200
 
@@ -76,6 +77,20 @@ def test_blocks_that_arrive_after_their_generation_reach_no_snapshot(pair):
     stored = pair.backup.apply(head, [pair.state.view(np.uint8)], 0)
     late[:] = 0
     assert pair.other.verify(stored) is None
+
+
+def test_a_copy_that_overtakes_an_announced_one_is_a_fault(pair):
+    pair.send(0)
+    pair.state += 1
+    with pytest.raises(ProtocolFault, match="rank 7 has announced a copy of snapshot 0 of task 0, and not sent it"):
+        pair.store(pair.send(1))
+
+
+def test_a_slot_that_can_never_be_begun_is_a_fault(pair, monkeypatch):
+    held = pair.primary.write(0, 0, [pair.state]).held
+    monkeypatch.setattr(pair.primary.pool, "ready", lambda lengths: held.slot)
+    with pytest.raises(ProtocolFault, match="the slot for snapshot 1 of task 0 was taken"):
+        pair.primary.write(1, 0, [pair.state])
 
 
 def begin_landing(path, nbytes):

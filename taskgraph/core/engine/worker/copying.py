@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import struct
 import time
-from typing import Any
+from collections.abc import Callable
+from typing import Any, TypeVar
 
 from taskgraph import trace
 from taskgraph._native.bundles import bundled, unbundled
@@ -14,7 +16,7 @@ from taskgraph.core.protocol import messages as do
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.fast_member import FastMember
 from taskgraph.core.protocol.member import RankPhase
-from taskgraph.core.protocol.messages import Copy, RankActions, Topic
+from taskgraph.core.protocol.messages import RankActions, Topic
 from taskgraph.core.protocol.snapshot_plan import FEW_SLOTS, ON_DISK
 from taskgraph.core.record.activity import counts_as
 from taskgraph.core.replicas import Replicas
@@ -24,7 +26,10 @@ from taskgraph.core.snapshots.slot_delta import DeltaHead
 from taskgraph.core.snapshots.snapshot_interface import NoSnapshots, SnapshotStore
 from taskgraph.core.snapshots.snapshot_writer import Landing
 from taskgraph.core.system.transport import Transport
+from taskgraph.errors import ProtocolFault
 from taskgraph.ids import Epoch, Rank, TaskId
+
+_Content = TypeVar("_Content")
 
 
 class Copying:
@@ -176,7 +181,7 @@ class Copying:
 
     def expect(self, source: Rank, lead: bytes) -> None:
         """Handle the header of a long copy, whose blocks follow."""
-        commit_point, head = decode_lead(lead)
+        commit_point, head = _read(decode_lead, lead, source)
         self.long.announce(source, head)
         self._inbox.handle(self._member.copy_announced, commit_point)
 
@@ -190,14 +195,15 @@ class Copying:
         if are_pieces(frames):
             self._inbox.handle(self._store_pieces, frames)
         else:
-            self._receive_copies(source, unbundled(frames))
+            self._receive_copies(source, _read(unbundled, frames, source))
         if self._inbox.is_computing and self.shared.waiting.copies:
             self._inbox.handle_all()
 
     def _receive_copies(self, source: Rank, copies: list[list[Any]]) -> None:
         if len(copies) > 1 and self.committer is not None:
             del copies[: self.committer.receive_copies(source, copies)]
-        for copy in map(decode_copy, copies):
+        for frames in copies:
+            copy = _read(decode_copy, frames, source)
             if (long := self.long.arrived(source, copy.head)) is not None:
                 copy = copy._replace(blocks=long[0], landing=long[1])
             # Queuing the copy would make the committer leave the fast path. One that brings no newer commit changes
@@ -246,15 +252,21 @@ class Copying:
         assert arrived is not None
         trace.reached("replicate.arrived")
         began = time.monotonic()
-        is_stored = self._snapshots.store(arrived)
+        refusal = self._snapshots.store(arrived)
         arrived.discard()
         self._replicas.note_copy(action.snapshot.task, sum(arrived.head.lengths))
         if not (self._inbox.is_computing or self._inbox.is_committing):  # else the transport counts this time
             self._saving_s += time.monotonic() - began
-        if is_stored:
+        if refusal is None:
             trace.reached("replicate.stored")
             self._inbox.execute(self._member.stored(action.source, action.snapshot))
-        else:  # the host lacks the snapshot that the change applies to, or the copy was damaged on the way
-            copy = Copy(action.snapshot.task, action.snapshot.boundary).encode()
-            assert self._transport is not None
-            self._transport.send_control(action.source, Topic.WANT_FULL_COPY, 0, copy)
+        else:
+            self._inbox.execute(self._member.refused(action.source, action.snapshot, refusal.value))
+
+
+def _read(decode: Callable[[Any], _Content], message: object, source: Rank) -> _Content:
+    """Decode a message. One without a readable header cannot be requested again, since it names no snapshot."""
+    try:
+        return decode(message)
+    except (ValueError, struct.error) as error:
+        raise ProtocolFault(f"a copy from rank {source} cannot be read: {error}") from error

@@ -52,5 +52,5 @@ class SharedCopies:
         """Store the pieces that a primary has sent."""
         listed, pieces = decode_pieces(frames)
         if listed.boundary >= self._member.safe:
-            self._snapshots.add_pieces(listed.boundary, pieces)
+            self._snapshots.add_pieces(listed.boundary, dict(zip(listed.digests, pieces, strict=True)))
             self.waiting.received(listed)
