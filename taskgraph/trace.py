@@ -39,6 +39,7 @@ point                       reached
 ``recovery.adopted``        this rank has adopted the decision, and has not restored the state
 ``recovery.restored``       the state is restored; the subject is the `Decision`
 ``exit``                    the last epoch is safe, ``exit`` of tasks comes next; the subject is (generation, replicas)
+``path``                    the engine takes a path that a size or a count has selected; the subject is its name
 ``end``                     this rank leaves the job; the subject is the `Ending`
 ==========================  ===========================================================================================
 """
@@ -72,3 +73,9 @@ def reached(point: str, subject: object = None) -> None:
     """Call the hook, if there is one, for a point that the runtime has reached."""
     if hook is not None:
         hook(point, subject)
+
+
+def took(path: str) -> None:
+    """Report a path that `taskgraph.thresholds` has selected. The tests check that random kills meet each of them."""
+    if hook is not None:
+        hook("path", path)

@@ -27,14 +27,13 @@ from libc.string cimport memcmp, memcpy, memset
 from taskgraph._native.blockhash cimport copy_and_hash, drain_stores, hash_bytes
 from taskgraph._native.deltahead cimport Run
 from taskgraph._native.pinned cimport PinnedBuffers, Buffer
+from taskgraph._native.thresholds cimport GIL_BYTES, UNCACHED_BYTES, took
 
 import struct
 
 cdef enum:
     LINE = 64
-    STREAM_BYTES = 4 << 20      # copies to slots of this size or more bypass the caches
     STREAM_ALIGNED = 16
-    GIL_BYTES = 4096            # copies to slots up to this size keep the GIL: releasing it would take longer
 
 
 cdef inline uint64_t blocks_of(uint64_t nbytes, uint64_t block) noexcept nogil:
@@ -105,7 +104,9 @@ cdef class Blocks:
             raise ValueError(f"parts of {rooms} bytes do not fit into {size}")
         self.versions = self.firsts + self.parts + 1
         self.changed = <uint8_t*>(self.versions + blocks)
-        self.stream = size >= STREAM_BYTES
+        self.stream = size >= UNCACHED_BYTES
+        if self.stream:
+            took("slot that bypasses the caches")
 
     def __dealloc__(self):
         free(self.rooms)

@@ -12,11 +12,10 @@ from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from libc.stdint cimport int64_t
 from libc.string cimport memcpy, memset
 
-from taskgraph._native.message cimport MAX_FRAMES
 from taskgraph._native.pinned cimport PinnedBuffers
+from taskgraph._native.thresholds cimport FRAMES, PACKED_BYTES, took
 
 cdef enum:
-    PACKED_BYTES = 16384
     OWN_FRAMES = 3          # of the bundle itself
 
 
@@ -35,7 +34,8 @@ def bundled(list copies not None):
         more = 0
         for frame in frames:
             more += len(frame) > PACKED_BYTES
-        if i > first and OWN_FRAMES + large + more > MAX_FRAMES:
+        if i > first and large + more > FRAMES:
+            took("several bundles")
             messages.append(bundle(copies[first:i]))
             first, large = i, 0
         large += more

@@ -14,7 +14,8 @@ cimport numpy as cnp
 from numpy cimport ndarray
 
 from taskgraph._native.clock cimport now_ns, since_1970_ns
-from taskgraph._native.message cimport PIECEWISE_BYTES, copied, is_unreferenced, is_plain
+from taskgraph._native.message cimport copied, is_unreferenced, is_plain
+from taskgraph._native.thresholds cimport KEPT_BYTES, PIECEWISE_BYTES
 
 import os
 from collections import deque
@@ -91,10 +92,6 @@ cdef Py_ssize_t temporary_refcount = _references_of_a_temporary()
 # For replays: by out channel, a function that sees each value before it is sent.
 cdef dict observers = {}
 put_observers = observers
-
-cdef enum:
-    MOST_KEPT = 1 << 20     # a longer temporary array is copied: until it is sent, malloc could not reuse its memory
-
 
 cdef class Port:
     cpdef int send(self, uint64_t channel, uint64_t epoch, object value, bint copy) except -1:
@@ -305,7 +302,7 @@ cdef class OutboundChannel:
 
     cdef bint may_keep(self, ndarray array) noexcept:
         """Return True if keeping a temporary array is faster than a copy."""
-        return self.port is not None and cnp.PyArray_NBYTES(array) <= MOST_KEPT
+        return self.port is not None and cnp.PyArray_NBYTES(array) <= KEPT_BYTES
 
     cdef int send(self, value, bint copy) except -1:
         """Send a value to another rank, or deliver a copy of it on this rank."""

@@ -11,6 +11,7 @@ from numpy cimport ndarray
 
 from taskgraph._native.mailbox cimport COLLECTIVES, Mailbox, TaskMessage
 from taskgraph._native.message cimport is_plain
+from taskgraph._native.thresholds cimport LONG_ARRAY_BYTES
 
 import copyreg
 import operator
@@ -27,7 +28,6 @@ cdef object plus = operator.add
 cdef enum:
     ANY = -1                    # any source, any tag
     NOBODY = -2                 # MPI.PROC_NULL
-    LONG_BYTES = 1 << 16        # from this size on, more than two processes reduce an array in pieces
     MOST_KNOWN = 32             # operations and datatypes that a communicator remembers
 
 
@@ -323,7 +323,7 @@ cdef class NativeComm:
         """Combine objects, in pieces if all tasks have long arrays of one form: a first round shows that."""
         given = value
         if is_simple(value) and self.is_long(value):
-            form = self._form_of(value, combine, LONG_BYTES)
+            form = self._form_of(value, combine, LONG_ARRAY_BYTES)
             given = value if form is None else Placeholder(form)
         found = self.together(tag, given, combine, None)
         if type(found) is not Placeholder:
@@ -337,7 +337,7 @@ cdef class NativeComm:
 
     cdef bint is_long(self, ndarray array) except -1:
         """Return whether the processes combine an array faster in pieces."""
-        return cnp.PyArray_NBYTES(array) >= LONG_BYTES and self.known_tree().processes > 2
+        return cnp.PyArray_NBYTES(array) >= LONG_ARRAY_BYTES and self.known_tree().processes > 2
 
     def Allreduce(self, sendbuf, recvbuf, op=None):
         """Combine the buffers of all tasks, element by element, into `recvbuf` of each task."""

@@ -14,7 +14,8 @@ cimport numpy as cnp
 from taskgraph._native.channel cimport InboundChannel, Port, Processor
 from taskgraph._native.clock cimport now_ns
 from taskgraph._native.combining cimport is_dense
-from taskgraph._native.message cimport PIECEWISE_BYTES, copied
+from taskgraph._native.message cimport copied
+from taskgraph._native.thresholds cimport ALIASES, ORDERED_PROCESSORS, PIECEWISE_BYTES, took
 
 from collections import Counter, deque
 from heapq import heappop, heappush
@@ -26,10 +27,8 @@ cnp.import_array()
 
 cdef enum:
     COARSE_NS = 50000       # the order matters if the mean processor takes longer. It costs 5 us to find its place
-    MOST_ORDERED = 4096     # more processors run task by task
     MOST_ORDERS = 64        # for so many graphs the order is remembered
     MOST_HELD_NS = 100000   # short processors hold their values for so long, at most
-    MOST_ALIASES = 256      # so many keys fit into an eager message, which no payload overtakes
 
 
 class Aliases(tuple):
@@ -63,7 +62,7 @@ cdef class GraphRunner(EpochRunner):
     cpdef run(self):
         """Run every processor of this rank that has not run yet."""
         self.is_composed, self.priorities = True, None
-        if self.is_coarse and self.transport is not None and len(self.tasks) > 1 and self.count <= MOST_ORDERED:
+        if self.is_coarse and self.transport is not None and len(self.tasks) > 1 and self.count <= ORDERED_PROCESSORS:
             self.choose_order()
         EpochRunner.run(self)
 
@@ -290,9 +289,10 @@ cdef class GraphRunner(EpochRunner):
             return 0
         fanned, fan_keys, self.fanned, self.fan_keys = self.fanned, self.fan_keys, None, {}
         for port, keys in fan_keys.items():
-            for first in range(0, len(keys), MOST_ALIASES):
+            for first in range(0, len(keys), ALIASES):
                 if first + 1 < len(keys):
-                    port.send(keys[first], self.number, Aliases(keys[first + 1:first + MOST_ALIASES]), True)
+                    took("one array for several channels")
+                    port.send(keys[first], self.number, Aliases(keys[first + 1:first + ALIASES]), True)
                 port.send(keys[first], self.number, fanned, False)
                 if self.hook is not None:
                     self.hook("send.put", None)

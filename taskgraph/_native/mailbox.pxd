@@ -48,6 +48,7 @@ cdef class Mailbox:
     cdef set waiting            # tasks that have been asked to wait
     cdef public int64_t steps
     cdef public int64_t balance
+    cdef int64_t most_bytes(self) noexcept
     cdef int restrain(self, int source) except -1
     cdef int tell_senders(self) except -1
     cdef list having_values(self, list numbers)

@@ -27,7 +27,8 @@ from numpy cimport ndarray
 from taskgraph._native.channel cimport EpochRunner, Port, Pump, Recipient, own_copy
 from taskgraph._native.clock cimport now_ns
 from taskgraph._native.memory_handler cimport PyDataMem_Handler
-from taskgraph._native.message cimport PIECEWISE_BYTES, is_plain
+from taskgraph._native.message cimport is_plain
+from taskgraph._native.thresholds cimport MAILBOX_BYTES, MAILBOX_VALUES, PIECEWISE_BYTES, took
 
 from taskgraph.errors import EpochAborted, ProtocolFault, UsageError
 
@@ -44,8 +45,6 @@ cdef enum:                      # as in `taskgraph.core.tasks.task_messenger`
     CONTEXT_MASK = (1 << 15) - 1   # also the context of messages to schedulers
 
 cdef enum:
-    MANY = 1024                 # unread messages
-    LARGE = 1 << 28             # bytes of unread arrays
     BETWEEN = 64                # sends between two polls
     LOOK_NS = 20000             # between two looks for messages before a step
     BRIEF_NS = 100000           # about the time that it takes to let another task run
@@ -148,7 +147,7 @@ cdef class Mailbox:
         self.unread = []
         self.receives = {}
         self.waiting = set()
-        self.limit = MANY
+        self.limit = MAILBOX_VALUES
         self.communicators = 1
 
     @property
@@ -241,7 +240,7 @@ cdef class Mailbox:
                 return self.acknowledge(message)
         self.unread.append(message)
         self.nbytes += size(message)
-        if len(self.unread) >= self.limit or self.nbytes >= LARGE * (self.limit // MANY):
+        if len(self.unread) >= self.limit or self.nbytes >= self.most_bytes():
             self.restrain(message.source)
         return 0
 
@@ -264,6 +263,7 @@ cdef class Mailbox:
             return None
         receive.source = coming.source      # no other value may take its place
         self.filling = into
+        took("array received in place")
         return into
 
     cdef int acknowledge(self, TaskMessage message) except -1:
@@ -274,9 +274,14 @@ cdef class Mailbox:
         self.balance += 1
         return True
 
+    cdef int64_t most_bytes(self) noexcept:
+        """Return the size of the unread arrays that fill this mailbox. It grows with `limit`."""
+        return <int64_t>MAILBOX_BYTES * (self.limit // MAILBOX_VALUES)
+
     cdef int restrain(self, int source) except -1:
         """Ask a task to wait."""
         if source not in self.waiting:
+            took("full mailbox")
             self.waiting.add(source)
             self.router.transmit(self.id, source, CONTEXT_MASK, FULL, b"", True)
         return 0
@@ -285,7 +290,7 @@ cdef class Mailbox:
         """Send acknowledgments. Let the tasks continue that wait, if half of the values have been read."""
         try:
             self.router.send_acknowledgments()
-            if 2 * len(self.unread) <= self.limit and 2 * self.nbytes <= LARGE * (self.limit // MANY):
+            if 2 * len(self.unread) <= self.limit and 2 * self.nbytes <= self.most_bytes():
                 waiting, self.waiting = self.waiting, set()
                 for source in waiting:
                     self.router.tell_scheduler(self.id, source, HAS_ROOM, b"")

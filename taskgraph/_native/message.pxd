@@ -4,9 +4,6 @@ from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 from numpy cimport ndarray
 
 cdef enum:
-    EAGER_BYTES = 4000      # a message up to this size is sent in one piece; a longer one as header, then payload
-    PIECEWISE_BYTES = 16384  # a payload up to this size is sent in pieces of EAGER_BYTES, the first with the header
-    REUSED_BYTES = 1024     # an array up to this size is reused for the next value if nothing refers to it
     MAX_FRAMES = 256        # most frames of a pickled object
     MAX_NDIM = 64
 

@@ -3,7 +3,6 @@
 __pyx_capi__: dict[str, object]
 """The functions that other compiled modules import."""
 
-eager_bytes: int
 """A message up to this size, header included, is sent in one piece; a longer one as header, then payload. In bytes."""
 
 def bypass_pool(bypasses: bool) -> None: ...

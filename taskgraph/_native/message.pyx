@@ -14,6 +14,7 @@ cimport numpy as cnp
 from numpy cimport ndarray
 
 from taskgraph._native.memory_handler cimport PyDataMem_SetHandler, PyDataMemAllocator, memory_handler
+from taskgraph._native.thresholds cimport EAGER_BYTES, PIECEWISE_BYTES, POOLED_BYTES, REUSED_BYTES
 
 cnp.import_array()
 
@@ -32,7 +33,6 @@ cdef extern from "numpy/arrayobject.h":
         PyObject* weakreflist
 
 cdef enum:
-    POOLED_BYTES = 65536
     CACHE_LINE = 64         # the alignment of PyTorch's tensors, on which the rounding of some kernels depends
     PAGE = 4096
     HUGE = 2097152
@@ -166,9 +166,6 @@ cdef void* pool_realloc(void* ctx, void* old, size_t size) noexcept:
 cdef object pooled = memory_handler(b"taskgraph", PyDataMemAllocator(
     ctx=NULL, malloc=pool_malloc, calloc=pool_calloc, realloc=pool_realloc, free=pool_free,
 ))
-
-
-eager_bytes = <int>EAGER_BYTES
 
 
 def bypass_pool(bint bypasses):

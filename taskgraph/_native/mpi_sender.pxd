@@ -60,7 +60,7 @@ cdef class MpiSender(Pump):
     cdef int hold(self, int peer, size_t nbytes) except -1
     cdef int send_batch(self, int peer) except -1
     cdef int flush(self) except -1
-    cdef bint must_defer(self, int peer) noexcept
+    cdef bint must_defer(self, int peer) except -1
     cdef int send_eager(self, int peer, char** buffer, size_t nbytes, int tag) except -1
     cdef int send_payload(self, int peer, char* memory, size_t nbytes, object owner, bint awaited) except -1
     cdef int send_piece(self, int peer, char* memory, int nbytes, object owner, bint awaited) except -1

@@ -21,14 +21,17 @@ from numpy cimport ndarray
 
 from taskgraph._native.clock cimport now_ns
 from taskgraph._native.message cimport (
-    ARRAY, BATCH, BLOCKS, BULK, CONTROL, COPY, EAGER_BYTES, INLINE, MAX_FRAMES, MORE, NAMED_DTYPE, NUMBER, OBJECT,
-    PIECEMEAL, PIECEWISE_BYTES, SCALAR, STREAMED, copied, describe, empty_bytes, head_bytes, is_plain, lead_bytes,
+    ARRAY, BATCH, BLOCKS, BULK, CONTROL, COPY, INLINE, MAX_FRAMES, MORE, NAMED_DTYPE, NUMBER, OBJECT, PIECEMEAL, SCALAR,
+    STREAMED, copied, describe, empty_bytes, head_bytes, is_plain, lead_bytes,
 )
 from taskgraph._native.mpih cimport (
     MPI_BYTE, MPI_STATUS_IGNORE, MPI_SUCCESS, MPI_Comm_rank, MPI_Comm_size, MPI_Error_string, MPI_Iprobe, MPI_Isend,
     MPI_Request, tg_test,
 )
-from taskgraph._native.streams cimport STREAMED_BYTES
+from taskgraph._native.thresholds cimport (
+    EAGER_BYTES, HELD_BYTES, LEAST_PIECE_BYTES, MESSAGE_BYTES, MOST_PIECE_BYTES, PIECEWISE_BYTES, REAPED_BYTES,
+    STREAMED_BYTES, took,
+)
 
 import numpy as np
 
@@ -37,12 +40,7 @@ cnp.import_array()
 cdef object float64 = np.float64, int64 = np.int64
 
 cdef enum:
-    CHUNK = 1 << 30         # bytes of one payload message: an MPI count is an int
-    LEAST_PIECE = 1 << 16   # smallest piece of a copied payload: smaller ones cost more in messages than they save
-    MOST_PIECE = 1 << 20
     MANY_PIECES = 64        # most pieces of a huge array, because each MPI poll takes longer with more requests
-    REAPED_BYTES = 1 << 19  # before a copy of this size, completed sends are removed: their memory may be in the cache
-    MOST_HELD = 1024        # size of the longest message that waits for others
 
     # The size of the longest message that Open MPI tries to send completely within MPI_Isend:
     # https://github.com/open-mpi/ompi/blob/v5.0.10/ompi/mca/pml/ob1/pml_ob1_isend.c#L100
@@ -183,6 +181,7 @@ cdef class MpiSender(Pump):
 
         # If the user has lent this memory, the end of the epoch has to wait for the send, because the next epoch may
         # write to the array. Nobody writes to our own copy, or to a value with a delay.
+        took("lent payload" if nbytes <= MESSAGE_BYTES else "lent payload in several messages")
         return self.send_payload(peer, memory, nbytes, array, not (is_strided or self.is_early))
 
     cdef int send_number(self, int peer, uint64_t channel, uint64_t epoch, int dtype, double real,
@@ -204,6 +203,7 @@ cdef class MpiSender(Pump):
     cdef int send_small(self, int peer, const char* memory, size_t nbytes) except -1:
         """Send the rest of a short payload in eager messages."""
         cdef size_t at = 0, part
+        took("payload in eager pieces")
         while at < nbytes:
             part = min(nbytes - at, <size_t>EAGER_BYTES)
             memcpy(self.scratch, memory + at, part)
@@ -216,6 +216,7 @@ cdef class MpiSender(Pump):
         cdef size_t at = 0, part, most = piece_bytes(nbytes, True)
         cdef ndarray owner
         cdef char* copy
+        took("copied payload")
         if nbytes >= REAPED_BYTES and not self.shares_core:
             self.reap()       # the new copy can then reuse the memory of completed ones
         owner = empty_bytes(nbytes)
@@ -265,6 +266,7 @@ cdef class MpiSender(Pump):
         if self.epoch.hook is not None and kind != BULK:
             self.epoch.hook("replicate.middle" if kind == COPY else "send.middle", None)
         if is_streamed:
+            took("stream" if len(frames[0]) else "stream of a bundle")
             if self.traffic[peer].is_gone:
                 return 0
             return self.streams.add(peer, True, frames, tuple(frames), self.generation)
@@ -277,7 +279,7 @@ cdef class MpiSender(Pump):
     cdef int send_scratch(self, int peer, size_t nbytes, int tag) except -1:
         """Send the scratch buffer, or add it to the values that are held for a rank."""
         cdef const Header* header = <Header*>self.scratch
-        if self.may_hold and tag == MESSAGE and header.flags & INLINE and nbytes <= MOST_HELD:
+        if self.may_hold and tag == MESSAGE and header.flags & INLINE and nbytes <= HELD_BYTES:
             return self.hold(peer, nbytes)
 
         # Held values leave first, so that the receiver gets all messages in the order in which they were put.
@@ -326,9 +328,10 @@ cdef class MpiSender(Pump):
             self.holding.clear()
         return 0
 
-    cdef bint must_defer(self, int peer) noexcept:
+    cdef bint must_defer(self, int peer) except -1:
         """Return True if the message that was just counted as sent has to join the backlog (rule 6)."""
         if <int64_t>(self.traffic[peer].sent - self.traffic[peer].confirmed) > self.window:
+            took("backlog")
             return True
         return self.backlog.first != NULL and self.backlog.has_unsent(peer)
 
@@ -380,7 +383,7 @@ cdef class MpiSender(Pump):
             return self.backlog.add(peer, memory, nbytes, PAYLOAD, owner, awaited)
         if not self.check_mpi(MPI_Isend(memory, nbytes, MPI_BYTE, peer, PAYLOAD, self.comm, &request), peer):
             return 0
-        if nbytes <= EAGER_BYTES and not self.shares_core:
+        if nbytes <= <int>EAGER_BYTES and not self.shares_core:
             code = tg_test(&request, &done, MPI_STATUS_IGNORE)
         if code != MPI_SUCCESS or not done:
             self.sends.add(request, peer, owner, NULL, awaited)
@@ -421,9 +424,9 @@ cdef size_t piece_bytes(size_t nbytes, bint piecemeal) noexcept nogil:
     """
     cdef size_t most
     if piecemeal:
-        most = min(max(nbytes // 8, <size_t>LEAST_PIECE), <size_t>MOST_PIECE)
-        return min(max(nbytes // MANY_PIECES, most), <size_t>CHUNK)
-    return EAGER_BYTES if nbytes <= PIECEWISE_BYTES else CHUNK
+        most = min(max(nbytes // 8, <size_t>LEAST_PIECE_BYTES), <size_t>MOST_PIECE_BYTES)
+        return min(max(nbytes // MANY_PIECES, most), <size_t>MESSAGE_BYTES)
+    return EAGER_BYTES if nbytes <= PIECEWISE_BYTES else MESSAGE_BYTES
 
 
 cdef str error_text(int code):

@@ -38,9 +38,8 @@ from taskgraph._native.channel cimport EpochRunner, Port
 from taskgraph._native.clock cimport now_ns
 from taskgraph._native.committer cimport Committer
 from taskgraph._native.message cimport (
-    ARRAY, BATCH, BLOCKS, BULK, CONTROL, COPY, EAGER_BYTES, FORTRAN, INLINE, MORE, NAMED_DTYPE, NUMBER, OBJECT,
-    PIECEMEAL, PIECEWISE_BYTES, REUSED_BYTES, SCALAR, STREAMED, check, empty, empty_bytes, fits, head_bytes, Header,
-    lead_bytes,
+    ARRAY, BATCH, BLOCKS, BULK, CONTROL, COPY, FORTRAN, INLINE, MORE, NAMED_DTYPE, NUMBER, OBJECT, PIECEMEAL, SCALAR,
+    STREAMED, check, empty, empty_bytes, fits, head_bytes, Header, lead_bytes,
 )
 from taskgraph._native.mpi_sender cimport MESSAGE, PAYLOAD, MpiSender, Traffic, error_text, padded, piece_bytes
 from taskgraph._native.mpih cimport (
@@ -50,6 +49,7 @@ from taskgraph._native.mpih cimport (
 )
 from taskgraph._native.progress cimport Progress
 from taskgraph._native.requests cimport Arriving, Receives
+from taskgraph._native.thresholds cimport EAGER_BYTES, FRAGMENTS, PIECEWISE_BYTES, RECEIPTS, REUSED_BYTES, took
 
 from collections import deque
 
@@ -64,12 +64,7 @@ cdef extern from "numpy/arrayobject.h":
 cdef extern from "<sched.h>" nogil:
     int sched_yield()
 
-# Flow control (rule 6). Open MPI's limit is the default of its parameter btl_sm_free_list_max:
-# https://github.com/open-mpi/ompi/blob/v5.0.10/opal/mca/btl/sm/btl_sm_component.c#L107
-cdef enum:
-    FRAGMENTS = 512             # of Open MPI, for the messages of one rank to all others of its machine
-    RECEIPTS = 16               # a receiver sends a receipt each time it has received this many messages
-cdef uint64_t RECEIPT = ~0ULL   # topic of the control message that is such a receipt
+cdef uint64_t RECEIPT = ~0ULL   # topic of the control message that says how many messages have arrived (rule 6)
 
 cdef enum:
     PROBED = 4                  # how many ranks without an open receive a wait probes after each poll
@@ -365,6 +360,7 @@ cdef class MpiTransport(MpiSender):
         # We may be inside a task's `put`. If the rank is killed now, the death must not count against that task
         # (`taskgraph.core.protocol.failover.poisoned`).
         self.epoch.mark.working = 0
+        took("full window")
         self.flush()
 
         # Keep receiving: two ranks that have filled each other's window would otherwise both wait forever.

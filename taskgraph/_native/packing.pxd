@@ -2,9 +2,6 @@
 
 from taskgraph._native.combining cimport Combiner
 
-cdef enum:
-    LONG_BYTES = 1 << 18    # below this size, pieces cost more in messages than they save in bytes
-
 cdef object outline_of(object value, Combiner combiner)
 cdef dict packed(object outline, object value)
 cdef dict sizes_of(object outline)

@@ -11,6 +11,7 @@ from numpy cimport ndarray
 
 from taskgraph._native.combining cimport is_dense, is_mapping, is_number, is_sequence, like
 from taskgraph._native.message cimport empty_bytes
+from taskgraph._native.thresholds cimport LONG_VALUE_BYTES
 
 from math import prod
 
@@ -24,10 +25,10 @@ cnp.import_array()
 cdef object outline_of(object value, Combiner combiner):
     """Return the outline of a value, or None if it has no kind of array that is long enough for pieces."""
     cdef dict nbytes = {}
-    if not bytes_in(value) >= LONG_BYTES:
+    if not bytes_in(value) >= LONG_VALUE_BYTES:
         return None
     outline = with_packed_leaves(value, combiner, nbytes, None)
-    long_kinds = {kind for kind, total in nbytes.items() if total >= LONG_BYTES}
+    long_kinds = {kind for kind, total in nbytes.items() if total >= LONG_VALUE_BYTES}
     if len(long_kinds) < len(nbytes):
         outline = with_packed_leaves(value, combiner, {}, long_kinds)
     return outline if long_kinds else None

@@ -15,6 +15,7 @@ from types import FunctionType, MethodType
 
 from taskgraph._native.channel cimport EpochRunner, Processor
 from taskgraph._native.collective cimport CollectiveChannel
+from taskgraph._native.thresholds cimport COMPOSED_TASKS, took
 
 from taskgraph._native.seeding import EpochGenerators
 from taskgraph.ids import DelayedTag, Group
@@ -30,7 +31,6 @@ cdef extern from "Python.h":
 cdef enum:
     MOST_ANSWERS = 16
     MOST_GROUPS = 256
-    BLOCK = 64              # so many tasks compose before they run: what an epoch reads of them fits into the L2 cache
 
 cdef enum Call:
     NEIGHBORS
@@ -303,7 +303,8 @@ def compose(EpochRunner runner not None, epoch, list tasks not None, list contex
     cdef Py_ssize_t at
     cdef bint changed = False, idle = True
     for at in range(len(tasks)):
-        if at and at % BLOCK == 0:
+        if at and at % COMPOSED_TASKS == 0:
+            took("tasks composed in batches")
             runner.set_caller(-1)
             runner.run_until(at)
         context = contexts[at]

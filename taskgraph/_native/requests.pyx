@@ -8,11 +8,11 @@ to is not freed before the process ends.
 from cpython.ref cimport PyObject, Py_DECREF, Py_INCREF
 from libc.stdlib cimport free, malloc, realloc
 
-from taskgraph._native.message cimport EAGER_BYTES
 from taskgraph._native.mpih cimport (
     MPI_STATUS_IGNORE, MPI_SUCCESS, MPI_UNDEFINED, MPI_Cancel, MPI_Request, MPI_Request_free, MPI_Wait, tg_is_null,
     tg_test_any,
 )
+from taskgraph._native.thresholds cimport EAGER_BYTES
 
 
 cdef class Arriving:

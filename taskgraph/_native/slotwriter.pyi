@@ -1,13 +1,11 @@
 from collections.abc import Iterable, Sequence
-from typing import Any, Final, Self, final
+from typing import Any, Self, final
 
 from numpy.typing import NDArray
 from typing_extensions import Buffer
 
 from taskgraph._native.blocks import Blocks
 from taskgraph._native.slots import SlotTable
-
-MAX_FRAMES: Final[int]
 
 @final
 class SlotWriter:

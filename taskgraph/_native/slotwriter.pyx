@@ -14,13 +14,9 @@ from taskgraph._native.deltahead cimport Fields, lengths_of, make_header, runs_o
 from taskgraph._native.pinned cimport PinnedBuffers
 from taskgraph._native.slots cimport SlotTable, Snapshot
 from taskgraph._native.slotword cimport _FREE, _REFUSED, _WHOLE, load, state_of
+from taskgraph._native.thresholds cimport RUNS, took
 
 from taskgraph import trace
-
-cdef enum:
-    _MAX_FRAMES = 64    # more changed runs than this are copied into one frame
-
-MAX_FRAMES = _MAX_FRAMES
 
 
 @cython.final
@@ -187,7 +183,8 @@ cdef class SlotWriter:
         frames = blocks.frames(runs)
         for frame in frames:
             head.nbytes += <uint64_t>len(frame)
-        if len(frames) > _MAX_FRAMES:
+        if len(frames) > RUNS:
+            took("joined runs")
             frames = [b"".join(frames)]
         return [lead + make_header(&head, blocks.length, runs), *frames]
 

@@ -6,7 +6,6 @@ from libc.stdint cimport int64_t, uint32_t
 from taskgraph._native.mpih cimport MPI_Comm, MPI_Request
 
 cdef enum:
-    STREAMED_BYTES = 1 << 15    # a shorter copy holds up other messages for less time than its pieces would cost
     MOST_OPEN = 8               # pieces of one copy that are on their way, if they are short
 
 cdef struct Frame:

@@ -19,10 +19,9 @@ from taskgraph._native.mpih cimport (
     MPI_BYTE, MPI_STATUS_IGNORE, MPI_SUCCESS, MPI_Cancel, MPI_Irecv, MPI_Issend, MPI_Request_free,
     MPI_Request_get_status, tg_is_null, tg_test,
 )
+from taskgraph._native.thresholds cimport MESSAGE_BYTES, STREAM_PIECE_BYTES
 
 cdef enum:
-    LEAST_PIECE = 1 << 17
-    MOST_PIECE = 1 << 30        # an MPI count is an int
     MANY_PIECES = 128           # each piece waits for a poll of both ranks, so a huge copy gets larger pieces
 
 
@@ -44,7 +43,7 @@ cdef class Streams:
                 stream.frames[stream.count] = Frame(<char*>&frame[0], frame.shape[0])
                 stream.count += 1
                 total += frame.shape[0]
-        stream.piece_bytes = min(max(total // MANY_PIECES, <size_t>LEAST_PIECE), <size_t>MOST_PIECE)
+        stream.piece_bytes = min(max(total // MANY_PIECES, <size_t>STREAM_PIECE_BYTES), <size_t>MESSAGE_BYTES)
         stream.peer, stream.is_send, stream.code = peer, is_send, MPI_SUCCESS
         stream.generation, stream.is_unwanted = generation, generation < self.generation
         stream.is_timed = not (is_send or stream.is_unwanted)

@@ -26,8 +26,9 @@ from taskgraph._native.collective cimport (
 from taskgraph._native.combining cimport Combiner, is_dense, is_number, kept, with_candidates
 from taskgraph._native.graph_runner cimport GraphRunner, Relay
 from taskgraph._native.long_values cimport LongValues
-from taskgraph._native.message cimport PIECEWISE_BYTES, copied
-from taskgraph._native.packing cimport LONG_BYTES, as_frames, outline_of
+from taskgraph._native.message cimport copied
+from taskgraph._native.packing cimport as_frames, outline_of
+from taskgraph._native.thresholds cimport ANNOUNCED_BYTES, LONG_VALUE_BYTES, PIECEWISE_BYTES, took
 
 from bisect import bisect_left
 
@@ -41,7 +42,6 @@ cnp.import_array()
 
 cdef enum:
     LEAST_PROCESSES = 3         # two ranks send each value once anyway, unless each needs only its rows
-    LEAST_ANNOUNCED = 1024      # the announcement of a shorter value would save little
     VERDICT = -1                # the first number of a label
 
 
@@ -105,9 +105,9 @@ cdef class TreeCollective(Collective):
         if routes is not None and plan.processes >= (2 if self.scatters else LEAST_PROCESSES):
             self.outlines = self.combiner is not None
             if id.pattern.joins != "op" and id.pattern.gets == "group":
-                self.announced_bytes = max(LONG_BYTES // len(id.sources), LEAST_ANNOUNCED)
+                self.announced_bytes = max(LONG_VALUE_BYTES // len(id.sources), ANNOUNCED_BYTES)
         elif plan.processes == 2 and self.gathers and id.root is None:      # the pickle of a list would copy its arrays
-            self.announced_bytes = LONG_BYTES
+            self.announced_bytes = LONG_VALUE_BYTES
 
     cdef int make_parts(self) except -1:
         cdef Part part
@@ -317,6 +317,7 @@ cdef class TreeCollective(Collective):
         return Announcement(task, tuple(map(len, frames)), form)
 
     def _spread(self, value):
+        took("values spread in pieces")
         items = value if self.gathers else [value]
         frames, self.frames = self.frames, {}
         found = yield from self.long_values.spread([item for item in items if type(item) is Announcement], frames)
@@ -362,6 +363,7 @@ cdef class TreeCollective(Collective):
         if verdict.value is None:
             self.repeat_tree(replaced, withheld)
             return
+        took("reduction in pieces")
         parts = {}
         for index, (value, _) in withheld.items():
             part = self.parts[index]

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 
+from taskgraph import trace
 from taskgraph._native.bindings import Bindings, first_changed
 from taskgraph._native.channel import EpochRunner, Port
 from taskgraph._native.repeats import QuickContext, compose
@@ -269,6 +270,7 @@ class Replicas:
             is_lazy = self._is_large or self._user_tasks.uses_devices()
         if not (self._generation or is_lazy):
             return False
+        trace.took("lazy backup" if is_lazy else "backup that a recovery leaves unbuilt")
         # The builder may be as slow as `init`, so it is not asked if the classes of the program's tasks tell.
         sample = next(iter(self), None)
         if sample is not None and not overrides_became_backup(sample.task) and not any_overrides_became_backup():

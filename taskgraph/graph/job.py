@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from numpy.typing import NDArray
 
+from taskgraph import thresholds
 from taskgraph.config import Inputs, Placement, Resuming, from_environment
 from taskgraph.core.base_job import BaseJob
 from taskgraph.core.checkpoints.inputs import describe
@@ -38,7 +39,7 @@ from taskgraph.core.system.file_digests import list_changes
 from taskgraph.core.system.launcher import Launched
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.system.origin import add_package_of
-from taskgraph.core.tasks.framework import LARGE_STATE, Framework, ReplicatedState, Saved, SavedObjects
+from taskgraph.core.tasks.framework import Framework, ReplicatedState, Saved, SavedObjects
 from taskgraph.core.tasks.linkage import Linkage
 from taskgraph.core.tasks.task import Task
 from taskgraph.core.watch.console.reporter import Reporter
@@ -214,7 +215,7 @@ class Job(BaseJob):
                 )
             codec = GraphCodec()
             self._results = [
-                codec.decode(frames, copies=sum(map(len, frames)) <= LARGE_STATE) if frames else None
+                codec.decode(frames, copies=sum(map(len, frames)) <= thresholds.LARGE_STATE) if frames else None
                 for _, frames in sorted(self._encoded.items())
             ]
             self._encoded = None

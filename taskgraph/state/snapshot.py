@@ -22,8 +22,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from taskgraph import thresholds
 from taskgraph.core.protocol.paths import differing
-from taskgraph.core.tasks.framework import LARGE_STATE
 from taskgraph.errors import TaskgraphError
 from taskgraph.garbage import without_collections
 from taskgraph.state import cached_results, holdings, pickling, random_state, settings
@@ -361,7 +361,7 @@ class LoopState:
         """Return what the next step adds to a snapshot. Call this at the head of the loop, after `take`."""
         unchanged = {id(array): array for path in self._first if (array := self._found[path][0]).flags.writeable}
         possible = sum(array.nbytes for array in unchanged.values())
-        arrays = written_in_each_step(self._frames[0]) if possible > LARGE_STATE else ()
+        arrays = written_in_each_step(self._frames[0]) if possible > thresholds.LARGE_STATE else ()
         written = {id(array if (base := base_of(array)) is None else base) for array in arrays}
         new = _growth_of(value for value, _ in self._found.values())
         certain = new + sum(unchanged[one].nbytes for one in written & unchanged.keys())

@@ -10,10 +10,11 @@ from collections.abc import Sequence
 from itertools import accumulate, pairwise
 from typing import Any
 
+from taskgraph import thresholds
 from taskgraph.core.replicas import copy_of_part
 from taskgraph.core.snapshots.packs import as_piece
 from taskgraph.core.tasks.device_memory import DeviceMemory
-from taskgraph.core.tasks.framework import LARGE_STATE, Stored, size_of_part
+from taskgraph.core.tasks.framework import Stored, size_of_part
 
 _MOST_OF_DISK = 1 / 16
 """The share of the free space that a copy may take. The other ranks of the host need as much."""
@@ -23,7 +24,7 @@ def set_aside(parts: Sequence[Any]) -> Sequence[Stored]:
     """Return a copy of the parts of a snapshot. A large one lies in an unnamed temporary file, if there is room."""
     ends = list(accumulate(map(size_of_part, parts), initial=0))
     with contextlib.suppress(OSError):
-        if LARGE_STATE < ends[-1] < _MOST_OF_DISK * shutil.disk_usage(tempfile.gettempdir()).free:
+        if thresholds.LARGE_STATE < ends[-1] < _MOST_OF_DISK * shutil.disk_usage(tempfile.gettempdir()).free:
             memory = _in_file(parts)
             return [memory[start:stop] for start, stop in pairwise(ends)]
     return list(map(copy_of_part, parts))

@@ -32,7 +32,7 @@ def test_many_small_copies_are_three_frames():
 def test_no_message_has_more_frames_than_the_transport_takes():
     sent = [[b"head", bytes([task % 256]) * 20_000] for task in range(600)]
     messages = bundled(sent)
-    assert [len(message) for message in messages] == [256, 256, 97]
+    assert [len(message) for message in messages] == [253, 253, 103]
     assert arrived(messages) == sent
 
 

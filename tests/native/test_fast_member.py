@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 
 from taskgraph._native.fast_commit import FastCommit
 from taskgraph.core.protocol import messages as do
-from taskgraph.core.protocol import tree
 from taskgraph.core.protocol.decision import initial_decision
 from taskgraph.core.protocol.fast_member import FastMember
 from taskgraph.core.protocol.inventory import NO_END
@@ -208,7 +207,7 @@ def test_the_orders_are_those_of_a_member_that_is_asked_for_every_one(seed, size
     (ranks, tasks), hosts = size, data.draw(st.integers(1, 3))
     backups = data.draw(st.integers(0, min(ranks, 2) - 1))
     by_request = data.draw(st.booleans())
-    with patch.object(tree, "FANOUT", 2):
+    with patch("taskgraph.thresholds.FANOUT", 2):
         story = Story(
             random.Random(seed),
             ranks,
@@ -234,7 +233,7 @@ def test_the_orders_are_those_of_a_member_that_is_asked_for_every_one(seed, size
 def test_they_are_also_the_same_with_a_lookahead(seed, size, every, epochs, lookahead, data):
     (ranks, tasks), rng = size, random.Random(seed)
     options = {"backups": data.draw(st.integers(0, min(ranks, 2) - 1)), "others_copy": data.draw(st.booleans())}
-    with patch.object(tree, "FANOUT", 2):
+    with patch("taskgraph.thresholds.FANOUT", 2):
         story = Story(rng, ranks, tasks, per_host=1, epochs=epochs, every=every, lookahead=lookahead, **options)
         assert story.run(odd=rng.choice([0.0, 0.02, 0.2]), unprotected_in=rng.randrange(80)) == epochs
 

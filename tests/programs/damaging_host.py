@@ -1,7 +1,7 @@
 """A host damages each copy that it receives of one boundary, in the first launch of the job.
 
-Run it on two ranks, each a host of its own. The argument says what is damaged: the ``copy`` of a large state, a ``piece``
-of shared state, or the copy of a ``loop``. With each refusal, the backup prints how many MiB its slots have.
+Run it on two ranks, each a host of its own. The argument says what is damaged: the ``copy`` of a large state, a
+``piece`` of shared state, or the copy of a ``loop``. With each refusal, the backup prints how many MiB its slots have.
 """
 
 import itertools

@@ -7,7 +7,7 @@ import struct
 
 import numpy as np
 
-from taskgraph._native.message import eager_bytes
+from taskgraph.thresholds import EAGER_BYTES
 
 HEADER = struct.Struct("<QQQIIIBBBB")
 ARRAY, OBJECT, CONTROL = 1, 2, 3
@@ -43,12 +43,12 @@ def forged() -> list[bytes]:
         b"x",
         bytes(HEADER.size - 1),
         bytes(HEADER.size),
-        bytes(eager_bytes),
-        b"\xff" * eager_bytes,
+        bytes(EAGER_BYTES),
+        b"\xff" * EAGER_BYTES,
         b"\xff" * 100,
         whole[:-1],
         whole + b"x",
-        bytes(eager_bytes + 1),  # longer than what is received in one piece
+        bytes(EAGER_BYTES + 1),  # longer than what is received in one piece
         header(kind=0),
         header(kind=4),
         header(kind=5),  # a batch, which ends within a header

@@ -17,7 +17,6 @@ from mpi4py import MPI
 from programs.forged import forged, header, mutated
 
 from taskgraph._native.channel import EpochRunner, InboundChannel, Processor
-from taskgraph._native.message import eager_bytes
 from taskgraph._native.mpi_transport import MpiTransport
 from taskgraph.core.protocol.messages import Fate, fate
 from taskgraph.core.system.mpi import DOZE_S, SPIN_S
@@ -25,6 +24,7 @@ from taskgraph.core.system.transport import Handlers
 from taskgraph.core.tasks.codec import Codec
 from taskgraph.errors import EpochAborted, ProtocolFault, TaskgraphError
 from taskgraph.ids import ChannelId
+from taskgraph.thresholds import EAGER_BYTES
 
 WORLD = MPI.COMM_WORLD
 RANK = WORLD.rank
@@ -202,7 +202,7 @@ def payloads_of_the_wrong_length_are_refused() -> None:
 def control_messages_keep_their_order() -> None:
     line = Line()
     rng = np.random.default_rng(3)
-    sizes = [0, 1, eager_bytes - 48, eager_bytes - 47, 1_000_000, 2, *map(int, rng.integers(0, 50_000, 40)), 0]
+    sizes = [0, 1, EAGER_BYTES - 48, EAGER_BYTES - 47, 1_000_000, 2, *map(int, rng.integers(0, 50_000, 40)), 0]
     if RANK == 0:
         values = [np.full(100_000, number) for number in range(len(sizes))]
         for number, size in enumerate(sizes):

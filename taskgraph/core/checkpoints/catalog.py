@@ -7,6 +7,7 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
+from taskgraph import thresholds
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.inputs import command_line
 from taskgraph.core.checkpoints.place import without_login
@@ -149,7 +150,7 @@ class CheckpointCatalog:
         is_first = self._written.run != self._run
         newest = self._resumed() if is_first else self._complete.get(self._written)
         base = None if newest is None else checkpoints.base_for_next(newest, self._complete, time.time())
-        if base is not None and (is_first or final) and sum(self._complete[base].sizes) <= checkpoints.LARGE_BASE:
+        if base is not None and (is_first or final) and sum(self._complete[base].sizes) <= thresholds.LARGE_BASE_BYTES:
             return None
         return base
 

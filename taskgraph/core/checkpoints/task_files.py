@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 
-from taskgraph import trace
+from taskgraph import thresholds, trace
 from taskgraph.core.checkpoints.beginning import TaskBeginning, differences
 from taskgraph.core.checkpoints.blocks import Memory
 from taskgraph.core.checkpoints.descriptions import TaskDescription, encode_descriptions, kept_descriptions
@@ -27,7 +27,7 @@ from taskgraph.core.snapshots.slot_file import Form
 from taskgraph.core.snapshots.slots import Refusal, SlotDir
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.tasks.callbacks import ALL_CALLED, CallbackProgress
-from taskgraph.core.tasks.framework import LARGE_STATE, SavedParts
+from taskgraph.core.tasks.framework import SavedParts
 from taskgraph.core.tasks.on_commit import CALLS
 from taskgraph.errors import CheckpointDamaged, CheckpointError, UsageError
 from taskgraph.ids import Epoch, TaskId
@@ -334,7 +334,7 @@ class CheckpointReader:
     def _expect(self, parts: SavedParts, manifest: Manifest, head: Head) -> None:
         """Tell a loop how much it is about to read, so that it can refuse what the host has no room for."""
         nbytes, shared = sum(head.lengths), 0
-        if nbytes > LARGE_STATE and parts.shared_memory is not None:
+        if nbytes > thresholds.LARGE_STATE and parts.shared_memory is not None:
             summary = read_summary(self._store, manifest, head.task)  # by another reader: `fill` reads in sequence
             shared = 0 if summary is None else summary.shared_bytes
             parts.shared_memory.claim_to_resume(shared)

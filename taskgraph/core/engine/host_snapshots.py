@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence, Sized
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from taskgraph import thresholds, trace
 from taskgraph._native.committer import Committer
 from taskgraph._native.slots import SHARED
 from taskgraph._native.slotwriter import SlotWriter
@@ -34,7 +35,7 @@ from taskgraph.core.snapshots.slot_space import MemoryBesideDisk
 from taskgraph.core.snapshots.slots import Refusal, SlotDir
 from taskgraph.core.snapshots.snapshot_writer import Landing, SnapshotWriter
 from taskgraph.core.system.transport import Transport
-from taskgraph.core.tasks.framework import LARGE_STATE, Stored
+from taskgraph.core.tasks.framework import Stored
 from taskgraph.core.tasks.on_commit import CALLS
 from taskgraph.errors import EpochAborted, ProtocolFault, TaskgraphError
 from taskgraph.ids import Epoch, Generation, TaskId
@@ -121,6 +122,10 @@ class HostSnapshots:
     def reserve(self, level: Level) -> None:
         """Reserve memory for the snapshots of the tasks declared since. Raises UsageError if there is too little."""
         self._level = level
+        if level.slots == ON_DISK:
+            trace.took("snapshots on disk")
+        else:
+            trace.took("three slots" if level.slots == SLOTS else "two slots")
         count = level.slots if self._is_large else self._slots.room
         at_once = not generations_before(self._generation)
         declared, self._declared = self._declared, {}
@@ -260,7 +265,9 @@ class HostSnapshots:
 
     def _read(self, snapshot: StoredSnapshot, replica: Replica) -> Sequence[Stored] | Refusal:
         """Fill the arrays of a task, and return its other parts. Large ones are views, to be copied only once."""
-        if not notes.has_references(snapshot.note) and (not replica.has_unnamed_parts or snapshot.size <= LARGE_STATE):
+        if not notes.has_references(snapshot.note) and (
+            not replica.has_unnamed_parts or snapshot.size <= thresholds.LARGE_STATE
+        ):
             return self._slots.read(snapshot, replica.arrays)
         contents = contents_of(self._slots, snapshot)
         if isinstance(contents, Refusal):
@@ -270,7 +277,8 @@ class HostSnapshots:
             return Refusal.OTHER_FORM
         for array, part in zip(replica.arrays, contents.parts, strict=False):
             memory_of(array)[:] = part
-        if replica.has_unnamed_parts and sum(map(len, contents.parts)) > LARGE_STATE:
+        if replica.has_unnamed_parts and sum(map(len, contents.parts)) > thresholds.LARGE_STATE:
+            trace.took("state restored from views")
             return contents.parts[count:]
         return contents._replace(parts=contents.parts[count:]).copies(self._slots)
 

@@ -266,9 +266,6 @@ MARGIN_S = 10.0
 """How long before a time limit the last checkpoint should be complete, in seconds."""
 _UNMEASURED_LEAD_S = 600.0
 
-LARGE_BASE = 16 << 20
-"""Up to this size of the base, in bytes, the first and the final checkpoint of a run contain the whole state."""
-
 
 def in_order(manifests: Iterable[Manifest], finished: Set[str]) -> list[Manifest]:
     """Return the checkpoints that a job may resume from, the best first.

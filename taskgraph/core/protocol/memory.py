@@ -14,15 +14,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
+from taskgraph import thresholds
 from taskgraph.config import SnapshotPlace
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.snapshot_plan import FEW_SLOTS, ON_DISK, SLOTS
 from taskgraph.core.protocol.task_ranges import counted, runs, spread
 from taskgraph.ids import Host, Rank
 from taskgraph.spelling import size
-
-LARGE_STATE = 16 << 20
-"""The state of a rank is large if it has more bytes. Getting memory for its snapshots then takes time, and may fail."""
 
 
 class TaskSize(NamedTuple):
@@ -259,7 +257,7 @@ class LevelChoice(NamedTuple):
 def choose(decision: Decision, reports: Sequence[RankSizes], place: SnapshotPlace, *, has_store: bool) -> LevelChoice:
     """Choose the level of a generation, given the reports of all its ranks and the option ``snapshots``."""
     is_on_disk = place == "disk" or any(report.is_on_disk for report in reports)
-    if not is_on_disk and sum(report.nbytes for report in reports) <= LARGE_STATE:
+    if not is_on_disk and sum(report.nbytes for report in reports) <= thresholds.LARGE_STATE:
         return LevelChoice(Level())
 
     few = Footprint.of(decision, reports)
@@ -269,7 +267,7 @@ def choose(decision: Decision, reports: Sequence[RankSizes], place: SnapshotPlac
 
     if is_on_disk:
         return LevelChoice(Level(ON_DISK), usage(ON_DISK, ON_DISK).proven())
-    if max(report.nbytes for report in reports) <= LARGE_STATE:
+    if max(report.nbytes for report in reports) <= thresholds.LARGE_STATE:
         small = replace(few, slots=SLOTS + has_store, own_slots=SLOTS + has_store, builds_backups=True)
         if Usage.of(small, decision).fits:
             return LevelChoice(Level(), small)

@@ -6,6 +6,8 @@ import math
 from collections.abc import Iterable
 from itertools import accumulate
 
+from taskgraph import thresholds
+
 WORK_PER_COST = 100
 """The program runs so many times as long as a snapshot takes, before the next one."""
 EARLY = 0.1
@@ -13,12 +15,8 @@ EARLY = 0.1
 RECENT = 3
 TELL_AFTER = 5
 """The first boundaries say little: they get their memory."""
-SMALL_BYTES, SMALL_TASKS = 64 << 10, 64
-"""A rank of a graph with no more tasks, whose state is arrays of no more bytes, takes a snapshot in each epoch."""
-SMALL_BACKUP_BYTES = 4 * SMALL_BYTES
-"""The same limit for the state that a rank keeps for others. It may be the backup of several ranks."""
-CALLS_WAIT_S, CALLS_BYTES = 1.0, 64 << 20
-"""Calls of ``on_commit`` that have waited for so long, or hold so much, ask for a snapshot."""
+CALLS_WAIT_S = 1.0
+"""Calls of ``on_commit`` that have waited for so long ask for a snapshot."""
 WORK_PER_COST_OF_CALLS = 50
 """However long calls have waited, the program runs so many times as long as the snapshot of a large state takes."""
 
@@ -29,7 +27,7 @@ class LimitMissed(str):
 
 def is_small(tasks: int, sizes: Iterable[int]) -> bool:
     """Return True if a rank with so many tasks, which protect so many bytes each, can save them in each epoch."""
-    return tasks <= SMALL_TASKS and all(total <= SMALL_BYTES for total in accumulate(sizes))
+    return tasks <= thresholds.SMALL_TASKS and all(total <= thresholds.SMALL_BYTES for total in accumulate(sizes))
 
 
 class Pace:

@@ -2,8 +2,8 @@
 
 The collectives of graphs and of `tg.run` share this plan. `taskgraph.core.tasks.pieces` carries it out.
 
-Processes form nested *units*: up to `RADIX` processes of a host, then the host, then up to `RADIX` hosts, and so on up
-to all of them. Each unit divides the items of the value evenly among its processes, so every item has one *owner* in
+Processes form nested *units*: up to `thresholds.RADIX` processes of a host, then the host, then as many hosts, and so
+on up to all. Each unit divides the items of the value evenly among its processes, so every item has one *owner* in
 every unit. An item travels *up* from its owner in a unit to its owner in the enclosing unit, and then *down* again to
 its owner in each of the inner units, and so at last to every process. Each level takes one round of messages.
 
@@ -24,10 +24,8 @@ from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache, partial
 from typing import NamedTuple
 
+from taskgraph import thresholds, trace
 from taskgraph.core.protocol.reduction_tree import middle_of
-
-RADIX = 8
-"""The most inner units of a unit. A process sends one message less than this in a round, if the units are equal."""
 
 Span = tuple[int, int]
 """Items of a value, or places of tasks in their group: the first one, and the one after the last."""
@@ -94,11 +92,12 @@ class _Unit(NamedTuple):
 
 
 def _enclosing(units: Sequence[_Unit]) -> _Unit:
-    """Return the unit that encloses some others, with as many levels as `RADIX` demands."""
+    """Return the unit that encloses some others, with as many levels as `thresholds.RADIX` demands."""
     if len(units) == 1:
         return units[0]
-    if len(units) > RADIX:
-        return _enclosing([_enclosing(units[first : first + RADIX]) for first in range(0, len(units), RADIX)])
+    if len(units) > (radix := thresholds.RADIX):
+        trace.took("nested units")
+        return _enclosing([_enclosing(units[first : first + radix]) for first in range(0, len(units), radix)])
     # Sorted by the middle of what they own in their inner units, processes keep a part of those items.
     middles = {process: (at + 0.5) / len(unit.processes) for unit in units for at, process in enumerate(unit.processes)}
     return _Unit(sorted(middles, key=middles.__getitem__), units, 1 + max(unit.level for unit in units))

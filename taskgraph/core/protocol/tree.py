@@ -6,20 +6,19 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from taskgraph import thresholds
 from taskgraph.ids import Rank
-
-FANOUT = 8
-"""The most children of a rank. A wide tree is shallow, and each level costs the latency of a message."""
 
 
 def parent(index: int) -> int:
     """Return the parent of a node that is not the root. Nodes are numbered from the root, level by level."""
-    return (index - 1) // FANOUT
+    return (index - 1) // thresholds.FANOUT
 
 
 def children(index: int, size: int) -> range:
     """Return the children of a node in a tree of `size` nodes."""
-    return range(FANOUT * index + 1, min(FANOUT * index + FANOUT + 1, size))
+    first = thresholds.FANOUT * index + 1
+    return range(first, min(first + thresholds.FANOUT, size))
 
 
 def subtree(live: Sequence[Rank], rank: Rank) -> list[Rank]:

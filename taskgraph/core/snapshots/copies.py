@@ -10,7 +10,7 @@ import struct
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from taskgraph._native.slotwriter import MAX_FRAMES
+from taskgraph import thresholds, trace
 from taskgraph.core.protocol.inventory import NO_END, CommitPoint, SnapshotId
 from taskgraph.core.protocol.shared_pieces import Digest, PieceList
 from taskgraph.core.snapshots.notes import exit_status_of, has_references
@@ -21,8 +21,6 @@ from taskgraph.ids import Epoch
 _COMMIT_POINT = struct.Struct("<5q")
 _PIECES = b"tgpieces"
 """A copy begins with a generation, and none is so high."""
-_MOST_PIECES = 250
-"""A message has at most 256 frames."""
 
 
 class ArrivedCopy(NamedTuple):
@@ -67,8 +65,10 @@ class OutgoingCopy(NamedTuple):
 
     def frames(self) -> list[Any]:
         """Return the frames of one message with all of it."""
-        blocks = [b"".join(self.blocks)] if len(self.blocks) > MAX_FRAMES else self.blocks
-        return [self.lead, *blocks, *self.pieces]
+        if len(self.blocks) <= thresholds.RUNS:
+            return [self.lead, *self.blocks, *self.pieces]
+        trace.took("joined runs")
+        return [self.lead, b"".join(self.blocks), *self.pieces]
 
 
 def encode_copy(delta: Delta, commit_point: CommitPoint, pieces: tuple[Digest, ...] = ()) -> OutgoingCopy:
@@ -106,8 +106,8 @@ def decode_copy(frames: Sequence[Any]) -> ArrivedCopy:
 def encode_pieces(boundary: Epoch, pieces: Mapping[Digest, memoryview]) -> Iterator[list[Any]]:
     """Yield the frames of each message that these pieces need."""
     digests = tuple(pieces)
-    for first in range(0, len(digests), _MOST_PIECES):
-        some = digests[first : first + _MOST_PIECES]
+    for first in range(0, len(digests), thresholds.FRAMES):
+        some = digests[first : first + thresholds.FRAMES]
         yield [_PIECES + PieceList(boundary, some).encode(), *(pieces[digest] for digest in some)]
 
 

@@ -21,7 +21,7 @@ _known: ContextVar[Mapping[tuple[int, int], Digest]] = ContextVar("known")
 
 
 class Hashed(NamedTuple):
-    """A contiguous array of at least `SHORTEST_PIECE` bytes, and its digest."""
+    """A contiguous array of at least `thresholds.SHARED_BYTES` bytes, and its digest."""
 
     array: NDArray[Any]
     digest: Digest

@@ -14,22 +14,19 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from taskgraph import thresholds, trace
 from taskgraph.core.snapshots.slot_delta import DeltaHead
 from taskgraph.core.snapshots.snapshot_writer import Landing
 from taskgraph.errors import ProtocolFault
 from taskgraph.ids import Rank
-
-LONG_BYTES = 32 << 10
-"""A copy with no more bytes of blocks is sent as one message, even if the state is large."""
-_MOST_FRAMES = 250
-"""A message has at most 256 frames."""
 
 _Frame = TypeVar("_Frame")
 
 
 def in_messages(frames: Sequence[_Frame]) -> list[list[_Frame]]:
     """Divide the frames of a long copy among messages. Both sides do this alike."""
-    return [list(frames[first : first + _MOST_FRAMES]) for first in range(0, len(frames), _MOST_FRAMES)]
+    most = thresholds.FRAMES
+    return [list(frames[first : first + most]) for first in range(0, len(frames), most)]
 
 
 @dataclass(slots=True)
@@ -70,6 +67,7 @@ class LongCopies:
             if copy.landing is None:
                 copy.frames = [np.empty(length, np.uint8) for length in copy.head.lengths_of_runs()]
             else:
+                trace.took("copy received into its slot")
                 copy.frames = copy.landing.frames
                 self._landings = [*(one for one in self._landings if one.is_open), copy.landing]
             copy.messages.extend(in_messages(copy.frames))

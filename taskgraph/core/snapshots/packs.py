@@ -30,7 +30,7 @@ import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
-from taskgraph import trace
+from taskgraph import thresholds, trace
 from taskgraph._native.slots import SHARED
 from taskgraph.core.protocol.shared_pieces import DIGEST_BYTES, Digest
 from taskgraph.core.snapshots.pages import in_background
@@ -40,7 +40,6 @@ from taskgraph.core.snapshots.slot_pool import shaped_like
 from taskgraph.core.snapshots.slot_space import check_shared_space
 from taskgraph.core.snapshots.slots import SlotDir
 from taskgraph.core.tasks.device_memory import DeviceMemory
-from taskgraph.core.tasks.framework import LARGE_STATE
 from taskgraph.errors import EpochAborted, UsageError
 from taskgraph.ids import Epoch, Generation
 
@@ -231,7 +230,7 @@ class Packs:
             if room < size and self._table.take(slot, cycle, self._slots.owner):
                 self._slots.drop(slot)
         size = -(-(size + size // 256) // _PAGE) * _PAGE
-        if size > LARGE_STATE:
+        if size > thresholds.LARGE_STATE:
             check_shared_space(self._slots.path, size)
         if (slot := self._table.add(SHARED, self._slots.owner)) < 0:
             raise UsageError(

@@ -9,11 +9,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from taskgraph import thresholds
 from taskgraph.core.snapshots.log import TaskLog
 from taskgraph.core.snapshots.object_index import ObjectIndex, parts_of_objects
 from taskgraph.core.snapshots.protected_names import ProtectedNames
 from taskgraph.core.tasks.context import Context
-from taskgraph.core.tasks.framework import SHORTEST_PIECE, Framework, Saved, SavedObjects, Stored, size_of_part
+from taskgraph.core.tasks.framework import Framework, Saved, SavedObjects, Stored, size_of_part
 from taskgraph.core.tasks.in_flight import InFlight, split_log, with_log
 from taskgraph.core.tasks.on_commit import CommitCalls
 from taskgraph.core.tasks.task import Task
@@ -161,7 +162,7 @@ class Replica:
             unnamed += self.framework.parts.save()
             shared += [first + at for at in self.framework.parts.shared()]
         parts = named + unnamed
-        self.shared_parts = [at for at in shared if size_of_part(parts[at]) >= SHORTEST_PIECE]
+        self.shared_parts = [at for at in shared if size_of_part(parts[at]) >= thresholds.SHARED_BYTES]
         return parts
 
     @property
@@ -169,7 +170,7 @@ class Replica:
         """The size of each array that is a piece of shared state, by its position in `arrays`."""
         names = [name for name, value in self.state.items() if isinstance(value, np.ndarray)]
         sizes = {at: self.arrays[at].nbytes for at, name in enumerate(names) if name in self.framework.shared}
-        return {at: size for at, size in sizes.items() if size >= SHORTEST_PIECE}
+        return {at: size for at, size in sizes.items() if size >= thresholds.SHARED_BYTES}
 
     def load(self, strings: Sequence[Stored], calls_done: int, *, from_file: bool) -> None:
         """Restore the parts of a snapshot after the arrays. The calls numbered below `calls_done` have been made."""

@@ -6,13 +6,14 @@ from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 
+from taskgraph import thresholds
 from taskgraph.core.definition import UserTasks
 from taskgraph.core.protocol.agreement import not_replicated
 from taskgraph.core.protocol.messages import Restore
 from taskgraph.core.snapshots.hashed import Hashed, reusing
 from taskgraph.core.snapshots.packs import as_piece, digest_of
 from taskgraph.core.snapshots.replica import Replica
-from taskgraph.core.tasks.framework import SHORTEST_PIECE, ReplicatedState
+from taskgraph.core.tasks.framework import ReplicatedState
 from taskgraph.ids import ReplicatedId, TaskId
 
 
@@ -44,7 +45,11 @@ class ReplicatedTable:
     def digests(self, replicated: ReplicatedId) -> Mapping[str, int]:
         """Return the checksums by which replicas are compared, and hash the pieces of the snapshot that follows."""
         state = self._states[replicated]
-        arrays = [part for part in state.save().parts if isinstance(part, np.ndarray) and part.nbytes >= SHORTEST_PIECE]
+        arrays = [
+            part
+            for part in state.save().parts
+            if isinstance(part, np.ndarray) and part.nbytes >= thresholds.SHARED_BYTES
+        ]
         self._hashed[replicated] = [Hashed(array, digest_of(as_piece(array))) for array in arrays]
         with reusing(self._hashed[replicated]):
             return state.digests()

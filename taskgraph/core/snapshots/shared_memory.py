@@ -7,10 +7,10 @@ from typing import Any
 
 from numpy.typing import NDArray
 
+from taskgraph import thresholds
 from taskgraph.core.snapshots.packs import Packs
 from taskgraph.core.snapshots.slot_space import claim_shared_space, claim_shared_space_to_resume
 from taskgraph.core.tasks.device_memory import DeviceMemory
-from taskgraph.core.tasks.framework import LARGE_STATE
 from taskgraph.errors import EpochAborted
 from taskgraph.ids import Generation, TaskId
 
@@ -33,7 +33,7 @@ class PackMemory:
 
     def claim_to_resume(self, nbytes: int) -> None:
         """Raise `UsageError` unless the host has room to resume from so many bytes of shared state."""
-        if nbytes > LARGE_STATE:
+        if nbytes > thresholds.LARGE_STATE:
             claim_shared_space_to_resume(self._directory, self._task, nbytes)
 
     def is_ready(self, nbytes: int) -> bool:

@@ -19,7 +19,7 @@ from functools import lru_cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
-from taskgraph import spelling
+from taskgraph import spelling, thresholds, trace
 from taskgraph._native.mapped_file import MappedFile
 from taskgraph.core.snapshots.pages import Warming, in_background, populate, provide, remove
 from taskgraph.errors import UsageError
@@ -29,15 +29,12 @@ if TYPE_CHECKING:  # a keeper opens slots and has no arrays, so NumPy is importe
     import numpy as np
     from numpy.typing import NDArray
 
-BLOCK = 16 << 10
-"""Bytes of a block. Measured: blocks of 8 to 32 KiB take the same time, 4 and 64 KiB more. Smaller ones send less."""
 
 Part: TypeAlias = "NDArray[Any] | bytes | bytearray | memoryview"
 
 _PAGE = mmap.PAGESIZE
 _STEP = 64 << 10
 _FIRST_SIZE = 1 << 20
-_LONG = 16 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,7 +150,7 @@ class SlotFiles:
 
     def map_pages(self, memory: SlotMemory) -> None:
         """Map each page of some memory now. One by one, at the first write, this is slower."""
-        if memory.size >= _STEP:
+        if memory.size >= thresholds.PAGED_SLOT_BYTES:
             populate(self.map(memory), memory.start, memory.size)
 
     def warm(self, memory: SlotMemory) -> Warming:
@@ -202,9 +199,10 @@ class SlotFiles:
         with _opened(self._path(self._own)) as descriptor:
             try:
                 self._lengthen(descriptor, end)
-                if added.size < _LONG:
+                if added.size < thresholds.HUGE_SLOT_BYTES:
                     os.posix_fallocate(descriptor, added.start, added.size)
                 else:
+                    trace.took("huge slot")
                     provide(descriptor, self.map(added), added.start, added.size)
             except OSError as error:
                 raise no_room(self._directory, added.size, str(error.strerror)) from error
@@ -229,9 +227,9 @@ class SlotFiles:
         pages = (memory.start + memory.size) // _PAGE * _PAGE - first
         if views:
             _after_the_last(views, partial(self.release, memory))
-        if pages >= _LONG:  # no slot gets this range again
+        if pages >= thresholds.HUGE_SLOT_BYTES:  # no slot gets this range again
             in_background(partial(remove, self.map(memory), first, pages))
-        elif pages >= _STEP:
+        elif pages >= thresholds.PAGED_SLOT_BYTES:
             remove(self.map(memory), first, pages)
         elif not views:
             self._free.setdefault(memory.size, []).append(memory)

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from taskgraph import thresholds, trace
 from taskgraph._native import slots as native
 from taskgraph._native.blocks import Blocks
 from taskgraph.core.snapshots.pages import Warming, whole_pages
@@ -26,7 +27,6 @@ from taskgraph.core.snapshots.slot_file import Form, SlotMemory, StoredSnapshot,
 from taskgraph.core.snapshots.slot_space import check_space, claim_space, claim_space_to_resume
 from taskgraph.core.snapshots.slots import SlotDir
 from taskgraph.core.tasks.device_memory import DeviceMemory
-from taskgraph.core.tasks.framework import LARGE_STATE
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 
@@ -223,7 +223,7 @@ class SlotPool:
 
     def claim_to_resume(self, nbytes: int, *, has_variables: bool) -> None:
         """Raise `UsageError` unless the host has room for a task whose checkpoint has this size."""
-        if nbytes > LARGE_STATE:
+        if nbytes > thresholds.LARGE_STATE:
             claim_space_to_resume(self._slots.path, self._task, nbytes, 0 if has_variables else nbytes)
 
     @property
@@ -249,6 +249,7 @@ class SlotPool:
         return False
 
     def _begin(self, needed: int) -> None:
+        trace.took("slot made in the background")
         index, _ = self._most_promising()
         memory = self._memory(index)
         try:
@@ -328,7 +329,7 @@ def _rooms_for(lengths: Sequence[int], before: Sequence[int], block: int, warm: 
     before = (*before, *[0] * (len(lengths) - len(before)))
     generous = tuple(_room(length, room) for length, room in zip(lengths, before, strict=False))
     size, least = Blocks.size(block, generous), Blocks.size(block, lengths)
-    is_cheap = size <= warm or (least > warm and size - least <= max(LARGE_STATE, least // 4))
+    is_cheap = size <= warm or (least > warm and size - least <= max(thresholds.LARGE_STATE, least // 4))
     return generous if is_cheap else tuple(lengths)
 
 

@@ -6,11 +6,12 @@ import os
 import shutil
 from pathlib import Path
 
+from taskgraph import thresholds
 from taskgraph.core.protocol.memory import Room
 from taskgraph.core.snapshots.slot_file import free_bytes
 from taskgraph.core.system.files import write_atomically
 from taskgraph.core.system.memory import available_memory
-from taskgraph.core.tasks.framework import LARGE_STATE, NoSnapshotMemory
+from taskgraph.core.tasks.framework import NoSnapshotMemory
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 from taskgraph.spelling import size
@@ -102,7 +103,7 @@ class MemoryBesideDisk(NoSnapshotMemory):
 
     def claim_to_resume(self, nbytes: int, *, has_variables: bool) -> None:
         """Do the same before a checkpoint is read."""
-        if nbytes > LARGE_STATE:
+        if nbytes > thresholds.LARGE_STATE:
             self._most_free = _memory_to_resume(self._directory, self._task, 0, 0 if has_variables else nbytes)
             self._claim("claim", nbytes, self._most_free)
 

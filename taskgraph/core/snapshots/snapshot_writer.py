@@ -8,13 +8,13 @@ from typing import Any, NamedTuple, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph import trace
+from taskgraph import thresholds, trace
 from taskgraph._native import slots as native
 from taskgraph._native.blocks import Blocks
 from taskgraph._native.slotwriter import SlotWriter
 from taskgraph.core.protocol.refusals import MOST_REFUSALS
 from taskgraph.core.snapshots.slot_delta import DeltaHead, WrittenSnapshot
-from taskgraph.core.snapshots.slot_file import BLOCK, Form, Part, StoredSnapshot
+from taskgraph.core.snapshots.slot_file import Form, Part, StoredSnapshot
 from taskgraph.core.snapshots.slot_pool import SlotPool
 from taskgraph.core.snapshots.slots import Refusal, SlotDir
 from taskgraph.core.tasks.device_memory import DeviceMemory
@@ -72,7 +72,7 @@ class SnapshotWriter:
     form
         The form of its protected state.
     block
-        Bytes of a block: a multiple of 1024, and the same on all hosts.
+        Bytes of a block: a multiple of 1024, and the same on all hosts. None: `thresholds.BLOCK_BYTES`.
     reserves
         Allocate all slots now. Otherwise `SlotPool.reserve` does, or they are allocated when they are first written.
 
@@ -82,13 +82,15 @@ class SnapshotWriter:
         The host's shared memory has no room for all slots of the task.
     """
 
-    def __init__(self, slots: SlotDir, task: TaskId, form: Form, *, block: int = BLOCK, reserves: bool = True) -> None:
+    def __init__(
+        self, slots: SlotDir, task: TaskId, form: Form, *, block: int | None = None, reserves: bool = True
+    ) -> None:
         self._slots = slots
         self._table = slots.table
         self.task = task
         self.form = form
-        self._block = block
-        self.pool = SlotPool(slots, task, form, block)
+        self._block = block or thresholds.BLOCK_BYTES
+        self.pool = SlotPool(slots, task, form, self._block)
         if reserves:
             self.pool.reserve(slots.room)
         self._version = 0

@@ -20,13 +20,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from taskgraph import thresholds, trace
 from taskgraph.errors import CannotPickle
-
-BESIDE_BYTES = 4096
-"""Buffers of this size or more are sent outside the pickle stream."""
-
-MAX_FRAMES = 256
-"""Most frames for one object. Further buffers stay in the pickle stream."""
 
 MAX_DTYPES = 256
 """Number of dtypes cached in each direction."""
@@ -56,7 +51,10 @@ class Codec:
 
         def keep_in_stream(buffer: pickle.PickleBuffer) -> bool:
             with buffer.raw() as raw:
-                if raw.nbytes < BESIDE_BYTES or len(beside) + 1 >= MAX_FRAMES:
+                if raw.nbytes < thresholds.BESIDE_BYTES:
+                    return True
+                if len(beside) >= thresholds.FRAMES:
+                    trace.took("object with more buffers than frames")
                     return True
                 beside.append(bytearray(raw) if copies else buffer.raw())
                 return False

@@ -13,7 +13,6 @@ from typing import Any, Literal, NamedTuple, Protocol, TypeAlias, TypeVar, cast,
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from taskgraph.core.protocol.memory import LARGE_STATE as LARGE_STATE
 from taskgraph.core.tasks.collective import checked_group
 from taskgraph.core.tasks.device_memory import DeviceMemory
 from taskgraph.core.tasks.own_context import OutsideEpoch
@@ -26,9 +25,6 @@ Stored: TypeAlias = "bytes | bytearray | memoryview"
 """A part of a snapshot that is being restored. A view is valid only until the task has reached its next boundary."""
 
 _Object = TypeVar("_Object")
-
-SHORTEST_PIECE = 4096
-"""Shared state with fewer bytes is saved for each task, since that costs less than to look for it."""
 
 
 def size_of_part(part: Stored | NDArray[Any] | DeviceMemory) -> int:

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from taskgraph import thresholds
 from taskgraph.core.protocol.piece_plan import CombiningRound, CopyRound, PiecePlan, Span, Transfer
 from taskgraph.core.protocol.reduction_tree import middle_of
 
@@ -26,8 +27,6 @@ Waiting: TypeAlias = Generator[tuple[int, Label], Any, _Result]
 CombinePieces: TypeAlias = Callable[..., NDArray[Any]]
 """Combines two pieces, like a ufunc. `out` is one of them that may be overwritten with the result, or None."""
 
-SHORT_BYTES = 512
-"""Values up to this size travel together with others, over processes that pass them on."""
 
 _UP, _COPY = range(2)
 
@@ -70,9 +69,9 @@ def is_short(value: Any, levels: int = 2) -> bool:
         items = value.items() if type(value) is dict else value
         return levels > 0 and len(value) <= 8 and all(is_short(item, levels - 1) for item in items)
     if type(value) is np.ndarray:
-        return value.nbytes <= SHORT_BYTES and not value.dtype.hasobject
+        return value.nbytes <= thresholds.SHORT_BYTES and not value.dtype.hasobject
     if type(value) in (str, bytes):
-        return len(value) <= SHORT_BYTES
+        return len(value) <= thresholds.SHORT_BYTES
     return value is None or isinstance(value, int | float | complex | np.number)
 
 

@@ -9,8 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-_LEAST_BYTES = 1 << 20
-"""A smaller array is always copied: that costs nothing worth saving."""
+from taskgraph import thresholds
 
 
 def is_temporary(argument: object) -> bool:
@@ -18,7 +17,11 @@ def is_temporary(argument: object) -> bool:
 
     The caller must not have assigned it to another variable.
     """
-    if _references(argument) > _OF_TEMPORARY or type(argument) is not np.ndarray or argument.nbytes < _LEAST_BYTES:
+    if (
+        _references(argument) > _OF_TEMPORARY
+        or type(argument) is not np.ndarray
+        or argument.nbytes < thresholds.TEMPORARY_BYTES
+    ):
         return False
     # From Python 3.14 on, passing a local variable need not increase its reference count.
     # https://github.com/python/cpython/issues/133164

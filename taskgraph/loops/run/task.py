@@ -9,10 +9,11 @@ from functools import partial
 
 import numpy as np
 
+from taskgraph import thresholds
 from taskgraph.config import Config
 from taskgraph.core.tasks.context import Context
 from taskgraph.core.tasks.device_memory import DeviceMemory
-from taskgraph.core.tasks.framework import LARGE_STATE, Framework, SavedParts, Stored
+from taskgraph.core.tasks.framework import Framework, SavedParts, Stored
 from taskgraph.core.tasks.task import Task
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, TaskId
@@ -149,7 +150,9 @@ class LoopTask(Runner, Task):
         has_run = bool(self.thread.ident)
         self.close()
         self._start_again(then)
-        if has_run and then.nbytes > LARGE_STATE:  # the error that has ended the function keeps its variables alive
+        if (
+            has_run and then.nbytes > thresholds.LARGE_STATE
+        ):  # the error that has ended the function keeps its variables alive
             gc.collect()
 
     def became_primary(self) -> None:

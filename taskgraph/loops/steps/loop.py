@@ -14,14 +14,13 @@ from contextlib import contextmanager
 from datetime import datetime
 from typing import Any, Literal
 
-from taskgraph import trace
+from taskgraph import thresholds, trace
 from taskgraph._native.steps import Count
 from taskgraph.core.protocol.departures import BY_EXCEPTION, function_id
 from taskgraph.core.protocol.verdict import Unseen
 from taskgraph.core.record.activity import counts_as
 from taskgraph.core.snapshots.samples import Sample
 from taskgraph.core.system.once import shared_logger
-from taskgraph.core.tasks.framework import LARGE_STATE
 from taskgraph.errors import UsageError
 from taskgraph.garbage import without_collections
 from taskgraph.ids import TaskId
@@ -244,7 +243,7 @@ class Loop:
             self._moves = {} if saved is None else session.moved_directories()
             self._settle_items()
         steps = "" if self.count.steps is None else f" with {self.count.steps} steps"
-        is_large = session.begin_loop(f"at the start of {self._name}{steps}", nbytes) > LARGE_STATE
+        is_large = session.begin_loop(f"at the start of {self._name}{steps}", nbytes) > thresholds.LARGE_STATE
         if saved is not None and self._place > len(saved.marks):
             raise UsageError(f"the program reaches more loops than in its first run, such as {self._name}; {_AFRESH}")
         items: Iterator[Any] | None

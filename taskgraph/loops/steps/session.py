@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, assert_never
 
+from taskgraph import thresholds
 from taskgraph.core.checkpoints.relative_place import with_absolute_place
 from taskgraph.core.checkpoints.schedule import LIMIT_S
 from taskgraph.core.definition import Conclude, JoinedRanks
@@ -34,7 +35,7 @@ from taskgraph.core.system.invocation import moves_since
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.system.rank_status import RankStatusTable
 from taskgraph.core.system.supervised import SupervisedAttempt
-from taskgraph.core.tasks.framework import LARGE_STATE, Stored
+from taskgraph.core.tasks.framework import Stored
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.loops.definition import LoopDefinition
@@ -372,7 +373,7 @@ class Session:
             self.warn_once("put off", f"rank {self.meetings.rank} cannot be saved now, and tries again later: {error}")
         if state is not None:
             has_memory = self._has_memory(state)
-            boundary.is_warm = has_memory and state.nbytes > LARGE_STATE
+            boundary.is_warm = has_memory and state.nbytes > thresholds.LARGE_STATE
         actions = self.member.state_taken(self.files.clock(), has_failed=state is None, has_memory=has_memory)
         self._execute(actions, boundary)
 

@@ -1,12 +1,13 @@
-"""What both kinds of loop do for a state of more than `LARGE_STATE` bytes, whose memory takes time to get."""
+"""What both kinds of loop do for a large state (`thresholds.LARGE_STATE`), whose memory takes time to get."""
 
 from __future__ import annotations
 
 from functools import partial
 
+from taskgraph import thresholds
 from taskgraph.config import Config
 from taskgraph.core.protocol.snapshot_plan import SLOTS
-from taskgraph.core.tasks.framework import LARGE_STATE, SharedSnapshotMemory, SnapshotMemory
+from taskgraph.core.tasks.framework import SharedSnapshotMemory, SnapshotMemory
 from taskgraph.state.packed import Packed
 
 LONG_STEP_S = 10.0
@@ -15,19 +16,19 @@ LONG_STEP_S = 10.0
 
 def is_large(state: Packed) -> bool:
     """Return whether a state is large."""
-    return state.nbytes > LARGE_STATE
+    return state.nbytes > thresholds.LARGE_STATE
 
 
 def claim(memory: SnapshotMemory, nbytes: int, config: Config, hosts: int, *, is_certain: bool = True) -> None:
     """Raise `UsageError` unless the host has room for the snapshots of a state."""
     backups = min(config.backups, hosts - 1)
-    if nbytes > LARGE_STATE:
+    if nbytes > thresholds.LARGE_STATE:
         memory.claim(nbytes, _slots(backups) * (1 + backups) + (config.checkpoint is not None), is_certain=is_certain)
 
 
 def claim_shared(memory: SharedSnapshotMemory | None, nbytes: int, config: Config, hosts: int) -> None:
     """Do the same for the state that all tasks share. The copies of other hosts need no room for it."""
-    if nbytes > LARGE_STATE and memory is not None:
+    if nbytes > thresholds.LARGE_STATE and memory is not None:
         memory.claim(nbytes, _slots(min(config.backups, hosts - 1)) + (config.checkpoint is not None))
 
 
@@ -37,7 +38,7 @@ def _slots(backups: int) -> int:
 
 def is_ready(memory: SnapshotMemory | SharedSnapshotMemory | None, nbytes: int) -> bool:
     """Return whether a snapshot would find its memory. Raises UsageError if there is none."""
-    return nbytes <= LARGE_STATE or memory is None or memory.is_ready(nbytes)
+    return nbytes <= thresholds.LARGE_STATE or memory is None or memory.is_ready(nbytes)
 
 
 def frozen_at_end(

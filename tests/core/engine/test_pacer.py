@@ -9,8 +9,8 @@ import pytest
 
 from taskgraph.config import Config
 from taskgraph.core.engine.worker import pacer
-from taskgraph.core.protocol.pacing import CALLS_BYTES, SMALL_BYTES, SMALL_TASKS
 from taskgraph.core.protocol.snapshot_plan import SnapshotPlan, Vote
+from taskgraph.thresholds import CALLS_BYTES, SMALL_BYTES, SMALL_TASKS
 
 LARGE = SMALL_BYTES + 1
 

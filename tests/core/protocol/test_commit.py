@@ -18,8 +18,9 @@ from taskgraph.core.protocol.commit import (
 )
 from taskgraph.core.protocol.snapshot_plan import Vote
 from taskgraph.core.protocol.strides import UNBOUNDED
-from taskgraph.core.protocol.tree import FANOUT, tree_place
+from taskgraph.core.protocol.tree import tree_place
 from taskgraph.errors import GraphError
+from taskgraph.thresholds import FANOUT
 
 epochs = st.integers(0, 2**62)
 levels = st.integers(-1, 2**62)

@@ -36,7 +36,7 @@ def test_repeated_epochs_run_in_lockstep(first, more):
 def test_the_earliest_request_fixes_the_end_and_the_status_in_any_order_of_events(requests, rng):
     requests = [*requests, (6, 0)]
     ranks = range(len(requests))
-    with patch.object(tree, "FANOUT", 2):
+    with patch("taskgraph.thresholds.FANOUT", 2):
         halting = [Halting(tree.tree_place(ranks, rank), has_tasks=True) for rank in ranks]
     reached, messages, repeats = [0] * len(ranks), [], []
     while True:

@@ -58,7 +58,6 @@ class Full(NoSnapshots):
 
     def store(self, copy):
         self.done.append(("store", copy.snapshot, copy.blocks))
-        return True
 
 
 class Sent(Pump):

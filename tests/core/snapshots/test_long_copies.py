@@ -7,10 +7,11 @@ import numpy as np
 import pytest
 
 from taskgraph.core.snapshots.long_copies import LongCopies, in_messages
-from taskgraph.core.snapshots.slot_file import BLOCK, Form
+from taskgraph.core.snapshots.slot_file import Form
 from taskgraph.core.snapshots.slots import SlotDir
 from taskgraph.core.snapshots.snapshot_writer import SnapshotWriter
 from taskgraph.errors import ProtocolFault
+from taskgraph.thresholds import BLOCK_BYTES as BLOCK
 
 BLOCKS = 1200
 

@@ -10,7 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
-from taskgraph.core.tasks.codec import BESIDE_BYTES, MAX_DTYPES, MAX_FRAMES, Codec
+from taskgraph.core.tasks.codec import MAX_DTYPES, Codec
+from taskgraph.thresholds import BESIDE_BYTES, FRAMES
 
 trees = st.recursive(
     st.none() | st.booleans() | st.integers() | st.text() | st.binary() | st.floats(allow_nan=False),
@@ -40,9 +41,9 @@ def test_large_buffers_travel_beside_the_stream(size):
 
 
 def test_there_are_never_too_many_frames():
-    value = [np.full(BESIDE_BYTES, i % 256, np.uint8) for i in range(2 * MAX_FRAMES)]
+    value = [np.full(BESIDE_BYTES, i % 256, np.uint8) for i in range(2 * FRAMES)]
     frames = Codec().encode(value)
-    assert len(frames) == MAX_FRAMES
+    assert len(frames) == 1 + FRAMES
     assert all(map(np.array_equal, Codec().decode(arrived(frames)), value))
 
 

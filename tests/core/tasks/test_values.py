@@ -18,7 +18,7 @@ from programs.arrays import LAYOUTS, Recipe, assert_arrived, build
 from programs.carry import carrying
 
 import taskgraph as tg
-from taskgraph._native.message import eager_bytes
+from taskgraph.thresholds import EAGER_BYTES
 from tests.helpers.jobs import get_into, put, run
 from tests.helpers.selection import scaled
 
@@ -107,12 +107,12 @@ def around_the_eager_limit() -> list[Recipe]:
     structured = np.dtype([("a", ">u4"), ("b", "S12")])
     wide = np.dtype([(f"a_field_with_a_long_name_{i}", "<f4") for i in range(200)])
     return [
-        *(Recipe(np.dtype("u1"), (n,), "C", n) for n in range(eager_bytes - 80, eager_bytes + 8)),
-        *(Recipe(np.dtype("u1"), (2, n // 2, 1), "F", n) for n in range(eager_bytes - 80, eager_bytes + 8, 2)),
-        *(Recipe(np.dtype(">u2"), (n // 2,), "C", n) for n in range(eager_bytes - 400, eager_bytes, 2)),
-        *(Recipe(structured, (n,), "C", n) for n in range(eager_bytes // 16 - 25, eager_bytes // 16 + 1)),
+        *(Recipe(np.dtype("u1"), (n,), "C", n) for n in range(EAGER_BYTES - 80, EAGER_BYTES + 8)),
+        *(Recipe(np.dtype("u1"), (2, n // 2, 1), "F", n) for n in range(EAGER_BYTES - 80, EAGER_BYTES + 8, 2)),
+        *(Recipe(np.dtype(">u2"), (n // 2,), "C", n) for n in range(EAGER_BYTES - 400, EAGER_BYTES, 2)),
+        *(Recipe(structured, (n,), "C", n) for n in range(EAGER_BYTES // 16 - 25, EAGER_BYTES // 16 + 1)),
         *(Recipe(wide, (n,), "every other", n) for n in range(12)),
-        *(Recipe(np.dtype("u1"), (n,), "C", n) for n in (2 * eager_bytes - 48, 2 * eager_bytes - 47, 16384, 16385)),
+        *(Recipe(np.dtype("u1"), (n,), "C", n) for n in (2 * EAGER_BYTES - 48, 2 * EAGER_BYTES - 47, 16384, 16385)),
         *(Recipe(np.dtype("f8"), (n,), "C", n) for n in (8191, 8192, 8193, 300_000)),
         *(Recipe(np.dtype("f8"), (300, n), "F", n) for n in (30, 1000)),
         Recipe(np.dtype("f4"), (1,) * 64, "C", 1),

@@ -59,9 +59,9 @@ def test_reductions_have_the_same_bits_on_any_number_of_processes(mpirun, ranks,
 FIRST_MESSAGES = """
     import numpy as np
     import taskgraph as tg
-    from taskgraph.core.engine.worker import rank_messenger
+    from taskgraph import thresholds
 
-    rank_messenger.ALL_OPEN = 0  # as if there were thousands of ranks
+    thresholds.ALL_OPEN = 0  # as if there were thousands of ranks
 
     def talk(comm):
         total = 0.0

@@ -10,6 +10,7 @@ import pytest
 
 import taskgraph as tg
 from taskgraph.loops.run.comm import pieces
+from taskgraph.thresholds import VERY_LONG_ARRAY_BYTES
 
 
 @pytest.mark.slow
@@ -28,7 +29,7 @@ def test_a_reduction_into_a_buffer_of_another_type_or_size_is_refused(method, dt
 @pytest.mark.parametrize("op", [None, np.maximum])
 def test_long_arrays_are_combined_in_pieces(method, op):
     def reduces(comm):
-        array = np.ones(pieces.VERY_LONG // 8)
+        array = np.ones(VERY_LONG_ARRAY_BYTES // 8)
         getattr(comm, method)(array, *[array.copy()] * method.istitle(), op=op)
 
     name = method.lower().removeprefix("ex")
@@ -71,6 +72,7 @@ OPERATIONS = """
     import numpy as np
     from mpi4py import MPI
     import taskgraph as tg
+from taskgraph.thresholds import VERY_LONG_ARRAY_BYTES
 
     def combine(given, changed, datatype):
         a, b = np.frombuffer(given), np.frombuffer(changed)
@@ -117,6 +119,7 @@ FAILS = """
     import numpy as np
     from mpi4py import MPI
     import taskgraph as tg
+from taskgraph.thresholds import VERY_LONG_ARRAY_BYTES
 
     def fails(comm):
         comm.Allreduce(np.ones(3), np.zeros(3), op=MPI.Op.Create(lambda a, b, datatype: 1 / 0))

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from taskgraph import trace
+from taskgraph import thresholds, trace
 from taskgraph._native.bundles import bundled, unbundled
 from taskgraph.core.engine.worker.inbox import Inbox
 from taskgraph.core.engine.worker.rank_messenger import RankMessenger
@@ -21,7 +21,7 @@ from taskgraph.core.protocol.snapshot_plan import FEW_SLOTS, ON_DISK
 from taskgraph.core.record.activity import counts_as
 from taskgraph.core.replicas import Replicas
 from taskgraph.core.snapshots.copies import ArrivedCopy, OutgoingCopy, are_pieces, decode_copy, decode_lead
-from taskgraph.core.snapshots.long_copies import LONG_BYTES, LongCopies, in_messages
+from taskgraph.core.snapshots.long_copies import LongCopies, in_messages
 from taskgraph.core.snapshots.slot_delta import DeltaHead
 from taskgraph.core.snapshots.snapshot_interface import NoSnapshots, SnapshotStore
 from taskgraph.core.snapshots.snapshot_writer import Landing
@@ -139,7 +139,7 @@ class Copying:
         began = time.monotonic()
         copy = self._snapshots.copy_of(action)
         if copy is not None:
-            if self._member.plan.slots == FEW_SLOTS and sum(map(len, copy.blocks)) > LONG_BYTES:
+            if self._member.plan.slots == FEW_SLOTS and sum(map(len, copy.blocks)) > thresholds.LONG_COPY_BYTES:
                 copy = self._send_blocks(action.to, copy)
             self.outbox.setdefault(action.to, []).append(copy.frames())
         self._saving_s += time.monotonic() - began
@@ -147,6 +147,7 @@ class Copying:
     def _send_blocks(self, backup: Rank, copy: OutgoingCopy) -> OutgoingCopy:
         """Send the first two parts of a long copy (`taskgraph.core.snapshots.long_copies`), and return the last."""
         assert self._transport is not None
+        trace.took("long copy in several messages" if len(copy.blocks) > thresholds.FRAMES else "long copy")
         self._transport.send_control(backup, Topic.COPY_AHEAD, 0, copy.lead)
         for frames in in_messages(copy.blocks):
             self._transport.send_blocks(backup, frames)

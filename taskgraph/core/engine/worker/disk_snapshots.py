@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from taskgraph import trace
+from taskgraph import thresholds, trace
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.blocks import Memory
 from taskgraph.core.checkpoints.loan import LentTask, borrowed
@@ -18,7 +18,6 @@ from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.inventory import NO_END
 from taskgraph.core.protocol.member import Member
 from taskgraph.core.protocol.messages import RankActions
-from taskgraph.core.protocol.pacing import CALLS_BYTES
 from taskgraph.core.protocol.rollback import has_effects
 from taskgraph.core.protocol.snapshot_plan import Vote
 from taskgraph.core.record.activity import counts_as
@@ -79,7 +78,7 @@ class DiskSnapshots:
         vote = self._writer.vote(boundary) if self._is_root else Vote.LATER
         self._is_own_wish = vote is Vote.NEEDED or is_wanted
         is_due = self._every is not None and boundary % self._every == 0
-        has_many_calls = self._replicas.call_bytes - self._saved_bytes >= CALLS_BYTES
+        has_many_calls = self._replicas.call_bytes - self._saved_bytes >= thresholds.CALLS_BYTES
         return max(vote, Vote.WANTED) if is_wanted or is_due or has_many_calls else vote
 
     def _watch_calls(self) -> None:

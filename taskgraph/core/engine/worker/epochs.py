@@ -13,7 +13,7 @@ from contextlib import ExitStack
 from types import CodeType
 from typing import NoReturn
 
-from taskgraph import trace
+from taskgraph import thresholds, trace
 from taskgraph._native.bindings import first_changed
 from taskgraph._native.channel import EpochRunner
 from taskgraph._native.committer import LEFT, NOT_DONE
@@ -45,9 +45,6 @@ from taskgraph.core.system.transport import Transport
 from taskgraph.errors import EpochAborted
 from taskgraph.garbage import without_full_collections
 from taskgraph.ids import Epoch, Rank
-
-_MANY_TASKS = 256
-"""With more tasks than this, full collections of garbage would delay the first commit of a generation."""
 
 _NO_VOTE = int(Vote.LATER)
 """What a rank contributes if ``protect_every`` fixes the boundaries with a snapshot."""
@@ -108,8 +105,11 @@ class Epochs:
         """Enter a generation, before the tasks are restored."""
         self._decision = decision
         self._has_children = bool(tree_place(decision.live, self._rank).children)
+        if self._has_children and self._rank != decision.live[0]:
+            trace.took("commit tree with several levels")
         self._until_first_commit.close()
-        if len(decision.layout.primaries_of(self._rank)) > _MANY_TASKS:
+        if len(decision.layout.primaries_of(self._rank)) > thresholds.MANY_TASKS:
+            trace.took("many tasks on a rank")
             self._until_first_commit.enter_context(without_full_collections())
         self.lookahead.adopt(decision)  # first, as it reads how far the runner got
 

@@ -6,10 +6,11 @@ import math
 from collections.abc import Callable, Iterable
 from time import monotonic
 
+from taskgraph import thresholds
 from taskgraph.config import Config
 from taskgraph.core.engine.worker.job_warnings import report_pace
 from taskgraph.core.protocol.member import Member
-from taskgraph.core.protocol.pacing import CALLS_BYTES, CALLS_WAIT_S, SMALL_BACKUP_BYTES, GraphPace, LossLimit, is_small
+from taskgraph.core.protocol.pacing import CALLS_WAIT_S, GraphPace, LossLimit, is_small
 from taskgraph.core.protocol.snapshot_plan import FEW_SLOTS, Vote
 from taskgraph.core.replicas import Replicas
 from taskgraph.core.snapshots.replica import Replica
@@ -78,7 +79,7 @@ class Pacer:
         # The time of a copy on the network is measured where it arrives, so a backup of much state has to vote too.
         backed_up = sum(replica.nbytes for replica in self._replicas if replica.context is None)
         backed_up += self._replicas.unbuilt_bytes
-        self._is_small = self._is_small and backed_up <= SMALL_BACKUP_BYTES and not self._replicas.has_delays
+        self._is_small = self._is_small and backed_up <= thresholds.SMALL_BACKUP_BYTES and not self._replicas.has_delays
         # With little state, the calls themselves make the cost of a snapshot, and waiting would only raise it.
         self._delays_calls, self._allows_calls_at = not self._is_small, 0.0
         self._is_small = self._is_small and not (config.lookahead or config.log)
@@ -90,7 +91,9 @@ class Pacer:
     def vote(self, boundary: Epoch) -> int:
         """Return the `Vote` of this rank on the boundary after its next epoch or stride."""
         # Values in flight, and the copies of a backup that is not built, appear only in the course of a generation.
-        if not self._delays_calls and (self._replicas.has_delays or self._replicas.unbuilt_bytes > SMALL_BACKUP_BYTES):
+        if not self._delays_calls and (
+            self._replicas.has_delays or self._replicas.unbuilt_bytes > thresholds.SMALL_BACKUP_BYTES
+        ):
             self._weigh()
         if self._is_wanted(boundary):
             self._vote_by_clock()
@@ -114,7 +117,7 @@ class Pacer:
         elif self._seen_bytes == self._saved_bytes != call_bytes:
             self._seen_bytes, self._wanted_at = call_bytes, began + CALLS_WAIT_S
         boundary_at = now + (now - began)  # the next epoch may take as long as this one
-        if boundary_at >= self._needed_at or call_bytes - self._saved_bytes >= CALLS_BYTES:
+        if boundary_at >= self._needed_at or call_bytes - self._saved_bytes >= thresholds.CALLS_BYTES:
             return _NEEDED
         if self._is_small and not has_calls:
             return _PAYS

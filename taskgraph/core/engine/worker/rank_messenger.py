@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+from taskgraph import thresholds, trace
 from taskgraph._native.channel import EpochRunner, Port
 from taskgraph._native.mailbox import MessageRouter
 from taskgraph.core.protocol.decision import Decision
@@ -14,9 +15,6 @@ from taskgraph.core.tasks.task_messenger import TaskMessenger
 from taskgraph.ids import Rank, TaskId
 
 T = TypeVar("T")
-
-ALL_OPEN = 64
-"""Up to this number of ranks, receives from all of them are open. With more, each is opened at the first message."""
 
 
 class RankMessenger(MessageRouter):
@@ -76,10 +74,11 @@ class RankMessenger(MessageRouter):
     def connect(self) -> None:
         """Receive from all ranks that have tasks."""
         self.is_connected = True
-        if len(self.first_tasks) <= ALL_OPEN:
+        if len(self.first_tasks) <= thresholds.ALL_OPEN:
             for task in self.first_tasks:
                 self._route(task)
         elif self._transport is not None:
+            trace.took("probed receives")
             self._transport.listen([self.ranks[task] for task in self.first_tasks if self.ranks[task] != self._rank])
 
     def runs(self, task: TaskId | None) -> None:

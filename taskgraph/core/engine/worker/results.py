@@ -19,23 +19,19 @@ import pickle
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
+from taskgraph import thresholds, trace
 from taskgraph.core.definition import Encoded, JobDefinition
 from taskgraph.core.engine.worker.control import Control
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.messages import Topic
 from taskgraph.core.protocol.tree import subtree, tree_place
 from taskgraph.core.system.transport import Transport
-from taskgraph.core.tasks.codec import MAX_FRAMES, Codec
+from taskgraph.core.tasks.codec import Codec
 from taskgraph.errors import CannotPickle
 from taskgraph.ids import Rank, TaskId
 from taskgraph.spelling import size
 
 log = logging.getLogger(__name__)
-
-_LONG_BYTES = 1 << 16
-"""A frame of this size is sent from its own memory. Shorter ones share a message."""
-_EAGER_BYTES = 1 << 20
-"""Results of up to this size in all are sent without asking."""
 
 
 class ResultExchange:
@@ -159,10 +155,11 @@ class ResultExchange:
         sizes = None if self._is_decided else self._sizes_of(range(len(self._decision.layout.replicas)))
         if sizes is None:
             return
-        if (total := sum(sizes.values())) <= _EAGER_BYTES:
+        if (total := sum(sizes.values())) <= thresholds.EAGER_RESULT_BYTES:
             self._is_decided = True
             self._copy_borrowed()
         else:
+            trace.took("large results")
             limit = self._limit()
             is_accepted = self._tasks is not None and self._tasks.accepts_results(total, limit)
             self._decided("" if is_accepted else self.refusal or self._refusal(total, limit))
@@ -208,7 +205,7 @@ class ResultExchange:
         assert self._transport is not None
         if self._has_sent_up or (sizes := self._sizes_of(tasks)) is None:
             return
-        if sum(sizes.values()) > _EAGER_BYTES and not self._is_decided:
+        if sum(sizes.values()) > thresholds.EAGER_RESULT_BYTES and not self._is_decided:
             if not self._has_told:
                 self._has_told = True
                 self._transport.send_control(
@@ -226,12 +223,13 @@ class ResultExchange:
         head: dict[TaskId, list[bytearray | int]] = {}
         long: list[Any] = []
         for task in tasks:
-            if len(long) + len(self.known[task]) >= MAX_FRAMES and head:
+            if len(long) + len(self.known[task]) > thresholds.FRAMES and head:
                 self._transport.send_bulk(rank, Topic.RESULTS, [pickle.dumps(head, 5), *long])
                 head, long = {}, []
             head[task] = []
             for frame in self.known[task]:
-                if len(frame) >= _LONG_BYTES and len(long) + 1 < MAX_FRAMES:
+                if len(frame) >= thresholds.LONG_RESULT_BYTES and len(long) < thresholds.FRAMES:
+                    trace.took("result sent from its own memory")
                     head[task].append(len(long))
                     long.append(frame)
                 else:

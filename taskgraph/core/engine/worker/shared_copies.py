@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from taskgraph import trace
 from taskgraph.core.protocol.member import Member
 from taskgraph.core.protocol.messages import Topic
 from taskgraph.core.protocol.shared_pieces import PieceList, WaitingCopies
@@ -42,6 +43,7 @@ class SharedCopies:
     def send(self, backup: Rank, request: bytes) -> None:
         """Send the pieces that a backup has asked for. It does not need those that have been freed."""
         assert self._transport is not None
+        trace.took("pieces on request")
         wanted = PieceList.decode(request)
         held = self._snapshots.pieces_at(wanted.boundary)
         for frames in encode_pieces(wanted.boundary, {one: held[one].memory for one in wanted.digests if one in held}):

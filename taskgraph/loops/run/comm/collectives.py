@@ -16,15 +16,12 @@ import operator
 from collections.abc import Sequence
 from typing import Any, NamedTuple, Protocol
 
+from taskgraph import thresholds
 from taskgraph._native.comm import Placeholder
 from taskgraph.core.protocol.reduction_tree import Node, joins, middle_of
 from taskgraph.core.tasks.pieces import is_short
 from taskgraph.ids import Rank, TaskId
 from taskgraph.loops.run.comm.operations import Combine
-
-FEW = 8
-"""Up to this number of tasks, `gather`, `scatter` and `alltoall` send each value straight to its receiver. With more,
-short values travel together, over other tasks."""
 
 
 class RankTree(NamedTuple):
@@ -190,7 +187,7 @@ class Collective:
     def gather(self, value: Any) -> list[Any] | None:
         """Return the values of all tasks on the root."""
         short = self._if_short(value)
-        found = self.reduce([short], operator.add) if self._size > FEW else [short] * self._size
+        found = self.reduce([short], operator.add) if self._size > thresholds.FEW_TASKS else [short] * self._size
         if self._rank == self._root:
             return self._completed(found, value)
         if isinstance(short, Placeholder):
@@ -200,7 +197,7 @@ class Collective:
     def scatter(self, parts: Sequence[Any]) -> Any:
         """Return the part for this task. Only the root gives the parts."""
         short = dict(enumerate(map(self._if_short, parts)))
-        if self._size > FEW:
+        if self._size > thresholds.FEW_TASKS:
             above, below = self._way_down()
             if above is not None:
                 short = self._hear(above)
@@ -220,7 +217,7 @@ class Collective:
         rank, size = self._rank, self._size
         by_distance = [self._if_short(parts[(rank + distance) % size]) for distance in range(size)]
         step = 1
-        while size > FEW and step < size:
+        while size > thresholds.FEW_TASKS and step < size:
             moving = [distance for distance in range(size) if distance & step]
             self._say((rank + step) % size, [by_distance[distance] for distance in moving])
             for distance, part in zip(moving, self._hear((rank - step) % size), strict=True):
@@ -231,7 +228,7 @@ class Collective:
 
     def _if_short(self, value: Any) -> Any:
         """Return a value if it travels over other tasks, or else a placeholder."""
-        return value if self._size > FEW and is_short(value) else _LONG
+        return value if self._size > thresholds.FEW_TASKS and is_short(value) else _LONG
 
     def _send_long(self, parts: Sequence[Any]) -> None:
         """Send the parts that do not travel over other tasks. Each task begins with another receiver."""

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar, cast
 import numpy as np
 from numpy.typing import NDArray
 
+from taskgraph import thresholds
 from taskgraph._native.channel import own_copy
 from taskgraph._native.comm import NativeComm, Placeholder
 from taskgraph._native.mailbox import Mailbox, TaskMessage
@@ -338,7 +339,7 @@ class Comm(NativeComm, ProgramMethods):
     def _reduce(self, what: str, given: Any, op: Any, root: int) -> Any:
         """Return the result of `reduce` or `Reduce` on the root."""
         call, combine = self._call(what, root, op), for_objects(op) if what.islower() else for_buffers(op)
-        form = pieces.form_of(given, combine) if self.size > 2 else None
+        form = pieces.form_of(given, combine, thresholds.VERY_LONG_ARRAY_BYTES) if self.size > 2 else None
         found = call.reduce(given, combine if what.islower() else checked(combine), form)
         if isinstance(found, Placeholder):
             return self._once(self._reduce_in_pieces, call.tag, given, combine, root)
@@ -393,7 +394,8 @@ class Comm(NativeComm, ProgramMethods):
     def _scan(self, what: str, given: Any, op: Any, *, is_exclusive: bool = False) -> Any:
         """Return the result of one of the four scans."""
         call, combine = self._call(what, 0, op), for_objects(op) if what.islower() else for_buffers(op)
-        form = pieces.form_of(given, combine, max(pieces.VERY_LONG, self.size * pieces.LEAST_PIECE_BYTES))
+        least_bytes = max(thresholds.VERY_LONG_ARRAY_BYTES, self.size * thresholds.LEAST_SCAN_PIECE_BYTES)
+        form = pieces.form_of(given, combine, least_bytes)
         careful = checked(combine) if what.istitle() else _on_copies(combine) if may_change(op) else combine
         found = call.scan(given, careful, form)
         if not isinstance(found, Placeholder):

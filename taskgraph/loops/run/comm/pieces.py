@@ -15,6 +15,7 @@ from typing import Any, TypeVar, cast
 import numpy as np
 from numpy.typing import NDArray
 
+from taskgraph import thresholds, trace
 from taskgraph.core.protocol.piece_plan import PiecePlan
 from taskgraph.core.protocol.reduction_tree import middle_of
 from taskgraph.core.tasks.pieces import Send, Waiting, copy_pieces, reduce_scatter
@@ -24,21 +25,14 @@ from taskgraph.loops.run.comm.operations import Combine
 
 _Result = TypeVar("_Result")
 
-VERY_LONG = 1 << 20
-"""From this number of bytes on, pieces are worth a barrier."""
-PIECE_BYTES = 1 << 18
-"""The size of the largest pieces of a scan."""
-LEAST_PIECE_BYTES = 1 << 12
-"""A scan needs a piece for each task to keep all busy. With smaller ones it takes the way of short values."""
-
 
 def is_very_long(value: Any) -> bool:
-    """Return whether a value is a plain contiguous array of at least `VERY_LONG` bytes."""
-    is_array = type(value) is np.ndarray
-    return is_array and value.nbytes >= VERY_LONG and value.flags.c_contiguous and not value.dtype.hasobject
+    """Return whether a value is a plain contiguous array of at least `thresholds.VERY_LONG_ARRAY_BYTES` bytes."""
+    is_long_array = type(value) is np.ndarray and value.nbytes >= thresholds.VERY_LONG_ARRAY_BYTES
+    return is_long_array and value.flags.c_contiguous and not value.dtype.hasobject
 
 
-def form_of(value: Any, combine: Combine, least_bytes: int = VERY_LONG) -> object:
+def form_of(value: Any, combine: Combine, least_bytes: int) -> object:
     """Return shape and dtype of a long array that can be combined piece by piece, or else None."""
     if type(value) is not np.ndarray or value.nbytes < least_bytes or value.dtype.kind not in "biufc":
         return None
@@ -54,8 +48,9 @@ def scan(members: Members, tag: int, value: NDArray[Any], combine: Combine, *, i
 
     Each piece passes through all tasks in their order. So a task receives one array, and sends one.
     """
+    trace.took("scan of tg.run in pieces")
     rank, found = members.rank, list[Any]()
-    for piece in np.array_split(value, max(members.size, value.nbytes // PIECE_BYTES)):
+    for piece in np.array_split(value, max(members.size, value.nbytes // thresholds.SCAN_PIECE_BYTES)):
         before = members._hear(tag, rank - 1) if rank else None
         upto = combine(before, piece) if rank else piece
         if rank + 1 < members.size:
@@ -66,6 +61,7 @@ def scan(members: Members, tag: int, value: NDArray[Any], combine: Combine, *, i
 
 def broadcast(members: Members, tag: int, memory: NDArray[np.uint8], root: int, tree: RankTree) -> None:
     """Fill the memory of all tasks with that of the root."""
+    trace.took("broadcast of tg.run in pieces")
     speakers = _speakers(tree, root)
     own = speakers[members.rank]
     if own != members.rank:
@@ -81,6 +77,7 @@ def allreduce(
     members: Members, tag: int, value: NDArray[Any], combine: Combine, tree: RankTree, out: NDArray[Any]
 ) -> None:
     """Combine flat arrays of all tasks, element by element, into `out` of each task. `out` may be `value` itself."""
+    trace.took("all-reduce of tg.run in pieces")
     own = tree.first_task
     if own != members.rank:
         members._say(tag, own, value)
@@ -97,6 +94,7 @@ def allreduce(
 
 def reduce(members: Members, tag: int, value: NDArray[Any], combine: Combine, tree: RankTree, root: int) -> Any:
     """Combine flat arrays of all tasks, element by element. Return the result on the root, and None on the others."""
+    trace.took("reduction of tg.run in pieces")
     speakers = _speakers(tree, root)
     own = speakers[members.rank]
     if own != members.rank:
