@@ -10,6 +10,7 @@
 # make docs   the manual as a site, in build/docs
 # make pictures      the pictures of the manual, from real jobs; needs Chromium
 # make soak-test     the long series and additional cases, which `make test-all` leaves out. PART=3: one of its 32 parts
+# make kills-test    random kills of 400 tiny jobs that take the paths of large ones, and of 40 large jobs; needs 20 GB
 # make torch-test    of both kinds, only the tests with PyTorch
 # make libraries-test  all of its parts, which are targets too:
 #     adapters-test    the adapters of RDKit, igraph, LightGBM, pint, zarr and xarray
@@ -86,7 +87,7 @@ PYTEST := python -m pytest -W error -n $(JOBS) --dist loadfile -p tests.helpers.
 # Each process builds a cluster of its own, in which the tests mostly wait.
 LAB_TESTS := python -m pytest -W error -n $(JOBS)
 
-.PHONY: build help demo test test-rest test-all lint types tests soak-test torch-test libraries-test gpu-test cluster-test scale-test \
+.PHONY: build help demo test test-rest test-all lint types tests soak-test kills-test torch-test libraries-test gpu-test cluster-test scale-test \
     slurm-test nfs-test verbs-test open-mpi-6-test mpich-cluster-test kubernetes-test pythons-test etcd-test wheels wheel-test browser-test docs pictures constraints clean
 
 build: $(VENV)/.compiled
@@ -144,6 +145,10 @@ soak-test: build $(VENV)/.torch
 	        -p tests.helpers.parts --part=$$part/$(PARTS) || { [ $$? = 1 ] || exit; failed+=" $$part"; }; \
 	done; \
 	[ -z "$$failed" ] || { echo "failed parts:$$failed"; exit 1; }
+
+kills-test: build $(VENV)/.extra-test
+	python -m tests.kills --runs 400
+	python -m tests.kills --runs 40 --large
 
 torch-test: build $(VENV)/.torch
 	$(PYTEST) -m '' -k 'train or torch or tensors or devices or loaders'
