@@ -68,7 +68,9 @@ unexport PYTHONDONTWRITEBYTECODE
 # The same code without symbols for a debugger compiles faster. CFLAGS would replace the flags of Python, and this adds to them.
 export CPPFLAGS ?= -g0
 
-NATIVE := $(wildcard taskgraph/_native/*.pyx taskgraph/_native/*.pxd taskgraph/_native/*/*.[ch])
+CYTHON := $(wildcard taskgraph/_native/*.p[xy][xd] taskgraph/_native/*/*.p[xy][xd])
+TRANSLATED := $(patsubst %.pyx,%.c,$(filter %.pyx,$(CYTHON)))
+NATIVE := $(CYTHON) $(filter-out $(TRANSLATED),$(wildcard taskgraph/_native/*/*.[ch]))
 RECIPE := pyproject.toml setup.py $(filter-out %/constraints.txt %/__pycache__,$(wildcard buildsystem/*))
 
 # Warnings are errors, so with the newest packages a deprecation in any of them would fail an unrelated change.
@@ -340,5 +342,5 @@ $(VENV)/.compiled: $(VENV)/.installed $(NATIVE)
 
 clean:
 	rm -rf $(VENV) build dist *.egg-info .mypy_cache .pytest_cache .ruff_cache .hypothesis
-	rm -f taskgraph/_native/*.c taskgraph/_native/*.so taskgraph/_native/built_with.json
+	rm -f $(TRANSLATED) taskgraph/_native/*.c taskgraph/_native/*.so taskgraph/_native/*/*.so taskgraph/_native/built_with.json
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

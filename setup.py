@@ -1,6 +1,6 @@
-"""Compile every ``taskgraph/_native/*.pyx``; those that speak to MPI are linked against the one that is there.
+"""Compile every ``.pyx`` in ``taskgraph/_native``; those that speak to MPI are linked against the one that is there.
 
-The C files in the folders of ``taskgraph/_native`` become plain libraries, which replace functions of other libraries.
+The C files in the folders of `LIBRARIES` become plain libraries, which replace functions of other libraries.
 
 Everything else is in ``pyproject.toml``. What needs an MPI happens when extensions are built, so that metadata and a
 source distribution can be made on a machine without one.
@@ -181,7 +181,8 @@ def _recorded(place: Path) -> str | None:
 
 def _module(source: Path) -> Extension:
     optional = source.stem in INTERNAL and sys.version_info[:2] > NEWEST_PYTHON
-    return Extension(f"taskgraph._native.{source.stem}", [str(NATIVE / source.name)], optional=optional)
+    path = source.relative_to(ROOT)
+    return Extension(".".join(path.with_suffix("").parts), [str(path)], optional=optional)
 
 
 def _shared() -> Extension:
@@ -196,6 +197,6 @@ def _library(library: str) -> Extension:
 
 
 setup(
-    ext_modules=[*map(_module, sorted((ROOT / NATIVE).glob("*.pyx"))), _shared(), *map(_library, LIBRARIES)],
+    ext_modules=[*map(_module, sorted((ROOT / NATIVE).rglob("*.pyx"))), _shared(), *map(_library, LIBRARIES)],
     cmdclass={"build_ext": BuildNative},
 )

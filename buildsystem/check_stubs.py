@@ -15,6 +15,7 @@ from mypy.stubtest import main  # noqa: E402
 
 ROOT = Path(__file__).resolve().parent.parent
 CONFIG = ROOT / "pyproject.toml"
-MODULES = [f"taskgraph._native.{stub.stem}" for stub in sorted((ROOT / "taskgraph/_native").glob("*.pyi"))]
+STUBS = sorted((ROOT / "taskgraph/_native").rglob("*.pyi"))
+MODULES = [".".join(stub.relative_to(ROOT).with_suffix("").parts) for stub in STUBS]
 sys.argv[1:] = [*MODULES, "--mypy-config-file", str(CONFIG), *sys.argv[1:]]
 sys.exit(main())

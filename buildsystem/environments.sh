@@ -46,6 +46,7 @@ install_build_tools() {
     # The C that Cython makes fits only the NumPy whose declarations it has read, and each Python gets another one.
     local numpy
     numpy=$("$1/bin/python" -c 'import numpy; print(numpy.__version__)')
-    [ "$numpy" = "$(cat "$home/numpy" 2>/dev/null)" ] || rm -f "$home"/source/taskgraph/_native/*.c
+    [ "$numpy" = "$(cat "$home/numpy" 2>/dev/null)" ] ||
+        find "$home/source/taskgraph/_native" -regex '.*/\(journal\|ucx\|verbs\)' -prune -o -name '*.c' -exec rm {} +
     echo "$numpy" >"$home/numpy"
 }

@@ -69,10 +69,11 @@ if [ "$recipe" != "$(cat "$site/recipe" 2>/dev/null)" ]; then
     python -m venv --clear "$site/venv"
     rm -rf build
     # The sites of one day share what Cython has made. By its time, that is older than the NumPy of each new build.
+    mapfile -t translated < <(find taskgraph/_native -name '*.pyx' | sed 's/pyx$/c/')
     if [ "$native $(date -I)" = "$(cat "$home/translated" 2>/dev/null)" ]; then
-        touch --no-create --date '1 hour' taskgraph/_native/*.c
+        touch --no-create --date '1 hour' taskgraph/_native/*.c "${translated[@]}"
     else
-        rm -f taskgraph/_native/*.c
+        rm -f taskgraph/_native/*.c "${translated[@]}"
     fi
     CFLAGS=${CFLAGS--O0} bash -ec "source $site/login.sh; set -x; $install; taskgraph get-etcd --from $home/etcd/etcd.tar"
     echo "$recipe" >"$site/recipe"

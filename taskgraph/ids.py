@@ -87,7 +87,7 @@ class Pattern(NamedTuple):
     divides
         Whether a value has an item for each task of the group, which only that task gets.
     runs_as
-        Its implementation: `taskgraph._native.tree_collective` or `taskgraph._native.exchange`. ``"local"`` is a tree
+        Its implementation: `tree_collective` or `exchange` in `taskgraph._native.collectives`. ``"local"`` is a tree
         of the tasks of each process.
     is_update
         Whether it only makes tasks meet for an update of replicated state (`taskgraph.core.tasks.replicated`).

@@ -9,7 +9,7 @@ from __future__ import annotations
 import importlib
 import os
 import sys
-from functools import partial
+from functools import partial, reduce
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
@@ -95,6 +95,14 @@ _AFTER_D683C4F = {
     **_each("state", "loops.variables", "by_name covered enclosed large_state"),
     **_each("state", "loops.variables", "loop_frame sizes unseen within_libraries zeros"),
 }
+_AFTER_934E075 = {
+    **_each("_native", "_native.channels", "channel delayed graph_runner"),
+    **_each("_native", "_native.collectives", "collective combining exchange long_values packing tree_collective"),
+    **_each("_native", "_native.messaging", "comm mailbox steps"),
+    **_each("_native", "_native.tasks", "bindings logged repeats seeding"),
+}
+"""A program's objects can refer only to these compiled modules."""
+_BACK_TO_934E075 = {new: old for old, new in _AFTER_934E075.items()}
 _BACK_TO_D683C4F = {new: old for old, new in _AFTER_D683C4F.items()}
 _PACKAGE = "taskgraph."
 
@@ -108,7 +116,7 @@ def _moved(name: str, table: dict[str, str]) -> str:
 
 def name_in_digests(name: str) -> str:
     """Return the path that one of our modules has in stored digests, which no alias could mend. Other text stays."""
-    return _moved(name, _BACK_TO_D683C4F) if name.startswith(_PACKAGE) else name
+    return _moved(_moved(name, _BACK_TO_934E075), _BACK_TO_D683C4F) if name.startswith(_PACKAGE) else name
 
 
 def submodule(package: str, name: str) -> ModuleType:
@@ -122,10 +130,13 @@ class _OldPaths:
     """A finder and a loader. It comes last in `sys.meta_path`, so it is asked only for modules that do not exist."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        if not name.startswith(_PACKAGE) or (new := _moved(_moved(name, _AFTER_FA7803D), _AFTER_D683C4F)) == name:
+        if not name.startswith(_PACKAGE):
+            return None
+        if (new := reduce(_moved, (_AFTER_FA7803D, _AFTER_D683C4F, _AFTER_934E075), name)) == name:
             return None
         place = os.path.join(os.path.dirname(__file__), *new.split(".")[1:])
-        if not (is_package := os.path.isfile(f"{place}/__init__.py")) and not os.path.isfile(f"{place}.py"):
+        is_package = os.path.isfile(f"{place}/__init__.py")
+        if not (is_package or os.path.isfile(f"{place}.py") or os.path.isfile(f"{place}.pyi")):
             return None
         # It does not inherit from `importlib.abc.Loader`, which is slow to import.
         return ModuleSpec(name, self, loader_state=new, is_package=is_package)  # type: ignore[arg-type]

@@ -46,7 +46,7 @@ def test_after_the_check_the_compiled_modules_import():
     done = run_python("""
 from taskgraph.core.system import mpi_version
 mpi_version.check()
-from taskgraph._native import channel, message, mpi_transport
+from taskgraph._native.transport import mpi_transport
 print("imported")
 """)
     assert done.stdout == "imported\n", done.stderr
@@ -210,10 +210,11 @@ def test_a_source_distribution_holds_the_sources_and_nothing_that_is_made_from_t
     with tarfile.open(archive) as tar:
         names = {name.partition("/")[2] for name in tar.getnames()}
     wanted = {"LICENSE", "CHANGELOG.md", "Makefile", "setup.py", "buildsystem/backend.py", "buildsystem/find-python.sh"}
-    native = {f"taskgraph/_native/{path.name}" for path in (ROOT / "taskgraph/_native").glob("*.p*") if path.is_file()}
+    native = {str(path.relative_to(ROOT)) for path in ROOT.glob("taskgraph/_native/**/*.p[xy][dix]")}
     assert wanted | native | {"taskgraph/py.typed", "tests/test_build.py"} <= names
     made = [name for name in names if name.endswith((".c", ".so", "built_with.json", ".pyc"))]
-    written_in_c = {str(path.relative_to(ROOT)) for path in ROOT.glob("taskgraph/_native/*/*.c")}
+    files = ROOT.glob("taskgraph/_native/*/*.c")
+    written_in_c = {str(path.relative_to(ROOT)) for path in files if not path.with_suffix(".pyx").exists()}
     assert set(made) == written_in_c
 
 

@@ -9,6 +9,7 @@ import pytest
 
 import taskgraph as tg
 from taskgraph import old_paths
+from taskgraph._native.channels.channel import InboundChannel
 from taskgraph.core.checkpoints.loading import Checkpoint
 from taskgraph.loops.run.comm.communicator import Grid
 from taskgraph.pools.keys import KeyPickler
@@ -47,8 +48,13 @@ def test_a_topology_that_fa7803d_has_pickled_loads():
     assert pickle.loads(pickled) == tg.topology.Tree(3)
 
 
+def test_a_compiled_class_has_its_old_module_in_pickles_and_in_digests():
+    assert pickle.loads(b"ctaskgraph._native.channel\nInboundChannel\n.") is InboundChannel
+    assert old_paths.name_in_digests(InboundChannel.__module__) == "taskgraph._native.channel"
+
+
 def test_each_old_path_leads_to_a_module():
-    for old in (*old_paths._AFTER_FA7803D, *old_paths._AFTER_D683C4F):
+    for old in (*old_paths._AFTER_FA7803D, *old_paths._AFTER_D683C4F, *old_paths._AFTER_934E075):
         assert importlib.util.find_spec(f"taskgraph.{old}") is not None, old
 
 

@@ -12,9 +12,9 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 import numpy as np
 
 from taskgraph import trace
-from taskgraph._native.bindings import Bindings, first_changed
-from taskgraph._native.channel import EpochRunner, Port
-from taskgraph._native.repeats import QuickContext, compose
+from taskgraph._native.channels.channel import EpochRunner, Port
+from taskgraph._native.tasks.bindings import Bindings, first_changed
+from taskgraph._native.tasks.repeats import QuickContext, compose
 from taskgraph.core.definition import JobDefinition, ReplayRecorder
 from taskgraph.core.protocol.attempts import generations_before
 from taskgraph.core.protocol.checkpoints import Name
@@ -403,7 +403,7 @@ class Replicas:
         return replica
 
     def compose(self, epoch: Epoch, way: Callable[[TaskId], Port | None]) -> tuple[bool, bool]:
-        """Let every task that this rank runs compose the epoch (`taskgraph._native.repeats.compose`)."""
+        """Let every task that this rank runs compose the epoch (`taskgraph._native.tasks.repeats.compose`)."""
         return compose(self._runner, epoch, self._tasks, self._contexts, way)
 
     def check_changed_tasks(self) -> None:

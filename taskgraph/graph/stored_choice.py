@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 
-from taskgraph._native.aligned import call_with_zeros
+from taskgraph._native.memory.aligned import call_with_zeros
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.same_name import JobNumber
 from taskgraph.core.definition import Conclude, JobDefinition

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, Protocol
 
 from numpy.typing import NDArray
 
-from taskgraph._native.objects import PerType, forget_all
+from taskgraph._native.state.objects import PerType, forget_all
 from taskgraph.core.system.after_import import after_import
 from taskgraph.core.system.origin import imported, own_work
 from taskgraph.errors import UsageError

@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from taskgraph._native.objects import PerType, attributes_in
+from taskgraph._native.state.objects import PerType, attributes_in
 from taskgraph.core.system.origin import is_of_program
 from taskgraph.state.kind import Parts
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from taskgraph._native.interpreter import listen
+from taskgraph._native.state.interpreter import listen
 from taskgraph.core.system.origin import frame_of_program, has_own_files, is_installed
 from taskgraph.state.adapter import load_adapters
 

@@ -11,7 +11,7 @@ import types
 from collections.abc import Container, Iterable, Mapping
 from typing import Any, NamedTuple
 
-from taskgraph._native.interpreter import remember
+from taskgraph._native.state.interpreter import remember
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.system.origin import is_of_program
 from taskgraph.state.attributes import ATOMS

@@ -20,7 +20,7 @@ import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
-from taskgraph._native.objects import checksum_of_atoms, checksum_of_items
+from taskgraph._native.state.objects import checksum_of_atoms, checksum_of_items
 from taskgraph.core.system.invocation import without_scratch
 from taskgraph.core.system.origin import is_of_library, is_of_program, is_standard
 from taskgraph.state.adapter import adapter_of

@@ -16,8 +16,8 @@ import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
-from taskgraph._native.objects import checksum_of_atoms
-from taskgraph._native.records import RecordSums
+from taskgraph._native.state.objects import checksum_of_atoms
+from taskgraph._native.state.records import RecordSums
 from taskgraph.core.snapshots.hashed import hash_of
 from taskgraph.old_paths import name_in_digests
 from taskgraph.state.adapter import SCRATCH_OBJECTS, adapter_of

@@ -18,7 +18,7 @@ from typing import Any
 
 import numpy as np
 
-from taskgraph._native.objects import PerType
+from taskgraph._native.state.objects import PerType
 from taskgraph.state.attributes import attributes_of
 from taskgraph.state.iterators import ITERATOR
 from taskgraph.state.kind import Kind

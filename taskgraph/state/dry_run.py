@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph._native.objects import PerType
+from taskgraph._native.state.objects import PerType
 from taskgraph.core.protocol.paths import differing, listed
 from taskgraph.core.system.origin import is_of_program, is_standard, own_work
 from taskgraph.garbage import without_collections

@@ -16,7 +16,7 @@ from weakref import ProxyTypes
 
 import xxhash
 
-from taskgraph._native.objects import checksum_of_atoms
+from taskgraph._native.state.objects import checksum_of_atoms
 from taskgraph.core.system.origin import is_of_library, is_of_program, is_standard
 from taskgraph.state.adapter import adapt, adapter_of
 from taskgraph.state.attributes import ATOMS, attributes_of, attributes_without_caches, set_attributes

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph._native.objects import checksum_of_atoms
+from taskgraph._native.state.objects import checksum_of_atoms
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.system.origin import is_of_library, is_of_program, is_standard
 from taskgraph.state.adapter import adapter_of

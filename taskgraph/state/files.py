@@ -16,7 +16,7 @@ import threading
 from functools import lru_cache
 from typing import Any
 
-from taskgraph._native.objects import PerType
+from taskgraph._native.state.objects import PerType
 from taskgraph.errors import UsageError
 from taskgraph.state.kind import Kind, Parts
 from taskgraph.state.locks import may_run_program

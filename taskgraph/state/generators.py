@@ -15,7 +15,7 @@ from taskgraph.state.cpython.internal import Internal
 from taskgraph.state.kind import Kind, Parts
 
 with suppress(ImportError):  # the build leaves it out if a new Python does not compile it
-    from taskgraph._native import generator_frames
+    from taskgraph._native.state import generator_frames
 
 Frame = tuple[tuple[int, int, int], list[int], list[Any], BaseException | None]
 """The position of a generator, the places without a value, the values, and the exception that it handles."""
@@ -31,7 +31,7 @@ def _sums(terms: tuple[int, ...]) -> Any:
 
 
 def _copies() -> bool:
-    from taskgraph._native.generator_frames import frame_of, function_in, set_frame
+    from taskgraph._native.state.generator_frames import frame_of, function_in, set_frame
 
     original, copy = _sums((1000, 2000, 3000)), _sums(())
     next(original)

@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from taskgraph._native.objects import PerType
+from taskgraph._native.state.objects import PerType
 from taskgraph.core.system.origin import is_of_program, is_standard
 from taskgraph.state.adapter import Adapter, adapter_of, libraries, registered_by_program
 from taskgraph.state.attributes import ATOMS, array_attributes, builtin_type, named, slots_of, telling_attributes

@@ -9,7 +9,7 @@ import warnings
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from taskgraph._native.interpreter import exchange
+from taskgraph._native.state.interpreter import exchange
 from taskgraph.state.cpython.itertools_fields import HAVE_PICKLES, reduce_iterator
 from taskgraph.state.kind import Kind, Parts
 

@@ -32,7 +32,7 @@ from typing import Any, TypeGuard
 import numpy as np
 import xxhash
 
-from taskgraph._native.objects import PerType
+from taskgraph._native.state.objects import PerType
 from taskgraph.core.system.origin import is_class_of_function, is_of_library, is_of_program
 from taskgraph.core.tasks.pickled_names import is_at_module_level
 from taskgraph.state import files

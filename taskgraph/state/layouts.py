@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, TypeAlias
 
-from taskgraph._native.objects import forget_all
+from taskgraph._native.state.objects import forget_all
 from taskgraph.errors import UsageError
 from taskgraph.state.adapter import libraries, of_class
 from taskgraph.state.kind import Kind, Shard

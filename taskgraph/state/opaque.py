@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import numpy as np
 from numpy.lib.array_utils import byte_bounds
 
-from taskgraph._native.objects import PerType
+from taskgraph._native.state.objects import PerType
 from taskgraph.state.adapter import Adapter, adapter_of, full_name
 from taskgraph.state.attributes import ATOMS, attributes_of
 from taskgraph.state.gaps import Gap

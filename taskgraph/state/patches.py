@@ -17,7 +17,7 @@ from enum import Enum
 from functools import partial
 from typing import Any
 
-from taskgraph._native.interpreter import assign_attribute
+from taskgraph._native.state.interpreter import assign_attribute
 from taskgraph.core.system.origin import REPLACEMENTS, imported
 
 

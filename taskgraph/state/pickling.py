@@ -27,7 +27,7 @@ import cloudpickle
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph._native.objects import PerType, SkipsAtoms, checksum_of_atoms
+from taskgraph._native.state.objects import PerType, SkipsAtoms, checksum_of_atoms
 from taskgraph.core.system.origin import REPLACEMENTS, is_class_of_function, is_of_program
 from taskgraph.core.tasks.device_memory import DeviceMemory
 from taskgraph.core.tasks.framework import Stored

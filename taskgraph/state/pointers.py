@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph._native.objects import PerType
+from taskgraph._native.state.objects import PerType
 
 _SIZE = ctypes.sizeof(ctypes.c_void_p)
 _FUNCTION: Any = ctypes._CFuncPtr  # type: ignore[attr-defined]

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, cast
 
 import numpy as np
 
-from taskgraph._native.interpreter import exchange
+from taskgraph._native.state.interpreter import exchange
 from taskgraph.core.tasks.pickled_names import THIRD_GENERATOR
 from taskgraph.state.adapter import Generators, GeneratorsOfDevices, ThreadGenerators, libraries
 from taskgraph.state.attributes import attributes_of, named, set_attributes

@@ -16,8 +16,8 @@ from typing import Any
 
 import numpy as np
 
-from taskgraph._native.objects import PerType
-from taskgraph._native.records import Form, private_runs
+from taskgraph._native.state.objects import PerType
+from taskgraph._native.state.records import Form, private_runs
 from taskgraph.core.system.origin import is_made_by_function
 from taskgraph.state.adapter import Adapter, adapter_of
 from taskgraph.state.attributes import ATOMS, builtin_type

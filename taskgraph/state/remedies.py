@@ -6,7 +6,7 @@ import ctypes
 import re
 from collections.abc import Callable
 
-from taskgraph._native.objects import PerType
+from taskgraph._native.state.objects import PerType
 from taskgraph.core.system.origin import is_of_program, is_standard
 from taskgraph.state.adapter import full_name
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from taskgraph._native.objects import checksum_of_atoms
+from taskgraph._native.state.objects import checksum_of_atoms
 from taskgraph.state.adapter import adapter_of
 from taskgraph.state.attributes import ATOMS, attributes_of, named, set_attributes
 from taskgraph.state.iterators import ITERATOR, is_of_python

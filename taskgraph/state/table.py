@@ -16,8 +16,8 @@ from numpy.lib.array_utils import byte_bounds
 from numpy.lib.format import dtype_to_descr
 from numpy.typing import NDArray
 
-from taskgraph._native.records import Form
-from taskgraph._native.table_writer import TableWriter, as_numbers
+from taskgraph._native.state.records import Form
+from taskgraph._native.state.table_writer import TableWriter, as_numbers
 from taskgraph.core.checkpoints.values import CUT_OFF, MASKED, Node, label_of
 from taskgraph.core.protocol.paths import listed
 from taskgraph.core.tasks.device_memory import DeviceMemory

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.lib.stride_tricks import as_strided
 from numpy.typing import NDArray
 
-from taskgraph._native.objects import data_address
+from taskgraph._native.state.objects import data_address
 from taskgraph.state.adapter import adapter_of
 from taskgraph.state.kind import Reduced
 

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import xxhash
 
-from taskgraph._native.objects import checksum_of_atoms, integers_above
+from taskgraph._native.state.objects import checksum_of_atoms, integers_above
 from taskgraph.core.system import origin
 from taskgraph.state.adapter import SCRATCH_OBJECTS, adapter_of, is_for_steps
 from taskgraph.state.attributes import (

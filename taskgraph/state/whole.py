@@ -14,7 +14,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
-from taskgraph._native.objects import PerType
+from taskgraph._native.state.objects import PerType
 from taskgraph.core.system.origin import is_of_program
 from taskgraph.state import kinds
 from taskgraph.state.adapter import adapter_of

@@ -10,8 +10,8 @@ import threading
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
-from taskgraph._native.channel import EpochRunner, Port, Pump, own_copy
-from taskgraph._native.committer import Committer
+from taskgraph._native.channels.channel import EpochRunner, Port, Pump, own_copy
+from taskgraph._native.commits.committer import Committer
 from taskgraph.core.system.transport import Handlers
 from taskgraph.core.tasks.codec import Codec
 from taskgraph.errors import EpochAborted

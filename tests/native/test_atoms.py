@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskgraph._native.objects import checksum_of_atoms, integers_above
+from taskgraph._native.state.objects import checksum_of_atoms, integers_above
 
 ATOMS = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text() | st.binary(),

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskgraph._native.bundles import bundled, unbundled
+from taskgraph._native.snapshots.bundles import bundled, unbundled
 
 frames = st.one_of(st.binary(max_size=20), st.sampled_from([b"a" * 16384, b"b" * 16385]))
 copies = st.tuples(st.binary(min_size=1, max_size=20), st.lists(frames, max_size=4)).map(lambda one: [one[0], *one[1]])

@@ -15,9 +15,9 @@ import numpy as np
 import pytest
 
 from taskgraph import trace
-from taskgraph._native.channel import Pump
-from taskgraph._native.committer import COMMITTED, LEFT, NOT_DONE, Committer
-from taskgraph._native.fast_commit import FastCommit
+from taskgraph._native.channels.channel import Pump
+from taskgraph._native.commits.committer import COMMITTED, LEFT, NOT_DONE, Committer
+from taskgraph._native.commits.fast_commit import FastCommit
 from taskgraph.core.protocol.commit import Commit, Contribution
 from taskgraph.core.protocol.inventory import CommitPoint
 from taskgraph.core.protocol.messages import Copy, Topic

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskgraph._native.fast_commit import FastCommit
+from taskgraph._native.commits.fast_commit import FastCommit
 from taskgraph.core.protocol import messages as do
 from taskgraph.core.protocol.decision import initial_decision
 from taskgraph.core.protocol.fast_member import FastMember

@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import taskgraph as tg
-from taskgraph._native.channel import EpochRunner
-from taskgraph._native.repeats import QuickContext
+from taskgraph._native.channels.channel import EpochRunner
+from taskgraph._native.tasks.repeats import QuickContext
 from taskgraph.core.engine.worker.composing import ChannelEnds
 from taskgraph.core.tasks.codec import Codec
 from taskgraph.core.tasks.context import Context

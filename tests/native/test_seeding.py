@@ -8,7 +8,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskgraph._native.seeding import EpochGenerators
+from taskgraph._native.tasks.seeding import EpochGenerators
 
 
 def by_numpy(seed, task, epoch):

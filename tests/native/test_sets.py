@@ -9,7 +9,7 @@ import sys
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskgraph._native.sets import fill_set, layout_of
+from taskgraph._native.state.sets import fill_set, layout_of
 from taskgraph.state.pickling import dumps, loads
 
 NUMBERS = st.integers(-20, 300) | st.integers()

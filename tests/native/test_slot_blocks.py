@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from taskgraph._native.blocks import Blocks
+from taskgraph._native.snapshots.blocks import Blocks
 from tests.helpers.selection import scaled
 
 BLOCK = 1024

@@ -8,8 +8,8 @@ import time
 import numpy as np
 
 from taskgraph import trace
-from taskgraph._native.channel import EpochRunner, InboundChannel, Processor
-from taskgraph._native.mpi_transport import MpiTransport
+from taskgraph._native.channels.channel import EpochRunner, InboundChannel, Processor
+from taskgraph._native.transport.mpi_transport import MpiTransport
 from taskgraph.core.system.mpi import open_communicator
 from taskgraph.core.system.transport import Handlers
 from taskgraph.core.tasks.codec import Codec

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import numpy as np
 
-from taskgraph._native import slots as native
+from taskgraph._native.snapshots import slots as native
 from taskgraph.core.snapshots.slot_delta import WrittenSnapshot
 from taskgraph.core.snapshots.slot_file import Form
 from taskgraph.core.snapshots.slots import Refusal, SlotDir

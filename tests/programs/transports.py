@@ -16,8 +16,8 @@ import numpy as np
 from mpi4py import MPI
 from programs.forged import forged, header, mutated
 
-from taskgraph._native.channel import EpochRunner, InboundChannel, Processor
-from taskgraph._native.mpi_transport import MpiTransport
+from taskgraph._native.channels.channel import EpochRunner, InboundChannel, Processor
+from taskgraph._native.transport.mpi_transport import MpiTransport
 from taskgraph.core.protocol.messages import Fate, fate
 from taskgraph.core.system.mpi import DOZE_S, SPIN_S
 from taskgraph.core.system.transport import Handlers

@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable
 from typing import Any
 
-from taskgraph._native.fast_commit import FastCommit
+from taskgraph._native.commits.fast_commit import FastCommit
 from taskgraph.core.engine.sidecar import job_end
 from taskgraph.core.program_needs import OF_RUN, OF_STEPS
 from taskgraph.core.protocol import etcd_keys

@@ -46,7 +46,7 @@ def test_no_loop_begins_if_its_bytecode_cannot_be_read(monkeypatch):
 
 WITHOUT_FRAMES = """
 import sys
-sys.modules["taskgraph._native.generator_frames"] = None
+sys.modules["taskgraph._native.state.generator_frames"] = None
 import taskgraph as tg
 
 def main(comm, make):

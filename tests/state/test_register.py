@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 
 import taskgraph as tg
-from taskgraph._native.objects import forget_all
+from taskgraph._native.state.objects import forget_all
 from taskgraph.state import adapter
 
 STEPS = 5

@@ -8,9 +8,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from taskgraph import thresholds, trace
-from taskgraph._native.committer import Committer
-from taskgraph._native.slots import SHARED
-from taskgraph._native.slotwriter import SlotWriter
+from taskgraph._native.commits.committer import Committer
+from taskgraph._native.snapshots.slots import SHARED
+from taskgraph._native.snapshots.slotwriter import SlotWriter
 from taskgraph.core.checkpoints.descriptions import keep_descriptions
 from taskgraph.core.checkpoints.file import memory_of
 from taskgraph.core.protocol import messages as do

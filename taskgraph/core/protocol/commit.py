@@ -33,8 +33,8 @@ from taskgraph.core.protocol.tree import tree_place
 from taskgraph.errors import GraphError
 from taskgraph.ids import Epoch, Rank
 
-# `taskgraph._native.fast_commit` has the first two layouts as C structs. A rank on the fast path exchanges messages
-# with ranks that are not, so change both together.
+# `taskgraph._native.commits.fast_commit` has the first two layouts as C structs. A rank on the fast path exchanges
+# messages with ranks that are not, so change both together.
 _CONTRIBUTION = struct.Struct("<qQ?BQqqBB?")
 _COMMIT = struct.Struct("<q?BqqBB?")
 _WATERMARKS = struct.Struct("<qq")

@@ -32,7 +32,7 @@ has to handle the event."""
 
 
 class CommitState(Protocol):
-    """The state of the current epoch on the fast path (`taskgraph._native.fast_commit`)."""
+    """The state of the current epoch on the fast path (`taskgraph._native.commits.fast_commit`)."""
 
     @property
     def committed(self) -> Epoch:
@@ -125,7 +125,7 @@ class CommitState(Protocol):
 
 
 class MakeCommitState(Protocol):
-    """Makes a `CommitState`. `taskgraph._native.fast_commit.FastCommit` explains the parameters."""
+    """Makes a `CommitState`. `taskgraph._native.commits.fast_commit.FastCommit` explains the parameters."""
 
     def __call__(
         self,

@@ -1,7 +1,7 @@
 """The messages between ranks, the actions of a rank, and which generation may still act.
 
 A message carries its generation in the header. `fate` decides whether it is delivered, kept or dropped, both in the
-compiled transport (`taskgraph._native.mpi_transport`) and in the simulator.
+compiled transport (`taskgraph._native.transport.mpi_transport`) and in the simulator.
 
 The floor of a host is the lowest generation that may still change anything there (`may_act`). It rises before the host
 publishes its snapshots, and with each decision.

@@ -26,8 +26,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
-from taskgraph._native import exit_guard
-from taskgraph._native.interpreter import exit_argument, forget_exit, note_exits
+from taskgraph._native.process import exit_guard
+from taskgraph._native.state.interpreter import exit_argument, forget_exit, note_exits
 from taskgraph.config import from_environment
 from taskgraph.core.engine.host.roster import read_roster
 from taskgraph.core.engine.worker.control import NAP_S

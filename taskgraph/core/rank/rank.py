@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from taskgraph._native.exit_guard import exit_on_demand
+from taskgraph._native.process.exit_guard import exit_on_demand
 from taskgraph.config import Config
 from taskgraph.core.definition import JobDefinition
 from taskgraph.core.engine.host.start_cleanup import starting

@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from taskgraph import trace
-from taskgraph._native.channel import EpochRunner
+from taskgraph._native.channels.channel import EpochRunner
 from taskgraph.core.checkpoints.catalog import CheckpointCatalog
 from taskgraph.core.checkpoints.gate import Gate
 from taskgraph.core.definition import JobDefinition

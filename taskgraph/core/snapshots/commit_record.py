@@ -5,8 +5,8 @@ from __future__ import annotations
 import mmap
 from pathlib import Path
 
-from taskgraph._native import commit_record
-from taskgraph._native.commit_record import LINE, CommitRecord
+from taskgraph._native.commits import commit_record
+from taskgraph._native.commits.commit_record import LINE, CommitRecord
 from taskgraph.core.protocol.failover import Over
 from taskgraph.core.protocol.inventory import NO_COMMIT, CommitPoint
 from taskgraph.core.system.files import create_shared, open_shared

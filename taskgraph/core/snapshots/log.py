@@ -14,7 +14,7 @@ from dataclasses import replace
 from functools import lru_cache
 from time import monotonic
 
-from taskgraph._native.logged import RankLogBase, Series, TaskLogBase, rows_as_text
+from taskgraph._native.tasks.logged import RankLogBase, Series, TaskLogBase, rows_as_text
 from taskgraph.config import Config
 from taskgraph.core.protocol.pacing import WORK_PER_COST
 from taskgraph.core.record import bounds

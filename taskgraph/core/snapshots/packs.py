@@ -31,7 +31,7 @@ import xxhash
 from numpy.typing import NDArray
 
 from taskgraph import thresholds, trace
-from taskgraph._native.slots import SHARED
+from taskgraph._native.snapshots.slots import SHARED
 from taskgraph.core.protocol.shared_pieces import DIGEST_BYTES, Digest
 from taskgraph.core.snapshots.pages import in_background
 from taskgraph.core.snapshots.pieces import INDEX_ENTRY, PieceIndex, offsets_in_pack

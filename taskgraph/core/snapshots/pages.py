@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from taskgraph._native.mapped_file import HUGE_PAGE, MappedFile
+from taskgraph._native.memory.mapped_file import HUGE_PAGE, MappedFile
 
 _MADV_POPULATE_WRITE = 23
 _MADV_COLLAPSE = 25

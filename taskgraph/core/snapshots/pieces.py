@@ -17,7 +17,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
-from taskgraph._native.slots import SHARED
+from taskgraph._native.snapshots.slots import SHARED
 from taskgraph.core.protocol.shared_pieces import DIGEST_BYTES, Digest, is_restorable
 from taskgraph.core.snapshots.notes import has_references
 from taskgraph.core.snapshots.slot_file import SlotMemory, StoredSnapshot

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph._native.bindings import Bindings, first_changed, is_referred_to
+from taskgraph._native.tasks.bindings import Bindings, first_changed, is_referred_to
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, TaskId
 

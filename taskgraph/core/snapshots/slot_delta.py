@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple, TypeAlias
 
-from taskgraph._native import deltahead
-from taskgraph._native.blocks import Blocks
+from taskgraph._native.snapshots import deltahead
+from taskgraph._native.snapshots.blocks import Blocks
 from taskgraph.core.snapshots.slot_file import StoredSnapshot
 from taskgraph.core.snapshots.slots import SlotDir
 from taskgraph.ids import Epoch, Generation, TaskId

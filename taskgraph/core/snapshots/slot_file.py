@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from taskgraph import spelling, thresholds, trace
-from taskgraph._native.mapped_file import MappedFile
+from taskgraph._native.memory.mapped_file import MappedFile
 from taskgraph.core.snapshots.pages import Warming, in_background, populate, provide, remove
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, Generation, TaskId

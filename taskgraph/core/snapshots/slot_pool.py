@@ -20,8 +20,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph import thresholds, trace
-from taskgraph._native import slots as native
-from taskgraph._native.blocks import Blocks
+from taskgraph._native.snapshots import slots as native
+from taskgraph._native.snapshots.blocks import Blocks
 from taskgraph.core.snapshots.pages import Warming, whole_pages
 from taskgraph.core.snapshots.slot_file import Form, SlotMemory, StoredSnapshot, free_bytes, no_room
 from taskgraph.core.snapshots.slot_space import check_space, claim_space, claim_space_to_resume

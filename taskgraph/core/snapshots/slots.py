@@ -1,8 +1,8 @@
 """The snapshots of one host, in a directory in shared memory that every rank of the host and its keeper open.
 
-A table (`taskgraph._native.slots`) holds the state of each slot and the host's floor. The content of the slots of a
-process lies in one file (`core.snapshots.slot_file`). A snapshot outlives the process that wrote it. Every process
-of the host can list, read, send and free it.
+A table (`taskgraph._native.snapshots.slots`) holds the state of each slot and the host's floor. The content of the
+slots of a process lies in one file (`core.snapshots.slot_file`). A snapshot outlives the process that wrote it. Every
+process of the host can list, read, send and free it.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from enum import Enum
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from taskgraph._native import slots as native
-from taskgraph._native.blocks import Blocks
-from taskgraph._native.slots import SlotTable
+from taskgraph._native.snapshots import slots as native
+from taskgraph._native.snapshots.blocks import Blocks
+from taskgraph._native.snapshots.slots import SlotTable
 from taskgraph.core.protocol.snapshot_plan import SLOTS
 from taskgraph.core.snapshots.slot_file import SlotFiles, SlotMemory, StoredSnapshot
 from taskgraph.core.system.files import write_atomically

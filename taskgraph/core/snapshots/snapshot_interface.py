@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sized
 from typing import Any, Protocol
 
-from taskgraph._native.committer import Committer
-from taskgraph._native.slotwriter import SlotWriter
+from taskgraph._native.commits.committer import Committer
+from taskgraph._native.snapshots.slotwriter import SlotWriter
 from taskgraph.core.protocol import messages as do
 from taskgraph.core.protocol.checkpoints import Name
 from taskgraph.core.protocol.history import History

@@ -9,9 +9,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph import thresholds, trace
-from taskgraph._native import slots as native
-from taskgraph._native.blocks import Blocks
-from taskgraph._native.slotwriter import SlotWriter
+from taskgraph._native.snapshots import slots as native
+from taskgraph._native.snapshots.blocks import Blocks
+from taskgraph._native.snapshots.slotwriter import SlotWriter
 from taskgraph.core.protocol.refusals import MOST_REFUSALS
 from taskgraph.core.snapshots.slot_delta import DeltaHead, WrittenSnapshot
 from taskgraph.core.snapshots.slot_file import Form, Part, StoredSnapshot

@@ -27,7 +27,7 @@ from taskgraph.errors import UsageError
 if TYPE_CHECKING:  # the supervisor uses this module too, and these would import MPI and NumPy there
     from mpi4py.MPI import Intracomm
 
-    from taskgraph._native.channel import EpochRunner
+    from taskgraph._native.channels.channel import EpochRunner
     from taskgraph.core.system.survivors import Survivors
     from taskgraph.core.system.transport import Handlers, Transport
     from taskgraph.core.tasks.codec import Codec
@@ -196,7 +196,7 @@ def open_transport(
     """
     from mpi4py import MPI
 
-    from taskgraph._native.mpi_transport import MpiTransport
+    from taskgraph._native.transport.mpi_transport import MpiTransport
 
     spins = waiting == "spin" or (waiting == "auto" and ranks_here <= (os.cpu_count() or 1))
     address, spin_s = MPI._addressof(communicator), SPIN_S if spins else 0.0

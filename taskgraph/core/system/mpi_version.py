@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
-from taskgraph import _native
+from taskgraph._native import transport
 from taskgraph.core.system.old_packages import require_major
 from taskgraph.errors import MpiMismatch, UsageError
 
@@ -147,7 +147,7 @@ def loaded() -> Mpi:
 
 
 def check(record: Path = RECORD) -> None:
-    """Load the MPI library, and check that ``taskgraph._native.mpi_transport`` can use it. Call this before its import.
+    """Load the MPI library, and check that ``taskgraph._native.transport`` can use it. Call this before its import.
 
     Raises
     ------
@@ -174,5 +174,5 @@ def _choose(abis: list[str], found: Mpi, folder: Path) -> None:
     abi = "mpich" if MPI.BYTE.handle == _BYTE_OF_MPICH else "openmpi" if is_open_mpi else None
     if abi is None or abi not in abis:
         raise MpiMismatch("Open MPI 4 to 6 and the ABI of MPICH", str(found))
-    if str(folder / abi) not in _native.__path__:
-        _native.__path__.append(str(folder / abi))
+    if (place := str(folder / "transport" / abi)) not in transport.__path__:
+        transport.__path__.append(place)

@@ -15,7 +15,7 @@ from typing import Any
 from urllib.parse import unquote, urlsplit
 from weakref import WeakKeyDictionary
 
-from taskgraph._native.objects import PerType, forget_all
+from taskgraph._native.state.objects import PerType, forget_all
 from taskgraph.core.tasks.pickled_names import is_at_module_level
 
 REPLACEMENTS: WeakKeyDictionary[Any, str] = WeakKeyDictionary()

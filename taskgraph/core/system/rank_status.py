@@ -8,10 +8,10 @@ two ranks share a cache line. A line consists of 8-byte integers::
     2        working: the task whose code the rank runs, plus 1; 0 = no task
     3        the time when the rank entered that epoch, in ns since 1970; 0 = it has not entered one
     4 .. 7   reserved
-    8 .. 15  the lifeline (`taskgraph._native.lifelines`)
+    8 .. 15  the lifeline (`taskgraph._native.process.lifelines`)
     16 .. 22 the `Counters` of a program with `taskgraph.steps`
 
-The rank itself writes 1 to 3, in compiled code (`taskgraph._native.channel.EpochRunner.mark_in`).
+The rank itself writes 1 to 3, in compiled code (`taskgraph._native.channels.channel.EpochRunner.mark_in`).
 
 The rank polls the abort word while it waits in C without the GIL. The supported processors read and write aligned
 8-byte integers atomically.
@@ -24,7 +24,7 @@ import mmap
 import time
 from pathlib import Path
 
-from taskgraph._native import lifelines
+from taskgraph._native.process import lifelines
 from taskgraph.core.protocol.departures import Counters
 from taskgraph.core.system.files import create_shared, open_shared
 from taskgraph.ids import Epoch, TaskId

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple, Protocol
 
-from taskgraph._native.channel import Port, Pump
-from taskgraph._native.committer import Committer
+from taskgraph._native.channels.channel import Port, Pump
+from taskgraph._native.commits.committer import Committer
 from taskgraph.errors import TransportError
 from taskgraph.ids import Epoch, Generation, Rank
 
@@ -48,7 +48,7 @@ class Handlers(NamedTuple):
 class Transport(Protocol):
     """The connections of one rank to all others. Only one thread may use them.
 
-    `taskgraph._native.mpi_transport.MpiTransport` implements this for jobs under MPI, and
+    `taskgraph._native.transport.mpi_transport.MpiTransport` implements this for jobs under MPI, and
     `taskgraph.testing.loopback.LoopbackTransport` for ranks that are threads.
     """
 

@@ -1,4 +1,4 @@
-"""The two ends of a channel, as protocols. `taskgraph._native.channel` implements them."""
+"""The two ends of a channel, as protocols. `taskgraph._native.channels.channel` implements them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Collective channels as tasks see them, and the checks of their arguments. `_native.collective` runs them."""
+"""Collective channels as tasks see them, and the checks of their arguments. `_native.collectives` runs them."""
 
 from __future__ import annotations
 

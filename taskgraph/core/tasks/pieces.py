@@ -37,7 +37,7 @@ class Announcement(NamedTuple):
     Attributes
     ----------
     lengths, form
-        The number of bytes of each of its frames, and what `taskgraph._native.packing` needs to read these.
+        The number of bytes of each of its frames, and what `taskgraph._native.collectives.packing` needs to read these.
     """
 
     task: int

@@ -1,7 +1,7 @@
 """Messages from task to task without channels. A task may send any number of them, at any time of an epoch.
 
 A task receives the messages of another task in the order in which they were sent. The address of a message takes the
-place of the channel's key and of the epoch (`taskgraph._native.mailbox`).
+place of the channel's key and of the epoch (`taskgraph._native.messaging.mailbox`).
 """
 
 from __future__ import annotations

@@ -56,7 +56,7 @@ def extremum(ufunc: np.ufunc, left: Any, right: Any) -> Any:
 
 
 class TensorDtype(NamedTuple):
-    """Tensors of one dtype and device, while they are summed in pieces (`taskgraph._native.packing`).
+    """Tensors of one dtype and device, while they are summed in pieces (`taskgraph._native.collectives.packing`).
 
     NumPy lacks some dtypes of PyTorch, such as bfloat16. So the pieces are arrays of integers of the same size.
     """

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 
 import numpy as np
 
-from taskgraph._native.aligned import call_with_zeros
+from taskgraph._native.memory.aligned import call_with_zeros
 from taskgraph.core.definition import Board, JobDefinition
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.snapshots.replica import Replica

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.lib.array_utils import byte_bounds
 from numpy.typing import NDArray
 
-from taskgraph._native.objects import checksum_of_atoms
+from taskgraph._native.state.objects import checksum_of_atoms
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.tasks.task import Task
 from taskgraph.graph.audit.attribute_watch import attributes_of_task

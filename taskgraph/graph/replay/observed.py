@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from taskgraph._native.channel import put_observers
+from taskgraph._native.channels.channel import put_observers
 from taskgraph.core.protocol.reasons import SET_EPOCH
 from taskgraph.core.rank.error_ending import describe_error
 from taskgraph.core.snapshots.replica import Replica

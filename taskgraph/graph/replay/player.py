@@ -6,8 +6,16 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
-from taskgraph._native.channel import EpochRunner, InboundChannel, OutboundChannel, Port, Processor, Pump, own_copy
-from taskgraph._native.combining import read_only
+from taskgraph._native.channels.channel import (
+    EpochRunner,
+    InboundChannel,
+    OutboundChannel,
+    Port,
+    Processor,
+    Pump,
+    own_copy,
+)
+from taskgraph._native.collectives.combining import read_only
 from taskgraph.core.definition import JobDefinition
 from taskgraph.core.protocol.messages import Restore
 from taskgraph.core.protocol.numerics import Numerics, differences

@@ -9,7 +9,7 @@ import sys
 import time
 from contextlib import suppress
 
-from taskgraph._native.interpreter import exit_argument
+from taskgraph._native.state.interpreter import exit_argument
 from taskgraph.config import from_environment
 from taskgraph.core.engine.host.early_failures import leave_failure
 from taskgraph.core.protocol.relaunch import HostFailure

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from enum import Enum, auto
 from typing import Any
 
-from taskgraph._native.mailbox import Mailbox
+from taskgraph._native.messaging.mailbox import Mailbox
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 from taskgraph.loops.resume.marks import Mark

@@ -20,9 +20,9 @@ from typing import Any, NoReturn, TypeVar
 import numpy as np
 
 from taskgraph import trace
-from taskgraph._native.aligned import align_arrays
-from taskgraph._native.mailbox import Mailbox
-from taskgraph._native.steps import Count
+from taskgraph._native.memory.aligned import align_arrays
+from taskgraph._native.messaging.mailbox import Mailbox
+from taskgraph._native.messaging.steps import Count
 from taskgraph.config import Config
 from taskgraph.core.rank.threads.limit import thread_limit
 from taskgraph.core.record.activity import counts_as

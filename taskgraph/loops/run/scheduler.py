@@ -93,7 +93,7 @@ class Runnable(Protocol):
 
     @property
     def mailbox(self) -> Any:
-        """The task's `taskgraph._native.mailbox.Mailbox`."""
+        """The task's `taskgraph._native.messaging.mailbox.Mailbox`."""
 
     def count_from_loop(self) -> None:
         """Let the count of the steps begin at the start of the current loop."""

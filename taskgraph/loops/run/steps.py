@@ -8,8 +8,8 @@ from contextlib import contextmanager
 from typing import Protocol
 
 from taskgraph import trace
-from taskgraph._native.objects import checksum_of_atoms
-from taskgraph._native.steps import Count, StepIterator
+from taskgraph._native.messaging.steps import Count, StepIterator
+from taskgraph._native.state.objects import checksum_of_atoms
 from taskgraph.config import Inputs
 from taskgraph.core.checkpoints.inputs import differences
 from taskgraph.core.snapshots.samples import Sample

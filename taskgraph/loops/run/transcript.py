@@ -18,9 +18,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from taskgraph._native.comm import Placeholder
-from taskgraph._native.mailbox import TaskMessage
-from taskgraph._native.objects import checksum_of_atoms
+from taskgraph._native.messaging.comm import Placeholder
+from taskgraph._native.messaging.mailbox import TaskMessage
+from taskgraph._native.state.objects import checksum_of_atoms
 from taskgraph.core.protocol.paths import differing, listed
 from taskgraph.state.adapter import adapter_of
 from taskgraph.state.digest import checksum

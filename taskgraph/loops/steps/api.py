@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Generator, Iterable, Iterator,
 from contextlib import suppress
 from typing import Any, Generic, Self, SupportsIndex, TypeVar, cast, overload
 
-from taskgraph._native.aligned import align_arrays
+from taskgraph._native.memory.aligned import align_arrays
 from taskgraph.core.checkpoints.relative_place import with_absolute_place
 from taskgraph.core.checkpoints.same_name import identity_of
 from taskgraph.core.rank.exit import note_exit_status

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from taskgraph._native.steps import Count
+from taskgraph._native.messaging.steps import Count
 
 STEP = "step"
 _LONGEST_NAME = 40

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
-from taskgraph._native.objects import integers_above
+from taskgraph._native.state.objects import integers_above
 from taskgraph.state.adapter import SCRATCH_OBJECTS
 from taskgraph.state.attributes import ATOMS, attributes_of
 from taskgraph.state.comparison import is_same

@@ -15,7 +15,7 @@ from datetime import datetime
 from typing import Any, Literal
 
 from taskgraph import thresholds, trace
-from taskgraph._native.steps import Count
+from taskgraph._native.messaging.steps import Count
 from taskgraph.core.protocol.departures import BY_EXCEPTION, function_id
 from taskgraph.core.protocol.verdict import Unseen
 from taskgraph.core.record.activity import counts_as

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Protocol
 
-from taskgraph._native.steps import Count
+from taskgraph._native.messaging.steps import Count
 from taskgraph.core.protocol.pulse import JobPosition
 from taskgraph.core.protocol.stopping import NO_STEP
 from taskgraph.errors import UsageError

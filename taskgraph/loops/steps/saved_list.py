@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from taskgraph._native.objects import checksum_of_atoms
+from taskgraph._native.state.objects import checksum_of_atoms
 from taskgraph.state.attributes import ATOMS, attributes_without_caches
 from taskgraph.state.clocks import is_reading
 from taskgraph.state.digest import checksum, checksum_of_data

@@ -20,7 +20,7 @@ from typing import Any, NoReturn
 
 import numpy as np
 
-from taskgraph._native.objects import checksum_of_atoms
+from taskgraph._native.state.objects import checksum_of_atoms
 from taskgraph.core.system.origin import is_of_library
 from taskgraph.errors import UsageError
 from taskgraph.state.cpython.flow import assigned_after

@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from taskgraph._native.objects import checksum_of_atoms
+from taskgraph._native.state.objects import checksum_of_atoms
 from taskgraph.core.protocol.verdict import Unseen
 from taskgraph.state.adapter import adapter_of, registered_by_program
 from taskgraph.state.attributes import ATOMS, has_address

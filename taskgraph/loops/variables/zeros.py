@@ -8,7 +8,7 @@ from taskgraph.config import Config
 
 
 class Zeros(IntEnum):
-    """The argument of `taskgraph._native.aligned.align_arrays`."""
+    """The argument of `taskgraph._native.memory.aligned.align_arrays`."""
 
     NONE = 0
     LARGE = 1

@@ -1,4 +1,4 @@
-"""Read and restore the layout of sets, if this Python has the layout that `taskgraph._native.sets` knows."""
+"""Read and restore the layout of sets, if this Python has the layout that `taskgraph._native.state.sets` knows."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import Any
 from taskgraph.state.cpython.internal import Internal
 
 with suppress(ImportError):  # the build leaves it out if a new Python does not compile it
-    from taskgraph._native import sets
+    from taskgraph._native.state import sets
 
 
 def _keeps_order() -> bool:
-    from taskgraph._native.sets import fill_set, layout_of
+    from taskgraph._native.state.sets import fill_set, layout_of
 
     original, copy = set(range(0, 320, 8)), set[int]()
     original -= {8, 64}

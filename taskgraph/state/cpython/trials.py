@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from taskgraph._native.interpreter import exchange
+from taskgraph._native.state.interpreter import exchange
 from taskgraph.state.cpython import flow, names
 from taskgraph.state.cpython.internal import Internal
 from taskgraph.state.cpython.use import use_of

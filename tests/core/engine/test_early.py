@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from taskgraph._native.channel import EpochRunner, InboundChannel, Processor
+from taskgraph._native.channels.channel import EpochRunner, InboundChannel, Processor
 from taskgraph.core.tasks.codec import Codec
 from taskgraph.ids import ChannelId
 

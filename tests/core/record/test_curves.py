@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from taskgraph._native.logged import Series
+from taskgraph._native.tasks.logged import Series
 from taskgraph.cli.report.document import render
 from taskgraph.core.record.bounds import CURVE_POINTS
 from taskgraph.core.record.curves import averaged, continued, curve_of, newest_as_text

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 
 import taskgraph as tg
-from taskgraph._native.channel import Pump
+from taskgraph._native.channels.channel import Pump
 from taskgraph.config import Config
 from taskgraph.core.definition import JobDefinition
 from taskgraph.core.engine.worker.control import Control

@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import taskgraph as tg
-from taskgraph._native.logged import rows_as_text
+from taskgraph._native.tasks.logged import rows_as_text
 from taskgraph.config import Config
 from taskgraph.core.snapshots import log
 from taskgraph.core.snapshots.log import RankLog, TaskLog

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from taskgraph._native.slots import SHARED
+from taskgraph._native.snapshots.slots import SHARED
 from taskgraph.core.snapshots import packs, slot_space
 from taskgraph.core.snapshots.hashed import Hashed, reusing
 from taskgraph.core.snapshots.notes import REFERENCES, exit_status_of, has_references, note, read_inventory

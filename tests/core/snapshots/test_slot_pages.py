@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from taskgraph._native.mapped_file import HUGE_PAGE, MappedFile
+from taskgraph._native.memory.mapped_file import HUGE_PAGE, MappedFile
 from taskgraph.core.snapshots import pages
 
 MIB = 1 << 20

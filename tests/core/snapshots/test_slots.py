@@ -16,9 +16,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from taskgraph import trace
-from taskgraph._native import slots as native
-from taskgraph._native.blocks import Blocks
-from taskgraph._native.slots import SlotTable
+from taskgraph._native.snapshots import slots as native
+from taskgraph._native.snapshots.blocks import Blocks
+from taskgraph._native.snapshots.slots import SlotTable
 from taskgraph.core.protocol.inventory import CommitPoint
 from taskgraph.core.snapshots import slot_pool
 from taskgraph.core.snapshots.copies import encode_copy

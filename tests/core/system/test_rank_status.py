@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from taskgraph._native.channel import EpochRunner
+from taskgraph._native.channels.channel import EpochRunner
 from taskgraph.core.system.rank_status import LINE, OVER, RankStatusTable, write_on_death
 from taskgraph.core.tasks.codec import Codec
 

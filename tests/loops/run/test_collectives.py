@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from taskgraph._native.comm import Placeholder
+from taskgraph._native.messaging.comm import Placeholder
 from taskgraph.core.protocol.reduction_tree import Join, joins
 from taskgraph.loops.run.comm import pieces
 from taskgraph.loops.run.comm.collectives import Collective, tree

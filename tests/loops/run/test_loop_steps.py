@@ -13,7 +13,7 @@ from tqdm import auto, tqdm
 from tqdm.contrib import tenumerate
 
 import taskgraph as tg
-from taskgraph._native.steps import Count
+from taskgraph._native.messaging.steps import Count
 from taskgraph.core.protocol.faults import parse
 from taskgraph.loops.run.api import _LoopJob
 from taskgraph.loops.run.program import Program

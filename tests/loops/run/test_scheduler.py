@@ -5,8 +5,8 @@ from __future__ import annotations
 import sys
 from types import SimpleNamespace
 
-from taskgraph._native.channel import EpochRunner, Pump
-from taskgraph._native.mailbox import MessageRouter
+from taskgraph._native.channels.channel import EpochRunner, Pump
+from taskgraph._native.messaging.mailbox import MessageRouter
 from taskgraph.core.tasks.codec import Codec
 from taskgraph.loops.run import scheduler
 from taskgraph.loops.run.quiescence import NEVER, Probe, Quiescence, Verdict

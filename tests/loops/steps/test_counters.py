@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from taskgraph._native.steps import Count
+from taskgraph._native.messaging.steps import Count
 from taskgraph.loops.steps.counters import counter_of, in_nested_loops
 from taskgraph.state.cpython.flow import targets_of_loop
 

@@ -27,7 +27,7 @@ from taskgraph.core.system.host_directory import HostDir
 from taskgraph.core.system.processes import Process, kill
 from taskgraph.ids import Rank
 
-_SIGNAL = signal.SIGRTMAX - 4  # beside that of `taskgraph._native.exit_guard`
+_SIGNAL = signal.SIGRTMAX - 4  # beside that of `taskgraph._native.process.exit_guard`
 _LOOK_S, _WRITE_S = 0.5, 0.5
 _STUCK_S = 2.5
 """If a rank has written no status for so many seconds, a library holds its GIL."""

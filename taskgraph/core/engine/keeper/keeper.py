@@ -23,7 +23,7 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from taskgraph._native.exit_guard import demand_exit
+from taskgraph._native.process.exit_guard import demand_exit
 from taskgraph.core.engine.host.keeper_spec import KeeperSpec
 from taskgraph.core.engine.host.left_snapshots import PREPARE_RESCUE_S, RescueOrder
 from taskgraph.core.engine.host.stale_runs import remove_dead_siblings, remove_left_by_launcher, remove_stale_runs

@@ -10,7 +10,7 @@ import sys
 import threading
 import traceback
 
-from taskgraph._native.channel import EpochRunner
+from taskgraph._native.channels.channel import EpochRunner
 from taskgraph.core.etcd.coordinator import Coordinator
 from taskgraph.core.tasks.task_messenger import RunsLoops
 from taskgraph.ids import Rank

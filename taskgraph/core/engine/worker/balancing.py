@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping
 
-from taskgraph._native.channel import EpochRunner
+from taskgraph._native.channels.channel import EpochRunner
 from taskgraph.config import Config
 from taskgraph.core.engine.worker.control import Control
 from taskgraph.core.engine.worker.task_timer import TaskTimer

@@ -7,11 +7,11 @@ from functools import lru_cache, partial
 from hashlib import blake2b
 from weakref import WeakValueDictionary
 
-from taskgraph._native.channel import Port
-from taskgraph._native.collective import Collective, CollectiveChannel, out_key
-from taskgraph._native.exchange import Exchange
-from taskgraph._native.graph_runner import GraphRunner
-from taskgraph._native.tree_collective import TreeCollective
+from taskgraph._native.channels.channel import Port
+from taskgraph._native.channels.graph_runner import GraphRunner
+from taskgraph._native.collectives.collective import Collective, CollectiveChannel, out_key
+from taskgraph._native.collectives.exchange import Exchange
+from taskgraph._native.collectives.tree_collective import TreeCollective
 from taskgraph.core.protocol.collective_plan import piece_routes, plan
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.ids import CollectiveId, Epoch, Group, Rank, TaskId

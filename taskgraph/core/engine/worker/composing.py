@@ -14,9 +14,9 @@ import pickle
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from taskgraph._native.channel import EpochRunner, InboundChannel, OutboundChannel, Port, Processor
-from taskgraph._native.collective import CollectiveChannel
-from taskgraph._native.delayed import DelayedIn, DelayedOut
+from taskgraph._native.channels.channel import EpochRunner, InboundChannel, OutboundChannel, Port, Processor
+from taskgraph._native.channels.delayed import DelayedIn, DelayedOut
+from taskgraph._native.collectives.collective import CollectiveChannel
 from taskgraph.core.engine.worker.collectives import Collectives
 from taskgraph.core.engine.worker.delays import Delays
 from taskgraph.core.protocol.decision import Decision

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from taskgraph import thresholds, trace
-from taskgraph._native.bundles import bundled, unbundled
+from taskgraph._native.snapshots.bundles import bundled, unbundled
 from taskgraph.core.engine.worker.inbox import Inbox
 from taskgraph.core.engine.worker.rank_messenger import RankMessenger
 from taskgraph.core.engine.worker.shared_copies import SharedCopies

@@ -14,9 +14,9 @@ from collections.abc import Callable
 from typing import Any, cast
 from weakref import WeakSet
 
-from taskgraph._native.channel import InboundChannel, OutboundChannel, Port, own_copy
-from taskgraph._native.collective import Collective
-from taskgraph._native.graph_runner import GraphRunner
+from taskgraph._native.channels.channel import InboundChannel, OutboundChannel, Port, own_copy
+from taskgraph._native.channels.graph_runner import GraphRunner
+from taskgraph._native.collectives.collective import Collective
 from taskgraph.core.engine.worker.collectives import Collectives
 from taskgraph.core.protocol.graph import Ends, TaskGraph
 from taskgraph.core.replicas import Replicas

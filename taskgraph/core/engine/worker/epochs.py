@@ -14,10 +14,10 @@ from types import CodeType
 from typing import NoReturn
 
 from taskgraph import thresholds, trace
-from taskgraph._native.bindings import first_changed
-from taskgraph._native.channel import EpochRunner
-from taskgraph._native.committer import LEFT, NOT_DONE
-from taskgraph._native.fast_commit import FastCommit
+from taskgraph._native.channels.channel import EpochRunner
+from taskgraph._native.commits.committer import LEFT, NOT_DONE
+from taskgraph._native.commits.fast_commit import FastCommit
+from taskgraph._native.tasks.bindings import first_changed
 from taskgraph.core.definition import JobDefinition
 from taskgraph.core.engine.worker.balancing import Balancing
 from taskgraph.core.engine.worker.composing import Composing

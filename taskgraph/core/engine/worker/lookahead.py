@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from taskgraph._native.channel import EpochRunner
+from taskgraph._native.channels.channel import EpochRunner
 from taskgraph.core.engine.worker.control import Control
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.halting import Halting, RankProgress

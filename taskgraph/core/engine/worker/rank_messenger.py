@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from taskgraph import thresholds, trace
-from taskgraph._native.channel import EpochRunner, Port
-from taskgraph._native.mailbox import MessageRouter
+from taskgraph._native.channels.channel import EpochRunner, Port
+from taskgraph._native.messaging.mailbox import MessageRouter
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.system.transport import Transport
 from taskgraph.core.tasks.codec import Codec

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from taskgraph._native.channel import EpochRunner
+from taskgraph._native.channels.channel import EpochRunner
 from taskgraph.core.engine.worker.control import Control
 from taskgraph.core.protocol.member import Member
 from taskgraph.core.protocol.reasons import SET_EPOCH

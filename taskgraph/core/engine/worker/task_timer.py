@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from taskgraph._native.channel import EpochRunner
+from taskgraph._native.channels.channel import EpochRunner
 from taskgraph.core.protocol.balance import FIRST_WINDOW, next_window
 from taskgraph.ids import Epoch, TaskId
 

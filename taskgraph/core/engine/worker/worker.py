@@ -14,9 +14,9 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from taskgraph import trace
-from taskgraph._native.channel import EpochRunner
-from taskgraph._native.fast_commit import FastCommit
-from taskgraph._native.graph_runner import GraphRunner
+from taskgraph._native.channels.channel import EpochRunner
+from taskgraph._native.channels.graph_runner import GraphRunner
+from taskgraph._native.commits.fast_commit import FastCommit
 from taskgraph.core.definition import JobDefinition
 from taskgraph.core.engine.worker import census
 from taskgraph.core.engine.worker.collectives import Collectives

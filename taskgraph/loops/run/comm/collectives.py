@@ -5,7 +5,7 @@ order depends on the number of tasks alone, so the result has the same bits on a
 Rule 2: a task may return from some collectives before others have called them, and a failure may move tasks in between.
 So their messages depend on the tasks alone.
 Rule 3: no task returns from an allreduce before all tasks have called it. So its messages may depend on where the tasks
-run: the tasks of one process combine their values first, then the processes of one host (`taskgraph._native.comm`).
+run: the tasks of one process combine their values first, then the processes of one host (`_native.messaging.comm`).
 
 Long arrays travel in pieces (`taskgraph.loops.run.comm.pieces`).
 """
@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple, Protocol
 
 from taskgraph import thresholds
-from taskgraph._native.comm import Placeholder
+from taskgraph._native.messaging.comm import Placeholder
 from taskgraph.core.protocol.reduction_tree import Node, joins, middle_of
 from taskgraph.core.tasks.pieces import is_short
 from taskgraph.ids import Rank, TaskId

@@ -16,9 +16,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph import thresholds
-from taskgraph._native.channel import own_copy
-from taskgraph._native.comm import NativeComm, Placeholder
-from taskgraph._native.mailbox import Mailbox, TaskMessage
+from taskgraph._native.channels.channel import own_copy
+from taskgraph._native.messaging.comm import NativeComm, Placeholder
+from taskgraph._native.messaging.mailbox import Mailbox, TaskMessage
 from taskgraph.core.tasks.codec import Codec
 from taskgraph.core.tasks.task_messenger import MOST_TAG
 from taskgraph.errors import UsageError

@@ -11,7 +11,7 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
-from taskgraph._native.comm import NativeComm
+from taskgraph._native.messaging.comm import NativeComm
 from taskgraph.loops.run.comm.requests import Request, for_both
 from taskgraph.state import patches
 from taskgraph.state.patches import When

@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
-from taskgraph._native.comm import NativeRequest
-from taskgraph._native.mailbox import Mailbox, TaskMessage
+from taskgraph._native.messaging.comm import NativeRequest
+from taskgraph._native.messaging.mailbox import Mailbox, TaskMessage
 from taskgraph.errors import UsageError
 from taskgraph.loops.run.comm.constants import any_source, loaded
 from taskgraph.state import patches

@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from taskgraph._native.interpreter import exchange
-from taskgraph._native.objects import Seen, may_have_changed
+from taskgraph._native.state.interpreter import exchange
+from taskgraph._native.state.objects import Seen, may_have_changed
 from taskgraph.core.system.once import shared_logger
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId

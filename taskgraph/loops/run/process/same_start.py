@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from taskgraph._native.objects import checksum_of_atoms
+from taskgraph._native.state.objects import checksum_of_atoms
 from taskgraph.errors import UsageError
 from taskgraph.loops.run.process.private import PrivateValues
 from taskgraph.state.attributes import attributes_of

@@ -10,7 +10,7 @@ import sys
 from functools import partial
 from typing import Any, NoReturn
 
-from taskgraph._native.interpreter import exchange
+from taskgraph._native.state.interpreter import exchange
 from taskgraph.errors import UsageError
 from taskgraph.loops.run.sandbox.recording import recorded
 from taskgraph.state import patches

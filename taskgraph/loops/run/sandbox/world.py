@@ -11,7 +11,7 @@ import sys
 import threading
 from typing import Any, NoReturn
 
-from taskgraph._native.interpreter import add_hook, remove_hook
+from taskgraph._native.state.interpreter import add_hook, remove_hook
 from taskgraph.core.system.origin import is_of_program
 from taskgraph.errors import UsageError
 from taskgraph.state import patches

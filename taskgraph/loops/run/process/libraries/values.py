@@ -22,7 +22,7 @@ from typing import Any
 import cloudpickle
 import numpy as np
 
-from taskgraph._native.objects import checksum_of_atoms
+from taskgraph._native.state.objects import checksum_of_atoms
 from taskgraph.core.system.origin import is_of_program
 from taskgraph.loops.run.hints import hints
 from taskgraph.loops.run.process.libraries.options import known_setters

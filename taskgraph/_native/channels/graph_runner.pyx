@@ -1,0 +1,316 @@
+"""The runner of a graph's processors. It adds to `EpochRunner` what keeps other ranks from waiting.
+
+- Where processors are long, those that another rank waits for run first (`core.protocol.priorities`). Short ones
+  run task by task, since any other order would cost more than it saves.
+- While a processor computes, the transport may move large values in a thread of its own.
+- An array that a processor puts for several tasks of one rank travels there once.
+- Short values for one rank share a message, as far as that does not keep the receiver waiting for a long processor.
+- The parts of collectives are handed to their relays between two processors, and never within a wait of the transport.
+"""
+
+from libc.string cimport memcmp
+cimport numpy as cnp
+
+from taskgraph._native.channels.channel cimport InboundChannel, Port, Processor
+from taskgraph._native.clock cimport now_ns
+from taskgraph._native.collectives.combining cimport is_dense
+from taskgraph._native.memory.message cimport copied
+from taskgraph._native.thresholds cimport ALIASES, ORDERED_PROCESSORS, PIECEWISE_BYTES, took
+
+from collections import Counter, deque
+from heapq import heappop, heappush
+from weakref import WeakValueDictionary
+
+from taskgraph.core.protocol.priorities import Links, by_priority
+
+cnp.import_array()
+
+cdef enum:
+    COARSE_NS = 50000       # the order matters if the mean processor takes longer. It costs 5 us to find its place
+    MOST_ORDERS = 64        # for so many graphs the order is remembered
+    MOST_HELD_NS = 100000   # short processors hold their values for so long, at most
+
+
+class Aliases(tuple):
+    """Comes before an array on its channel: the keys of the other channels that get this array."""
+
+    __slots__ = ()
+
+
+cdef class Relay:
+    cdef int take(self, object value) except -1:
+        raise NotImplementedError
+
+
+cdef class GraphRunner(EpochRunner):
+    """The `EpochRunner` of a graph program."""
+
+    def __cinit__(self):
+        self.relays, self.arrivals = WeakValueDictionary(), deque()
+        self.orders, self.heap, self.fan_keys, self.aliases = {}, [], {}, {}
+        self.is_coarse, self.owed_later = True, {}
+
+    cpdef begin(self, int64_t number):
+        """Enter an epoch."""
+        if self.busy_ns:
+            self.is_coarse = self.busy_ns >= COARSE_NS * self.count
+        self.busy_ns, self.is_composed = 0, False
+        EpochRunner.begin(self, number)
+        if self.owed_later:
+            self.owed = self.owed_later.pop(number, 0)
+
+    cpdef run(self):
+        """Run every processor of this rank that has not run yet."""
+        self.is_composed, self.priorities = True, None
+        if self.is_coarse and self.transport is not None and len(self.tasks) > 1 and self.count <= ORDERED_PROCESSORS:
+            self.choose_order()
+        EpochRunner.run(self)
+
+    def close(self):
+        """Drop all values and processors, and all that depends on where tasks run."""
+        EpochRunner.close(self)
+        self.relays, self.has_relays, self.fanned, self.busy_ns = WeakValueDictionary(), False, None, 0
+        self.far_outs = 0
+        for pending in (self.arrivals, self.orders, self.heap, self.fan_keys, self.aliases, self.owed_later):
+            pending.clear()
+
+    @property
+    def activity(self):
+        """A number that grows whenever an epoch has begun, a processor has run, or a value has arrived."""
+        return (<object>self.number << 32) + self.finished + self.deliveries
+
+    def has_end(self, InboundChannel inbound not None):
+        """Return True if a processor of this epoch has an in channel."""
+        return inbound.processor is not None and self.is_connected(inbound.processor)
+
+    cdef int owe(self, int64_t due, Py_ssize_t count) except -1:
+        """Add to the collectives that keep this rank within the current epoch, or within the one when they are due."""
+        if due and due != self.number:
+            self.owed_later[due] = self.owed_later.get(due, 0) + count
+        else:
+            self.owed += count
+        return 0
+
+    # ---- values that arrive ----
+
+    cdef int add_relay(self, uint64_t key, Relay relay) except -1:
+        """Let a relay take the values with a key. That of this epoch may have arrived."""
+        cdef dict early = self.early.get(relay.due or self.number)
+        self.relays[key], self.has_relays = relay, True
+        if early is not None and key in early:
+            self.arrivals.append((relay, early.pop(key)))
+        return 0
+
+    cdef int remove_relay(self, uint64_t key) except -1:
+        del self.relays[key]
+        return 0
+
+    cdef int deliver(self, uint64_t key, int64_t epoch, object value) except -1:
+        cdef Relay relay
+        self.deliveries += 1
+        if type(value) is Aliases:
+            self.aliases[key, epoch] = value
+            return 0
+        if self.aliases:
+            for other in self.aliases.pop((key, epoch), ()):
+                EpochRunner.deliver(self, other, epoch, copied(value))
+        if self.has_relays and (epoch == self.number or self.has_delays) and self.find(key) is None:
+            relay = self.relays.get(key)
+            if relay is not None and epoch == (relay.due or self.number):
+                self.arrivals.append((relay, value))
+                return 0
+        return EpochRunner.deliver(self, key, epoch, value)
+
+    cdef int take_arrivals(self) except -1:
+        cdef Relay relay
+        while self.arrivals:
+            relay, value = self.arrivals.popleft()
+            relay.take(value)
+        return 0
+
+    # ---- the order of work ----
+
+    cdef int run_until(self, Py_ssize_t stop) except -1:
+        cdef int64_t start
+        if self.transport is None:
+            return EpochRunner.run_until(self, stop)
+        if self.is_coarse and not self.is_composed:     # the order needs the whole graph
+            return 0
+        start = now_ns()
+        if self.is_composed and self.priorities is not None:
+            self.run_in_order()
+        else:
+            EpochRunner.run_until(self, stop)
+            while self.has_relays and self.arrivals:
+                self.take_arrivals()
+                EpochRunner.run_until(self, stop)
+        self.busy_ns += now_ns() - start
+        return 0
+
+    cdef int choose_order(self) except -1:
+        if self.fingerprint not in self.orders:
+            if len(self.orders) >= MOST_ORDERS:
+                self.orders.clear()
+            places = by_priority([[links_of(processor) for processor in processors] for processors in self.tasks])
+            priorities = [[0] * len(processors) for processors in self.tasks]
+            for priority, (position, index) in enumerate(places):
+                priorities[position][index] = priority
+            self.orders[self.fingerprint] = priorities, [position for position, _ in places]
+        self.priorities, self.positions = self.orders[self.fingerprint]
+        return 0
+
+    cdef int run_in_order(self) except -1:
+        """Run the most urgent processor that has its values, until there is none."""
+        cdef Py_ssize_t position
+        while self.visited < len(self.tasks):
+            self.graphs[self.visited].next = 0
+            self.visited += 1
+            self.offer(self.visited - 1)
+        while True:
+            self.take_arrivals()
+            while self.ready:
+                self.offer((<Processor>self.ready.popleft()).task_index)
+            if not self.heap:
+                return 0
+            position = self.positions[heappop(self.heap)]
+            self.fire(self.tasks[position][self.graphs[position].next])
+            self.finished += 1
+            self.graphs[position].next += 1
+            self.offer(position)
+            while (self.heap or self.ready) and self.transport.poll():
+                pass
+
+    cdef int offer(self, Py_ssize_t position) except -1:
+        """Let the next processor of a task compete, if it has its values."""
+        cdef Py_ssize_t index = self.graphs[position].next
+        cdef list processors = self.tasks[position]
+        if index < len(processors) and self.has_values(processors[index]):
+            heappush(self.heap, self.priorities[position][index])
+        return 0
+
+    # ---- transfers during a processor ----
+
+    cdef int fire(self, Processor processor) except -1:
+        self.fan_puts = self.far_puts = 0
+        if self.has_delays and self.has_relays and self.transport is not None:
+            while self.transport.poll():    # no processor waits for a delayed collective, so nothing else moves it on
+                pass
+            self.take_arrivals()
+        self.leave_transport()
+        try:
+            EpochRunner.fire(self, processor)
+        finally:
+            self.enter_transport()
+        if self.transport is not None and self.transport.held_since_ns:
+            if self.is_coarse or now_ns() - self.transport.held_since_ns > MOST_HELD_NS:
+                self.transport.flush()
+        return 0
+
+    cdef void enter_transport(self) noexcept:
+        if self.transport is not None:
+            self.transport.enter()
+
+    cdef int leave_transport(self) except -1:
+        return 0 if self.transport is None else self.transport.leave()
+
+    cdef int send(self, OutboundChannel outbound, object value, bint copy) except -1:
+        self.enter_transport()
+        try:
+            if outbound.siblings:
+                self.fan_out(outbound, value, copy)
+            else:
+                self.send_soon(outbound, value, copy)
+            self.far_puts += 1
+            if self.is_coarse and self.far_puts == outbound.processor.far_outs:     # it may go on computing for long
+                self.transport.flush()
+        finally:
+            self.leave_transport()
+        return 0
+
+    def send_delayed(self, Port port not None, uint64_t key, int64_t due, value):
+        """Send the value of a channel with a delay."""
+        self.enter_transport()
+        try:
+            port.send_early(key, due, value, True)
+            if self.hook is not None:
+                self.hook("send.put", None)
+        finally:
+            if self.running is not None:
+                self.leave_transport()
+
+    cdef int send_soon(self, OutboundChannel outbound, object value, bint copy) except -1:
+        """Send a value, together with later ones if it is short.
+
+        A long processor may compute between two puts, so its first value for each rank leaves at once. So does the
+        value of a rank that has no other channel to wait for.
+        """
+        outbound.port.send_soon(outbound.key, self.number, value, copy, not self.is_coarse and self.far_outs > 1)
+        if self.hook is not None:
+            self.hook("send.put", None)
+        return 0
+
+    # ---- one array for several channels ----
+
+    cdef int prepare(self, Processor processor, way) except -1:
+        """Also find the out channels that share their tag and their way with another one."""
+        cdef OutboundChannel outbound
+        cdef list siblings = []
+        EpochRunner.prepare(self, processor, way)
+        processor.far_outs = 0
+        for outbound in processor.outs:
+            processor.far_outs += outbound.port is not None
+        self.far_outs += processor.far_outs
+        if len(processor.outs) > 1:
+            ways = [(outbound.port, outbound.tag) for outbound in processor.outs]
+            counts = Counter(ways)
+            siblings = [end for end, one in zip(processor.outs, ways) if one[0] is not None and counts[one] > 1]
+        for outbound in processor.outs:
+            outbound.siblings = 0
+        for outbound in siblings:
+            outbound.siblings = <int>len(siblings)
+        return 0
+
+    cdef int fan_out(self, OutboundChannel outbound, object value, bint copy) except -1:
+        """Hold a large array back as long as further channels get the same content."""
+        if not is_dense(value) or cnp.PyArray_NBYTES(<ndarray>value) <= PIECEWISE_BYTES:
+            self.send_soon(outbound, value, copy)
+        else:
+            if self.fanned is None or not are_equal(self.fanned, <ndarray>value):
+                self.send_fanned()
+                self.fanned = copied(<ndarray>value) if copy else value
+            self.fan_keys.setdefault(outbound.port, []).append(outbound.key)
+        self.fan_puts += 1
+        return self.send_fanned() if self.fan_puts >= outbound.siblings else 0
+
+    cdef int send_fanned(self) except -1:
+        cdef Port port
+        cdef list keys
+        if self.fanned is None:
+            return 0
+        fanned, fan_keys, self.fanned, self.fan_keys = self.fanned, self.fan_keys, None, {}
+        for port, keys in fan_keys.items():
+            for first in range(0, len(keys), ALIASES):
+                if first + 1 < len(keys):
+                    took("one array for several channels")
+                    port.send(keys[first], self.number, Aliases(keys[first + 1:first + ALIASES]), True)
+                port.send(keys[first], self.number, fanned, False)
+                if self.hook is not None:
+                    self.hook("send.put", None)
+        return 0
+
+
+cdef object links_of(Processor processor):
+    cdef OutboundChannel outbound
+    cdef bint is_goal = False
+    for outbound in processor.outs:
+        is_goal = is_goal or outbound.leaves_rank()
+    return Links([end.key for end in processor.ins], [end.key for end in processor.outs], is_goal)
+
+
+cdef bint are_equal(ndarray one, ndarray other):
+    """Return True if two dense arrays would arrive as the same."""
+    return one is other or (
+        cnp.PyArray_SAMESHAPE(one, other) and cnp.PyArray_DESCR(one) == cnp.PyArray_DESCR(other)
+        and cnp.PyArray_IS_C_CONTIGUOUS(one) == cnp.PyArray_IS_C_CONTIGUOUS(other)
+        and memcmp(cnp.PyArray_DATA(one), cnp.PyArray_DATA(other), cnp.PyArray_NBYTES(one)) == 0
+    )

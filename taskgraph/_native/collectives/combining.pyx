@@ -1,0 +1,204 @@
+"""Combine the values of a reduction: arrays and numbers, and lists, tuples and dicts of them, leaf by leaf.
+
+Rule: a result does not depend on which operand may be overwritten, since that depends on where the tasks run. This
+includes its memory order, on which the rounding of a later product may depend.
+"""
+
+cimport numpy as cnp
+from numpy cimport ndarray
+
+from taskgraph._native.channels.channel cimport EpochRunner, own_copy
+from taskgraph._native.memory.message cimport empty_like, is_plain
+
+from collections import Counter, OrderedDict
+
+import numpy as np
+
+from taskgraph.core.tasks.leaves import (
+    Candidate, Mismatch, PackedLeaf, combined_leaves, described, is_boolean, is_tuple_of_scalars,
+)
+
+cnp.import_array()
+
+cdef object add = np.add, float64 = np.float64
+
+
+cdef bint is_dense(object value):
+    """Return True for a plain array whose elements lie one after the other."""
+    return (type(value) is ndarray and is_plain(<ndarray>value)
+            and (cnp.PyArray_IS_C_CONTIGUOUS(<ndarray>value) or cnp.PyArray_IS_F_CONTIGUOUS(<ndarray>value)))
+
+
+cdef bint is_number(object value):
+    return type(value) is float or type(value) is int or type(value) is float64
+
+
+cdef bint is_tensor(object value):
+    return hasattr(type(value), "__dlpack__") and not isinstance(value, ndarray)
+
+
+cdef bint is_mapping(object value):
+    return type(value) is dict or type(value) is OrderedDict
+
+
+cdef bint is_combined_by_key(object value):
+    """Return True for a dict without a sum of its own. That of a Counter does not count: it drops negative items."""
+    return isinstance(value, dict) and getattr(type(value), "__add__", None) in (None, Counter.__add__)
+
+
+cdef bint is_sequence(object value):
+    return type(value) is list or type(value) is tuple or (isinstance(value, tuple) and hasattr(value, "_fields"))
+
+
+cdef object like(object container, list leaves):
+    """Return a container of the same type, and with the same keys, that has other items."""
+    if type(container) is list:
+        return leaves
+    if is_mapping(container):
+        return type(container)(zip(container, leaves))
+    return tuple(leaves) if type(container) is tuple else type(container)(*leaves)
+
+
+cdef object kept(object value, EpochRunner runner, bint copy):
+    """Return a value that stays as it is until the epoch ends: a copy, or views of arrays that are read-only."""
+    if is_sequence(value):
+        return like(value, [kept(leaf, runner, copy) for leaf in value])
+    if is_mapping(value):
+        return like(value, [kept(leaf, runner, copy) for leaf in value.values()])
+    if is_number(value):
+        return value
+    if copy or not is_dense(value):
+        return own_copy(value, runner.codec)
+    runner.lend(value)
+    return value.view()     # of its own: pickle would make one array of two leaves, which a sum then changes twice
+
+
+cpdef object read_only(object value, object codec):
+    """Return a value through which a task cannot change the original.
+
+    Arrays become read-only views. Other objects cannot be locked and are copied, except for tensors: these are what
+    ``get(copy=False)`` is most needed for.
+    """
+    if type(value) is ndarray and not value.dtype.hasobject:
+        value = value.view()
+        cnp.PyArray_CLEARFLAGS(<ndarray>value, cnp.NPY_ARRAY_WRITEABLE)
+        return value
+    if is_sequence(value):
+        return like(value, [read_only(leaf, codec) for leaf in value])
+    if is_mapping(value):
+        return like(value, [read_only(leaf, codec) for leaf in value.values()])
+    if value is None or is_number(value) or isinstance(value, np.number) or is_tensor(value):
+        return value
+    return codec.copy(value)
+
+
+cdef object with_candidates(object value):
+    """Return the same value, with a `Candidate` in place of each tuple of scalars."""
+    if is_tuple_of_scalars(value):
+        return Candidate(value, value)
+    if is_sequence(value):
+        return like(value, [with_candidates(leaf) for leaf in value])
+    if is_mapping(value):
+        return like(value, [with_candidates(leaf) for leaf in value.values()])
+    return value
+
+
+cdef class Combiner:
+    """One of the built-in operations: ``"sum"``, ``"max"`` or ``"min"``. `codec` knows the types of libraries."""
+
+    def __init__(self, str op, codec):
+        self.ufunc = {"sum": np.add, "max": np.maximum, "min": np.minimum}[op]
+        self.codec = codec
+
+    cdef object combined(self, object left, object right, bint owns_left, bint owns_right):
+        """Return the combination of two values. It may be in the memory of one that the caller owns.
+
+        Raises
+        ------
+        Mismatch
+        """
+        if type(left) is ndarray and type(right) is ndarray:
+            return self.combined_arrays(<ndarray>left, <ndarray>right, owns_left, owns_right)
+        if self.ufunc is add and is_number(left) and is_number(right):
+            return left + right
+        if type(left) is PackedLeaf or type(right) is PackedLeaf:
+            if type(left) is not type(right) or left != right:
+                raise Mismatch(described(left), described(right))
+            return left
+        if type(left) is Candidate or type(right) is Candidate:
+            return self.combined_candidates(left, right)
+        if is_sequence(left) or is_sequence(right):
+            if not (is_sequence(left) and is_sequence(right) and len(left) == len(right)):
+                raise Mismatch(described(left), described(right))
+            return like(left, [self.combined(a, b, owns_left, owns_right) for a, b in zip(left, right)])
+        if is_combined_by_key(left) and is_combined_by_key(right) and not (is_mapping(left) and is_mapping(right)):
+            return self.combined_subclasses(left, right)
+        if is_mapping(left) or is_mapping(right):
+            if not (is_mapping(left) and is_mapping(right) and left.keys() == right.keys()):
+                raise Mismatch(described(left), described(right))
+            return like(left, [self.combined(leaf, right[key], owns_left, owns_right) for key, leaf in left.items()])
+        adapter, result = self.codec.adapter_of(left) or self.codec.adapter_of(right), None
+        if self.ufunc is add and (owns_left or owns_right) and hasattr(adapter, "add_in_place"):
+            result = adapter.add_in_place(left, right, left if owns_left else right)
+        if result is None:
+            result = combined_leaves(self.ufunc, left, right, adapter)
+        if self.ufunc is add and is_boolean(result):
+            self.has_added_booleans = True
+        return result
+
+    cdef object combined_subclasses(self, object left, object right):
+        """Combine subclasses of dict. In a sum, those with a default, such as Counter, may have different keys."""
+        may_differ = self.ufunc is add and hasattr(left, "__missing__") and hasattr(right, "__missing__")
+        if not may_differ and left.keys() != right.keys():
+            raise Mismatch(described(left), described(right))
+        result = self.codec.copy(left)
+        for key, leaf in right.items():
+            if key in result:
+                result[key] = self.combined(result[key], leaf, False, False)
+            else:
+                result[key] = leaf if is_number(leaf) else own_copy(leaf, self.codec)
+        return result
+
+    cdef object combined_arrays(self, ndarray left, ndarray right, bint owns_left, bint owns_right):
+        cdef object ufunc = self.ufunc
+        if not cnp.PyArray_SAMESHAPE(left, right):
+            raise Mismatch(described(left), described(right))
+        if ufunc is add and cnp.PyArray_ISBOOL(left) and cnp.PyArray_ISBOOL(right):
+            self.has_added_booleans = True
+        if not (cnp.PyArray_ISNUMBER(left) and cnp.PyArray_EquivArrTypes(left, right) and is_dense(left)):
+            try:
+                return np.asarray(ufunc(left, right, order="C"))
+            except TypeError as error:
+                raise Mismatch.of_types(left, right) from error
+        if owns_left:
+            return ufunc(left, right, out=left)
+        if owns_right and cnp.PyArray_IS_C_CONTIGUOUS(left) == cnp.PyArray_IS_C_CONTIGUOUS(right):
+            return ufunc(left, right, out=right)
+        return ufunc(left, right, out=empty_like(left))
+
+    cdef object combined_candidates(self, object left, object right):
+        """Combine two values of which at least one is a `Candidate`."""
+        left_items = left.by_item if type(left) is Candidate else left
+        right_items = right.by_item if type(right) is Candidate else right
+        if type(left) is not type(right):
+            return self.combined(left_items, right_items, False, False)
+        try:
+            whole = (max if self.ufunc is np.maximum else min)(left.whole, right.whole)
+        except TypeError as error:
+            raise Mismatch(described(left), described(right), "put tuples that Python can compare") from error
+        try:
+            return Candidate(whole, self.combined(left_items, right_items, False, False))
+        except Mismatch:
+            return Candidate(whole, None)
+
+    cdef object without_candidates(self, object value):
+        """Return the same value, with the best tuple in place of each `Candidate`."""
+        if type(value) is Candidate:
+            if value.by_item is not None and value.by_item != value.whole:
+                self.disputed = value
+            return value.whole
+        if is_sequence(value):
+            return like(value, [self.without_candidates(leaf) for leaf in value])
+        if is_mapping(value):
+            return like(value, [self.without_candidates(leaf) for leaf in value.values()])
+        return value

@@ -1,0 +1,150 @@
+"""The work of a rank for an exchange, and for a scatter, which is an exchange with one sender.
+
+A receiver does not know its senders, so it has to learn that nothing more will come. A message from each rank to each
+would grow with the square of the job. Instead, the letters between ranks travel up a `PiecePlan` whose items are the
+ranks themselves: after the last round, each rank owns the item that is its own address, and has all letters to it. A
+rank sends at most seven messages in a round if the hosts are equal, and up to eight ranks need one round.
+
+Short values travel within the letters. A long one would be copied in each round, so it goes straight to its receiver,
+and the letter only announces it.
+"""
+
+cimport cython
+from libc.stdint cimport int64_t, uint64_t
+
+from taskgraph._native.channels.channel cimport own_copy
+from taskgraph._native.collectives.collective cimport IN_END, OWNED, Collective, Conversation, key_of
+from taskgraph._native.collectives.combining cimport is_dense, is_number, kept
+from taskgraph._native.channels.graph_runner cimport GraphRunner
+
+from collections.abc import Mapping
+from operator import index, itemgetter
+
+from taskgraph.errors import GraphError
+from taskgraph.core.tasks.collective import checked_items
+from taskgraph.core.tasks.pieces import is_short
+
+cdef enum:                  # the first number of a label
+    LETTERS
+    PARCEL
+
+
+@cython.final
+cdef class Exchange(Collective):
+    """An exchange or a scatter. `routes` are the `PieceRoutes` of this rank."""
+    cdef object plan
+    cdef bint divides
+    cdef dict process_of        # task -> its process
+    cdef dict addresses         # process -> the item that it owns in the end
+    cdef dict readers           # task of this rank -> the key of its in end
+    cdef Conversation conversation
+    cdef Py_ssize_t sources     # the number of tasks of this rank that put a value
+    cdef Py_ssize_t given       # so many have done so in this epoch
+    cdef dict outbox            # process -> list of (sender, receiver, value)
+
+    def __init__(self, GraphRunner runner not None, id, uint64_t key, int64_t due, way, routes):
+        Collective.__init__(self, runner, id, key, due, way)
+        self.plan, self.process_of, self.outbox = routes.plan, routes.process_of, {}
+        own, self.divides = self.plan.own, id.pattern.divides
+        self.addresses = {process: at for at, process in enumerate(self.plan.processes)}
+        self.readers = {task: key_of(key, IN_END, task) for task in id.receivers if self.process_of[task] == own}
+        self.sources, self.leaves_rank = self.plan.sources.count(own), len(self.addresses) > 1
+        self.conversation = Conversation(self, own)
+        for one in self.plan.combining(len(self.addresses)):
+            for process in senders_in(one):
+                way(process)
+        if not self.sources:
+            self.conversation.await_first(self._deliver_all)
+
+    cdef int give(self, task, object value, bint copy) except -1:
+        """Take the values of a task of this rank. With the last task, they begin to travel."""
+        if not copy:
+            self.runner.lend(value)     # the rows of an array are only views of it
+        for receiver, item in self.addressed(task, value):
+            process = self.process_of[receiver]
+            if not copy:
+                self.runner.lend(item)
+            if not copy and process != self.plan.own and is_dense(item):
+                item = kept(item, self.runner, False)
+            elif not is_number(item):
+                item = own_copy(item, self.runner.codec)
+            self.outbox.setdefault(process, []).append((task, receiver, item))
+        self.given += 1
+        if self.given == self.sources:
+            self.given = 0
+            self.conversation.begin(self._deliver_all())
+        return 0
+
+    cdef list addressed(self, task, object value):
+        """Return the receivers and their values in what a task has put."""
+        cdef list pairs = []
+        if self.divides:
+            items = checked_items(self.id, task, value)
+            return [(receiver, items[at]) for at, receiver in enumerate(self.id.group)]
+        if not isinstance(value, Mapping):
+            raise self.refusal(task, f"a {type(value).__name__}", "put a dict {receiver: value}, which may be empty")
+        for receiver, item in value.items():
+            if not hasattr(receiver, "__index__") or index(receiver) not in self.process_of:
+                raise self.refusal(task, f"a value for {receiver!r}", "each key must be the id of a task of its group")
+            pairs.append((index(receiver), item))
+        return pairs
+
+    cdef object refusal(self, task, str what, str remedy):
+        return GraphError(f"task {task} put {what} into {self.id}: {remedy}",
+                          task=task, epoch=self.runner.number, channel=self.id)
+
+    def _deliver_all(self):
+        """Send the values of this rank, pass letters on, and give each task of this rank its values."""
+        own, send, rounds = self.plan.own, self.conversation.send, self.plan.combining(len(self.addresses))
+        outbox, self.outbox = self.outbox, {}
+        arrived, letters, parcels = outbox.pop(own, []), [], {}
+        for process, entries in outbox.items():
+            short = [entry for entry in entries if is_short(entry[2])]
+            long = [entry for entry in entries if not is_short(entry[2])] if len(short) < len(entries) else []
+            letters.append((self.addresses[process], own, short, [entry[:2] for entry in long]))
+            if long:    # alone, an array is sent from its own memory
+                parcels[process] = long[0][2] if len(long) == 1 else [entry[2] for entry in long]
+
+        # A rank receives only from those that it knows of, and a sender waits if too much is on its way. So a parcel
+        # for a stranger must not hold up the letter that announces it. With one round, there are no strangers.
+        if all([one.level == 1 for one in rounds]):
+            self.send_parcels(parcels)
+        for one in rounds:
+            for process, start, stop in one.sends:
+                if process != own:
+                    send(process, (LETTERS, one.level), [letter for letter in letters if start <= letter[0] < stop])
+            letters = [letter for letter in letters if one.owned[0] <= letter[0] < one.owned[1]]
+            for process in senders_in(one):
+                if process != own:
+                    letters += yield process, (LETTERS, one.level)
+        for _, process, _, announced in letters:
+            if announced:
+                self.way(process)
+        self.send_parcels(parcels)
+
+        for _, process, short, announced in letters:
+            arrived += short
+            if announced:
+                parcel = yield process, (PARCEL,)
+                arrived += [(*pair, item) for pair, item in zip(announced, parcel if len(announced) > 1 else [parcel])]
+        self.hand_out(arrived)
+
+    cdef int send_parcels(self, dict parcels) except -1:
+        for process, parcel in parcels.items():
+            self.conversation.send(process, (PARCEL,), parcel)
+        parcels.clear()
+        return 0
+
+    cdef int hand_out(self, list arrived) except -1:
+        cdef dict values = {task: {} for task in self.readers}
+        arrived.sort(key=itemgetter(0))
+        for sender, receiver, item in arrived:
+            values[receiver][sender] = item
+        for task, key in self.readers.items():
+            self.deliver(values[task][self.id.root] if self.divides else values[task], OWNED, [key])
+        return 0
+
+
+cdef dict senders_in(one):
+    """Return the processes from which this one receives in a `CombiningRound`, as the keys of a dict."""
+    return {transfer.process: None for transfers in one.receives.values() for transfer in transfers}

@@ -1,0 +1,25 @@
+from collections.abc import Callable
+from typing import final
+
+from taskgraph._native.channels.channel import Port
+from taskgraph._native.channels.graph_runner import GraphRunner, Relay
+from taskgraph._native.collectives.collective import Collective
+from taskgraph.core.protocol.collective_plan import CollectivePlan, PieceRoutes
+from taskgraph.ids import CollectiveId, TaskId
+
+@final
+class Part(Relay): ...
+
+@final
+class TreeCollective(Collective):
+    def __init__(
+        self,
+        runner: GraphRunner,
+        id: CollectiveId,
+        key: int,
+        due: int,
+        way: Callable[[TaskId], Port | None],
+        plan: CollectivePlan,
+        routes: Callable[[], PieceRoutes] | None,
+        warn: Callable[[str, str], None],
+    ) -> None: ...

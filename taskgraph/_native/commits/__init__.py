@@ -1,0 +1,4 @@
+"""The fast path of a commit.
+
+Read `committer.pyx` first.
+"""

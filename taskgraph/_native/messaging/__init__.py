@@ -1,0 +1,4 @@
+"""The communicator of `tg.run`, its mailboxes, and its steps.
+
+Read `mailbox.pyx` first.
+"""

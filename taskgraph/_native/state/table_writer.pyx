@@ -1,0 +1,362 @@
+"""Write the table of a checkpoint as JSON (`taskgraph.core.checkpoints.values`), without a call of Python per record.
+
+The writer visits the values breadth first, so that those near a variable get their nodes before it runs out of room.
+It knows the parts of records by itself, and asks its subclass about any other value (`taskgraph.state.table`).
+"""
+
+cimport cython
+cimport numpy as cnp
+from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_GET_SIZE, PyByteArray_Resize
+from cpython.long cimport PyLong_AsLongLongAndOverflow
+from libc.math cimport frexp, ldexp
+from libc.stdint cimport uint64_t
+from libc.string cimport memcpy, memset
+
+from taskgraph._native.state.records cimport (
+    ARRAY, DICT, LIST, NUMBER, OBJECT, OTHER, TUPLE, Form, PyArray_ScalarAsCtype, form_of,
+)
+
+from json import JSONEncoder
+from json.encoder import encode_basestring_ascii
+
+import numpy as np
+
+cdef extern from "Python.h":
+    const char* PyUnicode_AsUTF8AndSize(object, Py_ssize_t*) except NULL
+
+cdef extern from *:
+    ctypedef unsigned long long uint128_t "__uint128_t"
+
+cnp.import_array()
+
+cdef enum:
+    DEPTH = 8               # deeper values are left to the subclass, which limits the length of a path
+    ALIGNMENT = 16          # of small arrays
+    MOST_DECIMALS = 32      # 2**53 * 5**32 < 2**128
+
+cdef object encode = JSONEncoder(separators=(",", ":")).encode
+
+cdef uint128_t[MOST_DECIMALS + 1] POWERS_OF_FIVE
+POWERS_OF_FIVE[0] = 1
+for _power in range(MOST_DECIMALS):
+    POWERS_OF_FIVE[_power + 1] = 5 * POWERS_OF_FIVE[_power]
+
+
+@cython.final
+@cython.internal
+cdef class Buffer:
+    """Bytes that grow at their end."""
+
+    cdef bytearray memory
+    cdef Py_ssize_t size
+
+    def __init__(self):
+        self.memory = bytearray()
+
+    cdef inline char* extend(self, Py_ssize_t count) except NULL:
+        """Add some bytes, and return where they are."""
+        if self.size + count > PyByteArray_GET_SIZE(self.memory):
+            PyByteArray_Resize(self.memory, 2 * (self.size + count))
+        self.size += count
+        return PyByteArray_AS_STRING(self.memory) + self.size - count
+
+    cdef inline int add(self, bytes data) except -1:
+        memcpy(self.extend(len(data)), <const char*>data, len(data))
+        return 0
+
+    cdef int add_text(self, str text) except -1:
+        cdef Py_ssize_t count
+        cdef const char* data = PyUnicode_AsUTF8AndSize(text, &count)
+        memcpy(self.extend(count), data, count)
+        return 0
+
+    cdef int add_integer(self, long long value) except -1:
+        cdef char[20] digits
+        cdef int first = 20
+        cdef uint64_t rest = -<uint64_t>value if value < 0 else <uint64_t>value
+        while rest or first == 20:
+            first -= 1
+            digits[first] = ord("0") + rest % 10
+            rest //= 10
+        if value < 0:
+            self.add(b"-")
+        memcpy(self.extend(20 - first), digits + first, 20 - first)
+        return 0
+
+    cdef int add_float(self, double value) except -1:
+        """Add a number that is read as the same float.
+
+        `repr` searches for the shortest such text, which takes many times as long as all else here. Any text will do
+        that is closer than 2**-54 of the value, and its first 18 digits are. For most magnitudes they follow from one
+        product of integers: ``m * 2**e * 10**k`` is ``m * 5**k``, shifted by ``e + k`` bits.
+        """
+        cdef int exponent, decimals
+        if not 1e-14 < abs(value) < 1e14:
+            return self.add_text(encode(value))
+        cdef uint128_t product = <uint64_t>ldexp(frexp(abs(value), &exponent), 53)
+        decimals = 117 - <int>(100 + (exponent - 1) * 0.30102999566398120)      # 17 - floor(log10(2**(exponent - 1)))
+        product *= POWERS_OF_FIVE[decimals]
+        exponent += decimals - 53
+        cdef long long digits = <long long>(product << exponent if exponent > 0 else product >> -exponent)
+        self.add_integer(-digits if value < 0 else digits)
+        self.add(b"e-")
+        return self.add_integer(decimals)
+
+    cdef bytes content(self):
+        return PyByteArray_AS_STRING(self.memory)[:self.size]
+
+
+@cython.final
+@cython.internal
+cdef class Place:
+    """A value that is no plain number or text, and where it lies. Few need their path, so it is made on demand."""
+
+    cdef object value, key
+    cdef Place parent
+    cdef Py_ssize_t at
+    cdef int depth
+    cdef Form form              # OTHER: `node` describes the value
+    cdef object node            # for an object, the name of its class
+    cdef list parts             # plain values and places; for a dictionary or an object, each follows its key
+
+
+cdef class TableWriter:
+    """The base class of what makes a table.
+
+    Parameters
+    ----------
+    form_of_class, attributes_of
+        As for `RecordSums`.
+    scratch
+        The ids of objects that only the subclass can describe.
+    most_nodes, long_list, large
+        The room of each variable. The subclass also describes lists of `long_list` items, and arrays of `large` bytes.
+    """
+
+    cdef object form_of_class, attributes_of, scratch
+    cdef Py_ssize_t most_nodes, long_list, large, room
+    cdef list todo
+    cdef dict seen, variables
+    cdef Place current
+    cdef Buffer text, small
+    cdef Py_ssize_t small_part
+    cdef object dtype           # the latest one that was written, with its text
+    cdef str dtype_text
+
+    def __init__(self, form_of_class, attributes_of, scratch, *, most_nodes, long_list, large):
+        self.form_of_class, self.attributes_of, self.scratch = form_of_class, attributes_of, scratch
+        self.most_nodes, self.long_list, self.large = most_nodes, long_list, large
+        self.seen, self.variables, self.todo = {}, {}, []
+        self.text, self.small = Buffer(), Buffer()
+
+    def add_variable(self, str name, value):
+        """Visit a variable, and what it leads to."""
+        cdef Py_ssize_t at = 0
+        self.room, self.current = self.most_nodes, None
+        self.variables[name] = self.part(value, name, 0)
+        while at < len(self.todo):
+            self.visit(self.todo[at])
+            at += 1
+        self.todo.clear()
+
+    def written(self, Py_ssize_t small_part):
+        """Return the table and the bytes of the small arrays, given the index of the part that these will be."""
+        self.small_part = small_part
+        self.text.add(b"{")
+        for at, (name, part) in enumerate(self.variables.items()):
+            self.text.add_text(f"{',' if at else ''}{encode(name)}:")
+            self.write(part)
+        self.text.add(b"}")
+        self.seen.clear()
+        return self.text.content(), self.small.content()
+
+    # ---- for the subclass, about the value that it is describing ----
+
+    def earlier_path(self, str path, value):
+        """Return the path at which an object has occurred already. None: this path is its first."""
+        cdef Place place = Place.__new__(Place)
+        place.value, place.key = value, path
+        earlier = self.seen.setdefault(<size_t><void*>value, place)
+        return None if earlier is place else self.path_of(earlier)
+
+    def fits(self, Py_ssize_t count):
+        """Take the room for some nodes. Return False if there is not enough."""
+        if count > self.room:
+            return False
+        self.room -= count
+        return True
+
+    def open(self, Form form, items):
+        """Let the node consist of some items, or of pairs of a key and an item. `fits` has to allow that."""
+        self.fill(self.current, form, items)
+
+    def add_small(self, bytes data):
+        """Add the bytes of a small array, and return their offset."""
+        memcpy(self.reserve(len(data)), <const char*>data, len(data))
+        return self.small.size - aligned(len(data))
+
+    # ---- visiting ----
+
+    cdef object part(self, object value, object key, Py_ssize_t at):
+        """Return a value of the current container if it can be written as it is, and otherwise its new place."""
+        cdef object cls = type(value)
+        cdef int overflow = 0
+        if cls is int:
+            PyLong_AsLongLongAndOverflow(value, &overflow)
+        if cls is float or cls is str or (cls is int and not overflow) or cls is bool or value is None:
+            return value
+        cdef Place place = Place.__new__(Place)
+        place.value, place.key, place.at, place.parent = value, key, at, self.current
+        place.depth = 0 if self.current is None else self.current.depth + 1
+        self.todo.append(place)
+        return place
+
+    cdef int visit(self, Place place) except -1:
+        cdef object value = place.value, items = value, number
+        cdef Form form = form_of(value, self.form_of_class)
+        self.current = place
+        if form == NUMBER:
+            place.form = NUMBER
+            return 0
+        if form == OBJECT:
+            items = self.attributes_of(value)
+        if self.is_simple(items, form) and place.depth < DEPTH:
+            number = <size_t><void*>value
+            if number not in self.scratch and self.seen.setdefault(number, place) is place:
+                if form == ARRAY:
+                    place.form = ARRAY
+                    return 0
+                self.room -= len(items)
+                return self.fill(place, form, items)
+        node = self.describe(self.path_of(place), value)
+        if place.parts is None:
+            place.node = node
+        return 0
+
+    cdef bint is_simple(self, object items, Form form) except -1:
+        """Return whether the subclass would do no more with a value than to open it, or to copy a small array."""
+        if form == ARRAY:
+            is_numeric = cnp.PyArray_ISNUMBER(items) or cnp.PyArray_ISBOOL(items)
+            return is_numeric and cnp.PyArray_IS_C_CONTIGUOUS(items) and cnp.PyArray_NBYTES(items) < self.large
+        if form == OTHER or len(items) > self.room:
+            return False
+        return len(items) < self.long_list if form == LIST else len(items) > 0 or form != OBJECT
+
+    cdef int fill(self, Place place, Form form, object items) except -1:
+        cdef list parts = []
+        cdef Py_ssize_t at = 0
+        if form == LIST or form == TUPLE:
+            for item in items:
+                parts.append(self.part(item, None, at))
+                at += 1
+        else:
+            for key, item in items.items() if type(items) is dict else items:
+                if form == DICT and type(key) is not str:
+                    key = self.key_of(key)
+                parts.append(key)
+                parts.append(self.part(item, key, at))
+                at += 1
+        place.form, place.parts = form, parts
+        return 0
+
+    cdef str path_of(self, Place place):
+        if place.parent is None:
+            return place.key
+        if place.parent.form == DICT:
+            return self.path_of(place.parent) + self.label_of(place.key, place.at)
+        return self.path_of(place.parent) + (f".{place.key}" if place.parent.form == OBJECT else f"[{place.at}]")
+
+    # ---- writing ----
+
+    cdef int write(self, object part) except -1:
+        cdef object cls = type(part)
+        cdef int overflow = 0
+        cdef long long integer
+        if cls is float:
+            return self.text.add_float(part)
+        if cls is str:
+            return self.text.add_text(encode_basestring_ascii(part))
+        if cls is Place:
+            return self.write_place(part)
+        if cls is bool or part is None:
+            return self.text.add(b"null" if part is None else b"true" if part else b"false")
+        if cls is int:
+            integer = PyLong_AsLongLongAndOverflow(part, &overflow)
+            if not overflow:
+                return self.text.add_integer(integer)
+        return self.text.add_text(encode(part))
+
+    cdef int write_place(self, Place place) except -1:
+        cdef Py_ssize_t at
+        cdef bint has_keys = place.form == DICT or place.form == OBJECT
+        place.parent = None     # which leaves no cycles to the garbage collector
+        if place.form == OTHER:
+            return self.write(place.node)
+        if place.form == NUMBER or place.form == ARRAY:
+            return self.write_array(place.value, place.form)
+        if has_keys:
+            self.text.add(b'{"dict":[' if place.form == DICT else b'{"object":[')
+        else:
+            self.text.add(b'{"list":[' if place.form == LIST else b'{"tuple":[')
+        for at in range(len(place.parts)):
+            if has_keys and at % 2 == 0:
+                self.text.add(b"],[" if at else b"[")
+            elif at:
+                self.text.add(b",")
+            self.write(place.parts[at])
+        self.text.add(b"]]" if has_keys and place.parts else b"]")
+        if place.form == OBJECT:
+            self.text.add(b',"type":')
+            self.write(type(place.value).__name__)
+        return self.text.add(b"}")
+
+    cdef int write_array(self, object value, Form form) except -1:
+        cdef int dimensions = cnp.PyArray_NDIM(value) if form == ARRAY else 0
+        dtype = value.dtype
+        if dtype is not self.dtype:
+            self.dtype, self.dtype_text = dtype, dtype.str
+        self.text.add(b'{"array":')
+        self.text.add_integer(self.small_part)
+        self.text.add(b',"offset":')
+        self.text.add_integer(self.small.size)
+        self.text.add(b',"dtype":"')
+        self.text.add_text(self.dtype_text)
+        self.text.add(b'","shape":[')
+        if form == NUMBER:
+            PyArray_ScalarAsCtype(value, self.reserve(ALIGNMENT))
+            return self.text.add(b'],"strides":[],"type":"scalar","element":""}')
+        memcpy(self.reserve(cnp.PyArray_NBYTES(value)), cnp.PyArray_DATA(value), cnp.PyArray_NBYTES(value))
+        self.write_integers(cnp.PyArray_DIMS(value), dimensions)
+        self.text.add(b'],"strides":[')
+        self.write_integers(cnp.PyArray_STRIDES(value), dimensions)
+        return self.text.add(b'],"type":"array","element":""}')
+
+    cdef int write_integers(self, const cnp.npy_intp* values, int count) except -1:
+        cdef int at
+        for at in range(count):
+            if at:
+                self.text.add(b",")
+            self.text.add_integer(values[at])
+        return 0
+
+    cdef char* reserve(self, Py_ssize_t count) except NULL:
+        """Return zeroed memory for a small array."""
+        return <char*>memset(self.small.extend(aligned(count)), 0, aligned(count))
+
+
+def as_numbers(values):
+    """Return a list as an array if it has only floats, only integers of 64 bits or only `numpy.float64`. Else None."""
+    cdef object cls = type(values[0])
+    if cls is not float and cls is not int and cls is not np.float64:
+        return None
+    for value in values:
+        if type(value) is not cls:
+            return None
+    if cls is int:
+        numbers = np.array(values)
+        return None if numbers.dtype.hasobject else numbers
+    return np.fromiter(values, float, len(values))
+
+
+cdef inline Py_ssize_t aligned(Py_ssize_t count) noexcept:
+    return (count + ALIGNMENT - 1) // ALIGNMENT * ALIGNMENT
