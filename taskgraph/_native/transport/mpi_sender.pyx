@@ -9,7 +9,7 @@ A longer payload is copied and sent piece by piece: the receiver gets one piece 
 values for one rank may share a message (`Peer.send_soon`), and a long copy of a snapshot may travel in pieces that
 other messages pass (`streams`). Messages beyond the window of their receiver join the `backlog`.
 
-Nothing here waits or receives. The subclass in `mpi_transport` does that, and its rules apply here too.
+Nothing here waits or receives. The subclasses do that, and the rules of `mpi_transport` apply here too.
 """
 
 from cpython.long cimport PyLong_AsLongAndOverflow

@@ -6,14 +6,13 @@ Rule 1: a buffer stays alive until its request is complete.
 Rule 2: only the thread that initialized MPI may use this module.
 """
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol, final
 
 import numpy as np
 
 from taskgraph._native.channels.channel import EpochRunner, Port
-from taskgraph._native.commits.committer import Committer
-from taskgraph._native.transport.mpi_sender import MpiSender
+from taskgraph._native.transport.mpi_receiver import MpiReceiver
 from taskgraph.ids import Generation, Rank
 
 class _Codec(Protocol):
@@ -39,17 +38,12 @@ class Peer(Port):
         """The rank at the other end."""
 
 @final
-class MpiTransport(MpiSender):
+class MpiTransport(MpiReceiver):
     on_idle: Callable[[], None] | None
     """Called when a wait has lasted for `idle_s` seconds. It is called once, and then set to None."""
 
-    urgent: Collection[int]
-    """Topics of control messages that are delivered in every generation."""
-
     @property
     def moves_in_background(self) -> bool: ...
-    @property
-    def is_receiving(self) -> bool: ...
     def __init__(
         self,
         comm: int,
@@ -70,9 +64,7 @@ class MpiTransport(MpiSender):
     def peer(self, rank: Rank) -> Peer: ...
     def listen(self, ranks: Sequence[Rank]) -> None: ...
     def remove_peer(self, peer: Rank) -> None: ...
-    def attach_committer(self, committer: Committer) -> bool: ...
     def end_generation(self) -> None: ...
     def adopt(self, generation: Generation) -> None: ...
-    def deliver_early(self) -> None: ...
     def abandon(self) -> None: ...
     def close(self) -> int: ...

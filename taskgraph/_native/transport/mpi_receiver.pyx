@@ -1,0 +1,444 @@
+"""The receiving half of the transport: how MPI messages become values, control messages and copies of snapshots.
+
+MPI keeps the order of messages between two ranks, so a payload needs no id: the receiver posts the receive for it after
+it has read the header. For each peer one receive for headers is always open when this rank polls. The header contains
+the generation, by which `taskgraph.core.protocol.messages.fate` decides. A message of a generation that is over is
+received and dropped, so that the request of the sender completes. A message of a later one is kept until this rank
+adopts that generation.
+
+Payloads complete in any order. This does not matter for values of channels, which are identified by channel and epoch.
+But a copy of a snapshot may be a change of the one before, and a task receives values from another task in the order in
+which they were sent (`core.tasks.task_messenger`). So these two kinds wait until those before them are complete.
+
+Nothing here waits. The subclass in `mpi_transport` does that, and its rules apply here too.
+"""
+
+from cpython.ref cimport Py_DECREF
+from libc.stdint cimport int64_t, uint32_t, uint64_t, uintptr_t
+from libc.string cimport memcpy
+cimport numpy as cnp
+
+from taskgraph._native.channels.channel cimport EpochRunner
+from taskgraph._native.clock cimport now_ns
+from taskgraph._native.memory.message cimport (
+    ARRAY, BATCH, BLOCKS, BULK, CONTROL, COPY, FORTRAN, INLINE, MORE, NAMED_DTYPE, NUMBER, OBJECT, PIECEMEAL, SCALAR,
+    STREAMED, check, empty, empty_bytes, fits, head_bytes, lead_bytes,
+)
+from taskgraph._native.thresholds cimport EAGER_BYTES, PIECEWISE_BYTES, RECEIPTS, REUSED_BYTES
+from taskgraph._native.transport.mpi_sender cimport MESSAGE, PAYLOAD, Traffic, padded, piece_bytes
+from taskgraph._native.transport.mpih cimport MPI_BYTE, MPI_REQUEST_NULL, MPI_Get_count, MPI_Irecv, MPI_Request
+
+from collections import deque
+
+from taskgraph.core.protocol.messages import Fate, fate
+from taskgraph.errors import CannotPickle, GraphError, ProtocolFault
+
+cnp.import_array()
+
+cdef extern from "numpy/arrayobject.h":
+    object PyArray_Scalar(void* data, cnp.dtype dtype, void* base)
+
+cdef uint64_t RECEIPT = ~0ULL   # topic of the control message that says how many messages have arrived (rule 6)
+
+
+cdef class MpiReceiver(MpiSender):
+    """Reads and delivers the messages for one rank. `MpiTransport` explains the parameters."""
+
+    def __cinit__(self):
+        self.receives = Receives()
+        self.closed = -1
+
+    def __init__(self, uintptr_t comm, int64_t[::1] word not None, EpochRunner epoch not None, codec, handlers,
+                 bint shares_core):
+        MpiSender.__init__(self, comm, epoch, codec, shares_core)
+        self.handlers = handlers
+        self.word_view = word
+        self.word = &word[0]
+        self.urgent = frozenset()
+        self.pieces, self.copies, self.mail, self.later = {}, {}, {}, deque()
+
+    @property
+    def copying_ns(self):
+        """How long it has taken to receive the copies of snapshots, and to handle them."""
+        return self.storing_ns + self.streams.receiving_ns()
+
+    @property
+    def is_receiving(self):
+        """Whether a long value is on its way to this rank.
+
+        Those of older generations do not count. If the host of their sender has fallen silent, MPI reports no error,
+        and their receives stay open forever.
+        """
+        cdef int i
+        for i in range(self.receives.count):
+            if self.receives.entries[i].arriving != NULL:
+                if (<Arriving>self.receives.entries[i].arriving).generation >= self.generation:
+                    return True
+        return False
+
+    def attach_committer(self, Committer committer not None):
+        """Give control messages and copies to `committer` first. Return True, because this transport supports it."""
+        self.committer = committer
+        return True
+
+    cdef bint is_over(self) noexcept nogil:
+        """Return True if the generation of this rank is over."""
+        return self.word[0] < 0 or self.word[0] > <int64_t>self.generation
+
+    cdef bint is_current(self, uint32_t generation) noexcept:
+        """Return True if `fate` would deliver a message of a generation now. Calling it would take too long."""
+        return generation == self.generation and not (self.has_left or self.is_over())
+
+    cdef int post(self, char* memory, int nbytes, int peer, int tag, char* buffer, Arriving arriving) except -1:
+        cdef MPI_Request request
+        if self.traffic[peer].is_gone:
+            return 0
+        if self.check_mpi(MPI_Irecv(memory, nbytes, MPI_BYTE, peer, tag, self.comm, &request), peer):
+            self.receives.add(request, peer, nbytes, buffer, arriving)
+        return 0
+
+    cdef int post_payload(self, char* memory, size_t nbytes, bint piecemeal, Arriving arriving) except -1:
+        cdef size_t at = 0, most = piece_bytes(nbytes, piecemeal)
+        cdef int part
+        while at < nbytes:
+            part = <int>min(most, nbytes - at)
+            self.post(memory + at, part, arriving.source, PAYLOAD, NULL, arriving)
+            at += part
+        return 0
+
+    cdef int open_again(self) except -1:
+        """Open the receive for the next message of a peer.
+
+        This is put off until the next poll. If it were done right after a message was read, the answer to that message
+        would leave 0.07 us later.
+        """
+        cdef int i = self.closed, peer = self.receives.entries[i].peer
+        self.closed = -1
+        self.check_mpi(MPI_Irecv(self.receives.entries[i].buffer, EAGER_BYTES, MPI_BYTE, peer, MESSAGE, self.comm,
+                                 &self.receives.requests[i]), peer)
+        return 0
+
+    cdef int send_receipt(self, int peer) except -1:
+        """Report how many messages of a rank have been received.
+
+        It gets through when the window is full, because the backlog moves without receipts.
+        """
+        self.traffic[peer].reported = self.traffic[peer].received
+        return self.send_control(peer, RECEIPT, self.traffic[peer].received, b"")
+
+    def deliver_early(self):
+        """Deliver the messages of this generation that arrived before `adopt`. Its channels must be connected."""
+        # Delivering a copy may have raised EpochAborted and left complete copies in its queue. No further receive has
+        # to complete for them, so nothing else would deliver them.
+        for source in list(self.copies):
+            self.deliver_complete(self.copies[source])
+
+        # If a handler raises an error, the rest has to stay: it may belong to a still later generation.
+        for _turn in range(len(self.later)):
+            source, generation, kind, more, channel, epoch, memory = self.later.popleft()
+            self.dispatch(source, generation, kind, more, channel, epoch, memory)
+        for source in list(self.mail):
+            self.deliver_complete(self.mail[source])
+
+    cdef int handle_received(self, int i, MPI_Status* status) except -1:
+        """Handle a completed receive."""
+        cdef int peer = self.receives.entries[i].peer
+        cdef Traffic* traffic = &self.traffic[peer]
+        traffic.received += 1
+        self.read_received(i, status)
+        if traffic.received - traffic.reported >= RECEIPTS:
+            self.send_receipt(peer)
+        return 0
+
+    cdef int handle_stream(self) except -1:
+        """Handle a stream that is done. Return 1, as for a message."""
+        peer, is_send, owner, code = self.streams.collect()
+        if self.check_mpi(code, peer) and not is_send:
+            (<Arriving>owner).parts -= 1
+            self.deliver_complete(self.queue(peer, COPY, 0))
+        return 1
+
+    cdef int read_received(self, int i, MPI_Status* status) except -1:
+        cdef int count = 0
+        cdef Arriving arriving
+        MPI_Get_count(status, MPI_BYTE, &count)
+        if self.receives.entries[i].buffer != NULL:
+            return self.read_message(i, count)
+
+        # Payloads are matched by their order alone. MPI accepts a message that is shorter than its receive, so without
+        # this check a mismatch would deliver uninitialized memory.
+        if count != self.receives.entries[i].nbytes:
+            raise ProtocolFault(f"a payload of rank {self.receives.entries[i].peer} has {count} bytes, but its "
+                                f"header announced {self.receives.entries[i].nbytes}")
+        arriving = <Arriving>self.receives.entries[i].arriving
+        self.receives.remove(i)
+        arriving.parts -= 1
+        Py_DECREF(arriving)
+        queue = self.queue(arriving.source, arriving.kind, arriving.channel)
+        if queue is not None:
+            return self.deliver_complete(queue)
+        if arriving.parts == 0:
+            self.dispatch(arriving.source, arriving.generation, arriving.kind, False, arriving.channel, arriving.epoch,
+                          arriving.memory)
+        return 0
+
+    cdef object queue(self, int source, int kind, uint64_t channel):
+        """Return the queue of a message that must not overtake others, or None."""
+        cdef dict queues = self.copies if kind == COPY else self.mail
+        if kind != COPY and (kind == CONTROL or not is_for_task(channel)):
+            return None
+        if source not in queues:
+            queues[source] = deque()
+        return queues[source]
+
+    cdef bint is_next(self, int source, const Header* header):
+        """Return True if a message that has arrived completely can be delivered at once."""
+        if header.kind == COPY:
+            return False
+        if not self.mail or header.kind == CONTROL or not is_for_task(header.channel):
+            return True
+        return not self.mail.get(source)
+
+    cdef int deliver_complete(self, object queue) except -1:
+        """Deliver the complete messages of a queue, up to the first incomplete one."""
+        cdef Arriving first
+        while queue:
+            first = queue[0]
+            if first.parts:
+                return 0
+            queue.popleft()
+            self.dispatch(first.source, first.generation, first.kind, False, first.channel, first.epoch, first.memory)
+        return 0
+
+    cdef int dispatch(self, int source, uint32_t generation, int kind, bint more, uint64_t channel, uint64_t epoch,
+                      object memory) except -1:
+        """Deliver, keep or drop a message that has arrived completely."""
+        # Receipts count the messages of all generations. If an old one were dropped, the window might never open again.
+        if kind == CONTROL and channel == RECEIPT:
+            self.traffic[source].confirmed = epoch
+            return 0
+        if self.is_current(generation) or (kind == CONTROL and channel in self.urgent):
+            if kind == COPY:
+                if channel != BLOCKS:
+                    self.deliver_copy(source, memory)
+            elif kind == CONTROL:
+                self.deliver_control(source, more, channel, epoch, memory)
+            elif kind == BULK:
+                self.handlers.on_control(source, channel, epoch, memory)
+            else:
+                self.deliver_value(kind, source, channel, epoch, memory)
+            return 0
+
+        # Ranks adopt a decision at different times. A faster one does not send its message a second time, so dropping
+        # it would leave this rank waiting forever once it has caught up.
+        if fate(self.generation, generation, self.has_left or self.is_over()) is Fate.KEEP:
+            self.later.append((source, generation, kind, more, channel, epoch, memory))
+        self.handlers.on_stray(source, generation)
+        return 0
+
+    cdef int read_message(self, int i, size_t received) except -1:
+        """Read a message from its eager buffer, and deliver it or open the receives for its payload."""
+        cdef char* buffer = self.receives.entries[i].buffer
+        cdef int peer = self.receives.entries[i].peer
+        cdef Header header
+        cdef object memory, queue = None
+        cdef Arriving arriving = None
+        if received >= sizeof(Header) and (<Header*>buffer).kind == BATCH:
+            return self.read_batch(i, received)
+        try:
+            check(<Header*>buffer, received)
+            header = (<Header*>buffer)[0]
+            if header.kind == COPY and header.channel == BLOCKS:
+                memory = self.memory_for_blocks(peer, &header, buffer)
+            else:
+                memory = self.waiting_buffer(peer, &header)
+            if memory is None:
+                memory = self.make_memory(&header, buffer)
+        except Exception as error:
+            raise ProtocolFault(f"a message of rank {peer} cannot be read: {error}") from error
+        self.fill(&header, buffer + lead_bytes(&header), memory)
+
+        # Unless the message can be delivered right now, remember it. The receives for its payload are opened even if
+        # its generation is over: otherwise that payload would be matched with the next header of this peer.
+        if not header.flags & INLINE or not self.is_next(peer, &header):
+            queue = self.queue(peer, header.kind, header.channel)
+        if queue is not None or not header.flags & INLINE:
+            arriving = Arriving.__new__(Arriving)
+            arriving.generation = header.generation
+            arriving.kind = header.kind
+            arriving.source = peer
+            arriving.channel = header.channel
+            arriving.epoch = header.epoch
+            arriving.memory = memory
+            if queue is not None:
+                queue.append(arriving)
+            if not header.flags & INLINE:
+                self.expect(arriving, &header)
+
+        # Mark the receive for reopening before anything is delivered. A handler may raise EpochAborted, or wait for
+        # further messages, and this peer has to be heard in both cases. If `expect` has found the peer dead, its
+        # receives are removed and `i` is no longer valid.
+        if not self.traffic[peer].is_gone:
+            self.receives.requests[i] = MPI_REQUEST_NULL
+            self.closed = i
+
+        if queue is not None and header.flags & INLINE:
+            return self.deliver_complete(queue)
+        if arriving is None:
+            if header.kind == ARRAY and self.is_current(header.generation):
+                return self.epoch.deliver(header.channel, header.epoch, memory)
+            self.dispatch(peer, header.generation, header.kind, header.flags & MORE, header.channel, header.epoch,
+                          memory)
+        return 0
+
+    cdef int read_batch(self, int i, size_t received) except -1:
+        """Read a message that holds several short values. They are delivered once the buffer is free for the next."""
+        cdef char* buffer = self.receives.entries[i].buffer
+        cdef int peer = self.receives.entries[i].peer
+        cdef size_t at = sizeof(Header), nbytes
+        cdef Header* header
+        cdef list values = []
+        while at < received:
+            header = <Header*>(buffer + at)
+            nbytes = received - at
+            try:
+                if nbytes >= sizeof(Header):
+                    nbytes = min(nbytes, lead_bytes(header) + header.nbytes)
+                check(header, nbytes)
+                if not header.flags & INLINE or header.kind not in (ARRAY, OBJECT):
+                    raise ValueError("a batch holds something other than a short value")
+                memory = self.make_memory(header, <char*>header)
+            except Exception as error:
+                raise ProtocolFault(f"a message of rank {peer} cannot be read: {error}") from error
+            self.fill(header, <char*>header + lead_bytes(header), memory)
+            values.append((header.generation, header.kind, header.channel, header.epoch, memory))
+            at += padded(nbytes)
+        self.receives.requests[i], self.closed = MPI_REQUEST_NULL, i
+        for generation, kind, channel, epoch, memory in values:
+            self.dispatch(peer, generation, kind, False, channel, epoch, memory)
+        return 0
+
+    cdef ndarray waiting_buffer(self, int peer, const Header* header):
+        """Return the buffer of a task that can take a long array without a copy, or None."""
+        if header.nbytes <= PIECEWISE_BYTES or header.kind != ARRAY or header.flags & (FORTRAN | NAMED_DTYPE):
+            return None
+        if not is_for_task(header.channel):
+            return None
+
+        # This is the user's memory. A message that will be dropped must not overwrite it, and neither must one that
+        # would overtake an earlier message, for which the buffer may be meant.
+        if not self.is_current(header.generation) or not self.is_next(peer, header):
+            return None
+        return self.epoch.recipient.buffer_for(header.channel, header.epoch, header.dtype, header.nbytes)
+
+    cdef list memory_for_blocks(self, int peer, const Header* header, const char* buffer):
+        """Return the arrays that the worker provides for the blocks of a long copy, or None."""
+        cdef const int64_t* sizes = <const int64_t*>(buffer + sizeof(Header)) + header.ndim
+        cdef list arrays = self.handlers.on_blocks(peer) if self.is_current(header.generation) else None
+        cdef ndarray array
+        cdef uint32_t i
+        if arrays is not None:
+            if [cnp.PyArray_NBYTES(array) for array in arrays] != [sizes[i] for i in range(header.frames)]:
+                raise ValueError("the blocks of a copy differ from those that were announced")
+        return arrays
+
+    cdef object make_memory(self, Header* header, char* buffer):
+        """Create the memory for a payload: an array, or a list of frames. For a control message, return its bytes."""
+        cdef int64_t* shape = <int64_t*>(buffer + sizeof(Header))
+        cdef char* meta = buffer + sizeof(Header) + 8 * (header.ndim + header.frames)
+        cdef uint32_t i
+        cdef ndarray spare
+        if header.flags & NUMBER:
+            return number(header, buffer + sizeof(Header))
+        if header.kind == ARRAY:
+            spare = self.epoch.take_spare(header.channel) if header.nbytes <= REUSED_BYTES else None
+            if spare is not None and fits(spare, header, shape):
+                return spare
+            dtype = self.codec.load_dtype(meta[:header.meta]) if header.flags & NAMED_DTYPE else None
+            return empty(header, shape, dtype)
+        if header.kind == CONTROL:
+            return (buffer + lead_bytes(header))[:header.nbytes]
+        return [empty_bytes(shape[header.ndim + i]) for i in range(header.frames)]
+
+    cdef int fill(self, Header* header, char* payload, object memory) except -1:
+        """Copy the part of the payload that was sent with the header."""
+        cdef ndarray array
+        if header.flags & NUMBER:
+            return 0
+        if header.kind == ARRAY:
+            memcpy(cnp.PyArray_DATA(<ndarray>memory), payload, head_bytes(header))
+        if header.kind in (ARRAY, CONTROL) or not header.flags & INLINE:
+            return 0
+        for array in <list>memory:
+            memcpy(cnp.PyArray_DATA(array), payload, cnp.PyArray_NBYTES(array))
+            payload += cnp.PyArray_NBYTES(array)
+        return 0
+
+    cdef int expect(self, Arriving arriving, const Header* header) except -1:
+        """Open the receives for the rest of a payload, in the order of the sends."""
+        cdef ndarray array
+        cdef size_t head = head_bytes(header)
+        if arriving.kind == ARRAY:
+            array = arriving.memory
+            return self.post_payload(<char*>cnp.PyArray_DATA(array) + head, header.nbytes - head,
+                                     header.flags & PIECEMEAL, arriving)
+        if header.flags & STREAMED:
+            arriving.parts += 1
+            return self.streams.add(arriving.source, False, arriving.memory, arriving, arriving.generation)
+        cdef int64_t start = now_ns()
+        for array in <list>arriving.memory:
+            self.post_payload(<char*>cnp.PyArray_DATA(array), cnp.PyArray_NBYTES(array), False, arriving)
+
+        # If the send has already begun, MPI may fetch the payload within MPI_Irecv. That time belongs to the cost of
+        # snapshots, by which they are paced.
+        if arriving.kind == COPY:
+            self.storing_ns += now_ns() - start
+        return 0
+
+    cdef int deliver_value(self, int kind, int source, uint64_t channel, uint64_t epoch, object memory) except -1:
+        if kind == ARRAY:
+            return self.epoch.deliver(channel, epoch, memory)
+        try:
+            value = self.codec.decode(memory)
+        except CannotPickle as error:
+            inbound = self.epoch.inbound.get(channel)
+            id = None if inbound is None else inbound.id
+            name = "a channel" if id is None else f"channel {id}"
+            raise GraphError(
+                f"the object that rank {source} sent over {name} cannot be unpickled: {error}",
+                task=None if id is None else id.destination, epoch=epoch, channel=id,
+            ) from error.__cause__
+        return self.epoch.deliver(channel, epoch, value)
+
+    cdef int deliver_copy(self, int source, object frames) except -1:
+        cdef int64_t start = now_ns()
+        if self.committer is None or not self.committer.store_copy(source, frames):
+            self.handlers.on_copy(source, frames)
+        self.storing_ns += now_ns() - start
+        return 0
+
+    cdef int deliver_control(self, int source, bint more, uint64_t topic, uint64_t epoch, bytes data) except -1:
+        if more:
+            self.pieces.setdefault((source, topic), []).append(data)
+            return 0
+        if self.pieces and (source, topic) in self.pieces:
+            data = b"".join([*self.pieces.pop((source, topic)), data])
+        if self.committer is None or not self.committer.handle_control(source, topic, data):
+            self.handlers.on_control(source, topic, epoch, data)
+        return 0
+
+
+cdef inline bint is_for_task(uint64_t channel) noexcept:
+    """Return True if a key is the address of a task (`core.tasks.task_messenger`). Channel keys have 63 bits."""
+    return channel >> 63
+
+
+cdef object number(const Header* header, const char* payload):
+    """Return the float or int of a message."""
+    if header.ndim or header.nbytes != 8 or header.dtype not in (cnp.NPY_DOUBLE, cnp.NPY_INT64):
+        raise ValueError("a header announces a number, but describes something else")
+    if header.flags & SCALAR:
+        return PyArray_Scalar(<void*>payload, cnp.PyArray_DescrFromType(header.dtype), NULL)
+    if header.dtype == cnp.NPY_DOUBLE:
+        return (<const double*>payload)[0]
+    return (<const int64_t*>payload)[0]
