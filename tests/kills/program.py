@@ -1,7 +1,7 @@
 """One job of the series: ``mpirun -n RANKS python -m tests.kills.program PLAN``, where PLAN is a file of JSON.
 
-Each rank writes a file of notes: the paths that it takes, and the unused shared memory of its host in the end. The main
-rank prints the digest of the results.
+The failures of the plan are in the variable FAILURES. Each rank writes a file of notes: the paths that it takes, and
+the unused shared memory of its host in the end. The main rank prints the digest of the results.
 """
 
 import json
@@ -16,7 +16,7 @@ import numpy as np
 import taskgraph as tg
 from taskgraph import thresholds, trace
 from taskgraph._native.thresholds import reload
-from taskgraph.core.protocol import pacing
+from taskgraph.core.protocol import faults, pacing
 from taskgraph.core.rank.probes import install
 from taskgraph.core.snapshots.slots import SlotDir
 from taskgraph.loops.run import scheduler
@@ -25,6 +25,7 @@ from tests.kills.plans import MOST_UNUSED_BYTES, Plan
 from tests.programs.probes import be_late
 
 PLAN = Plan(**json.loads(Path(sys.argv[1]).read_text()))
+FAULTS, ALARMS, LATE = json.loads(os.environ["FAILURES"])
 RANK = int(os.environ["OMPI_COMM_WORLD_RANK"])
 
 
@@ -127,7 +128,7 @@ class Observer:
 
     def __init__(self, inner, directory):
         self.inner, self.directory, self.paths = inner or (lambda point, subject: None), directory, set()
-        self.alarms = {epoch: seconds for rank, epoch, seconds in PLAN.alarms if rank == RANK}
+        self.alarms = {epoch: seconds for rank, epoch, seconds in ALARMS if rank == RANK}
 
     def __call__(self, point, subject):
         if point == "path" and subject not in self.paths:
@@ -165,15 +166,13 @@ NOTES = os.open(f"notes.{RANK}", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 vars(thresholds).update(PLAN.thresholds)
 reload()
 install.probe = observe
-for rank, how in PLAN.late:
+for rank, how in LATE:
     if rank == RANK:
         be_late(*how)
 
-options = {
-    "name": "kills",
-    "backups": PLAN.backups,
-    "faults": PLAN.faults or "kill rank=0 epoch=1000000",
-}  # one is needed for a hook
+faults.may_need_snapshots = lambda text: False  # or a fault could never hit a late snapshot
+options = {"name": "kills", "backups": PLAN.backups}
+options["faults"] = FAULTS or "kill rank=0 epoch=1000000"  # without one, there would be no hook
 if PLAN.checkpoint_every:
     options |= {"checkpoint": "checkpoints", "checkpoint_every": PLAN.checkpoint_every}
 if PLAN.level == "disk":

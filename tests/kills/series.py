@@ -52,12 +52,13 @@ def all_paths():
 
 def launch(plan, directory):
     """Run a job to its end. Raises JobHung, or LeftBehind if it leaves processes or shared memory."""
-    (directory / "plan.json").write_text(json.dumps(asdict(plan)))
+    (directory / "plan.json").write_text(json.dumps(asdict(plan.without_failures())))  # the same for a second launch
     home = Path(tempfile.mkdtemp(prefix="kills-"))
     (home / "tmp").mkdir()
     words = ["-m", "tests.kills.program", "plan.json"]
     env = mpirun.environment(os.environ, home / "tmp") | {MARKER: uuid.uuid4().hex, "PYTHONPATH": str(ROOT)}
     env |= {"TASKGRAPH_RANKS_PER_HOST": str(plan.per_host), "OMPI_MCA_mpi_yield_when_idle": "1"}
+    env["FAILURES"] = json.dumps([plan.faults, plan.alarms, plan.late])
     if plan.network == "UCX":
         command = [*over_ucx.TCP.prefix, *mpirun.command(plan.ranks, words)]
         env |= over_ucx.TCP.env | {"TASKGRAPH_UCX_RECOVERY": "1"}

@@ -262,8 +262,9 @@ class CoordinatorContract(ABC):
         assert collect(claimed, lambda events: len(events) >= 1) == [Put("a", b"1")]
 
     def test_a_watcher_learns_that_another_run_has_taken_over(self, claimed: Coordinator, connect: Connect) -> None:
-        claimed.write({"a": b"1"})
         claimed.events(LIMIT_S)
+        claimed.write({"a": b"1"})
+        collect(claimed, lambda events: Put("a", b"1") in events)  # a watch that begins later would read all keys again
         connect().claim("second")
         events = collect(claimed, lambda events: Put("run", b"second") in events)
         assert events == [Deleted("a"), Put("run", b"second")]

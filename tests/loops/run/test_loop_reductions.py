@@ -72,7 +72,6 @@ OPERATIONS = """
     import numpy as np
     from mpi4py import MPI
     import taskgraph as tg
-from taskgraph.thresholds import VERY_LONG_ARRAY_BYTES
 
     def combine(given, changed, datatype):
         a, b = np.frombuffer(given), np.frombuffer(changed)
@@ -119,7 +118,6 @@ FAILS = """
     import numpy as np
     from mpi4py import MPI
     import taskgraph as tg
-from taskgraph.thresholds import VERY_LONG_ARRAY_BYTES
 
     def fails(comm):
         comm.Allreduce(np.ones(3), np.zeros(3), op=MPI.Op.Create(lambda a, b, datatype: 1 / 0))
