@@ -14,17 +14,24 @@ from __future__ import annotations
 # ---- values ----
 
 EAGER_BYTES = 4000
-"""A message up to this size is sent in one piece; a longer one as a header, and then its payload."""
+"""Within a host, a message up to this size is sent in one piece; a longer one as a header, and then its payload."""
+FAR_BYTES = (16 << 10) + 256
+"""The same between hosts. InfiniBand and Slingshot need no handshake for it, and on TCP each message is a system call.
+
+Values of up to half this size may wait for others to the same rank, and share an MPI message with them.
+"""
 PIECEWISE_BYTES = 16 << 10
-"""A payload up to this size is sent in pieces of `EAGER_BYTES`, the first of them with the header."""
+"""A payload up to this size is sent in pieces of one of those sizes, the first of them with the header."""
 LEAST_PIECE_BYTES = 64 << 10
 """The smallest piece of a longer payload that is copied. Smaller ones cost more in messages than they save."""
 MOST_PIECE_BYTES = 1 << 20
 """The largest such piece, unless the payload is so huge that there would be too many."""
+FAR_PIECE_BYTES = 1 << 20
+"""The smallest such piece between hosts. Each one costs a handshake, and Amazon's EFA uses RDMA only from this size."""
 MESSAGE_BYTES = 1 << 30
 """The largest MPI message of any payload. An MPI count is an int."""
 HELD_BYTES = 1024
-"""A message up to this size may wait for others to the same rank, and share an MPI message with them."""
+"""Within a host, a message up to this size may wait for others to the same rank, and share an MPI message."""
 REUSED_BYTES = 1024
 """An array up to this size is reused for the next value of its channel, if nothing refers to it."""
 POOLED_BYTES = 64 << 10

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
+from taskgraph._native.memory.message import copy_of_buffer
 from taskgraph.core.tasks.codec import Codec
 
 _LIBRARIES = ("torch", "pandas", "xarray")
@@ -21,6 +22,10 @@ class GraphCodec(Codec):
         super().__init__()
         self._unseen: tuple[str, ...] = _LIBRARIES
         self._adapters: dict[type, ModuleType] = {}
+
+    def copy_buffer(self, buffer: memoryview) -> Any:
+        """Return a writable copy of some bytes, in memory that earlier values have used."""
+        return copy_of_buffer(buffer)
 
     def reducers(self) -> dict[type, Callable[[Any], Any]]:
         """Return the functions that reduce objects for pickle, by type."""

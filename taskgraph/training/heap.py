@@ -18,7 +18,7 @@ import resource
 import time
 from collections.abc import Mapping
 
-from taskgraph._native.memory.message import bypass_pool
+from taskgraph._native.memory.pool import bypass_pool
 from taskgraph.core.system.memory import available_memory
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_MMAP_MAX = -1, -3, -4

@@ -8,9 +8,11 @@ from taskgraph.core.protocol import faults
 from taskgraph.trace import DISK_POINTS
 
 LOW_THRESHOLDS = {
+    "FAR_BYTES": (4000, 6000),
     "PIECEWISE_BYTES": (4096, 8192),
     "LEAST_PIECE_BYTES": (1024, 5000),
     "MOST_PIECE_BYTES": (2048, 8192),
+    "FAR_PIECE_BYTES": (1024, 5000),
     "MESSAGE_BYTES": (8192, 20_000),
     "HELD_BYTES": (0, 64),
     "REUSED_BYTES": (0, 64),
@@ -175,7 +177,14 @@ def draw(seed, *, is_large=False):
         returns_tables=rng.random() < 0.6 and sum(tables) < 400 * MIB,
         thresholds={} if is_large else _low_thresholds(rng, level),
     )
-    return _with_failures(rng, plan)
+    return _with_failures(rng, _with_small_state(rng, plan) if is_graph and not is_large and seed % 8 == 1 else plan)
+
+
+def _with_small_state(rng, plan):
+    """Return a plan in which all ranks have small state. By chance alone, that would hardly ever happen."""
+    sizes = {"tables": [1] * plan.tasks, "width": min(plan.width, 200), "lookahead": 0, "delay": 0}
+    low = {name: value for name, value in plan.thresholds.items() if not name.startswith(("SMALL", "LARGE_STATE"))}
+    return replace(plan, level="three", has_objects=False, has_calls=rng.random() < 0.5, thresholds=low, **sizes)
 
 
 def _large_tables(rng, tasks, ranks):

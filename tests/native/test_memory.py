@@ -12,7 +12,7 @@ from programs import memory
 from programs.carry import carrying
 
 import taskgraph as tg
-from taskgraph._native.memory.message import bypass_pool, pool_state
+from taskgraph._native.memory.pool import bypass_pool, pool_state
 
 PROGRAM = Path(memory.__file__)
 MPI_ENV = {"PYTHONPATH": os.pathsep.join(filter(None, [str(PROGRAM.parent.parent), os.environ.get("PYTHONPATH")]))}

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.kills.series import OVER_TCP
+
 PROGRAM = Path(__file__).parents[1] / "programs" / "transports.py"
 
 
@@ -14,10 +16,10 @@ PROGRAM = Path(__file__).parents[1] / "programs" / "transports.py"
 def scenario(mpirun):
     """Run one scenario of `programs/transports.py` on two ranks, and return the lines printed."""
 
-    def run(name: str) -> list[str]:
+    def run(name: str, flags=()) -> list[str]:
         env = {"OMPI_MCA_btl": "^ofi"}  # as a job of taskgraph's sets it itself: it spares a start of MPI a second
         env |= {"PYTHONPATH": os.pathsep.join(filter(None, [str(PROGRAM.parent.parent), os.environ.get("PYTHONPATH")]))}
-        done = mpirun.run(PROGRAM, ranks=2, args=[name], env=env)
+        done = mpirun.run(PROGRAM, ranks=2, args=[name], env=env, flags=flags)
         assert done.status == 0, done
         return sorted(done.stdout.splitlines())
 
@@ -94,6 +96,11 @@ def test_nothing_is_left_of_a_wire_after_close(scenario):
 def test_a_waiting_rank_sleeps_for_about_a_millisecond_between_polls(scenario):
     (naps_per_s,) = scenario("a_waiting_rank_sleeps")
     assert 20 < int(naps_per_s) < 1500  # a busy machine only makes them fewer
+
+
+def test_but_not_while_a_payload_needs_its_polls(scenario):
+    (naps,) = scenario("a_rank_does_not_sleep_while_a_payload_needs_its_polls", OVER_TCP)
+    assert int(naps.split()[1]) < 20  # it would be several hundred
 
 
 def test_an_interrupt_ends_a_wait(scenario):

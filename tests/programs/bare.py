@@ -33,7 +33,7 @@ def _run(job: Job, communicator) -> int:
     size, rank = communicator.size, communicator.rank
     word = memoryview(bytearray(8)).cast("q")
     layout = assign(config.num_tasks, ["here"] * size, config.backups, config.placement)
-    connect = partial(open_transport, communicator, word, config.waiting, size)
+    connect = partial(open_transport, communicator, word, config.waiting, size, range(size))
     first = decision.initial_decision(dict.fromkeys(range(size), "here"), layout)
     worker = Worker(program, rank, "here", first, connect, NoSnapshots(), Control())
     status = worker.run()

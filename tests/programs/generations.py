@@ -42,6 +42,7 @@ class Rank:
                 lambda source, generation: self.strays.append(generation),
                 self.lost.append,
             ),
+            range(2),
             0.0,
             0.001,
         )

@@ -35,7 +35,9 @@ COMM.Set_errhandler(MPI.ERRORS_RETURN)
 class Line:
     """A transport to the other rank, with what came in."""
 
-    def __init__(self, spin_s: float = SPIN_S, on_copy: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self, spin_s: float = SPIN_S, on_copy: Callable[[], None] = lambda: None, is_far: bool = False
+    ) -> None:
         self.word = memoryview(bytearray(8)).cast("q")
         self.epoch = EpochRunner(Codec())
         self.controls: list[tuple[int, int, int, bytes]] = []
@@ -51,6 +53,7 @@ class Line:
                 lambda source, generation: None,
                 lambda rank: None,
             ),
+            [RANK] if is_far else range(2),
             spin_s,
             DOZE_S,
         )
@@ -403,6 +406,24 @@ def a_waiting_rank_sleeps() -> None:
         except EpochAborted:
             print(round((_naps() - naps) / (time.monotonic() - started)))
         line.transport.close()
+
+
+def a_rank_does_not_sleep_while_a_payload_needs_its_polls() -> None:
+    """The header has come, and the sender makes no progress. Over TCP, the rest moves only within polls."""
+    line = Line(is_far=True)
+    if RANK == 0:
+        line.peer.send(1, 0, np.ones(1 << 22), False)
+        time.sleep(0.5)
+        line.transport.finish_sends()
+    else:
+        line.listen(1)
+        while not line.transport.is_receiving:
+            line.transport.pump()
+        naps = _naps()
+        line.epoch.run()
+        print("naps", _naps() - naps)
+    WORLD.Barrier()
+    line.transport.close()
 
 
 def _naps() -> int:

@@ -3,7 +3,7 @@
 from libc.stdint cimport int64_t, uint64_t
 from numpy cimport ndarray
 
-from taskgraph._native.channels.channel cimport EpochRunner, OutboundChannel
+from taskgraph._native.channels.channel cimport EpochRunner, OutboundChannel, Port, Processor
 
 cdef class Relay:
     """Takes a value of another rank that is for no processor: a part of a collective."""
@@ -44,6 +44,8 @@ cdef class GraphRunner(EpochRunner):
     cdef int offer(self, Py_ssize_t position) except -1
     cdef void enter_transport(self) noexcept
     cdef int leave_transport(self) except -1
-    cdef int send_soon(self, OutboundChannel outbound, object value, bint copy) except -1
+    cdef int count_far_put(self, Processor processor) except -1
+    cdef int send_value(self, OutboundChannel outbound, object value, bint copy) except -1
+    cdef int send_soon(self, Port port, uint64_t key, object value, bint copy) except -1
     cdef int fan_out(self, OutboundChannel outbound, object value, bint copy) except -1
     cdef int send_fanned(self) except -1

@@ -13,8 +13,7 @@ cimport numpy as cnp
 
 from taskgraph._native.channels.channel cimport InboundChannel, Port, Processor
 from taskgraph._native.clock cimport now_ns
-from taskgraph._native.collectives.combining cimport is_dense
-from taskgraph._native.memory.message cimport copied
+from taskgraph._native.memory.message cimport copied, is_dense
 from taskgraph._native.thresholds cimport ALIASES, ORDERED_PROCESSORS, PIECEWISE_BYTES, took
 
 from collections import Counter, deque
@@ -126,6 +125,8 @@ cdef class GraphRunner(EpochRunner):
         while self.arrivals:
             relay, value = self.arrivals.popleft()
             relay.take(value)
+            if not self.arrivals and self.transport is not None:    # other ranks wait for what was passed on
+                self.transport.flush()
         return 0
 
     # ---- the order of work ----
@@ -219,13 +220,15 @@ cdef class GraphRunner(EpochRunner):
             if outbound.siblings:
                 self.fan_out(outbound, value, copy)
             else:
-                self.send_soon(outbound, value, copy)
-            self.far_puts += 1
-            if self.is_coarse and self.far_puts == outbound.processor.far_outs:     # it may go on computing for long
-                self.transport.flush()
+                self.send_value(outbound, value, copy)
+            return self.count_far_put(outbound.processor)
         finally:
             self.leave_transport()
-        return 0
+
+    cdef int count_far_put(self, Processor processor) except -1:
+        """Send the held values after a processor's last put for another rank, if it may go on computing for long."""
+        self.far_puts += 1
+        return self.transport.flush() if self.is_coarse and self.far_puts == processor.far_outs else 0
 
     def send_delayed(self, Port port not None, uint64_t key, int64_t due, value):
         """Send the value of a channel with a delay."""
@@ -238,16 +241,19 @@ cdef class GraphRunner(EpochRunner):
             if self.running is not None:
                 self.leave_transport()
 
-    cdef int send_soon(self, OutboundChannel outbound, object value, bint copy) except -1:
+    cdef int send_value(self, OutboundChannel outbound, object value, bint copy) except -1:
+        self.send_soon(outbound.port, outbound.key, value, copy)
+        if self.hook is not None:
+            self.hook("send.put", None)
+        return 0
+
+    cdef int send_soon(self, Port port, uint64_t key, object value, bint copy) except -1:
         """Send a value, together with later ones if it is short.
 
         A long processor may compute between two puts, so its first value for each rank leaves at once. So does the
         value of a rank that has no other channel to wait for.
         """
-        outbound.port.send_soon(outbound.key, self.number, value, copy, not self.is_coarse and self.far_outs > 1)
-        if self.hook is not None:
-            self.hook("send.put", None)
-        return 0
+        return port.send_soon(key, self.number, value, copy, not self.is_coarse and self.far_outs > 1)
 
     # ---- one array for several channels ----
 
@@ -258,7 +264,7 @@ cdef class GraphRunner(EpochRunner):
         EpochRunner.prepare(self, processor, way)
         processor.far_outs = 0
         for outbound in processor.outs:
-            processor.far_outs += outbound.port is not None
+            processor.far_outs += outbound.leaves_rank()
         self.far_outs += processor.far_outs
         if len(processor.outs) > 1:
             ways = [(outbound.port, outbound.tag) for outbound in processor.outs]
@@ -273,7 +279,7 @@ cdef class GraphRunner(EpochRunner):
     cdef int fan_out(self, OutboundChannel outbound, object value, bint copy) except -1:
         """Hold a large array back as long as further channels get the same content."""
         if not is_dense(value) or cnp.PyArray_NBYTES(<ndarray>value) <= PIECEWISE_BYTES:
-            self.send_soon(outbound, value, copy)
+            self.send_value(outbound, value, copy)
         else:
             if self.fanned is None or not are_equal(self.fanned, <ndarray>value):
                 self.send_fanned()

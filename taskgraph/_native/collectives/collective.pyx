@@ -72,10 +72,10 @@ cdef class Collective:
         raise NotImplementedError
 
     cdef int transmit(self, Port port, uint64_t key, object value) except -1:
-        """Send a value from its own memory. It must not be modified afterwards."""
+        """Send a value from its own memory, or hold a short one for others. It must not be modified afterwards."""
         if self.due:
             return port.send_early(key, self.due, value, False)
-        return port.send(key, self.runner.number, value, False)
+        return self.runner.send_soon(port, key, value, False)
 
     cdef object own(self, object value, Hold hold):
         """Return a value that a task may change: this one, or a copy."""
@@ -229,7 +229,8 @@ cdef class CollectiveOut(OutboundChannel):
         # a time may do that (`progress`).
         runner.enter_transport()
         try:
-            return self.collective.give(self.task, value, copy)
+            self.collective.give(self.task, value, copy)
+            return runner.count_far_put(self.processor) if self.collective.leaves_rank else 0
         finally:
             runner.leave_transport()
 

@@ -4,7 +4,6 @@ from numpy cimport ndarray
 
 from taskgraph._native.channels.channel cimport EpochRunner
 
-cdef bint is_dense(object value)
 cdef bint is_number(object value)
 cdef bint is_mapping(object value)
 cdef bint is_sequence(object value)

@@ -8,7 +8,7 @@ cimport numpy as cnp
 from numpy cimport ndarray
 
 from taskgraph._native.channels.channel cimport EpochRunner, own_copy
-from taskgraph._native.memory.message cimport empty_like, is_plain
+from taskgraph._native.memory.message cimport empty_like, is_dense
 
 from collections import Counter, OrderedDict
 
@@ -21,12 +21,6 @@ from taskgraph.core.tasks.leaves import (
 cnp.import_array()
 
 cdef object add = np.add, float64 = np.float64
-
-
-cdef bint is_dense(object value):
-    """Return True for a plain array whose elements lie one after the other."""
-    return (type(value) is ndarray and is_plain(<ndarray>value)
-            and (cnp.PyArray_IS_C_CONTIGUOUS(<ndarray>value) or cnp.PyArray_IS_F_CONTIGUOUS(<ndarray>value)))
 
 
 cdef bint is_number(object value):

@@ -14,8 +14,9 @@ from libc.stdint cimport int64_t, uint64_t
 
 from taskgraph._native.channels.channel cimport own_copy
 from taskgraph._native.collectives.collective cimport IN_END, OWNED, Collective, Conversation, key_of
-from taskgraph._native.collectives.combining cimport is_dense, is_number, kept
+from taskgraph._native.collectives.combining cimport is_number, kept
 from taskgraph._native.channels.graph_runner cimport GraphRunner
+from taskgraph._native.memory.message cimport is_dense
 
 from collections.abc import Mapping
 from operator import index, itemgetter

@@ -9,8 +9,8 @@ value as a list of frames.
 cimport numpy as cnp
 from numpy cimport ndarray
 
-from taskgraph._native.collectives.combining cimport is_dense, is_mapping, is_number, is_sequence, like
-from taskgraph._native.memory.message cimport empty_bytes
+from taskgraph._native.collectives.combining cimport is_mapping, is_number, is_sequence, like
+from taskgraph._native.memory.message cimport empty_bytes, is_dense
 from taskgraph._native.thresholds cimport LONG_VALUE_BYTES
 
 from math import prod

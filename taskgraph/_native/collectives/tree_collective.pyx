@@ -23,10 +23,10 @@ from taskgraph._native.channels.channel cimport Port, own_copy
 from taskgraph._native.collectives.collective cimport (
     BORROWED, IN_END, OWNED, PART, REPEAT, SHARED, Collective, Conversation, Hold, key_of,
 )
-from taskgraph._native.collectives.combining cimport Combiner, is_dense, is_number, kept, with_candidates
+from taskgraph._native.collectives.combining cimport Combiner, is_number, kept, with_candidates
 from taskgraph._native.channels.graph_runner cimport GraphRunner, Relay
 from taskgraph._native.collectives.long_values cimport LongValues
-from taskgraph._native.memory.message cimport copied
+from taskgraph._native.memory.message cimport copied, is_dense
 from taskgraph._native.collectives.packing cimport as_frames, outline_of
 from taskgraph._native.thresholds cimport ANNOUNCED_BYTES, LONG_VALUE_BYTES, PIECEWISE_BYTES, took
 

@@ -1,9 +1,9 @@
-"""The header of a message, and the memory that a value is received into."""
+"""The header of a message, the pieces of its payload, and the arrays that a value is received into."""
+
+import numpy as np
+from numpy.typing import NDArray
 
 __pyx_capi__: dict[str, object]
 """The functions that other compiled modules import."""
 
-"""A message up to this size, header included, is sent in one piece; a longer one as header, then payload. In bytes."""
-
-def bypass_pool(bypasses: bool) -> None: ...
-def pool_state() -> tuple[int, int, int]: ...
+def copy_of_buffer(buffer: memoryview) -> NDArray[np.uint8]: ...

@@ -10,6 +10,7 @@ cdef struct Deferred:
     char* memory
     int nbytes, tag
     bint awaited                # the end of the epoch waits for it, unless its generation is over
+    bint is_old                 # its generation is over
     MPI_Request request
 
 cdef struct Lane:               # the incomplete messages to one rank, in their order

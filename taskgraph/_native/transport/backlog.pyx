@@ -91,9 +91,9 @@ cdef class Backlog:
                 lane.unsent, lane.open = message.next, lane.open + 1
 
     cdef bint are_open(self) noexcept nogil:
-        """Return True if a message needs further calls of `advance`."""
+        """Return True if a message of this generation needs further calls of `advance`."""
         cdef Lane* lane = self.first
-        while lane != NULL and lane.oldest == NULL:
+        while lane != NULL and (lane.oldest == NULL or lane.newest.is_old):
             lane = lane.next
         return lane != NULL
 
@@ -124,7 +124,7 @@ cdef class Backlog:
         while lane != NULL:
             message = lane.oldest
             while message != NULL:
-                message.awaited = False
+                message.awaited, message.is_old = False, True
                 message = message.next
             lane = lane.next
         self.awaited = 0

@@ -8,7 +8,8 @@ adopts that generation.
 
 Payloads complete in any order. This does not matter for values of channels, which are identified by channel and epoch.
 But a copy of a snapshot may be a change of the one before, and a task receives values from another task in the order in
-which they were sent (`core.tasks.task_messenger`). So these two kinds wait until those before them are complete.
+which they were sent (`core.tasks.task_messenger`). So these kinds wait until those before them are complete,
+and so do the parts of an object.
 
 Nothing here waits. The subclass in `mpi_transport` does that, and its rules apply here too.
 """
@@ -21,12 +22,13 @@ cimport numpy as cnp
 from taskgraph._native.channels.channel cimport EpochRunner
 from taskgraph._native.clock cimport now_ns
 from taskgraph._native.memory.message cimport (
-    ARRAY, BATCH, BLOCKS, BULK, CONTROL, COPY, FORTRAN, INLINE, MORE, NAMED_DTYPE, NUMBER, OBJECT, PIECEMEAL, SCALAR,
-    STREAMED, check, empty, empty_bytes, fits, head_bytes, lead_bytes,
+    ARRAY, BATCH, BLOCKS, BULK, CONTROL, COPY, FORTRAN, INLINE, MAX_FRAMES, MORE, NAMED_DTYPE, NUMBER, OBJECT, PART,
+    SCALAR, STREAMED, Sizes, buffer_bytes, buffers_of, empty, empty_bytes, fits, flaw, head_bytes, lead_bytes,
 )
-from taskgraph._native.thresholds cimport EAGER_BYTES, PIECEWISE_BYTES, RECEIPTS, REUSED_BYTES
-from taskgraph._native.transport.mpi_sender cimport MESSAGE, PAYLOAD, Traffic, padded, piece_bytes
-from taskgraph._native.transport.mpih cimport MPI_BYTE, MPI_REQUEST_NULL, MPI_Get_count, MPI_Irecv, MPI_Request
+from taskgraph._native.thresholds cimport PIECEWISE_BYTES, RECEIPTS, REUSED_BYTES, took
+from taskgraph._native.transport.mpi_sender cimport Traffic, padded
+from taskgraph._native.transport.mpih cimport MPI_BYTE, MPI_SUCCESS, MPI_Get_count
+from taskgraph._native.transport.read_ahead cimport Unread, discard
 
 from collections import deque
 
@@ -46,11 +48,14 @@ cdef class MpiReceiver(MpiSender):
 
     def __cinit__(self):
         self.receives = Receives()
+        self.ahead = ReadAhead()
         self.closed = -1
 
     def __init__(self, uintptr_t comm, int64_t[::1] word not None, EpochRunner epoch not None, codec, handlers,
-                 bint shares_core):
-        MpiSender.__init__(self, comm, epoch, codec, shares_core)
+                 bint shares_core, neighbors):
+        MpiSender.__init__(self, comm, epoch, codec, shares_core, neighbors)
+        self.receives.comm = self.comm
+        self.ahead.receives, self.ahead.traffic = self.receives, self.traffic
         self.handlers = handlers
         self.word_view = word
         self.word = &word[0]
@@ -64,17 +69,8 @@ cdef class MpiReceiver(MpiSender):
 
     @property
     def is_receiving(self):
-        """Whether a long value is on its way to this rank.
-
-        Those of older generations do not count. If the host of their sender has fallen silent, MPI reports no error,
-        and their receives stay open forever.
-        """
-        cdef int i
-        for i in range(self.receives.count):
-            if self.receives.entries[i].arriving != NULL:
-                if (<Arriving>self.receives.entries[i].arriving).generation >= self.generation:
-                    return True
-        return False
+        """Whether a long value is on its way to this rank."""
+        return self.receives.has_payloads(self.generation)
 
     def attach_committer(self, Committer committer not None):
         """Give control messages and copies to `committer` first. Return True, because this transport supports it."""
@@ -89,42 +85,26 @@ cdef class MpiReceiver(MpiSender):
         """Return True if `fate` would deliver a message of a generation now. Calling it would take too long."""
         return generation == self.generation and not (self.has_left or self.is_over())
 
-    cdef int post(self, char* memory, int nbytes, int peer, int tag, char* buffer, Arriving arriving) except -1:
-        cdef MPI_Request request
-        if self.traffic[peer].is_gone:
-            return 0
-        if self.check_mpi(MPI_Irecv(memory, nbytes, MPI_BYTE, peer, tag, self.comm, &request), peer):
-            self.receives.add(request, peer, nbytes, buffer, arriving)
-        return 0
-
-    cdef int post_payload(self, char* memory, size_t nbytes, bint piecemeal, Arriving arriving) except -1:
-        cdef size_t at = 0, most = piece_bytes(nbytes, piecemeal)
-        cdef int part
-        while at < nbytes:
-            part = <int>min(most, nbytes - at)
-            self.post(memory + at, part, arriving.source, PAYLOAD, NULL, arriving)
-            at += part
-        return 0
-
     cdef int open_again(self) except -1:
         """Open the receive for the next message of a peer.
 
         This is put off until the next poll. If it were done right after a message was read, the answer to that message
         would leave 0.07 us later.
         """
-        cdef int i = self.closed, peer = self.receives.entries[i].peer
+        cdef int i = self.closed
         self.closed = -1
-        self.check_mpi(MPI_Irecv(self.receives.entries[i].buffer, EAGER_BYTES, MPI_BYTE, peer, MESSAGE, self.comm,
-                                 &self.receives.requests[i]), peer)
-        return 0
+        return self.check_mpi(self.receives.open_eager(i), self.receives.entries[i].peer)
 
     cdef int send_receipt(self, int peer) except -1:
-        """Report how many messages of a rank have been received.
+        """Report how many messages of a rank have been received, if that is due.
 
         It gets through when the window is full, because the backlog moves without receipts.
         """
-        self.traffic[peer].reported = self.traffic[peer].received
-        return self.send_control(peer, RECEIPT, self.traffic[peer].received, b"")
+        cdef Traffic* traffic = &self.traffic[peer]
+        if traffic.received - traffic.reported < RECEIPTS:
+            return 0
+        traffic.reported = traffic.received
+        return self.send_control(peer, RECEIPT, traffic.received, b"")
 
     def deliver_early(self):
         """Deliver the messages of this generation that arrived before `adopt`. Its channels must be connected."""
@@ -142,13 +122,39 @@ cdef class MpiReceiver(MpiSender):
 
     cdef int handle_received(self, int i, MPI_Status* status) except -1:
         """Handle a completed receive."""
-        cdef int peer = self.receives.entries[i].peer
-        cdef Traffic* traffic = &self.traffic[peer]
-        traffic.received += 1
-        self.read_received(i, status)
-        if traffic.received - traffic.reported >= RECEIPTS:
-            self.send_receipt(peer)
-        return 0
+        cdef int nbytes = 0, peer = self.receives.entries[i].peer
+        MPI_Get_count(status, MPI_BYTE, &nbytes)
+        self.traffic[peer].received += 1
+        if i < self.receives.eager:
+            # Mark the receive for reopening before anything is delivered. A handler may raise EpochAborted, or wait for
+            # further messages, and this peer has to be heard in both cases.
+            self.closed = i
+            self.read_message(peer, <Header*>self.receives.entries[i].buffer, nbytes, NULL)
+        else:
+            self.read_piece(i, nbytes)
+        return self.send_receipt(peer)
+
+    cdef int handle_unread(self) except -1:
+        """Handle the next message that was read ahead, or the error that has followed them. Return 1."""
+        cdef int code = self.ahead.code, peer
+        cdef Unread* unread
+        cdef bint has_failed = self.ahead.is_stuck and self.ahead.first == self.ahead.last and code != MPI_SUCCESS
+        if self.ahead.first == NULL or has_failed:  # it may lack some of its receives, so its sender has to go first
+            self.ahead.code = MPI_SUCCESS
+            self.check_mpi(code, self.ahead.failed_peer)
+            return 1
+        unread = self.ahead.pop()
+        peer = unread.peer
+        try:
+            if unread.memory != NULL:
+                took("payload during a processor")
+            if not self.traffic[peer].is_gone:
+                self.traffic[peer].received += 1
+                self.read_message(peer, unread.header, unread.nbytes, unread.memory)
+        finally:
+            discard(unread)
+        self.send_receipt(peer)
+        return 1
 
     cdef int handle_stream(self) except -1:
         """Handle a stream that is done. Return 1, as for a message."""
@@ -158,12 +164,8 @@ cdef class MpiReceiver(MpiSender):
             self.deliver_complete(self.queue(peer, COPY, 0))
         return 1
 
-    cdef int read_received(self, int i, MPI_Status* status) except -1:
-        cdef int count = 0
+    cdef int read_piece(self, int i, int count) except -1:
         cdef Arriving arriving
-        MPI_Get_count(status, MPI_BYTE, &count)
-        if self.receives.entries[i].buffer != NULL:
-            return self.read_message(i, count)
 
         # Payloads are matched by their order alone. MPI accepts a message that is shorter than its receive, so without
         # this check a mismatch would deliver uninitialized memory.
@@ -185,7 +187,7 @@ cdef class MpiReceiver(MpiSender):
     cdef object queue(self, int source, int kind, uint64_t channel):
         """Return the queue of a message that must not overtake others, or None."""
         cdef dict queues = self.copies if kind == COPY else self.mail
-        if kind != COPY and (kind == CONTROL or not is_for_task(channel)):
+        if kind not in (COPY, PART) and (kind == CONTROL or not is_for_task(channel)):
             return None
         if source not in queues:
             queues[source] = deque()
@@ -193,7 +195,7 @@ cdef class MpiReceiver(MpiSender):
 
     cdef bint is_next(self, int source, const Header* header):
         """Return True if a message that has arrived completely can be delivered at once."""
-        if header.kind == COPY:
+        if header.kind in (COPY, PART):
             return False
         if not self.mail or header.kind == CONTROL or not is_for_task(header.channel):
             return True
@@ -207,7 +209,8 @@ cdef class MpiReceiver(MpiSender):
             if first.parts:
                 return 0
             queue.popleft()
-            self.dispatch(first.source, first.generation, first.kind, False, first.channel, first.epoch, first.memory)
+            self.dispatch(first.source, first.generation, first.kind, first.more, first.channel, first.epoch,
+                          first.memory)
         return 0
 
     cdef int dispatch(self, int source, uint32_t generation, int kind, bint more, uint64_t channel, uint64_t epoch,
@@ -225,6 +228,10 @@ cdef class MpiReceiver(MpiSender):
                 self.deliver_control(source, more, channel, epoch, memory)
             elif kind == BULK:
                 self.handlers.on_control(source, channel, epoch, memory)
+            elif kind == PART:
+                self.pieces.setdefault((source, None), []).extend(memory)
+                if not more:
+                    self.deliver_value(OBJECT, source, channel, epoch, self.pieces.pop((source, None)))
             else:
                 self.deliver_value(kind, source, channel, epoch, memory)
             return 0
@@ -236,65 +243,54 @@ cdef class MpiReceiver(MpiSender):
         self.handlers.on_stray(source, generation)
         return 0
 
-    cdef int read_message(self, int i, size_t received) except -1:
-        """Read a message from its eager buffer, and deliver it or open the receives for its payload."""
-        cdef char* buffer = self.receives.entries[i].buffer
-        cdef int peer = self.receives.entries[i].peer
+    cdef int read_message(self, int peer, Header* message, size_t received, char** opened) except -1:
+        """Read a message, and deliver it or expect its payload.
+
+        `opened` is the memory into which that is being received already (`Unread.memory`), or NULL.
+        """
         cdef Header header
-        cdef object memory, queue = None
-        cdef Arriving arriving = None
-        if received >= sizeof(Header) and (<Header*>buffer).kind == BATCH:
-            return self.read_batch(i, received)
+        cdef object memory = None, queue = None
+        cdef Arriving arriving
+        if received >= sizeof(Header) and message.kind == BATCH:
+            return self.read_batch(peer, <char*>message, received)
         try:
-            check(<Header*>buffer, received)
-            header = (<Header*>buffer)[0]
+            check(message, received, &self.traffic[peer].sizes)
+            header = message[0]
             if header.kind == COPY and header.channel == BLOCKS:
-                memory = self.memory_for_blocks(peer, &header, buffer)
-            else:
+                memory = self.memory_for_blocks(peer, message)
+            elif opened == NULL:
                 memory = self.waiting_buffer(peer, &header)
             if memory is None:
-                memory = self.make_memory(&header, buffer)
+                memory = self.make_memory(message, opened)
         except Exception as error:
             raise ProtocolFault(f"a message of rank {peer} cannot be read: {error}") from error
-        self.fill(&header, buffer + lead_bytes(&header), memory)
+        self.fill(peer, message, memory)
 
-        # Unless the message can be delivered right now, remember it. The receives for its payload are opened even if
-        # its generation is over: otherwise that payload would be matched with the next header of this peer.
-        if not header.flags & INLINE or not self.is_next(peer, &header):
-            queue = self.queue(peer, header.kind, header.channel)
-        if queue is not None or not header.flags & INLINE:
-            arriving = Arriving.__new__(Arriving)
-            arriving.generation = header.generation
-            arriving.kind = header.kind
-            arriving.source = peer
-            arriving.channel = header.channel
-            arriving.epoch = header.epoch
-            arriving.memory = memory
-            if queue is not None:
-                queue.append(arriving)
-            if not header.flags & INLINE:
-                self.expect(arriving, &header)
-
-        # Mark the receive for reopening before anything is delivered. A handler may raise EpochAborted, or wait for
-        # further messages, and this peer has to be heard in both cases. If `expect` has found the peer dead, its
-        # receives are removed and `i` is no longer valid.
-        if not self.traffic[peer].is_gone:
-            self.receives.requests[i] = MPI_REQUEST_NULL
-            self.closed = i
-
-        if queue is not None and header.flags & INLINE:
-            return self.deliver_complete(queue)
-        if arriving is None:
+        if header.flags & INLINE and self.is_next(peer, &header):
             if header.kind == ARRAY and self.is_current(header.generation):
                 return self.epoch.deliver(header.channel, header.epoch, memory)
-            self.dispatch(peer, header.generation, header.kind, header.flags & MORE, header.channel, header.epoch,
-                          memory)
+            return self.dispatch(peer, header.generation, header.kind, header.flags & MORE, header.channel,
+                                 header.epoch, memory)
+
+        arriving = Arriving.__new__(Arriving)
+        arriving.generation, arriving.kind, arriving.more = header.generation, header.kind, header.flags & MORE
+        arriving.source, arriving.channel, arriving.epoch, arriving.memory = peer, header.channel, header.epoch, memory
+        queue = self.queue(peer, header.kind, header.channel)
+        if queue is not None:
+            queue.append(arriving)
+        if header.flags & INLINE:
+            return self.deliver_complete(queue)
+
+        # The receives for a payload are opened even if its generation is over: otherwise that payload would be matched
+        # with the next header of this peer.
+        self.gets_payloads |= header.kind != COPY
+        if opened == NULL:
+            return self.expect(arriving, message)
+        self.receives.claim(message, arriving, self.receives.eager)
         return 0
 
-    cdef int read_batch(self, int i, size_t received) except -1:
+    cdef int read_batch(self, int peer, char* buffer, size_t received) except -1:
         """Read a message that holds several short values. They are delivered once the buffer is free for the next."""
-        cdef char* buffer = self.receives.entries[i].buffer
-        cdef int peer = self.receives.entries[i].peer
         cdef size_t at = sizeof(Header), nbytes
         cdef Header* header
         cdef list values = []
@@ -304,16 +300,15 @@ cdef class MpiReceiver(MpiSender):
             try:
                 if nbytes >= sizeof(Header):
                     nbytes = min(nbytes, lead_bytes(header) + header.nbytes)
-                check(header, nbytes)
+                check(header, nbytes, &self.traffic[peer].sizes)
                 if not header.flags & INLINE or header.kind not in (ARRAY, OBJECT):
                     raise ValueError("a batch holds something other than a short value")
-                memory = self.make_memory(header, <char*>header)
+                memory = self.make_memory(header, NULL)
             except Exception as error:
                 raise ProtocolFault(f"a message of rank {peer} cannot be read: {error}") from error
-            self.fill(header, <char*>header + lead_bytes(header), memory)
+            self.fill(peer, header, memory)
             values.append((header.generation, header.kind, header.channel, header.epoch, memory))
             at += padded(nbytes)
-        self.receives.requests[i], self.closed = MPI_REQUEST_NULL, i
         for generation, kind, channel, epoch, memory in values:
             self.dispatch(peer, generation, kind, False, channel, epoch, memory)
         return 0
@@ -331,42 +326,43 @@ cdef class MpiReceiver(MpiSender):
             return None
         return self.epoch.recipient.buffer_for(header.channel, header.epoch, header.dtype, header.nbytes)
 
-    cdef list memory_for_blocks(self, int peer, const Header* header, const char* buffer):
+    cdef list memory_for_blocks(self, int peer, const Header* header):
         """Return the arrays that the worker provides for the blocks of a long copy, or None."""
-        cdef const int64_t* sizes = <const int64_t*>(buffer + sizeof(Header)) + header.ndim
         cdef list arrays = self.handlers.on_blocks(peer) if self.is_current(header.generation) else None
         cdef ndarray array
         cdef uint32_t i
         if arrays is not None:
-            if [cnp.PyArray_NBYTES(array) for array in arrays] != [sizes[i] for i in range(header.frames)]:
+            sizes = [buffer_bytes(header, i) for i in range(header.frames)]
+            if [cnp.PyArray_NBYTES(array) for array in arrays] != sizes:
                 raise ValueError("the blocks of a copy differ from those that were announced")
         return arrays
 
-    cdef object make_memory(self, Header* header, char* buffer):
+    cdef object make_memory(self, Header* header, char** opened):
         """Create the memory for a payload: an array, or a list of frames. For a control message, return its bytes."""
-        cdef int64_t* shape = <int64_t*>(buffer + sizeof(Header))
-        cdef char* meta = buffer + sizeof(Header) + 8 * (header.ndim + header.frames)
+        cdef int64_t* shape = <int64_t*>(header + 1)
+        cdef char* meta = <char*>(shape + header.ndim + header.frames)
         cdef uint32_t i
         cdef ndarray spare
         if header.flags & NUMBER:
-            return number(header, buffer + sizeof(Header))
+            return number(header, <char*>(header + 1))
         if header.kind == ARRAY:
-            spare = self.epoch.take_spare(header.channel) if header.nbytes <= REUSED_BYTES else None
+            spare = self.epoch.take_spare(header.channel) if header.nbytes <= REUSED_BYTES and not opened else None
             if spare is not None and fits(spare, header, shape):
                 return spare
             dtype = self.codec.load_dtype(meta[:header.meta]) if header.flags & NAMED_DTYPE else None
-            return empty(header, shape, dtype)
+            return empty(header, shape, dtype, opened[0] if opened else NULL)
         if header.kind == CONTROL:
-            return (buffer + lead_bytes(header))[:header.nbytes]
-        return [empty_bytes(shape[header.ndim + i]) for i in range(header.frames)]
+            return (<char*>header + lead_bytes(header))[:header.nbytes]
+        return [empty_bytes(buffer_bytes(header, i), opened[i] if opened else NULL) for i in range(header.frames)]
 
-    cdef int fill(self, Header* header, char* payload, object memory) except -1:
+    cdef int fill(self, int peer, Header* header, object memory) except -1:
         """Copy the part of the payload that was sent with the header."""
+        cdef char* payload = <char*>header + lead_bytes(header)
         cdef ndarray array
         if header.flags & NUMBER:
             return 0
         if header.kind == ARRAY:
-            memcpy(cnp.PyArray_DATA(<ndarray>memory), payload, head_bytes(header))
+            memcpy(cnp.PyArray_DATA(<ndarray>memory), payload, head_bytes(header, &self.traffic[peer].sizes))
         if header.kind in (ARRAY, CONTROL) or not header.flags & INLINE:
             return 0
         for array in <list>memory:
@@ -375,25 +371,24 @@ cdef class MpiReceiver(MpiSender):
         return 0
 
     cdef int expect(self, Arriving arriving, const Header* header) except -1:
-        """Open the receives for the rest of a payload, in the order of the sends."""
-        cdef ndarray array
-        cdef size_t head = head_bytes(header)
-        if arriving.kind == ARRAY:
-            array = arriving.memory
-            return self.post_payload(<char*>cnp.PyArray_DATA(array) + head, header.nbytes - head,
-                                     header.flags & PIECEMEAL, arriving)
+        """Open the receives for the rest of a payload."""
+        cdef char* memory[MAX_FRAMES]
+        cdef int code, peer = arriving.source, first = self.receives.count
+        cdef uint32_t i
         if header.flags & STREAMED:
             arriving.parts += 1
-            return self.streams.add(arriving.source, False, arriving.memory, arriving, arriving.generation)
-        cdef int64_t start = now_ns()
-        for array in <list>arriving.memory:
-            self.post_payload(<char*>cnp.PyArray_DATA(array), cnp.PyArray_NBYTES(array), False, arriving)
+            return self.streams.add(peer, False, arriving.memory, arriving, arriving.generation)
+        for i in range(buffers_of(header)):
+            memory[i] = <char*>cnp.PyArray_DATA(arriving.memory if header.kind == ARRAY else arriving.memory[i])
+        cdef int64_t start = now_ns() if header.kind == COPY else 0
+        code = self.receives.open_payload(peer, header, memory, &self.traffic[peer].sizes)
+        self.receives.claim(header, arriving, first)
 
         # If the send has already begun, MPI may fetch the payload within MPI_Irecv. That time belongs to the cost of
         # snapshots, by which they are paced.
-        if arriving.kind == COPY:
+        if start:
             self.storing_ns += now_ns() - start
-        return 0
+        return self.check_mpi(code, peer)
 
     cdef int deliver_value(self, int kind, int source, uint64_t channel, uint64_t epoch, object memory) except -1:
         if kind == ARRAY:
@@ -426,6 +421,14 @@ cdef class MpiReceiver(MpiSender):
         if self.committer is None or not self.committer.handle_control(source, topic, data):
             self.handlers.on_control(source, topic, epoch, data)
         return 0
+
+
+cdef inline int check(const Header* header, size_t received, const Sizes* sizes) except -1:
+    """Raise ValueError if a header does not match its message."""
+    cdef const char* text = flaw(header, received, sizes)
+    if text != NULL:
+        raise ValueError(text.decode())
+    return 0
 
 
 cdef inline bint is_for_task(uint64_t channel) noexcept:

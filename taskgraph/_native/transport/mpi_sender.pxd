@@ -5,22 +5,17 @@ from numpy cimport ndarray
 
 from taskgraph._native.transport.backlog cimport Backlog
 from taskgraph._native.channels.channel cimport EpochRunner, Pump
-from taskgraph._native.memory.message cimport Header, Kind
+from taskgraph._native.memory.message cimport Header, Kind, Sizes
 from taskgraph._native.transport.mpih cimport MPI_Comm
 from taskgraph._native.transport.requests cimport Sends
 from taskgraph._native.transport.streams cimport Streams
-
-cdef enum:                      # MPI tags
-    MESSAGE = 0                 # begins with a `Header`
-    PAYLOAD = 1                 # bytes that a header has announced
-    UNUSED = 2                  # never sent, so a probe for it only lets MPI make progress
-    PIECE = 3                   # part of a stream
 
 cdef struct Traffic:            # with one other rank, since the start: numbers of MPI messages
     uint64_t sent
     uint64_t confirmed          # of those, how many it has reported as received
     uint64_t received
     uint64_t reported           # of those, how many were reported to it
+    Sizes sizes
     bint is_gone                # it has died, or the connection to it is broken
     char* batch                 # an eager buffer with the values that are held for it; NULL: there never were any
     size_t batch_bytes          # their end in that buffer; 0: there are none
@@ -53,9 +48,11 @@ cdef class MpiSender(Pump):
     cdef int send_array(self, int peer, uint64_t channel, uint64_t epoch, ndarray array, bint copy) except -1
     cdef int send_number(self, int peer, uint64_t channel, uint64_t epoch, int dtype, double real,
                          int64_t integer, bint is_builtin) except -1
+    cdef int send_object(self, int peer, uint64_t channel, uint64_t epoch, object value) except -1
     cdef int send_small(self, int peer, const char* memory, size_t nbytes) except -1
     cdef int send_copied(self, int peer, const char* memory, size_t nbytes) except -1
-    cdef int send_frames(self, int peer, Kind kind, uint64_t channel, uint64_t epoch, list frames) except -1
+    cdef int send_frames(self, int peer, Kind kind, uint64_t channel, uint64_t epoch, list frames,
+                         bint more=*) except -1
     cdef int send_scratch(self, int peer, size_t nbytes, int tag) except -1
     cdef int hold(self, int peer, size_t nbytes) except -1
     cdef int send_batch(self, int peer) except -1
@@ -68,7 +65,6 @@ cdef class MpiSender(Pump):
     cdef int reap(self, bint reports=*) except -1
     cdef int peer_failed(self, int peer, int code) except -1
 
-cdef size_t piece_bytes(size_t nbytes, bint piecemeal) noexcept nogil
 cdef str error_text(int code)
 
 cdef inline size_t padded(size_t nbytes) noexcept:

@@ -1,3 +1,4 @@
+from collections.abc import Container
 from typing import Any
 
 from typing_extensions import disjoint_base
@@ -16,7 +17,9 @@ class MpiSender(Pump):
     def generation(self) -> Generation:
         """The generation of this rank. It is sent with every message. Only messages of the same one are delivered."""
 
-    def __init__(self, comm: int, epoch: EpochRunner, codec: object, shares_core: bool) -> None: ...
+    def __init__(
+        self, comm: int, epoch: EpochRunner, codec: object, shares_core: bool, neighbors: Container[Rank]
+    ) -> None: ...
     def send_control(self, peer: Rank, topic: int, epoch: int, data: bytes) -> int: ...
     def send_copy(self, peer: Rank, frames: list[Any]) -> int:
         """Send a copy of a snapshot. Its frames, buffers of bytes, must not change until they are sent."""

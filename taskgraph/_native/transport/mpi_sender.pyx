@@ -1,8 +1,9 @@
 """The sending half of the transport: how values, control messages and copies of snapshots become MPI messages.
 
-A message is one eager send of header and payload, or, above `EAGER_BYTES`, a header followed by the payload. A payload
-of up to `PIECEWISE_BYTES` is sent in eager pieces: above 4016 bytes Open MPI starts with a handshake, which takes 2 us,
-and a piece takes 0.6 us. That size is its eager limit for shared memory, less its own header:
+A message is one eager send of header and payload, or a header followed by the payload. The limit depends on the way to
+the receiver (`Sizes`). Between hosts it holds a payload of `PIECEWISE_BYTES`. Within a host such a payload is sent in
+eager pieces: above 4016 bytes Open MPI starts with a handshake, which takes 2 us, and a piece takes 0.6 us. That size
+is its eager limit for shared memory, less its own header:
 https://github.com/open-mpi/ompi/blob/v5.0.10/opal/mca/btl/sm/btl_sm_component.c#L204
 
 A longer payload is copied and sent piece by piece: the receiver gets one piece while the next one is copied. Short
@@ -21,16 +22,16 @@ from numpy cimport ndarray
 
 from taskgraph._native.clock cimport now_ns
 from taskgraph._native.memory.message cimport (
-    ARRAY, BATCH, BLOCKS, BULK, CONTROL, COPY, INLINE, MAX_FRAMES, MORE, NAMED_DTYPE, NUMBER, OBJECT, PIECEMEAL, SCALAR,
-    STREAMED, copied, describe, empty_bytes, head_bytes, is_plain, lead_bytes,
+    ARRAY, BATCH, BLOCKS, BULK, CONTROL, COPY, INLINE, MAX_FRAMES, MORE, NAMED_DTYPE, NUMBER, OBJECT, PART, PIECEMEAL,
+    SCALAR, STREAMED, copied, describe, empty_bytes, head_bytes, is_plain, lead_bytes, piece_bytes, sizes_for,
 )
 from taskgraph._native.transport.mpih cimport (
     MPI_BYTE, MPI_STATUS_IGNORE, MPI_SUCCESS, MPI_Comm_rank, MPI_Comm_size, MPI_Error_string, MPI_Iprobe, MPI_Isend,
     MPI_Request, tg_test,
 )
+from taskgraph._native.transport.requests cimport MESSAGE, PAYLOAD, PIECE, UNUSED
 from taskgraph._native.thresholds cimport (
-    EAGER_BYTES, HELD_BYTES, LEAST_PIECE_BYTES, MESSAGE_BYTES, MOST_PIECE_BYTES, PIECEWISE_BYTES, REAPED_BYTES,
-    STREAMED_BYTES, took,
+    EAGER_BYTES, FRAMES, MESSAGE_BYTES, PIECEWISE_BYTES, REAPED_BYTES, STREAMED_BYTES, took,
 )
 
 import numpy as np
@@ -40,8 +41,6 @@ cnp.import_array()
 cdef object float64 = np.float64, int64 = np.int64
 
 cdef enum:
-    MANY_PIECES = 64        # most pieces of a huge array, because each MPI poll takes longer with more requests
-
     # The size of the longest message that Open MPI tries to send completely within MPI_Isend:
     # https://github.com/open-mpi/ompi/blob/v5.0.10/ompi/mca/pml/ob1/pml_ob1_isend.c#L100
     AT_ONCE = 256
@@ -62,8 +61,8 @@ cdef class MpiSender(Pump):
         self.holding = []
         self.flushes = 1    # `Traffic.flushes` starts at 0, so no rank seems to have had a value since the last flush
 
-    def __init__(self, uintptr_t comm, EpochRunner epoch not None, codec, bint shares_core):
-        cdef int ranks = 0
+    def __init__(self, uintptr_t comm, EpochRunner epoch not None, codec, bint shares_core, neighbors):
+        cdef int rank, ranks = 0
         self.comm = (<MPI_Comm*>comm)[0]
         MPI_Comm_size(self.comm, &ranks)
         MPI_Comm_rank(self.comm, &self.rank)
@@ -71,6 +70,8 @@ cdef class MpiSender(Pump):
         if self.traffic == NULL:
             raise MemoryError
         self.ranks = ranks
+        for rank in range(ranks):
+            self.traffic[rank].sizes = sizes_for(rank not in neighbors)
         self.streams.comm, self.streams.tag = self.comm, PIECE
         self.backlog.comm = self.comm
         self.epoch, self.codec, self.shares_core = epoch, codec, shares_core
@@ -95,7 +96,7 @@ cdef class MpiSender(Pump):
             integer = PyLong_AsLongAndOverflow(value, &overflow)
             if not overflow:
                 return self.send_number(peer, channel, epoch, cnp.NPY_INT64, 0, integer, type(value) is int)
-        return self.send_frames(peer, OBJECT, channel, epoch, self.codec.encode(value))
+        return self.send_object(peer, channel, epoch, value)
 
     cpdef int send_control(self, int peer, uint64_t topic, uint64_t epoch, bytes data) except -1:
         """Send bytes to the worker on another rank. They are copied, and arrive in the order of the calls.
@@ -142,6 +143,7 @@ cdef class MpiSender(Pump):
         cdef bytes dtype
         cdef size_t lead, head, nbytes = cnp.PyArray_NBYTES(array)
         cdef char* memory
+        cdef const Sizes* sizes = &self.traffic[peer].sizes
         cdef bint is_strided = not (cnp.PyArray_IS_C_CONTIGUOUS(array) or cnp.PyArray_IS_F_CONTIGUOUS(array))
         if is_strided:
             array = copied(array)
@@ -154,13 +156,13 @@ cdef class MpiSender(Pump):
         if header.flags & NAMED_DTYPE:
             dtype = self.codec.dump_dtype(<object>cnp.PyArray_DESCR(array))
             if lead + <size_t>len(dtype) > EAGER_BYTES:
-                return self.send_frames(peer, OBJECT, channel, epoch, self.codec.encode(array))
+                return self.send_object(peer, channel, epoch, array)
             header.meta = <uint32_t>len(dtype)
             memcpy(self.scratch + lead, <const char*>dtype, header.meta)
             lead += header.meta
 
         memory = <char*>cnp.PyArray_DATA(array)
-        if lead + nbytes <= EAGER_BYTES:
+        if lead + nbytes <= sizes.eager:
             header.flags |= INLINE
             memcpy(self.scratch + lead, memory, nbytes)
             return self.send_scratch(peer, lead + nbytes, MESSAGE)
@@ -169,7 +171,7 @@ cdef class MpiSender(Pump):
         # Both sides compute the sizes with `piece_bytes`, from the length and this flag.
         if copy and nbytes > PIECEWISE_BYTES:
             header.flags |= PIECEMEAL
-        head = head_bytes(header)
+        head = head_bytes(header, sizes)
         memcpy(self.scratch + lead, memory, head)
         self.send_scratch(peer, lead + head, MESSAGE)
         if self.epoch.hook is not None:
@@ -200,12 +202,24 @@ cdef class MpiSender(Pump):
             (<int64_t*>(header + 1))[0] = integer
         return self.send_scratch(peer, sizeof(Header) + 8, MESSAGE)
 
+    cdef int send_object(self, int peer, uint64_t channel, uint64_t epoch, object value) except -1:
+        """Send the pickle of an object, and copies of its large buffers."""
+        cdef list frames = self.codec.encode(value, copies=False)
+        cdef Py_ssize_t first, most = FRAMES + 1
+        if len(frames) <= most:
+            return self.send_frames(peer, OBJECT, channel, epoch, frames)
+        took("object in several parts")
+        self.may_hold = False   # a batch would not wait for the earlier parts
+        for first in range(0, len(frames), most):
+            self.send_frames(peer, PART, channel, epoch, frames[first:first + most], first + most < len(frames))
+        return 0
+
     cdef int send_small(self, int peer, const char* memory, size_t nbytes) except -1:
         """Send the rest of a short payload in eager messages."""
         cdef size_t at = 0, part
         took("payload in eager pieces")
         while at < nbytes:
-            part = min(nbytes - at, <size_t>EAGER_BYTES)
+            part = min(nbytes - at, self.traffic[peer].sizes.eager)
             memcpy(self.scratch, memory + at, part)
             self.send_scratch(peer, part, PAYLOAD)
             at += part
@@ -213,7 +227,7 @@ cdef class MpiSender(Pump):
 
     cdef int send_copied(self, int peer, const char* memory, size_t nbytes) except -1:
         """Copy a long payload piece by piece, and send each piece at once."""
-        cdef size_t at = 0, part, most = piece_bytes(nbytes, True)
+        cdef size_t at = 0, part, most = piece_bytes(nbytes, True, &self.traffic[peer].sizes)
         cdef ndarray owner
         cdef char* copy
         took("copied payload")
@@ -228,19 +242,21 @@ cdef class MpiSender(Pump):
             at += part
         return 0
 
-    cdef int send_frames(self, int peer, Kind kind, uint64_t channel, uint64_t epoch, list frames) except -1:
-        """Send frames. They must not change until they are sent."""
+    cdef int send_frames(self, int peer, Kind kind, uint64_t channel, uint64_t epoch, list frames,
+                         bint more=False) except -1:
+        """Send frames. Those of an object are copied, and others must not change until they are sent."""
         cdef Header* header = self.start_header(channel, epoch)
         cdef uint64_t* sizes = <uint64_t*>(header + 1)
         cdef const unsigned char[::1] frame
         cdef size_t at
         cdef int i, count = <int>len(frames)
-        cdef bint is_streamed
+        cdef bint is_streamed, is_copied = kind in (OBJECT, PART)
         if count > MAX_FRAMES:
             raise ValueError(f"{count} frames are more than {MAX_FRAMES}")
 
         header.kind = kind
-        header.dtype = header.ndim = header.flags = 0
+        header.dtype = header.ndim = 0
+        header.flags = MORE if more else 0
         header.meta = 0
         header.frames = count
         header.nbytes = 0
@@ -249,8 +265,8 @@ cdef class MpiSender(Pump):
             header.nbytes += sizes[i]
 
         at = lead_bytes(header)
-        if at + header.nbytes <= EAGER_BYTES:
-            header.flags = INLINE
+        if at + header.nbytes <= self.traffic[peer].sizes.eager:
+            header.flags |= INLINE
             for i in range(count):
                 frame = frames[i]
                 if frame.shape[0]:
@@ -261,7 +277,7 @@ cdef class MpiSender(Pump):
         # A value that is sent after a long copy would have to wait until all of the copy has crossed the network. A
         # stream has only a few pieces on the way at a time, so the value waits for those at most.
         is_streamed = kind == COPY and (channel == BLOCKS or self.streams_copies and header.nbytes > STREAMED_BYTES)
-        header.flags = STREAMED if is_streamed else 0
+        header.flags |= STREAMED if is_streamed else PIECEMEAL if is_copied else 0
         self.send_scratch(peer, at, MESSAGE)
         if self.epoch.hook is not None and kind != BULK:
             self.epoch.hook("replicate.middle" if kind == COPY else "send.middle", None)
@@ -272,25 +288,31 @@ cdef class MpiSender(Pump):
             return self.streams.add(peer, True, frames, tuple(frames), self.generation)
         for i in range(count):
             frame = frames[i]
-            if frame.shape[0]:
+            if not frame.shape[0]:
+                continue
+            if not is_copied:
                 self.send_payload(peer, <char*>&frame[0], frame.shape[0], frames[i], False)
+            elif frame.shape[0] <= PIECEWISE_BYTES:
+                self.send_small(peer, <const char*>&frame[0], frame.shape[0])
+            else:
+                self.send_copied(peer, <const char*>&frame[0], frame.shape[0])
         return 0
 
     cdef int send_scratch(self, int peer, size_t nbytes, int tag) except -1:
         """Send the scratch buffer, or add it to the values that are held for a rank."""
         cdef const Header* header = <Header*>self.scratch
-        if self.may_hold and tag == MESSAGE and header.flags & INLINE and nbytes <= HELD_BYTES:
+        if self.may_hold and tag == MESSAGE and header.flags & INLINE and nbytes <= self.traffic[peer].sizes.held:
             return self.hold(peer, nbytes)
 
-        # Held values leave first, so that the receiver gets all messages in the order in which they were put.
-        if self.traffic[peer].batch_bytes:
+        # Only a value that might have been held itself may overtake the held ones. Other messages keep their order.
+        if self.traffic[peer].batch_bytes and not self.may_hold:
             self.send_batch(peer)
         return self.send_eager(peer, &self.scratch, nbytes, tag)
 
     cdef int hold(self, int peer, size_t nbytes) except -1:
         """Append the message in the scratch buffer to the batch for a rank, after the room for the batch's header."""
         cdef Traffic* traffic = &self.traffic[peer]
-        if traffic.batch_bytes + padded(nbytes) > EAGER_BYTES:
+        if traffic.batch_bytes + padded(nbytes) > traffic.sizes.eager:
             self.send_batch(peer)
         if traffic.batch == NULL:
             traffic.batch = self.sends.eager_buffer()
@@ -358,7 +380,7 @@ cdef class MpiSender(Pump):
         if code != MPI_SUCCESS or not done:
             # A failed send is stored too, and before `check_mpi` handles the error: MPI may still read the buffer, and
             # `peer_failed` only gives up the sends that it finds in `sends`.
-            self.sends.add(request, peer, None, buffer[0], False)
+            self.sends.add(request, peer, <int>nbytes, None, buffer[0], False)
             buffer[0] = self.sends.eager_buffer()
             self.check_mpi(code, peer)
             if self.sends.count >= self.sends.too_many:
@@ -366,7 +388,7 @@ cdef class MpiSender(Pump):
         return 0
 
     cdef int send_payload(self, int peer, char* memory, size_t nbytes, object owner, bint awaited) except -1:
-        cdef size_t at = 0, part, most = piece_bytes(nbytes, False)
+        cdef size_t at = 0, part, most = piece_bytes(nbytes, False, &self.traffic[peer].sizes)
         while at < nbytes:
             part = min(most, nbytes - at)
             self.send_piece(peer, memory + at, <int>part, owner, awaited)
@@ -386,7 +408,7 @@ cdef class MpiSender(Pump):
         if nbytes <= <int>EAGER_BYTES and not self.shares_core:
             code = tg_test(&request, &done, MPI_STATUS_IGNORE)
         if code != MPI_SUCCESS or not done:
-            self.sends.add(request, peer, owner, NULL, awaited)
+            self.sends.add(request, peer, nbytes, owner, NULL, awaited)
             self.check_mpi(code, peer)
         return 0
 
@@ -415,18 +437,6 @@ cdef class MpiSender(Pump):
     cdef int peer_failed(self, int peer, int code) except -1:
         """Give up all requests to and from a rank, after one of them has failed."""
         raise NotImplementedError
-
-
-cdef size_t piece_bytes(size_t nbytes, bint piecemeal) noexcept nogil:
-    """Return the most bytes to send in one message, if the rest of a payload has `nbytes` bytes.
-
-    Sender and receiver both call this, and have to get the same result.
-    """
-    cdef size_t most
-    if piecemeal:
-        most = min(max(nbytes // 8, <size_t>LEAST_PIECE_BYTES), <size_t>MOST_PIECE_BYTES)
-        return min(max(nbytes // MANY_PIECES, most), <size_t>MESSAGE_BYTES)
-    return EAGER_BYTES if nbytes <= PIECEWISE_BYTES else MESSAGE_BYTES
 
 
 cdef str error_text(int code):

@@ -6,7 +6,7 @@ Rule 1: a buffer stays alive until its request is complete.
 Rule 2: only the thread that initialized MPI may use this module.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Any, Protocol, final
 
 import numpy as np
@@ -16,7 +16,7 @@ from taskgraph._native.transport.mpi_receiver import MpiReceiver
 from taskgraph.ids import Generation, Rank
 
 class _Codec(Protocol):
-    def encode(self, value: object) -> list[Any]: ...
+    def encode(self, value: object, *, copies: bool) -> list[Any]: ...
     def dump_dtype(self, dtype: np.dtype[Any]) -> bytes: ...
     def decode(self, frames: list[Any]) -> object: ...
     def load_dtype(self, data: bytes) -> np.dtype[Any]: ...
@@ -51,6 +51,7 @@ class MpiTransport(MpiReceiver):
         epoch: EpochRunner,
         codec: _Codec,
         handlers: _Handlers,
+        neighbors: Container[Rank],
         spin_s: float,
         doze_s: float,
         idle_s: float = 0.02,

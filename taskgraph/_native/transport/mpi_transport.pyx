@@ -24,14 +24,15 @@ from posix.time cimport nanosleep, timespec
 from taskgraph._native.channels.channel cimport EpochRunner, Port
 from taskgraph._native.clock cimport now_ns
 from taskgraph._native.memory.message cimport BULK
-from taskgraph._native.thresholds cimport EAGER_BYTES, FRAGMENTS, RECEIPTS, took
+from taskgraph._native.thresholds cimport FRAGMENTS, RECEIPTS, took
 from taskgraph._native.transport.mpi_receiver cimport MpiReceiver
-from taskgraph._native.transport.mpi_sender cimport MESSAGE, Traffic, error_text
+from taskgraph._native.transport.mpi_sender cimport Traffic, error_text
 from taskgraph._native.transport.mpih cimport (
     MPI_STATUS_IGNORE, MPI_SUCCESS, MPI_UNDEFINED, TG_PROC_FAILED, MPI_Cancel, MPI_Error_class, MPI_Iprobe,
     MPI_Request_free, MPI_Status, tg_is_null, tg_test, tg_test_any,
 )
 from taskgraph._native.transport.progress cimport Progress
+from taskgraph._native.transport.requests cimport MESSAGE
 
 from taskgraph.errors import EpochAborted, TransportError
 
@@ -42,7 +43,7 @@ cdef enum:
     PROBED = 4                  # how many ranks without an open receive a wait probes after each poll
     POLLS_WITH_GIL = 16
     POLLS_PER_CLOCK = 16        # a spinning wait reads the clock once in this many polls
-    NAPS_PER_SIGNAL_CHECK = 64
+    POLLS_PER_SIGNAL_CHECK = 64
     LONGEST_NAP_NS = 1000000
     # Time between two polls while this rank has work and shares its core (rule 4). The second one applies while a
     # large message is in transit, which may move only within calls of MPI.
@@ -118,9 +119,11 @@ cdef class MpiTransport(MpiReceiver):
         message that is dropped or kept for its generation. ``on_lost(rank)`` is called when MPI reports
         that a peer has died, and ``on_broken(rank, error)`` when it reports another error. The rank is then no longer a
         peer. ``on_blocks(source)`` returns the arrays into which a message of `send_blocks` is received.
+    neighbors : container of int
+        The ranks of this host. Messages to the others have the sizes that suit a network.
     spin_s, doze_s : float
         A wait polls without a pause for `spin_s` seconds, then yields the processor between polls. After `doze_s`
-        seconds it sleeps between polls. If `spin_s` is zero, ranks share cores.
+        seconds it sleeps between polls, unless a transfer needs them. If `spin_s` is zero, ranks share cores.
     idle_s : float
         `on_idle` is called when a wait has lasted for `idle_s` seconds.
     allows_thread : bool
@@ -137,11 +140,11 @@ cdef class MpiTransport(MpiReceiver):
     cdef int next_stranger      # index of the one to probe next
 
     def __init__(self, uintptr_t comm, int64_t[::1] word not None, EpochRunner epoch not None, codec, handlers,
-                 double spin_s, double doze_s, double idle_s=0.02, bint allows_thread=True):
+                 neighbors, double spin_s, double doze_s, double idle_s=0.02, bint allows_thread=True):
         self.spin_ns = <int64_t>(spin_s * 1e9)
-        MpiReceiver.__init__(self, comm, word, epoch, codec, handlers, self.spin_ns == 0)
+        MpiReceiver.__init__(self, comm, word, epoch, codec, handlers, self.spin_ns == 0, neighbors)
         self.size_window()
-        self.progress = Progress(self.sends, self.receives, self.streams, self.backlog, allows_thread)
+        self.progress = Progress(self.sends, self.ahead, self.streams, self.backlog, allows_thread)
         self.doze_ns = <int64_t>(doze_s * 1e9)
         self.idle_ns = <int64_t>(idle_s * 1e9)
         self.peers = {}
@@ -158,19 +161,18 @@ cdef class MpiTransport(MpiReceiver):
     def peer(self, int rank):
         """Return the connection to `rank`. The first call opens the receive for messages from it."""
         cdef Peer peer = self.peers.get(rank)
-        cdef char* buffer
+        cdef int i
         if peer is None:
             peer = Peer()
             peer.transport = self
             peer.rank = rank
-            buffer = <char*>malloc(EAGER_BYTES)
-            if buffer == NULL:
-                raise MemoryError
 
             # Each peer has a receive of its own. Under ULFM, the death of any rank interrupts a receive from
             # MPI_ANY_SOURCE, whereas this one fails only if its own peer dies, and so tells us who that was.
             # https://github.com/open-mpi/ompi/blob/v5.0.10/ompi/request/req_ft.c
-            self.post(buffer, EAGER_BYTES, rank, MESSAGE, buffer, None)
+            if not self.traffic[rank].is_gone:
+                i = self.receives.add_eager(rank, <int>self.traffic[rank].sizes.eager)
+                self.check_mpi(self.receives.open_eager(i), rank)
             self.peers[rank] = peer
             self.forget_stranger(rank)
         return peer
@@ -220,10 +222,15 @@ cdef class MpiTransport(MpiReceiver):
         self.send_frames(peer, BULK, topic, 0, frames)
 
     cdef int leave(self) except -1:
-        return self.progress.leave() if self.has_transfers() else 0
+        return self.progress.leave() if self.gets_payloads or self.has_transfers() else 0
 
     cdef inline bint has_transfers(self) noexcept:
-        return self.sends.owned or self.receives.payloads or self.streams.first != NULL or self.backlog.first != NULL
+        return (self.sends.transfers or self.receives.count > self.receives.eager or self.streams.first != NULL
+                or self.backlog.first != NULL)
+
+    cdef inline bint has_unread(self) noexcept:
+        """Return True if `handle_unread` has work. That comes before any poll, which would find later messages."""
+        return self.ahead.first != NULL or self.ahead.code != MPI_SUCCESS
 
     cdef void enter(self) noexcept:
         self.progress.enter()
@@ -294,7 +301,7 @@ cdef class MpiTransport(MpiReceiver):
         """
         cdef int64_t start
         self.flush()
-        if self.sends.owned:
+        if self.sends.owned or self.sends.transfers:
             self.reap()
         if self.sends.awaited or self.backlog.awaited:
             start = now_ns()
@@ -339,6 +346,8 @@ cdef class MpiTransport(MpiReceiver):
         """Handle one completed receive, if there is one. Return the number of messages."""
         cdef int index = MPI_UNDEFINED, code
         cdef MPI_Status status
+        if self.has_unread():
+            return self.handle_unread()
         if self.closed >= 0:
             self.open_again()
         if self.streams.first != NULL:
@@ -381,6 +390,8 @@ cdef class MpiTransport(MpiReceiver):
         cdef MPI_Status status
         cdef int outcome, index = -1, code = MPI_SUCCESS
         cdef int64_t idle_ns = self.idle_ns if self.on_idle is not None else -1
+        if self.has_unread() and not self.is_over():
+            return self.handle_unread()
         if self.closed >= 0:
             self.open_again()
         with nogil:
@@ -420,7 +431,7 @@ cdef class MpiTransport(MpiReceiver):
                   int* code) noexcept nogil:
         """Poll the receives, the abort word and, if `sends` is true, the sends, until one of them has an event."""
         cdef int done = 0, at = MPI_UNDEFINED
-        cdef int64_t waited = 0, pause
+        cdef int64_t waited = 0
         cdef uint32_t turn = 0
         cdef timespec nap
 
@@ -447,8 +458,7 @@ cdef class MpiTransport(MpiReceiver):
             if self.num_strangers and self.probe(index):
                 return STRANGER
             if self.streams.first != NULL:
-                if self.streams.advance():      # the next piece comes soon, and a nap would hold it up
-                    start, waited = now_ns(), 0
+                self.streams.advance()
                 if self.streams.done:
                     return STREAM_DONE
             if self.advance_backlog():
@@ -464,14 +474,14 @@ cdef class MpiTransport(MpiReceiver):
                 return IDLE
             if waited < self.spin_ns:
                 continue
-            if waited < self.doze_ns:
+
+            # Many networks move a large message only within polls, and as little as 64 KiB in each.
+            if waited < self.doze_ns or self.progress.is_needed():
                 sched_yield()
-                continue
-            pause = min(waited // 64, <int64_t>LONGEST_NAP_NS)
-            nap.tv_sec = 0
-            nap.tv_nsec = pause
-            nanosleep(&nap, NULL)
-            if turn % NAPS_PER_SIGNAL_CHECK == 0:
+            else:
+                nap = timespec(0, min(waited // 64, <int64_t>LONGEST_NAP_NS))
+                nanosleep(&nap, NULL)
+            if waited >= self.doze_ns and turn % POLLS_PER_SIGNAL_CHECK == 0:
                 return SIGNALS
 
     cdef int failed(self, int code, int index) except -1:
@@ -491,11 +501,12 @@ cdef class MpiTransport(MpiReceiver):
     def adopt(self, uint32_t generation):
         """Change to a later generation. The sends of older ones are no longer awaited, and their memory may change."""
         self.generation, self.has_left = generation, False
+        self.progress.generation = generation
         self.sends.await_none()
         self.backlog.await_none()
         self.streams.discard_before(generation)
 
-        # The rest of a half-received control message will be dropped as old, and its first parts must not be joined to
+        # The rest of a half-received message will be dropped as old, and its first parts must not be joined to
         # the next message of that topic. The rest of an urgent message is still delivered.
         self.pieces = {(rank, topic): parts for (rank, topic), parts in self.pieces.items() if topic in self.urgent}
         self.reap()
@@ -518,6 +529,7 @@ cdef class MpiTransport(MpiReceiver):
         self.reap(False)
         self.backlog.advance()
         self.receives.withdraw()
+        self.ahead.clear()
         self.closed = -1
         self.peers.clear()
         self.copies.clear()

@@ -16,7 +16,7 @@ cdef extern from "mpi.h" nogil:
         int MPI_ERROR
     MPI_Datatype MPI_BYTE
     MPI_Request MPI_REQUEST_NULL
-    int MPI_SUCCESS, MPI_UNDEFINED, MPI_MAX_ERROR_STRING
+    int MPI_SUCCESS, MPI_ERR_NO_MEM, MPI_UNDEFINED, MPI_MAX_ERROR_STRING
     MPI_Status* MPI_STATUS_IGNORE
     int MPI_Isend(const void* buffer, int count, MPI_Datatype datatype, int peer, int tag, MPI_Comm comm,
                   MPI_Request* request)

@@ -4,15 +4,15 @@ Over TCP, and on most other networks, MPI moves a large message only within its 
 long computation would arrive after it. A thread without the GIL therefore polls the open transfers, but only while the
 main thread is in a processor that has lasted for a millisecond. Shorter ones pay for two atomic operations.
 
-Rule: one thread at a time calls MPI, which is all that `MPI_THREAD_SERIALIZED` allows. The other thread advances
-the `Streams` and the `Backlog`. Of other requests it only asks for the state: it completes none, and changes nothing of
-the transport. Some networks allow no second thread at all (`taskgraph.core.system.mpi_threads`).
+Rule: one thread at a time calls MPI, which is all that `MPI_THREAD_SERIALIZED` allows. The other thread advances the
+`Streams` and the `Backlog`, and receives headers (`read_ahead`). Of other requests it only asks for the state. It
+delivers nothing. Some networks allow no second thread at all (`taskgraph.core.system.mpi_threads`).
 """
 
 cimport cython
 from posix.time cimport nanosleep, timespec
 
-from taskgraph._native.transport.mpih cimport MPI_STATUS_IGNORE, MPI_Request, MPI_Request_get_status
+from taskgraph._native.clock cimport now_ns
 
 import threading
 
@@ -42,17 +42,19 @@ cdef enum:
     LOOK_NS = 1000000           # between two looks at the main thread
     IDLE_NS = 10000000          # the same, once no transfer has needed this thread for `PATIENCE` looks
     PATIENCE = 1000
+    BURST_NS = 200000           # after a poll that has moved data, the thread polls for so long without a nap
+    WORK_NS = 3000              # such a poll takes so much longer than twice the fastest one
     EAGER_POLLS = 200           # a transfer that takes more waits for a busy rank, and gets a poll with each look
 
 
 @cython.final
 cdef class Progress:
-    """Polls the requests of a transport. Its thread starts when a processor first leaves a large value behind."""
+    """Polls the requests of a transport. Its thread starts with the first processor that may need it."""
 
-    def __init__(self, Sends sends not None, Receives receives not None, Streams streams not None,
+    def __init__(self, Sends sends not None, ReadAhead ahead not None, Streams streams not None,
                  Backlog backlog not None, bint is_possible):
-        self.sends, self.receives, self.streams, self.backlog = sends, receives, streams, backlog
-        self.is_possible = is_possible
+        self.sends, self.ahead, self.streams, self.backlog = sends, ahead, streams, backlog
+        self.is_possible, self.fastest_ns = is_possible, LOOK_NS
 
     cdef int leave(self) except -1:
         """Leave MPI to the thread, until `enter`."""
@@ -68,6 +70,7 @@ cdef class Progress:
     cdef void enter(self) noexcept:
         """Take MPI back. This waits for at most one poll."""
         while self.is_away and not exchange(&self.state, NOBODY, MAIN):
+            store(&self.leaves, self.leaves + 1)    # this ends a burst
             sched_yield()
         self.is_away = False
 
@@ -82,42 +85,52 @@ cdef class Progress:
             self.run()
 
     cdef void run(self) noexcept nogil:
-        cdef int64_t seen = 0, done = 0, leaves, quiet = 0, polls = 0
+        cdef int64_t seen = 0, leaves, quiet = 0, polls = 0
         cdef timespec nap = timespec(0, LOOK_NS)
+        cdef bint was_idle
         while not load_flag(&self.is_closing):
             nanosleep(&nap, NULL)
-            leaves, quiet = load(&self.leaves), quiet + 1
+            leaves, quiet, was_idle = load(&self.leaves), quiet + 1, nap.tv_nsec == IDLE_NS
             nap.tv_nsec = LOOK_NS if quiet < PATIENCE else IDLE_NS
             if leaves != seen:
                 # Each look interrupts the main thread if no core is free. So only work for this thread renews its
                 # patience, and not a value that the main thread has gone on to transfer itself.
                 seen, polls = leaves, 0
-                if load_state(&self.state) == NOBODY:
+                if was_idle and load_state(&self.state) == NOBODY:
                     nap.tv_nsec = LOOK_NS
-            elif leaves != done and exchange(&self.state, NOBODY, POLLER):
-                if self.streams.advance() | self.backlog.advance():
-                    quiet = polls = 0
-                if not (self.streams.are_open() or self.backlog.are_open()) and self.poll():
-                    done = leaves
-                else:
-                    quiet, polls = 0, polls + 1
-                    nap.tv_nsec = POLL_NS if polls < EAGER_POLLS else LOOK_NS
-                exchange(&self.state, POLLER, NOBODY)
+                continue
+            if self.burst(leaves):
+                quiet = polls = 0
+            if self.is_waiting:
+                quiet, polls = 0, polls + 1
+                nap.tv_nsec = POLL_NS if polls < EAGER_POLLS else LOOK_NS
 
-    cdef bint poll(self) noexcept nogil:
-        """Let MPI make progress. Return True if all large transfers are complete."""
-        cdef int i
-        for i in range(self.sends.count):
-            if self.sends.entries[i].owner != NULL and not is_complete(self.sends.requests[i]):
-                return False
-        for i in range(self.receives.count):
-            if self.receives.entries[i].buffer == NULL and not is_complete(self.receives.requests[i]):
-                return False
-        return True
+    cdef bint burst(self, int64_t leaves) noexcept nogil:
+        """Poll for as long as data moves and the main thread stays in its processor. Return True if any has moved.
 
+        A nap after each poll would throttle a transfer, and polls without naps would take half of a shared core for as
+        long as the other rank is busy. MPI does not tell how far a message has come. But a poll that copies data takes
+        several times as long as one that finds nothing.
+        """
+        cdef int64_t began, ended, until = 0
+        cdef bint has_moved
+        self.is_waiting = False
+        while load(&self.leaves) == leaves and exchange(&self.state, NOBODY, POLLER):
+            began = now_ns()
+            has_moved = self.ahead.advance() | self.streams.advance() | self.backlog.advance()
+            self.is_waiting = self.is_needed()
+            exchange(&self.state, POLLER, NOBODY)
 
-cdef inline bint is_complete(MPI_Request request) noexcept nogil:
-    """Return True unless a request is still on its way. The main thread finds an error when it tests the request."""
-    cdef int done = 1
-    MPI_Request_get_status(request, &done, MPI_STATUS_IGNORE)
-    return done
+            ended = now_ns()
+            if self.is_waiting:
+                self.fastest_ns = min(self.fastest_ns, ended - began)
+            if has_moved or self.is_waiting and ended - began > 2 * self.fastest_ns + WORK_NS:
+                until = ended + BURST_NS
+            elif ended > until or not self.is_waiting:
+                break
+        return until != 0
+
+    cdef bint is_needed(self) noexcept nogil:
+        """Return True if a transfer of this generation needs further polls. Older ones may never be complete."""
+        return (self.streams.are_open() or self.backlog.are_open() or self.sends.need_polls()
+                or self.ahead.receives.need_polls(self.generation))

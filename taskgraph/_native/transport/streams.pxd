@@ -6,7 +6,7 @@ from libc.stdint cimport int64_t, uint32_t
 from taskgraph._native.transport.mpih cimport MPI_Comm, MPI_Request
 
 cdef enum:
-    MOST_OPEN = 8               # pieces of one copy that are on their way, if they are short
+    MOST_OPEN = 16              # pieces of one copy that are on their way
 
 cdef struct Frame:
     char* memory
@@ -28,6 +28,8 @@ cdef struct Stream:
     int count, frame            # the number of frames, and the one with the next piece
     size_t offset               # where that piece begins
     size_t piece_bytes, open_bytes
+    int allowed                 # the bytes of so many whole pieces may be on their way
+    int64_t opened_ns[MOST_OPEN]
     MPI_Request requests[MOST_OPEN]     # a ring of the pieces that are on their way
     size_t lengths[MOST_OPEN]
     int oldest, open

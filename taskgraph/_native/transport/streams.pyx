@@ -1,8 +1,12 @@
 """Long copies of snapshots, which travel in pieces so that other messages can pass them.
 
 A network delivers the bytes between two ranks in order. If a whole copy were handed to MPI, the next value or commit
-would wait behind it, for seconds on a slow link. So only two pieces are on their way at a time. They are synchronous
+would wait behind it, for seconds on a slow link. So only a few pieces are on their way at a time. They are synchronous
 sends: an ordinary send is complete once the kernel has buffered it, and socket buffers hold megabytes.
+
+The sender finds their number as TCP Vegas does, from the time that a piece takes. It begins with two, and allows one
+more for each piece that arrives within `DELAY_NS`, and one less for each that does not. That fills a fast link, and on
+a slow one a value waits for two pieces.
 
 Both sides cut the frames in the same way, so a piece needs no header. The copies between two ranks follow each other.
 
@@ -23,6 +27,8 @@ from taskgraph._native.thresholds cimport MESSAGE_BYTES, STREAM_PIECE_BYTES
 
 cdef enum:
     MANY_PIECES = 128           # each piece waits for a poll of both ranks, so a huge copy gets larger pieces
+    LEAST_OPEN = 2
+    DELAY_NS = 1000000
 
 
 @cython.final
@@ -44,6 +50,7 @@ cdef class Streams:
                 stream.count += 1
                 total += frame.shape[0]
         stream.piece_bytes = min(max(total // MANY_PIECES, <size_t>STREAM_PIECE_BYTES), <size_t>MESSAGE_BYTES)
+        stream.allowed = LEAST_OPEN if is_send else MOST_OPEN
         stream.peer, stream.is_send, stream.code = peer, is_send, MPI_SUCCESS
         stream.generation, stream.is_unwanted = generation, generation < self.generation
         stream.is_timed = not (is_send or stream.is_unwanted)
@@ -83,9 +90,12 @@ cdef class Streams:
                 break
             stream.code = tg_test(&stream.requests[stream.oldest], &is_complete, MPI_STATUS_IGNORE)
             stream.open_bytes -= stream.lengths[stream.oldest]
+            if stream.is_send:
+                stream.allowed += 1 if now_ns() - stream.opened_ns[stream.oldest] < DELAY_NS else -1
+                stream.allowed = min(max(stream.allowed, <int>LEAST_OPEN), <int>MOST_OPEN)
             stream.oldest, stream.open, has_moved = (stream.oldest + 1) % MOST_OPEN, stream.open - 1, True
         while (stream.code == MPI_SUCCESS and stream.frame < stream.count and stream.open < MOST_OPEN
-               and stream.open_bytes <= stream.piece_bytes):
+               and stream.open_bytes <= (stream.allowed - 1) * stream.piece_bytes):
             self.open_piece(stream)
         if stream.code != MPI_SUCCESS or not stream.open:
             self.finish(stream)
@@ -109,7 +119,7 @@ cdef class Streams:
         else:
             stream.code = MPI_Irecv(memory, length, MPI_BYTE, stream.peer, self.tag, self.comm, &stream.requests[at])
         if stream.code == MPI_SUCCESS:
-            stream.lengths[at] = length
+            stream.lengths[at], stream.opened_ns[at] = length, now_ns()
             stream.open, stream.open_bytes = stream.open + 1, stream.open_bytes + length
             stream.offset += length
             if stream.offset == frame.nbytes:
@@ -135,9 +145,9 @@ cdef class Streams:
                 self.received_ns += now_ns() - self.since_ns
 
     cdef bint are_open(self) noexcept nogil:
-        """Return True if a stream needs further calls of `advance`."""
+        """Return True if a stream that is still wanted needs further calls of `advance`."""
         cdef Stream* stream = self.first
-        while stream != NULL and stream.is_done:
+        while stream != NULL and (stream.is_done or stream.is_unwanted):
             stream = stream.next
         return stream != NULL
 

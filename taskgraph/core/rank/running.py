@@ -105,7 +105,10 @@ def _worker(
         runner.mark_in(shared.rank_status.progress_fields(site.index))
         links, waiting = background.links, definition.config.waiting
         handlers = handlers if links is None else handlers._replace(on_broken=links.broken)
-        transport = open_transport(communicator, status_line, waiting, site.ranks_here, runner, codec, handlers)
+        neighbors = frozenset(site.local)
+        transport = open_transport(
+            communicator, status_line, waiting, site.ranks_here, neighbors, runner, codec, handlers
+        )
         if links is not None:
             links.transport = transport
         return transport

@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 import os
 import sys
-from collections.abc import MutableMapping
+from collections.abc import Container, MutableMapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -181,6 +181,7 @@ def open_transport(
     word: memoryview,
     waiting: Waiting,
     ranks_here: int,
+    neighbors: Container[int],
     runner: EpochRunner,
     codec: Codec,
     handlers: Handlers,
@@ -193,6 +194,8 @@ def open_transport(
         The abort word, a signed integer of 8 bytes.
     ranks_here
         Number of ranks on this machine. With ``waiting="auto"`` ranks spin only if there are at least as many cores.
+    neighbors
+        The ranks of this host, which may be a simulated one.
     """
     from mpi4py import MPI
 
@@ -201,4 +204,4 @@ def open_transport(
     spins = waiting == "spin" or (waiting == "auto" and ranks_here <= (os.cpu_count() or 1))
     address, spin_s = MPI._addressof(communicator), SPIN_S if spins else 0.0
     allows_thread = MPI.Query_thread() >= MPI.THREAD_SERIALIZED and _thread_obstacle() is None
-    return MpiTransport(address, word, runner, codec, handlers, spin_s, DOZE_S, allows_thread=allows_thread)
+    return MpiTransport(address, word, runner, codec, handlers, neighbors, spin_s, DOZE_S, allows_thread=allows_thread)

@@ -1,8 +1,8 @@
 """Turn objects and dtypes into bytes, and back.
 
-Objects are pickled with protocol 5, large buffers outside the pickle stream. Everything returned for sending is a copy,
-because the object may change during the transfer. What pickle refuses goes to the serializer of mpi4py, which a program
-may have replaced, as by ``MPI.pickle.__init__(dill.dumps, dill.loads)``.
+Objects are pickled with protocol 5, large buffers outside the pickle stream. These then cost what an array costs on
+its own. What pickle refuses goes to the serializer of mpi4py, which a program may have replaced, as by
+``MPI.pickle.__init__(dill.dumps, dill.loads)``.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph import thresholds, trace
+from taskgraph import thresholds
 from taskgraph.errors import CannotPickle
 
 MAX_DTYPES = 256
@@ -46,17 +46,14 @@ class Codec:
         """
         if type(value) in _PLAIN:
             return [pickle.dumps(value, 5)]
-        beside: list[bytearray | memoryview] = []
+        beside: list[Any] = []
         stream = io.BytesIO()
 
         def keep_in_stream(buffer: pickle.PickleBuffer) -> bool:
             with buffer.raw() as raw:
                 if raw.nbytes < thresholds.BESIDE_BYTES:
                     return True
-                if len(beside) >= thresholds.FRAMES:
-                    trace.took("object with more buffers than frames")
-                    return True
-                beside.append(bytearray(raw) if copies else buffer.raw())
+                beside.append(self.copy_buffer(raw) if copies else buffer.raw())
                 return False
 
         pickler = pickle.Pickler(stream, protocol=5, buffer_callback=keep_in_stream)
@@ -66,6 +63,10 @@ class Codec:
         except Exception as error:
             return [_by_mpi4py(value, error)]
         return [stream.getbuffer(), *beside]
+
+    def copy_buffer(self, buffer: memoryview) -> Any:
+        """Return a writable copy of some bytes."""
+        return bytearray(buffer)
 
     def reducers(self) -> dict[type, Callable[[Any], Any]]:
         """Return the functions that reduce objects for pickle, by type."""
@@ -147,4 +148,13 @@ def reduced(array: NDArray[Any]) -> Any:
 
     The array may be read-only because it is lent to another channel, and pickle would preserve that.
     """
-    return (array if array.flags.writeable else array.copy(order="K")).__reduce_ex__(5)
+    if not array.flags.writeable:
+        array = array.copy(order="K")
+    elif array.nbytes >= thresholds.BESIDE_BYTES and _has_gaps(array):
+        array = array.copy()  # NumPy would use the same order, but copy it into the stream and out again
+    return array.__reduce_ex__(5)
+
+
+def _has_gaps(array: NDArray[Any]) -> bool:
+    """Return True if an array is not contiguous, in whatever order of its axes."""
+    return not (array.flags.forc or array.transpose(np.argsort(array.strides)[::-1]).flags.c_contiguous)

@@ -40,11 +40,19 @@ def test_large_buffers_travel_beside_the_stream(size):
     assert (len(frames[0]) < 500) == (size >= BESIDE_BYTES)
 
 
-def test_there_are_never_too_many_frames():
+def test_however_many_there_are():
     value = [np.full(BESIDE_BYTES, i % 256, np.uint8) for i in range(2 * FRAMES)]
     frames = Codec().encode(value)
-    assert len(frames) == 1 + FRAMES
+    assert len(frames) == 1 + 2 * FRAMES
     assert all(map(np.array_equal, Codec().decode(arrived(frames)), value))
+
+
+def test_so_does_an_array_with_gaps_which_arrives_as_from_plain_pickle():
+    value = [np.asfortranarray(np.arange(1e4).reshape(100, 100))[::2, ::-1]]
+    frames = Codec().encode(value)
+    (got,), (plain,) = Codec().decode(arrived(frames)), pickle.loads(pickle.dumps(value, 5))
+    assert len(frames[0]) < 500
+    assert (got.tolist(), got.strides) == (plain.tolist(), plain.strides)
 
 
 def test_frames_are_copies():
