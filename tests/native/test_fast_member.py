@@ -87,6 +87,7 @@ class Story:
 
     def __init__(self, rng, ranks, tasks, *, per_host, backups, epochs, every, others_copy=False, lookahead=0):
         self._rng = rng
+        self._has_small_state = not (every or lookahead) and rng.random() < 0.5
         host_of = {rank: f"h{rank // per_host}" for rank in range(ranks)}
         decision = initial_decision(host_of, assign(tasks, host_of, backups, "buddy"), lookahead=lookahead)
         self.twins = [Twins(rank, host, epochs, every, others_copy) for rank, host in host_of.items()]
@@ -152,7 +153,9 @@ class Story:
         self._tell(rank, "finished", idle, asked, self._balance(rank, epoch), self._vote(), None, needs_lockstep)
 
     def _vote(self):
-        return self._rng.choices(list(Vote), [3 * len(self.twins), 1, 0.1, 0.1, 0.2])[0]
+        if self._has_small_state:
+            return self._rng.choices([Vote.CHEAP, Vote.SOON, Vote.OVERDUE], [len(self.twins), 1, 0.2])[0]
+        return self._rng.choices(list(Vote), [0, 0, 0, 3 * len(self.twins), 1, 0.1, 0.1, 0.2])[0]
 
     def _balance(self, rank, epoch):
         """Return a balance of this rank. Those of all ranks add up to 0 if the graph is valid."""

@@ -583,7 +583,9 @@ class MainThreads:
             return Vote.LATER
         if schedule.checkpoint_every and boundary % schedule.checkpoint_every == 0:
             return Vote.NEEDED
-        return self._world.rng.choices(list(Vote), [6, 1 + schedule.seed % 3, 0, 0, 0.3])[0]
+        if schedule.has_small_state:
+            return self._world.rng.choices(list(Vote), [3, 3, 0.7, 0.3, 0.1, 0, 0, 0.1])[0]
+        return self._world.rng.choices(list(Vote), [0, 0, 0, 6, 1 + schedule.seed % 3, 0, 0, 0.3])[0]
 
     def _raise(self, rank: Rank, *, real: bool) -> None:
         """Raise an exception in user code. One that is not real comes from garbage, or from beyond the end."""

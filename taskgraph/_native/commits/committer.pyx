@@ -120,7 +120,7 @@ cdef class Committer:
     cdef Done try_to_commit(self, uint64_t idle, uint64_t balance, int vote) except? _NOT_DONE:
         cdef FastCommit fast = self.fast
         cdef int64_t boundary, start
-        if fast is None or not fast.may_finish(idle, balance):
+        if fast is None or not fast.may_finish(idle, balance, vote):
             return _NOT_DONE
         boundary = fast.next
 

@@ -8,7 +8,8 @@ cdef enum:          # values of `taskgraph.core.protocol.messages.Topic`
     ACK = 8
 
 cdef enum:          # values of `taskgraph.core.protocol.snapshot_plan`
-    LATER = 1
+    OVERDUE = 2
+    LATER = 5
     REMEMBERED = 4
 
 cdef enum Step:
@@ -58,7 +59,7 @@ cdef class FastCommit:
 
     cdef int64_t after(self, int64_t boundary) noexcept
     cdef void begin(self, int64_t boundary) noexcept
-    cdef bint may_finish(self, uint64_t idle, uint64_t balance) noexcept
+    cdef bint may_finish(self, uint64_t idle, uint64_t balance, int vote) noexcept
     cdef bint is_planned(self) noexcept
     cdef bint is_due(self) noexcept
     cdef bint may_complete(self, uint64_t idle, uint64_t balance, int64_t saved) noexcept

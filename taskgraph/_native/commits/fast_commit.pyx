@@ -198,9 +198,9 @@ cdef class FastCommit:
         if self.begun < boundary:
             self.begun, self.called = boundary, self.safe
 
-    cdef bint may_finish(self, uint64_t idle, uint64_t balance) noexcept:
+    cdef bint may_finish(self, uint64_t idle, uint64_t balance, int vote) noexcept:
         """Return True if `finish` can handle the end of the epoch."""
-        if self.is_over or self.has_finished or self.next == self.epochs:
+        if self.is_over or self.has_finished or self.next == self.epochs or vote == OVERDUE:
             return False
         if self.called < self.safe and self.next >= self.stop_at:
             return False    # back in lockstep, the member makes these calls before it waits
@@ -259,7 +259,7 @@ cdef class FastCommit:
         cdef int i
         cdef int64_t reached = self.next
         cdef Step step
-        if not self.may_finish(idle, balance):
+        if not self.may_finish(idle, balance, vote):
             return NOT_HANDLED
         if self.is_due():
             self.saved = reached
@@ -295,7 +295,9 @@ cdef class FastCommit:
 
     cdef Step handle_commit(self, const char* message, bytes data) except *:
         cdef const Commit* given = <const Commit*>message
-        if given.last or given.needs_lockstep or given.epoch != self.committed or not self.leaves_room(given.safe):
+        if given.last or given.needs_lockstep or given.vote == OVERDUE or given.epoch != self.committed:
+            return NOT_HANDLED
+        if not self.leaves_room(given.safe):
             return NOT_HANDLED
         return self.commit(data, given.safe, given.committed_called, given.vote)
 
@@ -303,7 +305,7 @@ cdef class FastCommit:
         cdef const Contribution* given = <const Contribution*>message
         cdef int i
         cdef Child before
-        if given.last or given.needs_lockstep or given.epoch != self.committed:
+        if given.last or given.needs_lockstep or given.vote == OVERDUE or given.epoch != self.committed:
             return NOT_HANDLED
         if given.epoch + given.length != self.next:     # the job ends within the stride
             return NOT_HANDLED

@@ -397,6 +397,7 @@ class CommitProgress:
         # After a failover, the resume boundary may not be safe until new backups have their copies. The ranks report
         # that as soon as it happens, and do not wait for the first commit, which is a whole epoch away.
         self._awaits_first = decision.generation > 0
+        self._late = -1
 
     @property
     def commit_point(self) -> CommitPoint:
@@ -418,6 +419,11 @@ class CommitProgress:
     def is_over(self) -> bool:
         """Whether all ranks have reached the end: epochs, snapshots, ``committed`` and ``exit``."""
         return self.end_boundary >= 0 and self.safe >= self.end_boundary and self.committed_called > self.end_boundary
+
+    @property
+    def awaits_late(self) -> bool:
+        """Whether a late snapshot is not safe yet. No epoch begins until it is, as if it had been taken in time."""
+        return self.safe < self._late
 
     @property
     def is_settled(self) -> bool:
@@ -476,6 +482,9 @@ class CommitProgress:
             self.tree.down(Topic.COMMIT, commit.encode(), actions)
         self.committed = commit.epoch + commit.length
         is_on_disk = self.plan.slots == ON_DISK
+        is_late = commit.vote == Vote.OVERDUE and not commit.last and not self.plan.is_due(self.committed)
+        if is_late:
+            self._late, self.plan = self.committed, self.plan.after(self.committed, commit.vote)
         self.plan = self.plan.after(self.committed if is_on_disk else self.strides.after(self.committed), commit.vote)
         if commit.needs_lockstep:
             self.strides = self.strides.stopped_after(self.committed)
@@ -485,7 +494,7 @@ class CommitProgress:
         self.advance(commit.safe, commit.committed_called, actions)
 
         # `exit` waits until the last boundary is safe, so that boundary needs a snapshot whatever the plan says.
-        if commit.last or (is_on_disk and self.plan.is_due(self.committed)):
+        if commit.last or is_late or (is_on_disk and self.plan.is_due(self.committed)):
             self._snapshots.must_have(self.committed)
 
     def advance(self, safe: Epoch, committed_called: Epoch, actions: list[RankAction]) -> None:
@@ -509,9 +518,9 @@ class CommitProgress:
             Returns the watermarks of this rank. Called only if a rank may be waiting, which is rare.
         """
         # Normally watermarks travel with the next commit and cost no message. That is not enough at the end of the job,
-        # where no further commit comes, or when a rank lacks a slot: it cannot begin the next epoch until a newer
-        # boundary is safe, so the job would hang.
-        if self._awaits_first or self.end_boundary >= 0 or self._may_lack_slot:
+        # where no further commit comes, after a late snapshot, or when a rank lacks a slot: it cannot begin the next
+        # epoch until a newer boundary is safe, so the job would hang.
+        if self._awaits_first or self.end_boundary >= 0 or self.awaits_late or self._may_lack_slot:
             lowest = self.tree.send_watermarks(own, actions)
             has_risen = lowest.safe > self.safe or lowest.committed_called > self.committed_called
             if self.tree.is_root and lowest.safe >= 0 and (has_risen or self._awaits_first):

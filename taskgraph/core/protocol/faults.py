@@ -112,6 +112,11 @@ def parse(text: str) -> list[Fault | Draw]:
     return [_parse_one(words) for part in text.split(";") if (words := part.split())]
 
 
+def may_need_snapshots(text: str) -> bool:
+    """Return True if a list of faults may have one that can hit only in an epoch with a snapshot."""
+    return any(isinstance(one, Draw) or one.phase.startswith(("snapshot", "replicate")) for one in parse(text))
+
+
 def _parse_one(words: Sequence[str]) -> Fault | Draw:
     pairs = dict(_pair(word) for word in words if "=" in word)
     plain = [word for word in words if "=" not in word]

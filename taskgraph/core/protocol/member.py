@@ -46,7 +46,7 @@ class RankPhase(Enum):
     SAVING = auto()
     """Taking a snapshot."""
     WAITING = auto()
-    """Waiting for a commit or for a free slot."""
+    """Waiting for a commit, for a free slot, or until a late snapshot is safe."""
     ENDING = auto()
     """The last epoch is committed, but its snapshot is not safe or not all ranks have called ``exit``."""
     OVER = auto()
@@ -399,9 +399,11 @@ class Member:
         if can_save:
             actions.append(self._take_snapshot())
             self.phase = RankPhase.SAVING
-        elif awaits_commit or snapshots.are_pending:
+        elif awaits_commit or snapshots.are_pending or progress.awaits_late:
             self.phase = RankPhase.WAITING
-            if not snapshots.are_pending:  # that snapshot would count a call as made, but lack its `shutdown`
+
+            # A snapshot that is still to come would count a call as made, but lack its `shutdown`.
+            if not (snapshots.are_pending or (awaits_commit and self._report.vote <= Vote.OVERDUE)):
                 actions += self._callbacks.due(progress.final)
         elif self.boundary == progress.end_boundary:
             self.phase = RankPhase.ENDING

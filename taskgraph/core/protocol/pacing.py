@@ -19,6 +19,10 @@ CALLS_WAIT_S = 1.0
 """Calls of ``on_commit`` that have waited for so long ask for a snapshot."""
 WORK_PER_COST_OF_CALLS = 50
 """However long calls have waited, the program runs so many times as long as the snapshot of a large state takes."""
+SMALL_INTERVAL_S = 0.004
+"""Small state is saved this often, whatever that costs. After twice this time, its snapshot is overdue."""
+CALLS_RECENT_S = 0.05
+"""For so long after a call of ``on_commit``, small state is saved in each epoch, so that no further call is late."""
 
 
 class LimitMissed(str):
@@ -26,7 +30,7 @@ class LimitMissed(str):
 
 
 def is_small(tasks: int, sizes: Iterable[int]) -> bool:
-    """Return True if a rank with so many tasks, which protect so many bytes each, can save them in each epoch."""
+    """Return True if a rank with so many tasks, which protect so many bytes each, could save them in each epoch."""
     return tasks <= thresholds.SMALL_TASKS and all(total <= thresholds.SMALL_BYTES for total in accumulate(sizes))
 
 
@@ -130,6 +134,27 @@ class LossLimit:
                 f"since snapshots are taken only between {self._unit}; {cost}"
             )
         return f"a failure costs at most {self._limit_s:g} s of work (max_lost_s); {cost}"
+
+
+class SmallPace:
+    """When the next snapshot pays for a rank with small state. `GraphPace` explains the parameters.
+
+    Attributes
+    ----------
+    due_at, overdue_at
+        From when on a boundary should have a snapshot, and a late one if none was planned.
+    """
+
+    def __init__(self, now: float, spent_s: float) -> None:
+        self._pace, self._spent_s = Pace(recent=RECENT), spent_s
+        self.due_at = self.overdue_at = now
+
+    def saving(self, now: float, spent_s: float) -> None:
+        """Note that a snapshot begins, and how long all before it have taken."""
+        if spent_s > self._spent_s:
+            self._pace.note(spent_s - self._spent_s)
+        self._spent_s = spent_s
+        self.due_at, self.overdue_at = now + min(self._pace.due_s, SMALL_INTERVAL_S), now + 2 * SMALL_INTERVAL_S
 
 
 class GraphPace:

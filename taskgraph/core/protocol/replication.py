@@ -267,7 +267,8 @@ class OwnSnapshots:
     @property
     def can_begin(self) -> bool:
         """Whether a snapshot is due and has a free slot."""
-        return bool(self._pending) and has_room(len(self._kept), self.slots)
+        # A task that was rebuilt takes the snapshot of a boundary that the other tasks already have.
+        return bool(self._pending) and has_room(len(self._kept) - (self._boundary in self._kept), self.slots)
 
     @property
     def saved(self) -> Epoch:

@@ -3,6 +3,10 @@
 Ranks have their own clocks and their own costs, but must take snapshots at the same boundaries. So each sends a `Vote`
 with its contribution, and the commit has the outcome. That costs no message. A rank takes its snapshot before it
 contributes, so the vote at the end of epoch e is about the end of the next epoch: boundary e + 2.
+
+An epoch may turn out to be long after such a vote has passed over its end. If the state of all ranks is small, the
+commit can then choose the boundary e + 1 too, at which all ranks are waiting. They take a *late* snapshot, and go on
+once it is safe.
 """
 
 from __future__ import annotations
@@ -28,17 +32,26 @@ AHEAD = 2
 
 
 class Vote(IntEnum):
-    """What a rank thinks of a snapshot at the end of the next epoch. The highest vote counts; an odd one says no."""
+    """What a rank thinks of a snapshot at the end of the next epoch. The highest vote counts; an odd one says no.
 
-    PAYS = 0
+    The lowest three are those of a rank with small state, in lockstep. So they count only if all ranks are like that.
+    """
+
+    CHEAP = 0
     """It can afford one."""
-    LATER = 1
+    SOON = 1
+    """It can afford one within milliseconds."""
+    OVERDUE = 2
+    """It wants one, and a late one of the boundary that it has just reached."""
+    PAYS = 4
+    """It can afford one, and no late one."""
+    LATER = 5
     """The last one has cost it too much."""
-    WANTED = 2
+    WANTED = 6
     """Its calls of ``on_commit`` have waited long."""
-    TOO_SOON = 3
+    TOO_SOON = 7
     """The last one has cost it so much that the calls of all ranks have to wait."""
-    NEEDED = 4
+    NEEDED = 8
     """It needs one, whatever that costs the others."""
 
 

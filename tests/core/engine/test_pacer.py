@@ -38,7 +38,8 @@ def run(monkeypatch):
         wanted=(),
         arrays=True,
         backed_up=0,
-        others=Vote.PAYS,
+        others=Vote.CHEAP,
+        decision=None,
         **options,
     ):
         now = spent_s = 0.0
@@ -47,7 +48,7 @@ def run(monkeypatch):
         primaries = [SimpleNamespace(id=task, context=object(), **state) for task in range(tasks)]
         replicas, member = (
             Replicas([*primaries, SimpleNamespace(nbytes=backed_up, context=None)]),
-            SimpleNamespace(has_backups=False),
+            SimpleNamespace(has_backups=False, decision=decision),
         )
         voter = pacer.Pacer(
             Config(name="paced", num_tasks=tasks, **options), member, replicas, lambda: spent_s, wanted.__contains__
@@ -55,11 +56,12 @@ def run(monkeypatch):
         voter.adopted()
         plan, snapshots = SnapshotPlan(None).resumed(-1, 0), {}
         for epoch in range(epochs):
-            now += epoch_s
+            now += epoch_s(epoch) if callable(epoch_s) else epoch_s
             replicas.call_bytes += calls(epoch)
             member.saves_next = plan.is_due(epoch + 1)
-            plan = plan.after(epoch + 2, max(others, voter.vote(epoch + 2)))
-            if member.saves_next:
+            vote = max(others, voter.vote(epoch + 2))
+            plan = plan.after(epoch + 2, vote)
+            if member.saves_next or vote == Vote.OVERDUE:
                 now, spent_s, snapshots[epoch + 1] = now + cost_s, spent_s + cost_s, now + cost_s
         return snapshots
 
@@ -83,12 +85,35 @@ def test_a_rank_that_only_stores_large_copies_paces_the_job_too(run):
     assert 98 <= len(run(10_000, 0.01, 0.01, nbytes=0, backed_up=1 << 20)) <= 104
 
 
-def test_a_small_state_is_saved_in_each_epoch_whatever_that_costs(run):
-    assert list(run(100, 1e-5, 1.0, nbytes=SMALL_BYTES)) == list(range(1, 101))
+@pytest.mark.parametrize("max_lost_s", [None, 60])
+def test_so_is_small_state(run, max_lost_s):
+    assert 95 <= len(run(10_000, 1e-5, 1e-5, nbytes=SMALL_BYTES, max_lost_s=max_lost_s)) <= 105
 
 
-def test_a_call_now_and_then_leaves_it_so(run):
-    assert list(run(100, 1e-5, 1.0, nbytes=8, calls=lambda epoch: epoch % 10 == 0)) == list(range(1, 101))
+def test_but_it_is_saved_every_few_milliseconds_whatever_that_costs(run):
+    assert 0.003 < longest_gap_s(run(10_000, 1e-5, 1e-3, nbytes=8)) < 0.005
+
+
+def test_and_after_a_long_epoch_that_nobody_has_expected(run):
+    assert {51, 778} <= run(1000, lambda epoch: 5.0 if epoch in (50, 777) else 1e-6, 1e-4, nbytes=8).keys()
+
+
+@pytest.mark.parametrize("every", [10, 1000, 7777])
+def test_and_after_each_epoch_with_a_call_now_and_then(run, every):
+    snapshots = run(20_000, 1e-5, 1e-4, nbytes=8, calls=lambda epoch: epoch % every == 0)
+    assert set(range(1, 20_001, every)) <= snapshots.keys()
+
+
+@pytest.mark.parametrize(
+    "why",
+    [
+        {"faults": "kill rank=1 epoch=70 phase=snapshot"},
+        {"faults": "seed=3"},
+        {"decision": SimpleNamespace(retry=object(), recording=None)},
+    ],
+)
+def test_and_after_each_epoch_for_a_retry_or_a_fault_that_needs_it(run, why):
+    assert list(run(100, 1e-5, 1e-4, nbytes=8, **why)) == list(range(1, 101))
 
 
 def test_calls_in_each_epoch_make_it_paced(run):

@@ -74,3 +74,7 @@ def test_a_job_of_five_hundred_ranks_survives_the_loss_of_two_hosts_and_a_rank()
     world = World(large(512), most_events=10_000_000).play()
     assert world.error is None
     assert world.stats["decisions"] >= 2
+
+
+def test_a_task_is_rebuilt_beside_tasks_whose_slots_are_all_taken() -> None:
+    assert not goes_wrong(schedule(9952)), story(schedule(9952))

@@ -6,18 +6,19 @@ import math
 from collections.abc import Callable, Iterable
 from time import monotonic
 
-from taskgraph import thresholds
+from taskgraph import thresholds, trace
 from taskgraph.config import Config
 from taskgraph.core.engine.worker.job_warnings import report_pace
+from taskgraph.core.protocol import faults
 from taskgraph.core.protocol.member import Member
-from taskgraph.core.protocol.pacing import CALLS_WAIT_S, GraphPace, LossLimit, is_small
+from taskgraph.core.protocol.pacing import CALLS_RECENT_S, CALLS_WAIT_S, GraphPace, LossLimit, SmallPace, is_small
 from taskgraph.core.protocol.snapshot_plan import FEW_SLOTS, Vote
 from taskgraph.core.replicas import Replicas
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.ids import Epoch
 
 # Looking up a member of an enumeration takes as long as the rest of a vote.
-_PAYS, _LATER, _WANTED, _TOO_SOON, _NEEDED = map(int, Vote)
+_CHEAP, _SOON, _OVERDUE, _PAYS, _LATER, _WANTED, _TOO_SOON, _NEEDED = map(int, Vote)
 
 
 def saves_each_epoch(config: Config, primaries: Iterable[Replica]) -> bool:
@@ -54,9 +55,10 @@ class Pacer:
         self._spent_s, self._is_wanted = spent_s, is_wanted
         self._limit: LossLimit | None = None
         self._pace: GraphPace | None = None
-        self._always: int | None = None
-        """The vote in each epoch without a new call of ``on_commit``; None: it depends on the clock."""
-        self._is_small = self._delays_calls = False
+        self._small_pace = SmallPace(0.0, 0.0)
+        self._is_needed = self._is_small = self._delays_calls = False
+        self._each_epoch_until = 0.0
+        """Until this time, small state is saved in each epoch."""
         self._voted_at = self._pays_at = self._allows_calls_at = self._needed_at = 0.0
         self._wanted_at = math.inf
         self._saved_bytes = self._seen_bytes = 0
@@ -68,10 +70,17 @@ class Pacer:
         self._pace = None
         self._voted_at, self._wanted_at = monotonic(), math.inf
         self._saved_bytes = self._seen_bytes = self._replicas.call_bytes
+        self._small_pace = SmallPace(self._voted_at, self._spent_s())
         self._weigh()
 
+        # Errors in different epochs have counts of retries of their own only if a snapshot lies between them. And a
+        # fault that is injected into a snapshot names its epoch.
+        decision = self._member.decision
+        has_failed = decision is not None and (decision.retry is not None or decision.recording is not None)
+        self._each_epoch_until = math.inf if has_failed or faults.may_need_snapshots(self._config.faults) else 0.0
+
     def _weigh(self) -> None:
-        """Decide whether the state is so cheap to save that no clock is needed."""
+        """Decide whether the state is so cheap to save that a job never loses more than milliseconds."""
         config, primaries = self._config, self._replicas.primaries
         # Copying an array costs little more than its bytes. What pickling an object costs, only a measurement shows.
         has_only_arrays = all(replica.has_only_arrays for replica in primaries)
@@ -83,10 +92,7 @@ class Pacer:
         # With little state, the calls themselves make the cost of a snapshot, and waiting would only raise it.
         self._delays_calls, self._allows_calls_at = not self._is_small, 0.0
         self._is_small = self._is_small and not (config.lookahead or config.log)
-        if saves_each_epoch(config, primaries):
-            self._always = _NEEDED
-        else:
-            self._always = _PAYS if self._is_small and config.max_lost_s is None else None
+        self._is_needed = saves_each_epoch(config, primaries)
 
     def vote(self, boundary: Epoch) -> int:
         """Return the `Vote` of this rank on the boundary after its next epoch or stride."""
@@ -98,16 +104,42 @@ class Pacer:
         if self._is_wanted(boundary):
             self._vote_by_clock()
             return _NEEDED
-        always = self._always
-        if always == _NEEDED or (always == _PAYS and self._replicas.call_bytes == self._saved_bytes):
+        if self._is_needed:
             self._pace = None
-            return always
-        return self._vote_by_clock()
+            return _NEEDED
+        if not self._is_small:
+            return self._vote_by_clock()
+        if self._replicas.call_bytes != self._saved_bytes:
+            return self._vote_for_calls()
+        if self._config.max_lost_s is None:
+            self._pace, began, self._voted_at = None, self._voted_at, monotonic()
+            return self._vote_for_small(began)
+        began = self._voted_at
+        return _NEEDED if self._vote_by_clock() == _NEEDED else self._vote_for_small(began)
+
+    def _vote_for_small(self, began: float) -> int:
+        """Return the vote for small state without new calls. Its epoch has lasted from `began` to `_voted_at`."""
+        now, pace = self._voted_at, self._small_pace
+        if now < self._each_epoch_until:
+            return _PAYS
+        if self._member.saves_next:
+            pace.saving(now, self._spent_s())
+        if now > pace.overdue_at:
+            trace.took("overdue snapshot")
+            pace.overdue_at = math.inf  # if none follows, another rank has large state, and sets the pace
+            return _OVERDUE
+        return _SOON if now + (now - began) < pace.due_at else _CHEAP  # the next epoch may take as long as this one
+
+    def _vote_for_calls(self) -> int:
+        """Return the vote for small state with calls of ``on_commit`` that no snapshot holds."""
+        is_unexpected = self._voted_at >= self._each_epoch_until and not self._member.saves_next
+        vote = self._vote_by_clock()
+        self._each_epoch_until = max(self._each_epoch_until, self._voted_at + CALLS_RECENT_S)
+        return _OVERDUE if is_unexpected and vote != _NEEDED else vote
 
     def _vote_by_clock(self) -> int:
         now, call_bytes, pace = monotonic(), self._replicas.call_bytes, self._pace
-        has_calls = call_bytes != self._saved_bytes
-        began = self._voted_at if pace is not None or self._always is None else now
+        began = self._voted_at if pace is not None or not self._is_small else now
         self._voted_at = now
         if pace is None:
             pace = self._begin_pace(now)
@@ -119,8 +151,6 @@ class Pacer:
         boundary_at = now + (now - began)  # the next epoch may take as long as this one
         if boundary_at >= self._needed_at or call_bytes - self._saved_bytes >= thresholds.CALLS_BYTES:
             return _NEEDED
-        if self._is_small and not has_calls:
-            return _PAYS
         if saves and not pace.knows_cost and not self._is_small:
             return _LATER
         if boundary_at >= self._pays_at:  # copies may have arrived since this was computed
