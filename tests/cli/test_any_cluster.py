@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -109,4 +110,5 @@ def test_the_doctor_tries_this_machine(tmp_path):
     summaries = {subject: one["summary"] for subject, one in json.loads(done.stdout)["findings"].items()}
     assert list(summaries) == ["MPI", "hosts", "network", "memory", "etcd", "checkpoints"]
     assert "survived a killed rank" in summaries["MPI"] and summaries["network"].startswith("shared memory within")
+    assert re.search(r"channel over that of mpi4py: [\d.]+ for 8 B.* and [\d.]+ for 4.*MiB$", summaries["network"])
     assert summaries["checkpoints"].endswith("1 of 1 hosts see it") and not list(tmp_path.iterdir())

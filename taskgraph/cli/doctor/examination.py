@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from taskgraph.cli.doctor.facts import Facts, HostFacts, KilledJob, NetworkLink, UcxTrial
+from taskgraph.cli.doctor.facts import ChannelTimes, Facts, HostFacts, KilledJob, NetworkLink, UcxTrial
 from taskgraph.cli.doctor.probe import MARK
 from taskgraph.cli.doctor.ring import KILL_EPOCH
 from taskgraph.config import from_environment, variable_of
@@ -63,6 +63,7 @@ def examine(launch: Launch, flags: Sequence[str], checkpoint: str | None) -> Fac
         return facts
     facts.link = looked.links[0]
     if not facts.etcd_problem:
+        facts.channel = jobs.time_channel()
         facts.killed = jobs.kill_a_rank(in_place=not facts.without_ulfm)
         facts.survival_problem = facts.killed.problem
         if launch.choice is not None and launch.choice.suits_ucx:
@@ -114,6 +115,11 @@ class _Jobs:
         self.environ = {
             name: value for name, value in launch.environ.items() if name.removeprefix("TASKGRAPH_") not in _OF_A_JOB
         }
+
+    def time_channel(self) -> list[ChannelTimes]:
+        """Time a channel and mpi4py."""
+        printed = self.run(["compare", str(self._ranks)]).printed
+        return [ChannelTimes(**one["channel"]) for one in printed if "channel" in one]
 
     def kill_a_rank(self, more: Mapping[str, str] | None = None, *, in_place: bool) -> KilledJob:
         """Run the graph, and kill its last rank while large values are on their way.

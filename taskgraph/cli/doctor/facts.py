@@ -53,6 +53,15 @@ class NetworkLink:
     rdma_device: str = ""
 
 
+@dataclass(frozen=True, slots=True)
+class ChannelTimes:
+    """How long an array takes from the first rank to the last one: over a channel, and with mpi4py."""
+
+    nbytes: int
+    channel_s: float
+    mpi4py_s: float
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KilledJob:
     """What became of a graph that has lost a rank during large transfers.
@@ -104,6 +113,8 @@ class Facts:
     ----------
     origin, slots, silent
         Where the hosts are listed, their slots, and those that do not answer.
+    channel
+        The times for some sizes. They are missing if their job has failed.
     without_ulfm
         Why jobs are launched again after each death. Empty: they survive in place.
     killed, survival_problem
@@ -119,6 +130,7 @@ class Facts:
     silent: list[str] = field(default_factory=list)
     hosts: list[HostFacts] = field(default_factory=list)
     link: NetworkLink | None = None
+    channel: list[ChannelTimes] = field(default_factory=list)
     without_ulfm: str = ""
     killed: KilledJob | None = None
     survival_problem: str = ""

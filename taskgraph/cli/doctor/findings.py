@@ -149,7 +149,9 @@ def _network(facts: Facts) -> Said:
     is_local = len(set(link.hosts)) == 1
     way = _way(link, is_local=is_local)
     where = f"within {link.hosts[0]}" if is_local else f"from {link.hosts[0]} to {link.hosts[1]}"
-    yield f"{way} {where}: {1e6 * link.latency_s:.1f} us, {link.bytes_per_s / 1e9:.2f} GB/s"
+    ratios = " and ".join(f"{one.channel_s / one.mpi4py_s:.1f} for {size(one.nbytes)}" for one in facts.channel)
+    channel = f"; time of a channel over that of mpi4py: {ratios}" if ratios else ""
+    yield f"{way} {where}: {1e6 * link.latency_s:.1f} us, {link.bytes_per_s / 1e9:.2f} GB/s{channel}"
     if link.interface and devices and not is_local:
         remedy = "use the MPI of the cluster, which was built for that network"
         remedy += ", and do not pass --ulfm" * (not facts.without_ulfm)

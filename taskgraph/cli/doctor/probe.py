@@ -1,4 +1,7 @@
-"""The programs of the doctor's jobs, ``look TOKEN [URL]`` and ``survive TASKS SECONDS``. They print facts as JSON."""
+"""The programs of the doctor's jobs, which print facts as JSON.
+
+They are ``look TOKEN [URL]``, ``compare RANKS`` and ``survive TASKS SECONDS``.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from taskgraph.cli.doctor.counters import SentTraffic
-from taskgraph.cli.doctor.facts import HostFacts, NetworkLink
+from taskgraph.cli.doctor.facts import ChannelTimes, HostFacts, NetworkLink
+from taskgraph.cli.doctor.ping_pong import time_channel
 from taskgraph.cli.doctor.ring import KILL_EPOCH, VALUE_BYTES, run_ring
 from taskgraph.config import from_environment
 from taskgraph.core.checkpoints.place import locate
@@ -45,6 +49,17 @@ def look(checkpoint: str | None, token: str) -> None:
     links = [_measure(COMM_WORLD, peer, names) for peer in peers]
     if COMM_WORLD.rank == 0:
         _answer(links=[asdict(link) for link in links if link is not None])
+
+
+def compare(ranks: int) -> None:
+    """Print how long a channel takes from the first rank to the last, and how long mpi4py takes in the same job."""
+    short_s, long_s = time_channel(ranks, [8, VALUE_BYTES])
+    from mpi4py.MPI import COMM_WORLD
+
+    link = _measure(COMM_WORLD, ranks - 1, COMM_WORLD.allgather(socket.gethostname()))
+    if COMM_WORLD.rank == 0 and link is not None:
+        _answer(channel=asdict(ChannelTimes(8, short_s, link.latency_s)))
+        _answer(channel=asdict(ChannelTimes(VALUE_BYTES, long_s, VALUE_BYTES / link.bytes_per_s)))
 
 
 def survive(tasks: int, lasts_s: float) -> None:
@@ -135,5 +150,7 @@ def _one_way(pair: Comm, size: int) -> tuple[float, int]:
 if __name__ == "__main__":
     if sys.argv[1] == "look":
         look(sys.argv[3] if sys.argv[3:] else None, sys.argv[2])
+    elif sys.argv[1] == "compare":
+        compare(int(sys.argv[2]))
     else:
         survive(int(sys.argv[2]), float(sys.argv[3]))
