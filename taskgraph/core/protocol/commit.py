@@ -307,24 +307,23 @@ class CommitTree:
     def contribute(self, own: Contribution, actions: list[RankAction]) -> Contribution | None:
         """Add the contribution of this rank. Return that of all ranks if this is the root and it is complete."""
         merged = self._reduction.own(own)
-        return None if merged is None else self._pass_up(merged, actions)
+        return None if merged is None else self._pass_up(merged, Watermarks(own.safe, own.committed_called), actions)
 
     def contributed(
         self, source: Rank, contribution: Contribution, own: Callable[[], Watermarks], actions: list[RankAction]
     ) -> Contribution | None:
         """Add the contribution of a child. Return that of all ranks if this is the root and it is complete."""
         merged = self._reduction.child(source, contribution)
-        if merged is None:
-            return None
-        watermarks = self._reduction.lowest(own())  # they may have risen since the ranks contributed
-        return self._pass_up(
-            merged._replace(safe=watermarks.safe, committed_called=watermarks.committed_called), actions
-        )
+        return None if merged is None else self._pass_up(merged, own(), actions)
 
-    def _pass_up(self, merged: Contribution, actions: list[RankAction]) -> Contribution | None:
+    def _pass_up(self, merged: Contribution, own: Watermarks, actions: list[RankAction]) -> Contribution | None:
+        # The watermarks may have risen since the children contributed. Older ones would replace those that the parent
+        # has been sent meanwhile, and nobody would send them again.
+        watermarks = self._reduction.lowest(own)
+        merged = merged._replace(safe=watermarks.safe, committed_called=watermarks.committed_called)
         if self.is_root:
             return merged
-        self._sent = Watermarks(merged.safe, merged.committed_called)
+        self._sent = watermarks
         self.up(Topic.CONTRIBUTION, merged.encode(), actions)
         return None
 

@@ -11,11 +11,14 @@ from hypothesis import strategies as st
 
 from taskgraph.core.protocol.commit import (
     Commit,
+    CommitTree,
     Contribution,
     Reduction,
     Watermarks,
     commit_of,
 )
+from taskgraph.core.protocol.decision import initial_decision
+from taskgraph.core.protocol.placement import assign
 from taskgraph.core.protocol.snapshot_plan import Vote
 from taskgraph.core.protocol.strides import UNBOUNDED
 from taskgraph.core.protocol.tree import tree_place
@@ -169,3 +172,13 @@ def test_a_number_of_epochs_ends_the_job_too(whole, number):
 def test_there_is_no_status_before_the_end(whole):
     said = commit_of(whole, None)
     assert said.status == (whole.status if said.last else 0)
+
+
+def test_a_contribution_does_not_take_back_the_watermarks_that_a_child_has_raised_since_its_own():
+    hosts = dict.fromkeys(range(FANOUT + 2), "host")
+    tree, actions = CommitTree(initial_decision(hosts, assign(len(hosts), hosts, 0, "buddy")), 1), []
+    (child,) = tree.place.children
+    tree.contributed(child, Contribution(3, 0, False, 0, safe=2), lambda: Watermarks(3, 0), actions)
+    tree.update_child(child, Watermarks(3, 0))
+    tree.contribute(Contribution(3, 0, False, 0, safe=3), actions)
+    assert [Contribution.decode(action.data).safe for action in actions] == [3]
