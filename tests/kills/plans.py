@@ -114,6 +114,7 @@ class Plan:
     has_letters: bool
     returns_tables: bool
     thresholds: dict
+    has_small_state: bool = False
     faults: str = ""
     alarms: tuple = ()
     late: tuple = ()
@@ -183,6 +184,7 @@ def draw(seed, *, is_large=False):
 def _with_small_state(rng, plan):
     """Return a plan in which all ranks have small state. By chance alone, that would hardly ever happen."""
     sizes = {"tables": [1] * plan.tasks, "width": min(plan.width, 200), "lookahead": 0, "delay": 0}
+    sizes |= {"has_small_state": True, "is_replicated": False}
     low = {name: value for name, value in plan.thresholds.items() if not name.startswith(("SMALL", "LARGE_STATE"))}
     return replace(plan, level="three", has_objects=False, has_calls=rng.random() < 0.5, thresholds=low, **sizes)
 

@@ -9,6 +9,8 @@ import os
 import signal
 import sys
 import time
+from functools import partial
+from itertools import accumulate, cycle
 from pathlib import Path
 
 import numpy as np
@@ -16,6 +18,7 @@ import numpy as np
 import taskgraph as tg
 from taskgraph import thresholds, trace
 from taskgraph._native.thresholds import reload
+from taskgraph.core.engine.worker import pacer
 from taskgraph.core.protocol import faults, pacing
 from taskgraph.core.rank.probes import install
 from taskgraph.core.snapshots.slots import SlotDir
@@ -170,6 +173,8 @@ for rank, how in LATE:
     if rank == RANK:
         be_late(*how)
 
+if PLAN.has_small_state:  # most of its epochs seem to take no time, and some a second
+    pacer.monotonic = partial(next, accumulate(cycle([0, 0, 0, RANK % 2 == 0])))
 faults.may_need_snapshots = lambda text: False  # or a fault could never hit a late snapshot
 options = {"name": "kills", "backups": PLAN.backups}
 options["faults"] = FAULTS or "kill rank=0 epoch=1000000"  # without one, there would be no hook

@@ -6,8 +6,8 @@ from taskgraph import thresholds
 from tests.helpers.over_ucx import needs_own_network
 from tests.kills import plans, series
 
-SEEDS = range(16)
-"""Few seeds that cover everything between them. ``make kills-test`` runs hundreds."""
+SEEDS = [0, 4, 6, 14, 16, 17, 30, 42, 47, 81, 86, 97, 134, 293]
+"""Few seeds that cover everything twice between them. ``make kills-test`` runs hundreds."""
 
 
 def test_a_seed_can_lower_each_threshold():
