@@ -80,7 +80,7 @@ MUTATIONS = {
     "in_current_history": Mutation(
         "snapshots of an abandoned history do not count",
         {history.in_current_history: lambda b, w, history: True},
-        22,
+        104,
     ),
     "may_act": Mutation(
         "ranks below the floor change nothing", {messages.may_act: lambda generation, floor: True}, 1855
