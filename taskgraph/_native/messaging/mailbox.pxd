@@ -55,6 +55,7 @@ cdef class Mailbox:
     cdef bint is_usable(self) noexcept
     cdef bint may_begin_step(self) except -1
     cdef int take(self, TaskMessage message) except -1
+    cdef int note_woken(self) except -1
     cdef int acknowledge(self, TaskMessage message) except -1
     cdef TaskMessage found(self, Receive receive, bint take)
     cdef ndarray buffer_for(self, TaskMessage coming, int dtype, uint64_t nbytes)
@@ -76,6 +77,7 @@ cdef class MessageRouter(Recipient):
     cdef list for_scheduler     # messages for the scheduler
     cdef list owed              # (task, message) of synchronous values that need an acknowledgment
     cdef readonly set full      # tasks that shall get no more values for now
+    cdef readonly list woken
     cdef readonly int64_t sent
     cdef readonly int64_t received
     cdef public bint is_direct

@@ -232,10 +232,13 @@ cdef class Mailbox:
                 receive.message = message
                 if self.alternatives is not None:
                     self.awaited.message = message
+                if self.awaited is not None and self.awaited.message is message:
+                    self.note_woken()
                 return self.acknowledge(message)
         receive = self.awaited
         if receive is not None and receive.message is None and receive.fits(message):
             receive.message = message
+            self.note_woken()
             if not receive.leaves:
                 return self.acknowledge(message)
         self.unread.append(message)
@@ -265,6 +268,11 @@ cdef class Mailbox:
         self.filling = into
         took("array received in place")
         return into
+
+    cdef int note_woken(self) except -1:
+        if self.router.only is None:
+            self.router.woken.append(self.id)
+        return 0
 
     cdef int acknowledge(self, TaskMessage message) except -1:
         """Note that a receive has taken a value. Return whether its sender waits for that."""
@@ -485,11 +493,13 @@ cdef class MessageRouter(Recipient):
         Whether a task that waits may receive messages itself, and need not ask its owner.
     full : set of int
         The tasks that shall get no more values for now.
+    woken : list of int
+        The tasks whose wait a value has ended, if the rank has several. Their scheduler removes them.
     """
 
     def __init__(self, EpochRunner epoch not None, codec, Pump transport):
         self.epoch, self.codec, self.transport = epoch, codec, transport
-        self.boxes = {}
+        self.boxes, self.woken = {}, []
         self.early, self.for_scheduler, self.owed, self.ports, self.full = [], [], [], [], set()
         epoch.recipient = self
 

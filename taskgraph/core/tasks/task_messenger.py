@@ -102,6 +102,10 @@ class TaskMessenger(Protocol):
         """Keep the values that arrive from now on until the next epoch."""
 
     @property
+    def woken(self) -> list[TaskId]:
+        """The tasks whose wait a value has ended, if this rank has several. The caller removes them."""
+
+    @property
     def full(self) -> Set[TaskId]:
         """The tasks that shall get no more values for now."""
 

@@ -12,6 +12,7 @@ import os
 import sys
 import time
 from enum import IntEnum
+from heapq import heappop, heappush
 from operator import itemgetter
 from typing import Any, Protocol, TextIO
 
@@ -144,6 +145,8 @@ class Scheduler:
         self._tasks: dict[int, Runnable] = {}
         self._epoch = -1
         self._polling: set[int] = set()
+        self._candidates: list[tuple[int, int]] | None = None
+        self._places: dict[int, tuple[int, int]] = {}
         self._looks = 0
         self._at_start: dict[int, bool] = {}
         self._due = time.monotonic() + SHORTEST_S
@@ -262,6 +265,7 @@ class Scheduler:
             self._stopped_at = None
 
     def _run(self) -> Quiescence:
+        self._candidates = None
         self._take_in()
         while True:
             if self.interrupt.is_active:
@@ -271,11 +275,13 @@ class Scheduler:
             else:
                 state = self._settle()
                 self._polling.clear()
+                self._candidates = None
                 if state is not None:
                     return state
 
     def _run_interrupted(self) -> None:
         """Run a task that handles Ctrl-C. If none can run, end the job."""
+        self._candidates = None
         if (ready := self._next()) is not None:
             self._run_task(ready)
         elif self._polling:
@@ -322,8 +328,23 @@ class Scheduler:
             self._current = task
 
     def _next(self) -> Runnable | None:
-        """Return a task that can go on."""
-        return next((task for task in self._tasks.values() if self._can_go_on(task)), None)
+        """Return the first task that can go on.
+
+        A search through all tasks at each switch would take quadratic time. So a heap has the places of those that
+        may be able to, and whatever else than a value lets a task go on drops that heap.
+        """
+        woken, heap = self._messenger.woken, self._candidates
+        while woken and heap is not None:
+            heappush(heap, self._places[woken.pop()])
+        while heap:
+            if self._can_go_on(task := self._tasks[heap[0][1]]):
+                return task
+            heappop(heap)
+        woken.clear()
+        if heap is None:
+            self._places = {task: (at, task) for at, task in enumerate(self._tasks)}
+        heap = self._candidates = [self._places[task.id] for task in self._tasks.values() if self._can_go_on(task)]
+        return self._tasks[heap[0][1]] if heap else None
 
     def _can_go_on(self, task: Runnable) -> bool:
         if task.thread.is_interrupted:
@@ -372,6 +393,7 @@ class Scheduler:
         """Take in the messages that have arrived, and let other tasks run: `task` may repeat this until one sends."""
         self._poll(task)
         self._tasks[task.id] = self._tasks.pop(task.id)  # the others come first
+        self._candidates = None
         others = [other.id for other in self._tasks.values() if other is not task and self._can_go_on(other)]
         self._looks = self._looks + 1 if self._has_to_settle() else 0
         if self._looks > (MOST_LOOKS if others else 0):  # all of them may poll for a task that has stopped
@@ -530,6 +552,7 @@ class Scheduler:
         """Let those tasks continue that have stopped too early, or before a send."""
         self._count_cost()
         self._messenger.make_room()
+        self._candidates = None
         for task in self._tasks.values():
             task.waits_for_boundary = task.waits_for_boundary and self._has_to_stop(task)
 

@@ -29,7 +29,7 @@ class Messenger:
     def __init__(self, *from_leader):
         self.from_leader = list(from_leader)
         self.to_leader = []
-        self.inbox = []
+        self.inbox, self.woken = [], []
         self.idle = None
 
     def when_idle(self, call):
