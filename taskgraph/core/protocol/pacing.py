@@ -23,6 +23,8 @@ SMALL_INTERVAL_S = 0.004
 """Small state is saved this often, whatever that costs. After twice this time, its snapshot is overdue."""
 CALLS_RECENT_S = 0.05
 """For so long after a call of ``on_commit``, small state is saved in each epoch, so that no further call is late."""
+COSTLY_S, COSTLY_SHARE, REVIEW_S = 2.5e-4, 0.25, 0.5
+"""Snapshots are costly if each takes this long, and together they take this share of at least this time."""
 
 
 class LimitMissed(str):

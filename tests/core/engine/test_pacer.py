@@ -40,18 +40,25 @@ def run(monkeypatch):
         backed_up=0,
         others=Vote.CHEAP,
         decision=None,
+        committed=False,
+        warn=None,
         **options,
     ):
         now = spent_s = 0.0
         monkeypatch.setattr(pacer, "monotonic", lambda: now)
-        state = {"nbytes": nbytes, "has_only_arrays": arrays, "overrides_committed": False}
+        state = {"nbytes": nbytes, "has_only_arrays": arrays, "overrides_committed": committed}
         primaries = [SimpleNamespace(id=task, context=object(), **state) for task in range(tasks)]
         replicas, member = (
             Replicas([*primaries, SimpleNamespace(nbytes=backed_up, context=None)]),
             SimpleNamespace(has_backups=False, decision=decision),
         )
         voter = pacer.Pacer(
-            Config(name="paced", num_tasks=tasks, **options), member, replicas, lambda: spent_s, wanted.__contains__
+            Config(name="paced", num_tasks=tasks, **options),
+            member,
+            replicas,
+            lambda: spent_s,
+            wanted.__contains__,
+            warn=warn,
         )
         voter.adopted()
         plan, snapshots = SnapshotPlan(None).resumed(-1, 0), {}
@@ -109,7 +116,7 @@ def test_and_after_each_epoch_with_a_call_now_and_then(run, every):
     [
         {"faults": "kill rank=1 epoch=70 phase=snapshot"},
         {"faults": "seed=3"},
-        {"decision": SimpleNamespace(retry=object(), recording=None)},
+        {"decision": SimpleNamespace(retry=object(), recording=None, boundary=0)},
     ],
 )
 def test_and_after_each_epoch_for_a_retry_or_a_fault_that_needs_it(run, why):
@@ -143,6 +150,15 @@ def test_a_call_waits_for_a_second_if_the_state_is_small_or_cheap(run, nbytes, c
 @pytest.mark.parametrize("who", [{"calls": lambda epoch: 1}, {"others": Vote.WANTED}], ids=["this rank", "another"])
 def test_calls_in_each_epoch_let_a_large_state_take_two_percent_of_the_time(run, who):
     assert 98 <= len(run(10_000, 0.25, 0.5, **who)) <= 105
+
+
+@pytest.mark.parametrize(("epoch_s", "cost_s", "warns"), [(1e-3, 1e-3, True), (1e-5, 3e-5, False), (0.1, 1e-3, False)])
+def test_a_job_warns_if_committed_forces_costly_snapshots(run, epoch_s, cost_s, warns):
+    said = []
+    run(20_000, epoch_s, cost_s, committed=True, warn=lambda subject, text: said.append(text))
+    assert (
+        any("take 50 % of the time" in text and "protect_every='auto'" in text for text in said) == warns == bool(said)
+    )
 
 
 def test_large_calls_do_not_wait(run):

@@ -93,7 +93,8 @@ class Epochs:
         """Returns the vote after an epoch, given the boundary after the next. None: no vote is needed."""
         if config.snapshot_grid is None:
             is_wanted = self._wants_snapshot if config.balance else control.wants_snapshot
-            self._pacer = Pacer(config, member, replicas, copying.spent_s, is_wanted, control.unwritten_checkpoint)
+            unwritten = control.unwritten_checkpoint
+            self._pacer = Pacer(config, member, replicas, copying.spent_s, is_wanted, unwritten, warn)
         self._saves_always = config.snapshot_grid == 1
         self._waiting_s = 0.0
         self._fast_commit: FastCommit | None = None

@@ -11,7 +11,18 @@ from taskgraph.config import Config
 from taskgraph.core.engine.worker.job_warnings import report_pace
 from taskgraph.core.protocol import faults
 from taskgraph.core.protocol.member import Member
-from taskgraph.core.protocol.pacing import CALLS_RECENT_S, CALLS_WAIT_S, GraphPace, LossLimit, SmallPace, is_small
+from taskgraph.core.protocol.pacing import (
+    CALLS_RECENT_S,
+    CALLS_WAIT_S,
+    COSTLY_S,
+    COSTLY_SHARE,
+    REVIEW_S,
+    TELL_AFTER,
+    GraphPace,
+    LossLimit,
+    SmallPace,
+    is_small,
+)
 from taskgraph.core.protocol.snapshot_plan import FEW_SLOTS, Vote
 from taskgraph.core.replicas import Replicas
 from taskgraph.core.snapshots.replica import Replica
@@ -38,6 +49,8 @@ class Pacer:
         Returns True if a checkpoint or a stop needs a snapshot of a boundary.
     unwritten
         Returns the boundary whose checkpoint files this rank has yet to write, or None.
+    warn
+        Takes the subject and the text of a warning, which the job prints once.
     """
 
     def __init__(
@@ -48,7 +61,9 @@ class Pacer:
         spent_s: Callable[[], float],
         is_wanted: Callable[[Epoch], bool],
         unwritten: Callable[[], Epoch | None] = lambda: None,
+        warn: Callable[[str, str], None] = lambda subject, text: None,
     ) -> None:
+        self._warn = warn
         self._unwritten, self._held_since = unwritten, math.inf
         self._config = config
         self._member, self._replicas = member, replicas
@@ -72,6 +87,8 @@ class Pacer:
         self._saved_bytes = self._seen_bytes = self._replicas.call_bytes
         self._small_pace = SmallPace(self._voted_at, self._spent_s())
         self._weigh()
+        self._next_review = first = 0 if self._member.decision is None else self._member.decision.boundary
+        self._reviewed = first, self._voted_at, self._spent_s()
 
         # Errors in different epochs have counts of retries of their own only if a snapshot lies between them. And a
         # fault that is injected into a snapshot names its epoch.
@@ -106,6 +123,8 @@ class Pacer:
             return _NEEDED
         if self._is_needed:
             self._pace = None
+            if boundary >= self._next_review:
+                self._review_cost(boundary)
             return _NEEDED
         if not self._is_small:
             return self._vote_by_clock()
@@ -116,6 +135,22 @@ class Pacer:
             return self._vote_for_small(began)
         began = self._voted_at
         return _NEEDED if self._vote_by_clock() == _NEEDED else self._vote_for_small(began)
+
+    def _review_cost(self, boundary: Epoch) -> None:
+        """Warn if the snapshots that ``committed`` needs have been costly since the last review."""
+        now, spent_s = monotonic(), self._spent_s()
+        reviewed, then, spent_then_s = self._reviewed
+        self._next_review = boundary + max((boundary - reviewed) // 4, 1)
+        if now - then < REVIEW_S or boundary - reviewed < TELL_AFTER:
+            return
+        self._reviewed, cost_s = (boundary, now, spent_s), (spent_s - spent_then_s) / (boundary - reviewed)
+        share = (spent_s - spent_then_s) / (now - then)
+        if cost_s > COSTLY_S and share > COSTLY_SHARE:
+            self._warn(
+                "committed",
+                f"snapshots take {100 * share:.0f} % of the time, {1e3 * cost_s:.2g} ms in each epoch, because tasks "
+                "override committed. If its calls may come later, several at a time, pass protect_every='auto'",
+            )
 
     def _vote_for_small(self, began: float) -> int:
         """Return the vote for small state without new calls. Its epoch has lasted from `began` to `_voted_at`."""
