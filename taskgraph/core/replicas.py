@@ -399,7 +399,8 @@ class Replicas:
         set_context(task, framework.outside_epoch)
         self._definition.wrap(task_id, task).init(framework)
         replica = self._definition.replica_of(task, framework)
-        replica.names = ProtectedNames(task_id, task, replica.state, framework.forget_given())
+        saved = () if replica.objects is None else replica.objects.restored_in_place()
+        replica.names = ProtectedNames(task_id, task, replica.state, framework.forget_given(), saved)
         return replica
 
     def compose(self, epoch: Epoch, way: Callable[[TaskId], Port | None]) -> tuple[bool, bool]:

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
@@ -34,7 +34,8 @@ from taskgraph.graph.audit.task_digests import Digests, TaskDigests, sampled_dig
 from taskgraph.graph.edited_values import ValueSource, combined, watch_restore
 from taskgraph.graph.replicated import replicated_of
 from taskgraph.state.clocks import is_reading
-from taskgraph.state.contents import VERSION, Cache
+from taskgraph.state.content_cache import Cache
+from taskgraph.state.contents import VERSION, Part
 from taskgraph.state.digest import checksum
 
 _LINKED_EPOCHS = 3
@@ -59,7 +60,24 @@ def beginning_of(
     surroundings[LINKAGES] = checksum(_neighbors(definition, framework))
     surroundings |= {FILE + path: version for path, version in files.items()}
 
+    def digests_of(parts: Sequence[Part]) -> dict[str, int]:
+        """Return the digests of an attribute, by what precedes its name in their keys."""
+        exact = {path: digest for path, _, digest in parts}
+        steady = exact | {path: checksum(text) for path, value, _ in parts if (text := _steady(value, since))}
+        lengths = {path: 0 for path, value, _ in parts if type(value) is int and value == definition.config.epochs}
+        further = {STEADY: steady} if steady != exact else {}
+        further |= {ANY_LENGTH: steady | lengths} if lengths else {}
+        return {prefix: combined(one) for prefix, one in {"": exact, **further}.items()}
+
+    def described(version: int, cache: Cache) -> dict[str, int]:
+        found = _by_attribute(task, {})
+        for name, parts in TaskDigests(task, (), (), replicated, complete=True, version=version).with_values(cache):
+            found |= {prefix + name: one for prefix, one in cache.once(parts, "beginning", digests_of).items()}
+        return found | surroundings | {VERSION_KEY: version}
+
     def in_older_version(version: int) -> dict[str, int]:
+        if version > 2:
+            return described(version, Cache())
         if version == 0:
             return _by_attribute(task, sampled_digests(task))
         older = TaskDigests(task, (), (), replicated, complete=True, version=version).of_all()
@@ -73,16 +91,7 @@ def beginning_of(
         sources |= {one.id.name: ValueSource("", one.comparable_parts) for one in replicated}
         return watch_restore({name: one for name, one in sources.items() if f"self.{name}" in names}, current, saved)
 
-    digests, further = {}, {}
-    for name, parts in TaskDigests(task, (), (), replicated, complete=True).with_values(cache):
-        exact = digests[name] = {path: digest for path, _, digest in parts}
-        steady = exact | {path: checksum(text) for path, value, _ in parts if (text := _steady(value, since))}
-        lengths = {path: 0 for path, value, _ in parts if type(value) is int and value == definition.config.epochs}
-        if steady != exact:
-            further[STEADY + name] = combined(steady)
-        if lengths:
-            further[ANY_LENGTH + name] = combined(steady | lengths)
-    current: dict[str, int] = _by_attribute(task, digests) | further | surroundings | {VERSION_KEY: VERSION}
+    current = described(VERSION, cache)
     return TaskBeginning(current, in_older_version, before_restore)
 
 

@@ -361,7 +361,7 @@ class GraphDefinition(JobDefinition):
             self._job._stored.evidence.watch_driver()
 
     def audit(self) -> Audit | None:
-        return GraphAudit(self._variables, self, self._board, self._files)
+        return GraphAudit(self._variables, self, self._board, self._files, self.user_code())
 
     def recorder(self) -> ReplayRecorder:
         return TaskRecorder(self.config, [*_started[: self._job._position], self._job.config.name])
@@ -379,15 +379,18 @@ class GraphDefinition(JobDefinition):
         return ReplicatedObject(replicated, build, self.config, DriverVariables(self._variables, self.build).objects())
 
     def replica_of(self, task: Task, framework: Framework) -> Replica:
-        state: dict[str, NDArray[Any] | Saved | SavedObjects] = {
-            **framework.close_init(),
-            **framework.replicated_states,
-        }
-        for replicated in replicated_of(framework):
-            replicated.add_task(framework.task_id, task)
+        own, replicated = framework.close_init(), replicated_of(framework)
+        state: dict[str, NDArray[Any] | Saved | SavedObjects] = {**own, **framework.replicated_states}
+        for one in replicated:
+            one.add_task(framework.task_id, task)
+
+        def beside() -> dict[str, object]:
+            arrays = {f"(array) {name}": view.base for name, view in own.items() if not isinstance(view, Saved)}
+            return {f"(replicated) {path}": part for one in replicated for path, part in one.parts().items()} | arrays
+
         saved = None
         if objects := framework.take_objects():
-            saved = ProtectedObjects(task, framework, objects, is_readable=self.config.checkpoint is not None)
+            saved = ProtectedObjects(task, framework, objects, beside, is_readable=self.config.checkpoint is not None)
             state[", ".join(objects)] = saved
         return Replica(framework.task_id, task, framework, state, saved)
 

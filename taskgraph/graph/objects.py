@@ -1,12 +1,13 @@
 """Save and restore the objects that a task protects, by the same means as the variables of a loop.
 
 All objects of a task are one pickle, apart from their large values. So an optimizer still refers to the parameters of
-its model after a restore, also if the two are protected under different names.
+its model after a restore, also if the two are protected under different names. The task's protected arrays and
+replicated objects are stored apart, and the pickle refers to them by name.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from numbers import Number
 from types import FrameType, GeneratorType, ModuleType
@@ -22,7 +23,7 @@ from taskgraph.state.attributes import ATOMS, attributes_of
 from taskgraph.state.dry_run import DryRun, views_among
 from taskgraph.state.entries import Entry, Shortcuts, Slot, assign, entries_of, is_within_library
 from taskgraph.state.gaps import Gap
-from taskgraph.state.kinds import is_data, kind_of
+from taskgraph.state.kinds import DICT, OBJECT, SEQUENCE, is_data, kind_of
 from taskgraph.state.opaque import opaque_among
 from taskgraph.state.outside import Outside
 from taskgraph.state.packed import Large, Packed, Places, from_parts
@@ -36,10 +37,22 @@ class ObjectState(LoopState):
 
     A loop is restored only in a program that has just started. A task is also restored on a rank that survives, over
     the changes of later epochs. So a snapshot may leave out nothing because it is still as `init` has made it.
+
+    Parameters
+    ----------
+    beside
+        Returns the task's other protected state by path. That is restored first, and these objects may refer to it.
+        It is asked each time, because a lasting reference to an array would hide that the task has dropped it.
     """
 
-    def __init__(self, task: object, framework: Framework | None, objects: Mapping[str, object]) -> None:
-        self._objects = dict(objects)
+    def __init__(
+        self,
+        task: object,
+        framework: Framework | None,
+        objects: Mapping[str, object],
+        beside: Callable[[], dict[str, object]] = dict,
+    ) -> None:
+        self._objects, self._beside = dict(objects), beside
         self._places, self._nbytes, self.last_sizes = Places(), 0, dict.fromkeys(objects, 0)
         self.outside = Outside()
         if framework is not None:
@@ -119,6 +132,9 @@ class ObjectState(LoopState):
         self._hooks.reset()
         super().apply(saved)
 
+    def _borrowed(self) -> dict[str, object]:
+        return self._beside()
+
     def _variables(self) -> dict[str, object]:
         return dict(self._objects)
 
@@ -156,6 +172,11 @@ class ObjectState(LoopState):
 class ProtectedObjects(SavedObjects):
     """The objects that a task has given to `Framework.protect`. Created when its `init` has returned.
 
+    Parameters
+    ----------
+    beside
+        See `ObjectState`.
+
     Attributes
     ----------
     roots
@@ -168,14 +189,20 @@ class ProtectedObjects(SavedObjects):
     """
 
     def __init__(
-        self, task: Task, framework: Framework, objects: Mapping[str, object], *, is_readable: bool = False
+        self,
+        task: Task,
+        framework: Framework,
+        objects: Mapping[str, object],
+        beside: Callable[[], dict[str, object]] = dict,
+        *,
+        is_readable: bool = False,
     ) -> None:
         self._task, self._task_id, self._is_readable = task, framework.task_id, is_readable
         self._shared_names = framework.shared & objects.keys()
         load_adapters()
         with self._explained():
             self.roots = roots_of(objects)
-            self._state = ObjectState(task, framework, objects)
+            self._state = ObjectState(task, framework, objects, beside)
         attributes = attributes_of(task)
         named = (([name for name in attributes if attributes[name] is root], root) for root in self.roots)
         self._names = [(names, root) for names, root in named if names]
@@ -184,6 +211,10 @@ class ProtectedObjects(SavedObjects):
     def found(self) -> Found:
         """The objects that are restored in place, by path."""
         return self._state.found
+
+    def restored_in_place(self) -> Iterator[object]:
+        """Yield the objects whose references `load` restores. Those of a registered or scratch object it may not."""
+        return (value for value, kind in self.found.values() if kind in (DICT, SEQUENCE, OBJECT))
 
     def gaps(self) -> Iterator[Gap]:
         """See `ObjectState.gaps`."""

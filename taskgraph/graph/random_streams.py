@@ -6,6 +6,7 @@ exchanged when the processors of several tasks take turns.
 
 from __future__ import annotations
 
+import inspect
 import threading
 from collections.abc import Callable
 from functools import partial
@@ -20,6 +21,7 @@ from taskgraph.core.tasks.task import Task
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.state import random_state, seeds
 from taskgraph.state.adapter import libraries, load_adapters
+from taskgraph.state.globals import Globals, Way
 
 log = shared_logger(__name__)
 
@@ -91,7 +93,9 @@ class UnusedSeeds:
             unused = changed & random_state.just_seeded()
             where = {"build": "in the task builder", "init": "in init"}.get(key[2], "in an epoch")
             self._unused |= dict.fromkeys(unused, where)
-            if drawn := (changed - unused) & self._unused.keys():
+            if changed - unused and _may_seed(function):  # so the program's seeds may have an effect after all
+                self._calls_left = 0
+            elif drawn := (changed - unused) & self._unused.keys():
                 self._warn(min(drawn))
         self._calls_left -= 1
         if self._calls_left <= 0:
@@ -108,6 +112,17 @@ class UnusedSeeds:
                 self._unused[name],
             )
         self._calls_left = 0
+
+
+def _may_seed(function: Callable[..., object]) -> bool:
+    """Return True if a function, or one that it leads to, may seed a generator. After a draw, no state shows that."""
+    reached, cls = Globals("__main__", ~Way.TEXTS), type(getattr(function, "__self__", None))
+    reached.add(function)
+    names = set[str]()
+    while new := {name for code in reached.functions for name in code.co_names} - names:
+        names |= new
+        reached.add(*filter(inspect.isfunction, (inspect.getattr_static(cls, name, None) for name in new)))
+    return any("seed" in name for name in names)
 
 
 def build_seeded(seed: int, build: Callable[[TaskId], object], unused: UnusedSeeds | None, task_id: TaskId) -> object:

@@ -100,6 +100,10 @@ class ReplicatedObject(ReplicatedState):
         """Return True if a value is this object, or an item of this tuple."""
         return any(value is root for root in self._roots())
 
+    def parts(self) -> dict[str, object]:
+        """Return what a task's own objects may refer to, by path: the object, and what `build` has made within it."""
+        return {f"{self.id.name} now": self.value} | {path: value for path, (value, _) in self._state.found.items()}
+
     def add_task(self, task_id: TaskId, task: Task) -> None:
         """Note the attributes of a task that have to follow when the object is replaced."""
         roots, attributes = list(enumerate(self._roots())), attributes_of(task).items()

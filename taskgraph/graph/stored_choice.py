@@ -23,6 +23,7 @@ from taskgraph.graph.driver import DriverVariables, changed_by_init
 from taskgraph.ids import TaskId
 from taskgraph.state import own_device
 from taskgraph.state.adapter import load_adapters
+from taskgraph.state.content_cache import Cache
 from taskgraph.state.emptied_files import building
 
 log = shared_logger(__name__)
@@ -65,7 +66,7 @@ class _TaskCopies:
         set_context(task, framework.outside_epoch)
         definition.wrap(task_id, task).init(framework)
         load_adapters()  # `init` may have imported a library
-        return beginning_of(definition, framework, task, {}, {}, since)
+        return beginning_of(definition, framework, task, {}, Cache(), since)
 
     def warn_of_effects(self) -> None:
         """Warn if the additional calls of `init` have changed variables of the driver."""

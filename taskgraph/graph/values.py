@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import importlib
+import io
 import sys
 from collections.abc import Callable
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 from taskgraph._native.memory.message import copy_of_buffer
 from taskgraph.core.tasks.codec import Codec
+from taskgraph.core.tasks.context import Context
+from taskgraph.core.tasks.framework import Framework
+from taskgraph.core.tasks.own_context import OutsideEpoch
+from taskgraph.errors import CannotPickle
+from taskgraph.state import pickling
 
 _LIBRARIES = ("torch", "pandas", "xarray")
 """Each has a module in `taskgraph.graph.adapters`."""
@@ -22,6 +28,18 @@ class GraphCodec(Codec):
         super().__init__()
         self._unseen: tuple[str, ...] = _LIBRARIES
         self._adapters: dict[type, ModuleType] = {}
+
+    def encode_result(self, value: object) -> list[Any]:
+        """Encode the result of a task. What pickle refuses, such as a lambda, is saved as in a snapshot."""
+        try:
+            return super().encode_result(value)
+        except CannotPickle:
+            stream = io.BytesIO()
+            try:
+                _ResultPickler(stream, {}, pickling.NO_TASK, None).dump(value)
+            except Exception as error:
+                raise CannotPickle(error) from error
+            return self.encode(_PickledResult(stream.getvalue()))
 
     def copy_buffer(self, buffer: memoryview) -> Any:
         """Return a writable copy of some bytes, in memory that earlier values have used."""
@@ -53,3 +71,19 @@ class GraphCodec(Codec):
                 self._adapters |= dict.fromkeys(adapter.TYPES, adapter)
                 self._unseen = tuple(other for other in self._unseen if other != library)
         return self._adapters
+
+
+class _ResultPickler(pickling.StatePickler):
+    """Leaves out the job's machinery. A lambda may have captured its task, which refers to that."""
+
+    def reduce(self, value: Any) -> Any:
+        return (type(None), ()) if isinstance(value, Framework | Context | OutsideEpoch) else super().reduce(value)
+
+
+class _PickledResult(NamedTuple):
+    """Its pickle loads as the result itself."""
+
+    pickled: bytes
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return pickling.loads, (self.pickled,)

@@ -9,8 +9,9 @@ from __future__ import annotations
 import array
 import mmap
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import cached_property, lru_cache
 from itertools import islice
 from pickle import PickleBuffer
 from typing import Any
@@ -23,20 +24,23 @@ from numpy.typing import NDArray
 from taskgraph._native.state.objects import checksum_of_atoms, checksum_of_items
 from taskgraph.core.system.invocation import without_scratch
 from taskgraph.core.system.origin import is_of_library, is_of_program, is_standard
-from taskgraph.state.adapter import adapter_of
-from taskgraph.state.attributes import ATOMS, array_attributes, builtin_type, lasting_attributes, named
+from taskgraph.state.adapter import Adapter, adapter_of
+from taskgraph.state.attributes import ATOMS, array_attributes, attributes_of, builtin_type, lasting_attributes, named
+from taskgraph.state.content_cache import Cache, Seen, Walk
 from taskgraph.state.digest import checksum, checksum_of_content, checksum_of_data
 from taskgraph.state.entries import MOST_ITEMS, is_ours
 from taskgraph.state.excerpts import some_of, stride_of
 from taskgraph.state.kind import Kind, Parts
 from taskgraph.state.kinds import DICT, OBJECT, OPAQUE, REDUCED, is_data, kind_of, may_be_address, reduced, size_of_data
-from taskgraph.state.mapped import mapped_file
+from taskgraph.state.mapped import is_on_disk, mapped_file
 from taskgraph.state.own_device import is_own_device
+from taskgraph.state.walk import shortened
 
-VERSION = 3
+VERSION = 4
 """The current rules. Version 1 cannot tell ``1`` from ``[1]``, or a square matrix from its transpose.
 
-Version 2 lacks `COMPARED_BY`, and tells mapped files in the scratch folders of two batch jobs apart.
+Version 2 lacks `COMPARED_BY`, and tells mapped files in the scratch folders of two batch jobs apart. Version 3
+spells out each path, however long.
 """
 COMPARED_BY: dict[type, Callable[[Any], object]] = {}
 """For some classes of libraries, what stands for an object."""
@@ -52,9 +56,13 @@ _CHUNK_BYTES = 1 << 18
 _CONTAINERS = list, tuple, deque, dict
 _BUFFERS = bytes, bytearray, array.array, memoryview, mmap.mmap, PickleBuffer
 
-Cache = dict[tuple[int, bool], tuple[object, int, list[object]]]
-"""What has been read of large objects, so that data which many tasks share is read once. Valid until they change."""
+_FEW_OBJECTS = 32
+"""A value with no more objects is read again for each task."""
 
+Part = tuple[str, object, int]
+"""The path of a part of a value, the part, and a digest of whatever in it has no path of its own."""
+_Digested = tuple[int, list[object]]
+"""The digest of an object itself, and the parts that it does not cover."""
 _Opened = tuple[int, Parts, list[object]]
 """The digest of an object itself, its parts that have paths, and its other parts."""
 
@@ -72,8 +80,9 @@ class ContentReader:
         Whether to read every element of large objects.
     summary
         Returns the digest of an object that must not be looked into, and None for any other.
-    summarized
-        Tables with the ids of all lists, tuples and dicts that have a summary.
+    summarized, summarized_arrays
+        Tables with the ids of all objects that have a summary while others of their type have none. Views, handles
+        and files need not be listed.
     version
         The rules of the stored digests that the result is compared with. Readers that share a cache need the same.
     marks_internals
@@ -86,17 +95,35 @@ class ContentReader:
         *,
         complete: bool,
         summary: Callable[[Any], int | None],
-        summarized: Sequence[Container[int]],
+        summarized: Sequence[Collection[int]],
         cache: Cache,
+        summarized_arrays: Collection[int] = (),
         version: int = VERSION,
         marks_internals: bool = False,
     ) -> None:
         self._version, self._marks_internals = version, marks_internals
         self._is_complete, self._summary, self._summarized, self._cache = complete, summary, summarized, cache
-        self._seen: dict[int, tuple[object, int]] = {}  # keeps the objects alive, so that no id is used twice
+        self._listed = [*summarized, summarized_arrays]
+        self._seen: Seen = {}
+        self._seen_in_cache: list[Seen] = []
+        self._shortcuts: dict[type, Callable[[Any], _Digested | None] | None] = {}
+        self._is_in_shared_data = False
+        self._exceptions = 0
+        """How many summaries and mapped files this reader has met. What contains any is read for each task."""
 
-    def by_path(self, root: object) -> Iterator[tuple[str, object, int]]:
-        """Yield the path of each part of a value, the part, and a digest of whatever in it has no path of its own."""
+    def parts(self, root: object) -> Sequence[Part]:
+        """Return what `by_path` yields. A value that the cache knows gives the very same list again."""
+        how = "parts", self._marks_internals, bool(self._summarized)
+        if (known := self._cache.walk(root, how)) is not None and known.avoids(self._listed):
+            found: list[Part] = known.result
+            return found
+        found = list(self.by_path(root))
+        if not (self._exceptions or self._seen_in_cache) and len(self._seen) > _FEW_OBJECTS:
+            self._cache.add_walk(Walk(root, found, self._seen), how)
+        return found
+
+    def by_path(self, root: object) -> Iterator[Part]:
+        """Yield each part of a value."""
         todo, paths = deque([("", root, False)]), 0
         while todo:
             path, value, is_internal = todo.popleft()
@@ -105,14 +132,16 @@ class ContentReader:
             is_internal = self._marks_internals and is_internal_to_library(value, is_internal)
             digest, parts, rest = self._visit(value)
             if paths < _MAX_PATHS:
-                inner = [(path + label, part, is_internal) for label, part in parts]
+                start = shortened(path) if self._version > 3 else path
+                inner = [(start + label, part, is_internal) for label, part in parts]
                 todo += inner
                 paths += len(inner)
             else:
                 digest, rest = self._without_paths(digest, parts, rest)
             digests = {is_internal: digest}
             if rest:
-                digests = self._with_all(digest, rest, is_internal)
+                read = self._with_many if len(rest) > _MAX_NAMED_ITEMS else self._with_all
+                digests = read(digest, rest, is_internal)
                 self._seen[id(value)] = value, digests[is_internal]
             for is_marked, digest in digests.items():
                 yield (path + INTERNAL if is_marked else path), value, digest
@@ -121,33 +150,76 @@ class ContentReader:
         """Return a digest of an object and of the numbers and text that it holds directly."""
         return self._without_paths(*self._open(value))[0]
 
+    def _with_many(self, digest: int, rest: list[object], is_internal: bool) -> dict[bool, int]:
+        """Do the same as `_with_all`, once for all tasks that have these objects.
+
+        An object that was met before counts differently. So the result is reused only if there is none among them.
+        """
+        how = digest, is_internal, self._marks_internals
+        if (known := self._cache.walk(rest, how)) is None:
+            outer, exceptions = (self._seen, self._seen_in_cache), self._exceptions
+            self._seen, self._seen_in_cache = {}, []
+            known = Walk(rest, self._with_all(digest, rest, is_internal), self._seen)
+            self._seen, self._seen_in_cache = outer
+            if self._exceptions == exceptions:
+                self._cache.add_walk(known, how)
+        elif not known.avoids(self._listed):
+            return self._with_all(digest, rest, is_internal)
+        if not known.avoids([self._seen, *self._seen_in_cache]):
+            return self._with_all(digest, rest, is_internal)
+        self._seen_in_cache.append(known.seen)
+        digests: dict[bool, int] = known.result
+        return digests
+
     def _with_all(self, digest: int, rest: Iterable[object], is_internal: bool) -> dict[bool, int]:
         """Combine a digest with those of some objects and of all that they lead to, by whether they are internal."""
         digests = defaultdict(list, {is_internal: [digest]})
-        todo = deque([(rest, is_internal)])
+        todo, seen, shortcuts = deque([(rest, is_internal)]), self._seen, self._shortcuts
+        special = [ids for ids in (seen, *self._seen_in_cache, *self._listed) if ids or ids is seen]
         while todo:
             values, is_holder_internal = todo.popleft()
             for value in values:
-                if type(value) is _Counters:
+                cls, number = type(value), id(value)
+                if cls is _Counters:
                     digests[True].append(checksum(value))
                     continue
                 is_internal = self._marks_internals and is_internal_to_library(value, is_holder_internal)
-                own, inner = self._without_paths(*self._visit(value))
-                self._seen[id(value)] = value, own
+                shortcut = shortcuts[cls] if cls in shortcuts else self._find_shortcut(value)
+                for ids in special:
+                    if number in ids:
+                        shortcut = None
+                own, inner = (shortcut and shortcut(value)) or self._without_paths(*self._visit(value))
+                seen[number] = value, own
                 digests[is_internal].append(own)
                 if inner:
                     todo.append((inner, is_internal))
         return {key: checksum_of_atoms(found) for key, found in digests.items()}
 
-    def _without_paths(self, digest: int, parts: Parts, rest: list[object]) -> tuple[int, list[object]]:
+    def _find_shortcut(self, value: object) -> Callable[[Any], _Digested | None] | None:
+        """Return a function that reads values of this type as `_open` would, without asking a dozen questions."""
+        cls = type(value)
+        shortcut: Callable[[Any], _Digested | None] | None = None
+        if cls is np.ndarray:
+            shortcut = _read_plain_array
+        elif _is_plain_record(cls) and self._summary(value) is None:
+            shortcut = self._read_record
+        self._shortcuts[cls] = shortcut
+        return shortcut
+
+    def _read_record(self, value: object) -> _Digested:
+        attributes = attributes_of(value)
+        return checksum_of_items([1, *named(attributes)], self._summarized) if attributes else (1, [])
+
+    def _without_paths(self, digest: int, parts: Parts, rest: list[object]) -> _Digested:
         if not parts:
             return digest, rest
         own, inner = checksum_of_items([digest, *parts], self._summarized)
         return own, inner + rest
 
     def _visit(self, value: object) -> _Opened:
-        if id(value) in self._seen:
-            return self._seen[id(value)][1], (), []
+        for seen in (self._seen, *self._seen_in_cache):
+            if id(value) in seen:
+                return seen[id(value)][1], (), []
         opened = self._open(value)
         self._seen[id(value)] = value, opened[0]
         return opened
@@ -160,8 +232,11 @@ class ContentReader:
             return checksum_of_atoms((value,)) or checksum(value), (), []
         with suppress(Exception):  # a library may raise anything
             if (summary := self._summary(value)) is not None:
+                self._exceptions += 1
                 return summary, (), []
             if not (adapter_of(cls).is_whole or is_of_library(value) or is_own_device(value)):
+                if self._is_in_shared_data and not is_data(value):
+                    return self._cache.once(value, ("opened", bool(self._summarized)), self._open_by_type)
                 return self._open_by_type(value)
         return 0, (), []
 
@@ -174,6 +249,7 @@ class ContentReader:
             if kind is None and adapter.named_state:
                 return 0, (), [adapter.named_state(value)]
         elif is_data(value):
+            self._exceptions += is_on_disk(value)
             digest, rest = self._cached(value, self._read_data)
             if isinstance(value, np.ndarray):  # a view counts without the rest of its base
                 return digest, list(named(array_attributes(value))), rest
@@ -192,6 +268,7 @@ class ContentReader:
             return 1, list(named(lasting_attributes(value))), []
         if isinstance(value, _CONTAINERS) and not kind.is_given:
             if len(value) > MOST_ITEMS:
+                self._is_in_shared_data |= self._cache.has(value, bool(self._summarized))
                 digest, rest = self._cached(value, self._read_items)
                 if not rest or len(value) > _MAX_NAMED_ITEMS:
                     return digest, list(named(lasting_attributes(value))), rest
@@ -212,11 +289,8 @@ class ContentReader:
         digests.sort()
         return checksum_of_atoms(digests), (), [elements[digest] for digest in digests if counts[digest] == 1]
 
-    def _cached(self, value: object, read: Callable[[Any], tuple[int, list[object]]]) -> tuple[int, list[object]]:
-        key = id(value), bool(self._summarized)
-        if key not in self._cache:
-            self._cache[key] = value, *read(value)
-        return self._cache[key][1:]
+    def _cached(self, value: object, read: Callable[[Any], _Digested]) -> _Digested:
+        return self._cache.once(value, bool(self._summarized), read)
 
     def _read_items(self, value: Any) -> tuple[int, list[object]]:
         items = _items_of(value)
@@ -261,6 +335,28 @@ class ContentReader:
                 digest.update(b"by columns")
             digest.update(chunk.ravel("A").view(np.uint8).data)
         return digest.intdigest()
+
+
+def _read_plain_array(array: NDArray[Any]) -> _Digested | None:
+    """Read a small array of numbers that owns its memory. Return None for any other."""
+    if array.base is not None or array.nbytes > _CHUNK_BYTES or not array.flags.c_contiguous:
+        return None
+    form = _form_of_array(array.shape, array.dtype)
+    return (xxhash.xxh3_64_intdigest(form + array.tobytes()), []) if form else None
+
+
+@lru_cache(4096)
+def _form_of_array(shape: tuple[int, ...], dtype: np.dtype[Any]) -> bytes:
+    """Return what precedes the elements in the digest of an array, or nothing if they need a closer look."""
+    return f"{shape}{dtype.str}".encode() if dtype.kind in "biufcSU" and dtype.char not in "gG" else b""
+
+
+def _is_plain_record(cls: type) -> bool:
+    """Return True if the objects of a class of the program are nothing but all of their attributes."""
+    if not is_of_program(cls.__module__) or builtin_type(cls) is not object or issubclass(cls, ATOMS):
+        return False
+    has_cache = any(isinstance(one, cached_property) for base in cls.__mro__ for one in vars(base).values())
+    return adapter_of(cls) == Adapter() and not has_cache and not any(map(COMPARED_BY.get, cls.__mro__))
 
 
 def are_internal(paths: Iterable[str]) -> bool:

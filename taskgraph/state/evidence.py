@@ -68,7 +68,7 @@ class JobEvidence:
         surroundings |= {f"the option {name}": _digest(getattr(self._config, name)) for name in _OPTIONS}
         surroundings["the working directory"] = _digest(os.getcwd())
         reader = self._read(complete=True)
-        read = [path for path in FILE_USE.earlier.inputs() if path not in sources]
+        read = [path for path in FILE_USE.earlier.inputs(FILE_USE.of_driver.read) if path not in sources]
         return replace(
             facts,
             directory=invocation.without_scratch(os.getcwd()),
@@ -90,13 +90,10 @@ class JobEvidence:
         """Return the files that were opened before the job, and that are still open, mapped or cached."""
         with own_work():
             held = {*mapped_files(), *(path for path, _ in open_files())}
-            read = FILE_USE.earlier.inputs()
-            cached = self._read(complete=False).cached if read else set()
-            return [
-                path
-                for path, (_, caller) in read.items()
-                if caller.functions & cached or os.path.realpath(path) in held
-            ]
+            cached = self._read(complete=False).cached if FILE_USE.by_function else set()
+            paths = [path for function in cached for path in FILE_USE.by_function.get(function, ())]
+            paths += [path for real in held for path in FILE_USE.by_real_path.get(real, ())]
+            return list(FILE_USE.earlier.inputs(sorted(paths)))
 
     def loaded_code(self, facts: JobFacts) -> list[str]:
         """Return the user's compiled code, and the modules that have been imported since the start of the job."""

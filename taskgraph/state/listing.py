@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import re
+import statistics
 import sys
 from collections.abc import Mapping
+from itertools import islice
 from typing import Any
 
 import numpy as np
 
 from taskgraph.state.attributes import ATOMS
-from taskgraph.state.kind import Kind
+from taskgraph.state.kind import Kind, Parts
 from taskgraph.state.kinds import SCRATCH, size_of_data
 from taskgraph.state.views import base_of
-from taskgraph.state.walk import reach
+from taskgraph.state.walk import Among, Rules, reach, walk
 
 _MOST = 40
+_SAMPLE = 128
+"""The size of a container with many more items is estimated from so many."""
 _END_OF_NAME = re.compile(r"[.\[{<]|$")
 
 
@@ -30,18 +34,43 @@ def listing(variables: Mapping[str, object], leave_out: tuple[type, ...]) -> str
 
 
 def sizes_of(variables: Mapping[str, object], leave_out: tuple[type, ...]) -> dict[str, int]:
-    """Return the bytes of all that each variable leads to. An object counts for the first variable that has it."""
-    found = dict.fromkeys(variables, 0)
-    for path, size in _sizes(variables, leave_out).items():
+    """Estimate the bytes of all that each variable leads to. An object counts for the first variable that has it."""
+    found, sizes = dict.fromkeys(variables, 0), _sizes_of_atoms(variables)
+
+    def estimate(path: str, container: Any, seen: dict[int, object]) -> Parts | None:
+        if len(container) < 8 * _SAMPLE:
+            return None
+        sizes[path] = _size_of_long(container, leave_out, seen)
+        return ()
+
+    for path, value, kind in walk(variables, Rules(parts_of_many=estimate), leave_out):
+        sizes[path] = _size(value, kind)
+    for path, size in sizes.items():
         starts = (path[: end.start()] for end in _END_OF_NAME.finditer(path))
         if (name := next((one for one in starts if one in found), None)) is not None:
             found[name] += size
     return found
 
 
+def _size_of_long(container: Any, leave_out: tuple[type, ...], seen: dict[int, object]) -> int:
+    """Estimate the size of a list, deque or dict from some of its items. `seen` gets the objects that were counted."""
+    items = container.items() if isinstance(container, dict) else container
+    sizes = []
+    for item in list(islice(items, 0, None, len(container) // _SAMPLE)):
+        parts = list(walk({"": [*item] if type(item) is tuple else [item]}, Rules(), leave_out, known=Among(seen)))
+        seen |= {id(value): value for _, value, _ in parts}
+        sizes.append(sum(_size(value, kind) for _, value, kind in parts) - sys.getsizeof(parts[0][1]))
+
+    # What all items share has counted for the first one, so the median is that of an item alone.
+    return sys.getsizeof(container) + sum(sizes) + statistics.median_low(sizes) * (len(container) - len(sizes))
+
+
+def _sizes_of_atoms(variables: Mapping[str, object]) -> dict[str, int]:
+    return {name: sys.getsizeof(value) for name, value in variables.items() if issubclass(type(value), ATOMS)}
+
+
 def _sizes(variables: Mapping[str, object], leave_out: tuple[type, ...]) -> dict[str, int]:
-    sizes = {name: sys.getsizeof(value) for name, value in variables.items() if issubclass(type(value), ATOMS)}
-    return sizes | {path: _size(value, kind) for path, value, kind in reach(variables, leave_out)}
+    return _sizes_of_atoms(variables) | {path: _size(value, kind) for path, value, kind in reach(variables, leave_out)}
 
 
 def _size(value: Any, kind: Kind) -> int:

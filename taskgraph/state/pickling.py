@@ -258,7 +258,7 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         assert self.copies is not None
         if id(value) in self._lists:
             return ("records", id(value)) if self._lists[id(value)][1] else None
-        pieces = in_pieces(value, self.paths, is_copy=id(value) in self.copies)
+        pieces = in_pieces(value, is_copy=id(value) in self.copies)
         self._lists[id(value)] = value, bool(pieces)
         return ("records", id(value), *pieces) if pieces else None
 

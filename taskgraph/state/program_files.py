@@ -7,10 +7,12 @@ import sys
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from itertools import filterfalse
 from typing import NamedTuple
 
 from taskgraph.core.checkpoints.beginning import FILE
 from taskgraph.core.system.file_digests import MOST_HASHED, digest_of_file
+from taskgraph.core.system.file_use import FILE_USE
 from taskgraph.core.system.origin import own_work, source_files
 from taskgraph.state.audit import files_overwritten, files_read
 
@@ -34,7 +36,7 @@ def program_files(*, with_inputs: bool) -> list[ProgramFile]:
     with own_work():
         found = _sources(list(sys.modules))
         others, room = {*files_overwritten(), *(one.path for one in found)}, _MOST_BYTES
-        for path in files_read() if with_inputs else ():
+        for path in filterfalse(FILE_USE.is_of_earlier_job, files_read() if with_inputs else ()):
             with suppress(OSError):
                 cost = size if (size := os.path.getsize(path)) <= MOST_HASHED else 0
                 if path not in others and cost <= room:

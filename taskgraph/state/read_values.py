@@ -25,7 +25,8 @@ from taskgraph.core.tasks.task import Task
 from taskgraph.state.adapter import SCRATCH_OBJECTS
 from taskgraph.state.attributes import builtin_type, class_data, lasting_attributes
 from taskgraph.state.clocks import is_reading
-from taskgraph.state.contents import INTERNAL, Cache, ContentReader
+from taskgraph.state.content_cache import Cache
+from taskgraph.state.contents import INTERNAL, VERSION, ContentReader
 from taskgraph.state.cpython.flow import code_within
 from taskgraph.state.digest import checksum
 from taskgraph.state.entries import is_ours
@@ -163,7 +164,10 @@ class ValueReader:
 
     def _contents(self, path: str, value: object) -> list[tuple[str, int]]:
         self._path, tables = path, [ids for ids in (SCRATCH_OBJECTS, self._ignored) if ids]
-        reader = ContentReader(complete=self._is_complete, summary=self._summary, summarized=tables, cache=self._cache)
+        version = 3 if self._is_complete else VERSION  # the facts of a job store the former, and no number for it
+        reader = ContentReader(
+            complete=self._is_complete, summary=self._summary, summarized=tables, cache=self._cache, version=version
+        )
         return [(label, digest) for label, _, digest in reader.by_path(value) if not label.endswith(INTERNAL)]
 
     def _summary(self, value: Any) -> int | None:

@@ -11,7 +11,7 @@ import io
 import pickle
 import queue
 import types
-from collections.abc import Container
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -33,6 +33,9 @@ AS_NUMBER: dict[type, type] = {
 """Those that a number of Python represents exactly, with its type."""
 
 _SHORTEST_RUN = 8
+
+Piece = list[Any] | tuple[bytes, Sequence[str]] | bytes
+"""Some items, or their pickle with the texts that it refers to. Older checkpoints have pickles that refer to none."""
 
 
 @PerType
@@ -67,13 +70,11 @@ def reduce_number(value: Any) -> Any:
     return (cls, (AS_NUMBER[cls](value),)) if value == value else value.__reduce__()
 
 
-def in_pieces(items: list[Any], known: Container[int], *, is_copy: bool) -> list[bytes | list[Any]]:
+def in_pieces(items: list[Any], *, is_copy: bool) -> list[Piece]:
     """Split a list into pickles of the runs that need no special care, and lists of the other items.
 
     Parameters
     ----------
-    known
-        The ids of the objects that a pickle refers to by their paths.
     is_copy
         Whether another list has the same items, which is not pickled itself.
 
@@ -82,19 +83,39 @@ def in_pieces(items: list[Any], known: Container[int], *, is_copy: bool) -> list
     list
         What `joined` takes. It is empty if there are no such runs.
     """
-    pieces: list[bytes | list[Any]] = []
+    pieces: list[Piece] = []
     end = 0
-    for start, stop in private_runs(items, 1 + is_copy, AS_NUMBER, known, _SHORTEST_RUN):
+    for start, stop, texts in private_runs(items, 1 + is_copy, AS_NUMBER, _SHORTEST_RUN):
+        # The pickler takes the shared texts for objects that it has written already, and only refers to them. They go
+        # into the caller's pickle, where each stays one object. In a list they would be pickled apart once more.
         stream = io.BytesIO()
-        _RunPickler(stream, 5).dump(items[start:stop])
-        pieces += items[end:start], stream.getvalue()
+        pickler = _RunPickler(stream, 5)
+        pickler.memo = {id(text): (at, text) for at, text in enumerate(texts)}
+        pickler.dump(items[start:stop])
+        pieces += items[end:start], (stream.getvalue(), collections.deque(texts))
         end = stop
     return [*pieces, items[end:]] if pieces else []
 
 
-def joined(pieces: list[bytes | list[Any]]) -> list[Any]:
+def joined(pieces: list[Piece]) -> list[Any]:
     """Return the items that `in_pieces` was given."""
-    return [item for piece in pieces for item in (pickle.loads(piece) if isinstance(piece, bytes) else piece)]
+    return [item for piece in pieces for item in (piece if isinstance(piece, list) else _load_run(piece))]
+
+
+def _load_run(piece: tuple[bytes, Sequence[str]] | bytes) -> Any:
+    """Load a run, after some instructions that put its texts into the unpickler's memo."""
+    pickled, texts = (piece, ()) if isinstance(piece, bytes) else piece
+    remember = pickle.NONE + pickle.BINPERSID + pickle.MEMOIZE + pickle.POP
+    return _RunUnpickler(remember * len(texts) + pickled, texts).load()
+
+
+class _RunUnpickler(pickle.Unpickler):
+    def __init__(self, pickled: bytes, texts: Sequence[str]) -> None:
+        super().__init__(io.BytesIO(pickled))
+        self._texts = iter(texts)
+
+    def persistent_load(self, name: None) -> str:
+        return next(self._texts)
 
 
 class _RunPickler(pickle.Pickler):

@@ -184,6 +184,10 @@ class LoopState:
         """Return the objects that some variables lead to. `outside` is set afterwards at the latest."""
         return {path: (value, kind) for path, value, kind in reach(roots, self._leave_out)}
 
+    def _borrowed(self) -> dict[str, object]:
+        """Return objects that something else saves and restores in place, by path. References to them are kept."""
+        return {}
+
     def _tensors(self) -> Found:
         """Return the tensors whose hooks belong to the state."""
         return {path: one for path, one in self._found.items() if one[1].is_tensor}
@@ -390,10 +394,11 @@ class LoopState:
 
     def _dump(self, value: object, copies: Container[int] = ()) -> Packed:
         stream = io.BytesIO()
-        memory = [self._found[path][0] for path in self._memory]
-        pickler = pickling.StatePickler(
-            stream, self._all_paths(), self._task, [], memory, is_state=True, is_deep=self._is_deep
-        )
+        memory, paths = [self._found[path][0] for path in self._memory], self._all_paths()
+        if borrowed := {path: one for path, one in self._borrowed().items() if id(one) not in paths}:
+            memory += filter(_has_memory, borrowed.values())
+            paths = paths | {id(one): path for path, one in borrowed.items()}
+        pickler = pickling.StatePickler(stream, paths, self._task, [], memory, is_state=True, is_deep=self._is_deep)
         pickler.left_out, pickler.copies = self._left_out, copies
         for frame in self._frames:
             rebound = rebound_after(frame.f_code, frame.f_lasti)
@@ -413,7 +418,7 @@ class LoopState:
         state = Packed(stream.getvalue(), tuple(pickler.large or ()))
         own = set(filter(pickling.may_fail_to_load, pickler.types))
         if own - self._loaded:
-            pickling.StateUnpickler(state, self.known(), self._task, copies=False).load()
+            pickling.StateUnpickler(state, self.known() | borrowed, self._task, copies=False).load()
             self._loaded |= own
         return state
 
@@ -498,7 +503,7 @@ class LoopState:
 
     def load(self, state: Packed, find: Callable[[str], object] | None = None) -> SavedState:
         """Unpickle a state. `find` returns the object for a path that the program does not have."""
-        unpickler = pickling.StateUnpickler(state, self.known(), self._task, find=find)
+        unpickler = pickling.StateUnpickler(state, self.known() | self._borrowed(), self._task, find=find)
         parts = unpickler.load()
         fixed = SavedState._fields.index("hooks")
         return SavedState._make((*parts[:fixed], parts[fixed:], unpickler.iterators))
@@ -546,6 +551,10 @@ def bind(frame: types.FrameType, variables: Mapping[str, object], deleted: Seque
         for name in deleted:
             names.pop(name, None)
         ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(bool(deleted)))
+
+
+def _has_memory(value: object) -> bool:
+    return type(value) is np.ndarray or (kind_of(value) or Kind()).is_tensor
 
 
 def _growth_of(values: Iterable[object]) -> int:

@@ -243,11 +243,16 @@ def walk(
         if kind is not TUPLE and parts is None:
             yield path + CELL * (cls is types.CellType), value, kind
         if not kind.is_given and (rules.is_outside or not adapter_of(cls).is_whole):
-            start = path if len(path) <= LONGEST_PATH else f"{path[:100]}...{xxhash.xxh3_128_hexdigest(path.encode())}"
+            start = path if len(path) <= LONGEST_PATH else shortened(path)
             for label, part in _parts_of(value, kind, rules) if parts is None else parts:
                 todo.append((start + label, part))
     if numbers and not rules.is_outside:
         _refuse_addresses(numbers, seen)
+
+
+def shortened(path: str) -> str:
+    """Return how the paths of an object's parts begin, given its own."""
+    return path if len(path) <= LONGEST_PATH else f"{path[:100]}...{xxhash.xxh3_128_hexdigest(path.encode())}"
 
 
 def _is_left_out(path: str, value: object, rules: Rules, leave_out: tuple[type, ...]) -> bool:

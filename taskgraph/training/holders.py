@@ -12,6 +12,7 @@ import numpy as np
 import torch
 
 from taskgraph.state.attributes import class_data
+from taskgraph.state.content_cache import Cache
 from taskgraph.state.contents import ContentReader
 from taskgraph.state.digest import checksum
 
@@ -23,7 +24,7 @@ _SAMPLE = 1024
 
 def digest_of(value: object, *, only_arrays: bool = False) -> int:
     """Return a digest of all that a value leads to, which is the same in every process. Large data is sampled."""
-    reader = ContentReader(complete=False, summary=lambda _: None, summarized=(), cache={})
+    reader = ContentReader(complete=False, summary=lambda _: None, summarized=(), cache=Cache())
     kinds = np.ndarray | torch.Tensor if only_arrays else object
     return checksum(sorted((path, digest) for path, part, digest in reader.by_path(value) if isinstance(part, kinds)))
 

@@ -15,11 +15,12 @@ from hypothesis import strategies as st
 
 from taskgraph.state import contents
 from taskgraph.state.adapter import load_adapters
+from taskgraph.state.content_cache import Cache
 
 
 def digests(value, complete=True):
     load_adapters()
-    reader = contents.ContentReader(complete=complete, summary=lambda _: None, summarized=(), cache={})
+    reader = contents.ContentReader(complete=complete, summary=lambda _: None, summarized=(), cache=Cache())
     return {path: digest for path, _, digest in reader.by_path(value)}
 
 

@@ -194,8 +194,8 @@ cdef class RecordSums:
         return 0
 
 
-cdef bint is_private(PyObject* address, Py_ssize_t references, numbers, known, int depth) except -1:
-    """Return whether a value is plain data, and nothing else refers to a part of it whose identity matters."""
+cdef bint is_private(PyObject* address, Py_ssize_t references, numbers, dict texts, int depth) except -1:
+    """Return whether a value is plain data, and nothing else refers to a part of it, except to what joins `texts`."""
     cdef Py_ssize_t at = 0
     cdef PyObject* key
     cdef PyObject* item
@@ -204,7 +204,9 @@ cdef bint is_private(PyObject* address, Py_ssize_t references, numbers, known, i
     if cls is int or cls is bool or value is None:
         return True
     if cls is str:
-        return not (is_shared and <size_t>address in known)
+        if is_shared:
+            texts[<size_t>address] = value
+        return True
     if cls is not dict and cls is not list and cls is not tuple:
         # Containers find NaN only by its identity.
         return (cls is float or cls in numbers) and not (is_shared and value != value)
@@ -212,36 +214,39 @@ cdef bint is_private(PyObject* address, Py_ssize_t references, numbers, known, i
         return cls is tuple and not value
     if cls is dict:
         while PyDict_Next(value, &at, &key, &item):
-            if not (is_private(key, 1, numbers, known, depth + 1) and is_private(item, 1, numbers, known, depth + 1)):
+            if not (is_private(key, 1, numbers, texts, depth + 1) and is_private(item, 1, numbers, texts, depth + 1)):
                 return False
         return True
     for at in range(len(value)):
         item = PyList_GET_ITEM(value, at) if cls is list else PyTuple_GET_ITEM(value, at)
-        if not is_private(item, 1, numbers, known, depth + 1):
+        if not is_private(item, 1, numbers, texts, depth + 1):
             return False
     return True
 
 
-def private_runs(list items, Py_ssize_t references, numbers, known, Py_ssize_t shortest):
-    """Return the start and the end of each run of items that can be pickled apart from all other objects.
+def private_runs(list items, Py_ssize_t references, numbers, Py_ssize_t shortest):
+    """Return each run of items that can be pickled apart from all other objects: its start, its end, and its texts.
 
     These are trees of lists, tuples and dictionaries whose leaves are numbers or text. Their reference counts prove
-    that no other part of a state leads into them, so no pickler's memo has to know them.
+    that no other part of a state leads into them, so no pickler's memo has to know them. The exception are the
+    returned texts, to which something else may refer too.
 
     Parameters
     ----------
     references
         How many references an item has that only the list leads to.
-    numbers, known
-        The further types of numbers, and the ids of the texts that have to stay the same objects.
+    numbers
+        The further types of numbers.
     shortest
         Shorter runs are left out.
     """
     cdef Py_ssize_t at, start = 0
     cdef list runs = []
+    cdef dict texts = {}
     for at in range(len(items) + 1):
-        if at == len(items) or not is_private(PyList_GET_ITEM(items, at), references, numbers, known, 0):
+        if at == len(items) or not is_private(PyList_GET_ITEM(items, at), references, numbers, texts, 0):
             if at - start >= shortest:
-                runs.append((start, at))
+                runs.append((start, at, list(texts.values())))
             start = at + 1
+            texts.clear()
     return runs

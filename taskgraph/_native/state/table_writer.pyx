@@ -354,7 +354,7 @@ def as_numbers(values):
             return None
     if cls is int:
         numbers = np.array(values)
-        return None if numbers.dtype.hasobject else numbers
+        return numbers if numbers.dtype.kind in "iu" else None      # NumPy makes floats if neither type holds all
     return np.fromiter(values, float, len(values))
 
 

@@ -107,7 +107,7 @@ class StoredRun:
     def end(self, status: int | None) -> None:
         """Note how the job has ended. None: with an exception."""
         if FILE_USE.current is self._of_job:
-            FILE_USE.turn()
+            FILE_USE.turn(ends_job=True)
         if self._note is not None and FILE_USE.log:
             self._try(partial(self._note.add_log, FILE_USE.log))
         if self._store is not None:
@@ -127,7 +127,7 @@ class StoredRun:
         if self._note is not None:
             self._note.finish(tasks, status)
         if FILE_USE.current is self._of_job:  # ``exit`` runs each time, so it counts with the driver
-            FILE_USE.turn()
+            FILE_USE.turn(ends_job=True)
 
     def _try(self, access: Callable[[], object]) -> None:
         """Access the store. If that fails, so will the job's checkpoints, and say so."""

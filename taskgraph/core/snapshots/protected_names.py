@@ -105,6 +105,8 @@ class ProtectedNames:
         itself.
     given
         The arrays that `protect` was called with, by name.
+    saved
+        The task's protected objects, and those within them. What they refer to is restored, so they hold no names.
 
     Attributes
     ----------
@@ -118,19 +120,22 @@ class ProtectedNames:
         The task has not kept the array that `protect` returned.
     """
 
-    def __init__(self, task_id: TaskId, task: object, state: Mapping[str, Any], given: Mapping[str, Any]) -> None:
+    def __init__(
+        self, task_id: TaskId, task: object, state: Mapping[str, Any], given: Mapping[str, Any], saved: Iterable[object]
+    ) -> None:
         self._id = task_id
         self._task = task
         self._views = {name: value for name, value in state.items() if isinstance(value, np.ndarray)}
         self._state_of = {id(view.base): name for name, view in self._views.items()}
         self._deleted: dict[str, ProtectedName] = {}
         self._lists = {name for name, value in given.items() if type(value) is list}
+        self._numbers = {name for name, value in given.items() if isinstance(value, int | float | complex | np.number)}
         for name, view in self._views.items():
             if not is_referred_to(view):
                 raise self._dropped(name, given.get(name))
         names = [
             ProtectedName(path, self._state_of[id(_owner_of(array))], array)
-            for path, array in (_arrays_of(task) if self._views else ())
+            for path, array in (_arrays_of(task, saved) if self._views else ())
             if id(_owner_of(array)) in self._state_of
         ]
         self._names = [name for name in names if name.look_up(task) is name.array]
@@ -237,6 +242,10 @@ class ProtectedNames:
         """Return the names of the arrays that `protect` has made of empty lists."""
         return [name for name in self._names if name.state in self._lists and not self._views[name.state].size]
 
+    def of_numbers(self) -> list[ProtectedName]:
+        """Return a name of each array that `protect` has made of a number."""
+        return [name for state, name in self._first.items() if state in self._numbers and not name.is_view]
+
     def explain_array(self, array: object, attribute: str) -> str | None:
         """Return why a protected array lacks a method of the list that it was made of, or None if it was none."""
         if (state := self._protected(array)) not in self._lists or not hasattr(list, attribute):
@@ -331,9 +340,9 @@ def _owner_of(array: NDArray[Any]) -> NDArray[Any]:
     return array
 
 
-def _arrays_of(task: object) -> Iterator[tuple[tuple[Step, ...], NDArray[Any]]]:
+def _arrays_of(task: object, skipped: Iterable[object] = ()) -> Iterator[tuple[tuple[Step, ...], NDArray[Any]]]:
     """Yield the arrays that can be reached from a task and the paths to them, the shortest first."""
-    seen = {id(task)}
+    seen, closed = {id(task)}, set(map(id, skipped))
     near: deque[tuple[tuple[Step, ...], Any]] = deque([((), task)])
     while near and len(seen) < _MOST:
         path, owner = near.popleft()
@@ -341,7 +350,7 @@ def _arrays_of(task: object) -> Iterator[tuple[tuple[Step, ...], NDArray[Any]]]:
         for key, value in _parts_of(owner):
             if isinstance(value, np.ndarray):
                 yield (*path, Step(is_item, key)), value
-            elif id(value) not in seen and not isinstance(value, _CLOSED):
+            elif id(value) not in seen and id(value) not in closed and not isinstance(value, _CLOSED):
                 seen.add(id(value))
                 near.append(((*path, Step(is_item, key)), value))
 

@@ -10,7 +10,7 @@ import fnmatch
 import os
 import re
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from types import CodeType
 from typing import NamedTuple
@@ -58,17 +58,18 @@ class Accesses:
         self.listed: dict[str, None] = {}
         self.written: dict[str, bool] = {}
 
-    def inputs(self) -> dict[str, tuple[Stamp | None, Caller]]:
+    def inputs(self, among: Iterable[str] | None = None) -> dict[str, tuple[Stamp | None, Caller]]:
         """Return the data that was only read. What is a library's own business may be known only by now."""
+        read = self.read.copy() if among is None else {path: self.read[path] for path in among if path in self.read}
         return {
             path: (stamp, caller)
-            for path, (stamp, caller) in self.read.copy().items()
+            for path, (stamp, caller) in read.items()
             if not (path in self.written or any(map(has_own_files, caller.modules)) or is_of_installed_library(path))
         }
 
     def add(self, later: Accesses) -> None:
         """Extend the stretch by the next one."""
-        self.read = later.read | self.read
+        self.read |= {path: one for path, one in later.read.copy().items() if path not in self.read}
         self.is_full |= later.is_full
         self.listed |= later.listed
         self.written |= later.written
@@ -81,6 +82,11 @@ class FileUse:
     ----------
     current, earlier
         The current stretch, and all those before it together.
+    of_driver
+        The earlier stretches of the driver alone.
+    by_function, by_real_path
+        The files that `earlier` has read: by the program's functions that were running, and by their real paths. With
+        these a job need not go through the files of all jobs before it.
     forgone
         Outputs without which a job has returned, because its earlier run did not need them. Each has the job's name,
         and the stamp of whatever lies in its place.
@@ -93,15 +99,28 @@ class FileUse:
 
     def clear(self) -> None:
         """Begin anew, as if this were another program."""
-        self.current, self.earlier = Accesses(), Accesses()
+        self.current, self.earlier, self.of_driver = Accesses(), Accesses(), Accesses()
+        self.by_function: dict[CodeType, list[str]] = {}
+        self.by_real_path: dict[str, list[str]] = {}
         self.forgone: dict[str, tuple[str, Stamp | None]] = {}
         self.log = ""
 
-    def turn(self) -> Accesses:
+    def turn(self, *, ends_job: bool = False) -> Accesses:
         """Begin the next stretch. Return the one that ends."""
         ended, self.current = self.current, Accesses()
+        for path, (_, caller) in ended.read.copy().items():
+            if path not in self.earlier.read:
+                self.by_real_path.setdefault(os.path.realpath(path), []).append(path)
+                for function in caller.functions:
+                    self.by_function.setdefault(function, []).append(path)
         self.earlier.add(ended)
+        if not ends_job:
+            self.of_driver.add(ended)
         return ended
+
+    def is_of_earlier_job(self, path: str) -> bool:
+        """Return True if a file has been read, but only by the tasks of jobs that are over."""
+        return path in self.earlier.read and path not in self.of_driver.read and path not in self.current.read
 
     def reads(self, path: str, caller: Caller) -> None:
         """Note that a file is about to be read."""

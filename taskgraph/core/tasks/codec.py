@@ -64,6 +64,10 @@ class Codec:
             return [_by_mpi4py(value, error)]
         return [stream.getbuffer(), *beside]
 
+    def encode_result(self, value: object) -> list[Any]:
+        """Do the same as `encode` without copies, for the result of a task."""
+        return self.encode(value, copies=False)
+
     def copy_buffer(self, buffer: memoryview) -> Any:
         """Return a writable copy of some bytes."""
         return bytearray(buffer)

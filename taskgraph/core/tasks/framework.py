@@ -59,6 +59,10 @@ class SavedObjects(ABC):
     def can_roll_back(self) -> bool:
         """Whether `load` can still restore them. If not, the task is built anew."""
 
+    def restored_in_place(self) -> Iterable[object]:
+        """Return the objects whose references `load` restores."""
+        return ()
+
     @abstractmethod
     def save(self) -> ObjectParts:
         """Return their state."""
@@ -85,6 +89,10 @@ class ReplicatedState(SavedObjects):
     @abstractmethod
     def update(self, call: UpdateCall, ins: Sequence[Any], outs: Sequence[Any]) -> None:
         """See `taskgraph.core.tasks.replicated.Updatable`."""
+
+    def parts(self) -> dict[str, object]:
+        """Return the objects within it that a task's own protected objects may refer to, by path."""
+        return {}
 
     @abstractmethod
     def adopt(self, kept: Collection[TaskId]) -> None:

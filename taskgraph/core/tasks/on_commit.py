@@ -59,6 +59,9 @@ class CommitCalls:
         True while an epoch is composed or computed: only then can a call be registered.
     methods
         The names of the task's own methods that were registered.
+    on_new_function, before_call
+        For the audit. Both first get a key of the function. The former also gets the function and its arguments when
+        it is first registered, and the latter the epoch of each call.
     """
 
     def __init__(self, task: object) -> None:
@@ -68,6 +71,9 @@ class CommitCalls:
         self._functions: dict[bytes, Callable[..., object]] = {}
         self.is_open = True
         self.methods: set[str] = set()
+        self.on_new_function: Callable[[object, Callable[..., object], tuple[Any, ...]], None] | None = None
+        self.before_call: Callable[[object, Epoch], None] | None = None
+        self._keys: set[object] = set()
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -86,6 +92,9 @@ class CommitCalls:
         number = first if not waiting or waiting[-1][0] < first else waiting[-1][0] + 1
         if number >> _INDEX_BITS != epoch:
             raise UsageError(f"on_commit was called more than {1 << _INDEX_BITS} times")
+        if self.on_new_function is not None and (key := _key_of(function)) not in self._keys and self.is_open:
+            self._keys.add(key)
+            self.on_new_function(key, function, arguments)
         is_plain = self.is_open and not keywords and _PLAIN.issuperset(map(type, arguments))
         if is_plain and (name := self._pickled_by_name(function)) is not None:
             waiting.append((number, name, arguments))
@@ -164,6 +173,8 @@ class CommitCalls:
             function, arguments, keywords = self._functions.get(data) or self._unpickled(data), call[2], {}
         else:
             function, arguments, keywords = self._unpickled(data)
+        if self.before_call is not None:
+            self.before_call(_key_of(function), number >> _INDEX_BITS)
         try:
             function(*arguments, **keywords)
             if sys.stdout is not None:
@@ -193,6 +204,12 @@ class CommitCalls:
         """Remove the calls with a number below `calls_done`, which have been made."""
         while self._waiting and self._waiting[0][0] < calls_done:
             self._waiting.popleft()
+
+
+def _key_of(function: object) -> object:
+    """Return what a function has in common with its copies: a lambda is made anew in each epoch, and by each pickle."""
+    code = getattr(function.func if type(function) is functools.partial else function, "__code__", None)
+    return None if code is None else (code.co_qualname, code.co_firstlineno)
 
 
 def pickled_for(task: object, value: object) -> bytes:

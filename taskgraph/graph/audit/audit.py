@@ -17,7 +17,7 @@ from contextlib import contextmanager
 import numpy as np
 
 from taskgraph._native.memory.aligned import call_with_zeros
-from taskgraph.core.definition import Board, JobDefinition
+from taskgraph.core.definition import Board, JobDefinition, UserCode
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.system.once import shared_logger
@@ -27,11 +27,13 @@ from taskgraph.core.tasks.processor import refuse_if_suspending
 from taskgraph.core.tasks.task import Task
 from taskgraph.graph.audit.carried import CarriedValues, LossCause, Question
 from taskgraph.graph.audit.committed_files import CommittedFiles
-from taskgraph.graph.audit.empty_lists import extended_empty_arrays
+from taskgraph.graph.audit.conversions import ListedNumbers, extended_empty_arrays
+from taskgraph.graph.audit.driver_data import DriverData
 from taskgraph.graph.audit.first_epoch import FirstEpochCheck, read_after_epochs
 from taskgraph.graph.audit.imports import around_imports
 from taskgraph.graph.audit.init_comparison import AttributeDifference, InitComparison
 from taskgraph.graph.audit.mpi_calls import MpiCalls
+from taskgraph.graph.audit.protected_reads import ProtectedReads
 from taskgraph.graph.audit.protected_twice import ProtectedTwice
 from taskgraph.graph.audit.shared_generators import SharedGenerators
 from taskgraph.graph.audit.shared_values import SharedValues
@@ -44,7 +46,7 @@ from taskgraph.ids import Epoch, TaskId
 from taskgraph.state import own_device, random_state, seeds
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.audit import versions_read
-from taskgraph.state.contents import Cache
+from taskgraph.state.content_cache import Cache
 from taskgraph.state.emptied_files import building
 from taskgraph.state.gaps import Gap, GapReporter
 
@@ -88,6 +90,8 @@ class GraphAudit:
         The global variables of the program.
     program
         The versions of the program's files, which become part of the beginning of task 0.
+    code
+        What leads to the tasks' code.
     """
 
     def __init__(
@@ -96,6 +100,7 @@ class GraphAudit:
         definition: JobDefinition,
         board: Board | None,
         program: Mapping[str, int],
+        code: UserCode,
     ) -> None:
         self._definition, self._program = definition, program
         self._variables = variables
@@ -108,7 +113,7 @@ class GraphAudit:
         self._mpi_calls = MpiCalls()
         self._replicated: list[ReplicatedObject] = []
         self._builds = 0
-        self._read_by_builds: Cache = {}
+        self._read_by_builds = Cache()
         self._unrepeatable: dict[type, tuple[dict[str, set[str]], LossCause]] = {}
         self._tasks: dict[TaskId, CarriedValues] = {}
         self._first_tasks: list[CarriedValues] = []
@@ -122,6 +127,12 @@ class GraphAudit:
         self._boundary, self._began, self._cost_s = 0, 0.0, 0.0
         self._next_watched = self._looked_at_boundary = 0
         self._looked_at = self._credit_s = 0.0
+        self._hazards: dict[TaskId, tuple[Replica, ProtectedReads, ListedNumbers]] = {}
+        self._driver_data: DriverData | None = None
+        if board is not None:
+            with self._harmless():
+                load_adapters()
+                self._driver_data = DriverData(code, str(variables.get("__name__")), board)
 
     def build(self, make: Callable[[], Replica]) -> Replica:
         """Build a task, and digest its data. If it draws random numbers, find out what depends on them."""
@@ -154,7 +165,7 @@ class GraphAudit:
     def begin(self, primaries: Sequence[Replica], boundary: Epoch) -> Epoch:
         """Take note of the tasks before their first epoch in a generation. Return the epoch of the first look."""
         self.close()
-        self._read_by_builds.clear()
+        self._read_by_builds = Cache()
         self._replicated = list(dict.fromkeys(one for task in primaries for one in replicated_of(task.framework)))
         self._boundary = self._next_watched = self._looked_at_boundary = boundary
         with self._harmless():
@@ -162,7 +173,10 @@ class GraphAudit:
             around_imports(self._generators.overlooked)  # a module may draw while it is imported
             self._shared = SharedValues(primaries, self._variables, only_names=self._has_begun)
             self._protected_twice.begin(primaries)
+            if self._driver_data is not None and any(replica.id == 0 for replica in primaries) and not self._has_begun:
+                self._driver_data.post()
             self._compare_with_earlier_ranks(self._adopt(primaries))
+            self._watch_hazards()
             self._files.begin(boundary)
             self._mpi_calls.watch()
         self._has_begun = True
@@ -194,6 +208,7 @@ class GraphAudit:
         self._looked_at, self._looked_at_boundary = now, epoch + 1
         with self._harmless():
             self._collect_news()
+            self._look_at_hazards()
             self._files.look()
             self._mpi_calls.watch()
         if epoch >= self._next_watched:
@@ -219,6 +234,10 @@ class GraphAudit:
                     self._look_at_protected()
                 self._scan(one for one in self._tasks.values() if read_after_epochs(one.replica.task))
                 self._files.last_look()
+                self._look_at_hazards()
+                if self._board is not None and self._driver_data is not None and self._driver_data.awaits_answer:
+                    self._board.wait()
+                    self._look_at_hazards()
         self.report()
 
     def report(self) -> None:
@@ -254,7 +273,7 @@ class GraphAudit:
             versions = {**files, **self._program} if replica.id == 0 else files
             replica.began = beginning_of(self._definition, replica.framework, replica.task, versions, cache, since)
         if self._inits is not None:
-            self._inits.built(replica.id, digests_of(replica, of_init=True).of_unprotected(cache), files)
+            self._inits.built(replica.id, digests_of(replica, of_init=True).of_unprotected(cache), files, cache)
 
     def _shared_generators(self) -> SharedGenerators:
         load_adapters()
@@ -342,6 +361,27 @@ class GraphAudit:
                 different[task] = self._tasks[task]
                 different[task].add_difference(name, paths, cause)
         self._scan(different.values())
+
+    # ---- what only warns ----
+
+    def _watch_hazards(self) -> None:
+        """Watch the first tasks of each class. A task that has survived keeps what was noted of it."""
+        known, self._hazards = self._hazards, {}
+        for carried in self._first_tasks:
+            replica = carried.replica
+            if replica.id not in known or known[replica.id][0] is not replica:
+                known[replica.id] = replica, ProtectedReads(replica, carried.digests), ListedNumbers(replica)
+            self._hazards[replica.id] = known[replica.id]
+
+    def _look_at_hazards(self) -> None:
+        found: list[tuple[object, str]] = []
+        for _, reads, numbers in self._hazards.values():
+            found += [*reads.findings(), *numbers.findings()]
+        if self._driver_data is not None:
+            found += self._driver_data.findings()
+            self._driver_data.ask()
+        for key, warning in found:
+            self._reporter.ask(warning, key)
 
     # ---- scans ----
 

@@ -25,7 +25,8 @@ from taskgraph.graph.audit.first_epoch import read_after_epochs
 from taskgraph.graph.audit.task_digests import digests_of
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.state.attributes import ATOMS
-from taskgraph.state.contents import INTERNAL, Cache, are_internal
+from taskgraph.state.content_cache import Cache
+from taskgraph.state.contents import INTERNAL, are_internal
 from taskgraph.state.cpython.attribute_use import AttributeUse, use_of
 from taskgraph.state.cpython.bytecode import names_of, occurrences
 from taskgraph.state.entries import is_our_module

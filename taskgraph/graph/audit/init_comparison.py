@@ -17,6 +17,7 @@ from taskgraph.core.protocol.paths import differing, listed
 from taskgraph.graph.audit.carried import CARRIED, LossCause, Unused
 from taskgraph.graph.audit.task_digests import Digests
 from taskgraph.ids import Epoch, TaskId
+from taskgraph.state.content_cache import Cache
 from taskgraph.state.contents import INTERNAL
 from taskgraph.state.digest import checksum
 
@@ -53,13 +54,13 @@ class InitComparison:
         self._awaited = defaultdict[str, dict[TaskId, Epoch]](dict)
         self._retries = 0
 
-    def built(self, task: TaskId, digests: Mapping[str, Digests], files: Mapping[str, int]) -> None:
+    def built(self, task: TaskId, digests: Mapping[str, Digests], files: Mapping[str, int], cache: Cache) -> None:
         """Take note of a task whose `init` has just returned, and of the versions of the files that it has read."""
         notes = self._notes[_subject(task)]
         if task in notes:
             self._replaced[task] = notes[task]
         self._digests[task] = digests
-        notes[task] = _TaskNote({name: _short(one) for name, one in digests.items()}, files, {})
+        notes[task] = _TaskNote({name: cache.once(one, "short", _short) for name, one in digests.items()}, files, {})
         if digests:
             self._unposted.add(_subject(task))
 
@@ -151,7 +152,7 @@ def _cause(changed_files: Collection[str]) -> LossCause:
         return LossCause(f"{why}, and {listed(changed_files)} changed in between", remedy)
     remedy = (
         "After a failure the task would have different values. Make init depend on framework.task_id, and not on the "
-        "clock, the process, the order of a set, an np.empty array from the driver or data that changes; or protect "
-        "the value"
+        "clock, the process, the order of a set, an np.empty array from the driver or data that changes. If each task "
+        "may have a value of its own, you can protect the value instead"
     )
     return LossCause(why, remedy)

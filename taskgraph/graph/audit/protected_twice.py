@@ -14,6 +14,7 @@ from taskgraph.core.snapshots.replica import Replica
 from taskgraph.graph.driver import DriverVariables
 from taskgraph.graph.objects import ProtectedObjects
 from taskgraph.ids import TaskId
+from taskgraph.state.content_cache import Cache
 from taskgraph.state.contents import ContentReader
 from taskgraph.state.digest import checksum
 from taskgraph.state.gaps import Gap
@@ -85,4 +86,4 @@ class ProtectedTwice:
 
 
 def _digest(value: object) -> int:
-    return ContentReader(complete=False, summary=lambda _: None, summarized=(), cache={}).shallow(value)
+    return ContentReader(complete=False, summary=lambda _: None, summarized=(), cache=Cache()).shallow(value)

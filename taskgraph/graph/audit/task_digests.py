@@ -23,7 +23,8 @@ from taskgraph.graph.objects import ProtectedObjects
 from taskgraph.graph.replicated import ReplicatedObject, replicated_of
 from taskgraph.state.adapter import SCRATCH_OBJECTS
 from taskgraph.state.attributes import lasting_attributes
-from taskgraph.state.contents import VERSION, Cache, ContentReader, is_internal_to_library
+from taskgraph.state.content_cache import Cache
+from taskgraph.state.contents import VERSION, ContentReader, Part, is_internal_to_library
 from taskgraph.state.digest import checksum
 from taskgraph.state.entries import Shortcuts, Slot, entries_of
 from taskgraph.state.kinds import is_data, kind_of, size_of_data
@@ -110,7 +111,7 @@ class TaskDigests:
     def of_attribute(self, name: str) -> Digests:
         """Return the checksums of an attribute. They are empty if it is missing, or if it is ours, as a context is."""
         attributes = attributes_of_task(self._task)
-        return self._of_value(attributes[name], {}) if name in attributes else {}
+        return self._of_value(attributes[name], Cache()) if name in attributes else {}
 
     def exempt_paths(self, name: str, *, with_protected: bool) -> list[str]:
         """Return the paths within an attribute that lead to scratch objects, and perhaps those to protected ones."""
@@ -140,7 +141,7 @@ class TaskDigests:
 
     def of_all(self, cache: Cache | None = None) -> dict[str, Digests]:
         """Return the checksums of each attribute."""
-        cache = {} if cache is None else cache
+        cache = Cache() if cache is None else cache
         digests = {}
         for name, value in attributes_of_task(self._task).items():
             self._meets_disk_array = False
@@ -154,27 +155,31 @@ class TaskDigests:
         attributes = attributes_of_task(self._task).items()
         return {name: self._of_value(value, cache) for name, value in attributes if not self.is_protected(value)}
 
-    def with_values(self, cache: Cache) -> Iterator[tuple[str, list[tuple[str, object, int]]]]:
+    def with_values(self, cache: Cache) -> Iterator[tuple[str, Sequence[Part]]]:
         """Yield the name of each attribute, with the path, the value and the checksum of each of its parts."""
         for name, value in attributes_of_task(self._task).items():
-            yield name, list(self._read(value, cache))
+            yield name, self._read(value, cache)
 
     def parts_of(self, name: str) -> Iterable[tuple[str, object, int]]:
         """Return the same for one attribute, or nothing if it is missing."""
         attributes = attributes_of_task(self._task)
-        return self._read(attributes[name], {}) if name in attributes else ()
+        return self._read(attributes[name], Cache()) if name in attributes else ()
 
-    def _read(self, value: object, cache: Cache) -> Iterable[tuple[str, object, int]]:
+    def _read(self, value: object, cache: Cache) -> Sequence[Part]:
         # Most attributes are protected arrays or numbers, and a rank may have thousands of tasks.
         if (id(value) in self._arrays and id(value) not in self._protected) or self._is_replicated(value):
             return [("", value, 0)]
         if type(value) in (int, float, str, bool) and (digest := checksum_of_atoms((value,))):
             return [("", value, digest)]
-        return self._contents(cache).by_path(value)
+        return self._contents(cache).parts(value)
 
     def _of_value(self, value: object, cache: Cache) -> Digests:
+        parts = self._read(value, cache)
+        return cache.once(parts, "by path", self._by_path) if len(parts) > 1 else self._by_path(parts)
+
+    def _by_path(self, parts: Iterable[Part]) -> Digests:
         digests: Digests = {}
-        for path, _, digest in self._read(value, cache):
+        for path, _, digest in parts:
             # A cell of a closure and its content have one path. Scans leave the content out, because watching cannot
             # tell whether the function overwrites it before reading it.
             if self._is_complete or path not in digests:
@@ -184,7 +189,7 @@ class TaskDigests:
     def _parts(self, name: str) -> Iterator[tuple[str, object, int]]:
         attributes = attributes_of_task(self._task)
         if name in attributes:
-            yield from self._contents({}).by_path(attributes[name])
+            yield from self._contents(Cache()).by_path(attributes[name])
 
     def _contents(self, cache: Cache) -> ContentReader:
         summarized = [ids for ids in (self._protected, SCRATCH_OBJECTS) if ids]
@@ -192,6 +197,7 @@ class TaskDigests:
             complete=self._is_complete,
             summary=self._summary,
             summarized=summarized,
+            summarized_arrays=self._arrays,
             cache=cache,
             version=self._version,
             marks_internals=self._marks_internals,

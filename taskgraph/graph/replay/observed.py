@@ -23,6 +23,7 @@ from taskgraph.graph.replicated import replicated_of
 from taskgraph.graph.values import GraphCodec
 from taskgraph.ids import ChannelId, CollectiveId, Epoch, Group
 from taskgraph.state.adapter import load_adapters
+from taskgraph.state.content_cache import Cache
 from taskgraph.state.contents import ContentReader
 from taskgraph.state.digest import checksum
 
@@ -93,7 +94,7 @@ class ObservedTask(Task):
         load_adapters()
         with suppress(CannotPickle):  # `put` explains that
             reader = ContentReader(
-                complete=True, summary=lambda value: None, summarized=(), cache={}, version=self._digest_version
+                complete=True, summary=lambda value: None, summarized=(), cache=Cache(), version=self._digest_version
             )
             parts = reader.by_path(self.codec.copy(value))  # only what would arrive counts
             digest = checksum([(path, digest) for path, _, digest in parts])

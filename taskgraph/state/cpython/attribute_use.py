@@ -86,6 +86,16 @@ def uses_of_parameter(code: CodeType, name: str) -> tuple[AttributeUse, ...]:
     return tuple(_uses_of_parameter(code, name))
 
 
+@lru_cache(1024)
+def uses_of_variable(code: CodeType, name: str) -> tuple[AttributeUse, ...]:
+    """Return each use of a local or captured variable, also in inner functions, but not under other names."""
+    instructions = instructions_of(code)
+    loads = [at for at, one in enumerate(instructions) if one.opname in _VARIABLES[:-1] and one.argval == name]
+    inner = [one for one in code.co_consts if isinstance(one, CodeType) and name in one.co_freevars]
+    uses = filter(None, (_use_at(code, instructions, at) for at in loads))
+    return (*uses, *(use for one in inner for use in uses_of_variable(one, name)))
+
+
 def _uses_of_parameter(code: CodeType, name: str) -> Iterator[AttributeUse]:
     instructions, has_branched = instructions_of(code), False
     for at, instruction in enumerate(instructions):

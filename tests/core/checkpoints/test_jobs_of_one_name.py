@@ -11,6 +11,7 @@ import pytest
 
 import taskgraph as tg
 from taskgraph.graph.beginning import beginning_of
+from taskgraph.state.content_cache import Cache
 from tests.helpers.program_runs import end_program
 
 DIFFERS = "began with other values there"
@@ -202,8 +203,18 @@ def test_the_digests_that_releases_have_stored_stay_the_same():
         SimpleNamespace(task_id=0, replicated_states={}),
         task,
         {},
-        {},
+        Cache(),
         0.0,
     )
     stored = [12985480674595219465, 10037385209518294611, 13928297910061645055]
     assert [began.in_version(version)["data"] for version in range(3)] == stored
+
+
+def test_so_do_those_of_long_lists_and_deep_state():
+    task, chain = Fit(0, None, []), None
+    for _ in range(100):
+        chain = {"parent": chain}
+    task.data = [np.arange(at % 7) for at in range(2000)], chain
+    definition = SimpleNamespace(linkages={}, config=SimpleNamespace(epochs=1))
+    began = beginning_of(definition, SimpleNamespace(task_id=0, replicated_states={}), task, {}, Cache(), 0.0)
+    assert began.in_version(3)["data"] == 3564832328828345725

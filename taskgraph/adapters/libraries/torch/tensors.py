@@ -6,6 +6,7 @@ an earlier step has computed, so only the hooks of leaves count.
 
 from __future__ import annotations
 
+from bisect import bisect_right, insort
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from importlib import import_module
@@ -179,6 +180,7 @@ class Storages:
     def __init__(self, known: Iterable[Any] = ()) -> None:
         self._whole: dict[int, Any] = {}
         self._own: dict[int, Any] = {}
+        self._arrays: list[NDArray[Any]] = []  # those that are no views, sorted by address
         known = list(known)
         self._on_devices = SavedAllocations(DeviceStorage, known)
         for one in known:
@@ -186,6 +188,8 @@ class Storages:
                 self._whole.setdefault(address_of(one), one)
             elif isinstance(one, torch.Tensor) and _is_plain(one):
                 self._whole[one.untyped_storage().data_ptr()] = one
+        self._arrays += (one for one in known if isinstance(one, np.ndarray) and base_of(one) is None)
+        self._arrays.sort(key=address_of)
 
     def is_shared(self, array: NDArray[Any]) -> bool:
         """Return whether an array shares the memory of a tensor. Remember the array if it does not."""
@@ -195,7 +199,19 @@ class Storages:
             return False  # it can be no tensor
         if type(array.base) is torch.Tensor:
             return True
-        return self._whole.setdefault(address_of(array), array) is not array
+        if (address := address_of(array)) not in self._whole:
+            self._whole[address] = array
+            insort(self._arrays, array, key=address_of)
+        return self._whole[address] is not array
+
+    def _within_array(self, storage: Any) -> NDArray[Any] | None:
+        """Return the bytes of a storage as a view of the array that it lies in, as after ``from_numpy(w[4:])``."""
+        at = bisect_right(self._arrays, storage.data_ptr(), key=address_of)
+        if not at or not (array := self._arrays[at - 1]).flags.forc or array.dtype.hasobject:
+            return None
+        start = storage.data_ptr() - address_of(array)
+        end = start + storage.nbytes()
+        return array.ravel("K").view(np.uint8)[start:end] if end <= array.nbytes else None
 
     def reduce(self, value: Any, is_state: bool) -> Reduced | None:
         """Return how to make a tensor or an array again. A result or a message needs no hooks."""
@@ -227,6 +243,8 @@ class Storages:
         if storage.nbytes() == 0:
             return None
         whole = self._whole.get(storage.data_ptr())
+        if whole is None and not storage.resizable():  # PyTorch can resize the memory that it has allocated itself
+            whole = self._within_array(storage)
         if whole is None:
             whole = view_of(storage, torch.uint8)
             self._whole[storage.data_ptr()] = self._own[id(whole)] = whole

@@ -33,6 +33,11 @@ from taskgraph.spelling import size
 
 log = logging.getLogger(__name__)
 
+_NO_RESULT = (
+    "job.results[%d] is None: the return value of exit cannot be pickled: %s. Let exit return only the data. If the "
+    "job has checkpoint=, tg.load_checkpoint reads its protected state without computing again"
+)
+
 
 class ResultExchange:
     """The results that one rank has.
@@ -84,10 +89,10 @@ class ResultExchange:
         """Take what tasks of this rank have returned."""
         for task, result in results.items():
             try:
-                self.known[task] = [] if result is None else self._codec.encode(result, copies=False)
+                self.known[task] = [] if result is None else self._codec.encode_result(result)
                 self._borrowed.add(task)
             except CannotPickle as error:
-                log.warning("job.results[%d] is None: the return value of exit cannot be pickled: %s", task, error)
+                log.warning(_NO_RESULT, task, error)
                 self.known[task] = []
         if self._only_main and self._transport is not None and self._main == self._rank:
             for rank in self._decision.live:
