@@ -15,6 +15,7 @@ import numpy as np
 from probes import be_late
 
 import taskgraph as tg
+from taskgraph.core.engine.worker import copying
 from taskgraph.core.engine.worker.copying import Copying
 from taskgraph.core.engine.worker.job_warnings import JobWarnings
 from taskgraph.core.engine.worker.results import ResultExchange
@@ -82,6 +83,13 @@ def announced_copy():
         kill_before(Copying, "_send_blocks", 3)
     if RANK == 1:
         be_late(0.7, 0.2, most_messages=5)
+    run([17 << 17, 1, 1])
+
+
+def unfinished_copy():
+    """A backup reads the announcement of a long copy within its generation, which ends before the blocks are sent."""
+    if RANK == 0:
+        kill_before(copying, "in_messages", 3)
     run([17 << 17, 1, 1])
 
 

@@ -20,5 +20,9 @@ def test_a_message_that_arrives_between_two_generations_has_no_effect(mpirun, tm
     run(mpirun, tmp_path, scenario)
 
 
+def test_a_copy_that_its_generation_has_left_unfinished_is_given_up(mpirun, tmp_path):
+    run(mpirun, tmp_path, "unfinished_copy")
+
+
 def test_a_warning_that_was_dropped_with_its_generation_is_printed_once(mpirun, tmp_path):
     assert run(mpirun, tmp_path, "dropped_warning").stderr.count("adds NumPy booleans") == 1
