@@ -21,6 +21,8 @@ WORK_PER_COST_OF_CALLS = 50
 """However long calls have waited, the program runs so many times as long as the snapshot of a large state takes."""
 SMALL_INTERVAL_S = 0.004
 """Small state is saved this often, whatever that costs. After twice this time, its snapshot is overdue."""
+SHORTEST_INTERVAL_S = 0.001
+"""It is saved no more often than this. The measured cost of a tiny snapshot leaves out the work of planning it."""
 CALLS_RECENT_S = 0.05
 """For so long after a call of ``on_commit``, small state is saved in each epoch, so that no further call is late."""
 COSTLY_S, COSTLY_SHARE, REVIEW_S = 2.5e-4, 0.25, 0.5
@@ -156,7 +158,8 @@ class SmallPace:
         if spent_s > self._spent_s:
             self._pace.note(spent_s - self._spent_s)
         self._spent_s = spent_s
-        self.due_at, self.overdue_at = now + min(self._pace.due_s, SMALL_INTERVAL_S), now + 2 * SMALL_INTERVAL_S
+        self.due_at = now + min(max(self._pace.due_s, SHORTEST_INTERVAL_S), SMALL_INTERVAL_S)
+        self.overdue_at = now + 2 * SMALL_INTERVAL_S
 
 
 class GraphPace:

@@ -7,7 +7,7 @@ import math
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskgraph.core.protocol.pacing import LossLimit, Pace
+from taskgraph.core.protocol.pacing import LossLimit, Pace, SmallPace
 
 
 def due_s(*costs_s, warm=None):
@@ -54,3 +54,10 @@ def test_steps_that_are_longer_than_the_limit_are_named():
 
 def test_without_a_limit_no_boundary_is_due():
     assert LossLimit(None, has_backups=True).due_s == math.inf
+
+
+@given(st.floats(0, 10))
+def test_small_state_is_saved_every_few_milliseconds_whatever_that_costs(cost_s):
+    pace = SmallPace(0.0, 0.0)
+    pace.saving(0.0, cost_s)
+    assert 0.001 <= pace.due_at < pace.overdue_at < 0.01
