@@ -1,4 +1,5 @@
-/* The system calls that change files. Each tells journal.c, and then passes the call on. */
+/* Wrappers for the functions of libc that change files. Each one reports the call to journal.c, and then calls the real
+ * function. The macros define families of similar wrappers; BOTH defines a function and its 64-bit variant. */
 #include "journal.h"
 
 #include <aio.h>
@@ -9,10 +10,11 @@
 #include <sys/syscall.h>
 #include <sys/uio.h>
 
-/* For a function that an old libc lacks. A program that finds ours then takes another way. */
+/* Call a function that an old libc may lack. The program finds our wrapper even then, so fail with ENOSYS, which makes
+ * the program use its fallback. */
 #define IF_THERE(name, ...) (NEXT(name) ? NEXT(name)(__VA_ARGS__) : (errno = ENOSYS, -1))
 
-/* A call that finds the disk full is made again, as long as the journal can give back some room. */
+/* Retry a call that fails on a full disk, for as long as the journal can free space by deleting its copies. */
 #define WITH_ROOM(call)                                          \
     ({                                                           \
         __typeof__(call) outcome = call;                         \
@@ -135,7 +137,8 @@ ssize_t writev(int fd, const struct iovec *parts,
         int error = NEXT(name)(fd, offset, length);       \
         return after_write(&announced, 0), error;         \
     }
-/* An allocator may ask for memory while dlsym runs. */
+/* dlsym may allocate memory, and a custom allocator may then call mmap, which would call dlsym again. So until our
+ * constructor has run, anonymous mappings go directly to the kernel. */
 #define MMAP(name)                                                                                \
     void *name(void *address, size_t length, int access, int flags, int fd, off_t offset) {       \
         if (flags & MAP_ANONYMOUS && !is_loaded)                                                  \
@@ -155,6 +158,7 @@ ssize_t writev(int fd, const struct iovec *parts,
         return NEXT(name)(mode, requests, count, event);                                                           \
     }
 
+/* truncate() takes a path, but the journal tracks writes by descriptor. So open one for the duration of the call. */
 static int open_to_cut(const char *path) {
     int error = errno, fd = is_on() ? open(path, O_WRONLY | O_CLOEXEC | O_NONBLOCK) : -1;
     return errno = error, fd;
@@ -170,7 +174,8 @@ static void close_after_cut(int fd) {
 static bool is_loaded;
 static __typeof__(munmap) *next_munmap;
 __attribute__((constructor)) static void note_loading(void) {
-    next_munmap = NEXT(munmap); /* an allocator may also give memory back while dlsym runs */
+    /* Look up munmap in advance: an allocator may also call it from within dlsym. */
+    next_munmap = NEXT(munmap);
     is_loaded = true;
 }
 
@@ -202,7 +207,7 @@ ssize_t splice(int from, off_t *offset, int fd, off_t *at, size_t length, unsign
     WRITING(at ? *at : AT_POSITION, length, NEXT(splice)(from, offset, fd, at, length, flags))
 }
 
-/* ---- names ---- */
+/* ---- creating, removing and renaming ---- */
 
 enum { EXCHANGE = 2 }; /* RENAME_EXCHANGE, which old headers lack */
 

@@ -1,4 +1,8 @@
-/* Keep the old content of files, as far as there is room, and give that room back when the program needs it. */
+/* Copy the old content of files into the journal before the program overwrites or removes it.
+ *
+ * Copies are made only while there is enough free space, and are deleted again if the program runs out of space. The
+ * exception is the setup code of a relaunch: what it destroys may be the job's results, so these copies are mandatory
+ * (rule 2). journal.h has the rules and the terms. */
 #include "journal.h"
 
 #include <ctype.h>
@@ -8,7 +12,7 @@
 #include <sys/statvfs.h>
 #include <sys/syscall.h>
 
-/* Wheels are built with headers that are older than these calls. */
+/* Wheels are built against headers that predate these definitions. */
 #if !defined SYS_copy_file_range && defined __x86_64__
 #define SYS_copy_file_range 326
 #elif !defined SYS_copy_file_range && defined __aarch64__
@@ -19,16 +23,19 @@
 #endif
 
 enum { BLOCK = 4096, FILES = 1024, READERS = 256, FINGERPRINT = 256, MOST_RESERVE = 1 << 30 };
+/* The largest range of a file from before the job that the setup code of a relaunch copies. */
 enum { MOST_OF_OTHERS = 64 << 20 };
-#define TICK_NS 20000000 /* the kernel gives files the time of its last tick */
+#define TICK_NS 20000000 /* file times come from the kernel's last timer tick, so they may be this early */
 
 static File files[FILES];
 static int readers[READERS], reader_count;
 static int64_t spent, spent_in, copies;
 
+/* Return whether the current phase makes copies. A first launch's setup code and tg.on_commit are never undone. */
 static bool keeps(void) { return settings->phase != NOTES && thread_phase != COMMIT; }
 
-/* Return whether a change to a file could be undone. Before the loop a child acts for the program, as `rm -r out`. */
+/* Return whether a rollback might undo this process's change to `path`. Changes by a child process are undone only for
+ * paths in outputs=, or in the setup code, where a child such as `rm -r out` acts on behalf of the program. */
 static bool is_undone(const char *path) {
     Scope scope = scope_of(path);
     return scope == NAMED || (scope == FOLLOWED && (!is_child || settings->phase == START));
@@ -36,16 +43,18 @@ static bool is_undone(const char *path) {
 
 /* ---- reading a file of the program ----
  *
- * To close any descriptor of a file releases all the locks that the process has on it by lockf or fcntl:
- * https://man7.org/linux/man-pages/man2/fcntl_locking.2.html. So ours stays open while the file is locked. */
+ * Closing any descriptor of a file releases all lockf and fcntl locks that the process holds on that file:
+ * https://man7.org/linux/man-pages/man2/fcntl_locking.2.html. So if we open a file to read it, and the file is locked,
+ * our descriptor stays open in `readers` until the lock is gone. */
 
 static bool is_locked(int fd) {
     struct flock lock = {.l_type = F_WRLCK};
-    return !fcntl(fd, F_OFD_GETLK, &lock) && lock.l_type != F_UNLCK; /* this kind of query sees our own locks too */
+    return !fcntl(fd, F_OFD_GETLK, &lock) && lock.l_type != F_UNLCK; /* F_OFD_GETLK also reports our own locks */
 }
 
 static bool is_readable(int fd) { return fd >= 0 && (fcntl(fd, F_GETFL) & (O_ACCMODE | O_DIRECT)) == O_RDWR; }
 
+/* Return a descriptor that reads the file: the program's own `fd` if possible, or one from `readers`, or a new one. */
 static int open_reader(int fd, const char *path) {
     struct stat wanted, found;
     if (is_readable(fd)) return fd;
@@ -65,7 +74,7 @@ static void close_reader(int reader, int fd) {
     else close(reader);
 }
 
-/* The same for a descriptor that was opened outside of the journal's lock. */
+/* Like close_reader, but for callers that do not hold the journal's lock. */
 void close_unless_locked(int fd) {
     int error = errno;
     if (enter()) {
@@ -84,7 +93,8 @@ void close_readers(void) {
     }
 }
 
-/* Return a checksum of the bytes before a size, or 0 if they cannot be read. `fingerprint` in undo.py does the same. */
+/* Return a checksum of the last FINGERPRINT bytes before the offset `size`, or 0 if they cannot be read. It must match
+ * `fingerprint` in undo.py, which uses it to verify a file before truncating it. */
 int64_t fingerprint(int fd, const char *path, off_t size) {
     char tail[FINGERPRINT];
     ssize_t length = size < FINGERPRINT ? size : FINGERPRINT;
@@ -94,9 +104,10 @@ int64_t fingerprint(int fd, const char *path, off_t size) {
     return is_read ? adler32(1, tail, tail + length) + 1LL : 0;
 }
 
-/* ---- room ---- */
+/* ---- free space ---- */
 
-/* A copy leaves room for the program's next file of its size, and for a tenth of a small disk. */
+/* Return whether the disk has space for a copy of `size` bytes. After the copy, twice that size must remain for the
+ * program's next file, plus a reserve: a tenth of the disk, but at most MOST_RESERVE. */
 static bool has_room(off_t size) {
     struct statvfs disk;
     if (statvfs(settings->root, &disk) || !disk.f_blocks) return true;
@@ -104,9 +115,11 @@ static bool has_room(off_t size) {
     return (int64_t)(disk.f_bavail * disk.f_frsize) > 3 * size + (reserve < MOST_RESERVE ? reserve : MOST_RESERVE);
 }
 
+/* Return true in the setup code of a relaunch. What that code destroys would survive only in our copy. */
 static bool is_only_copy(void) { return settings->phase == START && settings->is_relaunch; }
 
-/* What the code before the loop destroys is the work of a whole job. It has no budget, and is kept only briefly. */
+/* Return whether a copy of `size` bytes may be made, and if so, charge it to the segment's budget. The budget does not
+ * limit the setup code: it may destroy the results of a whole job, and its copies are needed only until the resume. */
 static bool afford(off_t size) {
     if (spent_in != settings->segment) spent_in = settings->segment, spent = 0;
     if (is_only_copy()) return true;
@@ -119,6 +132,7 @@ static int remove_entry(const char *path, const struct stat *status, int type, s
     return remove(path), 0;
 }
 
+/* Free space by deleting the saved files of the previous run, or else the journal's copies. Return whether any went. */
 static bool remove_copies(void) {
     bool has_removed = *settings->previous && !nftw(settings->previous, remove_entry, 16, FTW_DEPTH | FTW_PHYS);
     DIR *journal = has_removed ? NULL : opendir(settings->directory);
@@ -131,8 +145,9 @@ static bool remove_copies(void) {
     return has_removed;
 }
 
-/* Return whether a call that has failed is worth another try. No call tells in advance that a quota is nearly used up.
- * The logs stay: if the disk is full all the same, the job fails, and needs them to resume. */
+/* If `result` and errno show a full disk or quota, delete copies, and return whether the call should be retried.
+ * has_room cannot prevent this case, because statvfs does not report a quota that is nearly used up. The logs are not
+ * deleted: if the retry fails too, the job fails, and needs the logs to resume. */
 bool gives_room(int result) {
     if (result >= 0 || (errno != ENOSPC && errno != EDQUOT) || !enter()) return false;
     bool has_removed = !is_only_copy() && remove_copies();
@@ -153,7 +168,9 @@ File *known(dev_t device, ino_t inode) {
     return is_known && keeps() ? file : NULL;
 }
 
-/* A file that nobody has touched since the job began is not the job's. It stays so until somebody empties it. */
+/* Return the size of a file that existed before the job, or 0 if the file may be the job's own. A file predates the job
+ * if its ctime is older than the job's start. Our own writes update the ctime, so `earlier`, the previous cache entry,
+ * carries the answer forward until the file is emptied. */
 static off_t older_size(const File *earlier, const char *path, const struct stat *status) {
     bool is_same = earlier->inode == status->st_ino && earlier->device == status->st_dev;
     if (is_same && earlier->older_size && status->st_size >= earlier->older_size) return earlier->older_size;
@@ -184,7 +201,7 @@ void forget_files(void) {
     for (int at = 0; at < FILES; at++) files[at].segment = -1, files[at].older_size = 0;
 }
 
-/* Say that a file is not the job's, although its time does not show that. */
+/* Treat a file as one from before the job, although its timestamp is recent. Python knows this from a rollback. */
 void tg_journal_disown(const char *path) {
     struct stat status;
     if (!enter()) return;
@@ -210,8 +227,9 @@ static void name_copy(char *name) {
     sprintf(name, "%ld.%lx.%ld", (long)settings->segment, (long)process, (long)++copies);
 }
 
-/* All bytes that a process keeps in a segment go into one file. If that was removed for its room, another one takes
- * over: in a new file of the same name the earlier records would find the wrong bytes. */
+/* Open the file that collects all byte ranges which this process copies in the segment. Set `name` to its name, and
+ * `at` to its end. If the file was deleted to free space, start one under a new name: with the old name, earlier
+ * records would point at the wrong bytes. */
 static int open_for_bytes(char **name, off_t *at) {
     static char own[64];
     static int64_t of_segment, of_process;
@@ -231,15 +249,16 @@ static bool keep_bytes(int fd, const char *path, off_t offset, off_t end) {
     off_t at;
     struct stat status;
     int from = open_reader(fd, path), to = open_for_bytes(&name, &at);
-    if (!fstat(from, &status) && status.st_size < end) end = status.st_size; /* whoever cut it has kept the rest */
+    /* If the file has become shorter, the process that truncated it has already copied the missing bytes. */
+    if (!fstat(from, &status) && status.st_size < end) end = status.st_size;
     bool is_kept = afford(end - offset) && copy(from, offset, to, at, end - offset);
     int error = errno;
     if (!is_kept && ftruncate(to, at)) {
-    } /* give back the room that the program needs */
+    } /* drop a partial copy: the program may need the space */
     if (close(to) && is_kept) is_kept = false, error = errno;
     close_reader(from, fd);
     if (end <= offset) return true;
-    /* A call that is refused changes nothing, and needs no record. */
+    /* If a mandatory copy has failed, the call will be refused. It then changes nothing, and needs no record. */
     Record line = {"bytes", path, is_kept ? name : "", .size = end - offset, .offset = offset, .at = at};
     if ((is_kept || !is_only_copy()) && !record(line)) return false;
     errno = error;
@@ -248,15 +267,18 @@ static bool keep_bytes(int fd, const char *path, off_t offset, off_t end) {
 
 static bool is_kept(const File *file, off_t block) { return file->kept && file->kept[block / 8] >> block % 8 & 1; }
 
-/* Another rank may have emptied the file since this one has opened it, as MPI-IO does. */
+/* Return whether a file still counts as one from before the job. Another rank may have emptied it after this rank
+ * opened it, as happens with MPI-IO, and the file then belongs to the job. */
 static bool is_older(File *file, int fd) {
     struct stat status;
     if (file->older_size && fd >= 0 && !fstat(fd, &status) && status.st_size < file->older_size) file->older_size = 0;
     return file->older_size;
 }
 
-/* Keep the blocks of a range that are still as they were at the boundary. Either `fd` or `path` may be missing.
- * `is_replaced`: the change may replace all of the content, which makes even an older file the job's own. */
+/* Copy the blocks of a range that this process has not yet copied in this segment. Return false if a needed copy
+ * failed. One of `fd` (-1) and `path` (NULL) may be omitted. A file from before the job is normally not copied, since
+ * it is not rolled back. `is_replaced` overrides that: the change may replace all content, which makes the file the
+ * job's own. */
 bool keep_range(File *file, int fd, const char *path, off_t offset, size_t length, bool is_replaced) {
     char found[PATH_MAX];
     bool is_whole = true;
@@ -270,7 +292,8 @@ bool keep_range(File *file, int fd, const char *path, off_t offset, size_t lengt
         if (block == first) continue;
         if (!path && !(path_of(fd, found) && is_followed(path = found))) return true;
         off_t from = first * BLOCK, to = block * BLOCK < file->size ? block * BLOCK : file->size;
-        /* A relaunch keeps the bytes of others too. But a huge range is an input that it maps, and hardly writes. */
+        /* The setup code of a relaunch must not destroy files from before the job either. But a huge range of such a
+         * file is most likely an input that is mapped writable and hardly written, so it is not copied. */
         bool is_owed = is_only_copy() && to - from <= MOST_OF_OTHERS;
         if (is_undone(path) && (is_replaced || is_owed || scope_of(path) == NAMED || !is_older(file, fd)))
             is_whole &= keep_bytes(fd, path, from, to);
@@ -309,7 +332,8 @@ static Record removal(const char *path, const struct stat *status, const char *n
                     status->st_mtim.tv_sec * 1000000000LL + status->st_mtim.tv_nsec};
 }
 
-/* Where hard links are not allowed, a relaunch moves the file away, and leaves an empty one to be unlinked. */
+/* Save a file that a relaunch is about to unlink, where hard links are not allowed. Move the file into the journal, and
+ * create an empty file in its place, so that the program's unlink still succeeds. */
 static bool move_into_journal(const char *path, const struct stat *status, const char *name) {
     if (!record(removal(path, status, name))) return false;
     if (rename(path, in_journal(name))) return record((Record){"failed", path, .offset = 1}), false;
@@ -317,8 +341,10 @@ static bool move_into_journal(const char *path, const struct stat *status, const
     return true;
 }
 
-/* The file is about to lose its name. A hard link keeps it; on another file system it takes a copy.
- * Return whether that is recorded. `is_unlinked`: the call removes a file, so it succeeds if we can rename that. */
+/* Save a file that is about to be removed, or replaced by a rename. A hard link is enough, unless the journal is on
+ * another file system, which takes a real copy. Return whether the removal was recorded.
+ * `is_unlinked` says that the call is an unlink. Only then may move_into_journal be used: if we are permitted to rename
+ * the file away, the program's unlink will be permitted too. */
 bool keep_file(const char *path, const struct stat *status, bool is_unlinked) {
     char name[64];
     File *file = known(status->st_dev, status->st_ino);
@@ -335,9 +361,12 @@ bool keep_file(const char *path, const struct stat *status, bool is_unlinked) {
     return record(line);
 }
 
-/* Put an empty twin in the place of a large file that is about to be emptied. That spares two copies of it. Only
- * before the loop, where no rank has it open yet, and only in a relaunch, since the program may notice the other inode.
- * Of several ranks that try it, the link of one succeeds, and the others wait, so that all get the same file. */
+/* Save a large file that is about to be emptied by linking it into the journal, and replacing it with an empty file of
+ * the same group and mode. That avoids copying the content into the journal, and back again at the rollback.
+ *
+ * This is done only in the setup code, where no rank has the file open yet, and only in a relaunch, since the program
+ * might notice the new inode. If several ranks try at once, only one can create the link, whose name contains the inode
+ * number. The others wait until the inode has changed, so that all ranks open the same file. */
 void swap_for_empty(const char *path, struct stat *status) {
     char name[64], twin[64];
     if (status->st_nlink == 1 && status->st_uid == geteuid() && is_undone(path) && afford(status->st_size)) {

@@ -1,19 +1,26 @@
-/* Decide what each call of the program has to record. journal.h has the rules. */
+/* Decide what to record for each file operation of the program.
+ *
+ * The wrappers in calls.c and streams.c call the before_* and after_* functions here. This file tracks which
+ * descriptors and mappings write to output files. journal.h has the rules and the terms, and loops/outputs/records.py
+ * lists the kinds of record, such as "new", "open" and "left". */
 #include "journal.h"
 
 #include <ftw.h>
 #include <sys/mman.h>
 
 enum { LARGE = 1 << 20, MAPPINGS = 64 };
-enum { BLIND, COUNTED }; /* the `at` of a record that opens a file: whether its writes have a tally */
-#define IDLE_NS 10000000 /* after such a pause, a write first looks whether somebody else has written */
+/* The `at` field of a record that opens a file: whether a tally counts the writes to the file. */
+enum { BLIND, COUNTED };
+/* If a descriptor has been idle for this long, its next write first checks whether someone else has written the
+ * file. */
+#define IDLE_NS 10000000
 
 typedef struct {
     enum { UNKNOWN, IGNORED, WRITTEN } state;
     bool is_blind;
     dev_t device;
     ino_t inode;
-    off_t rewritten; /* all bytes before it were written through this descriptor */
+    off_t rewritten; /* all bytes before this offset were written through this descriptor */
     int64_t lag_ns, written_ns;
     Tally tally;
 } Descriptor;
@@ -21,7 +28,8 @@ typedef struct {
 static Descriptor descriptors[DESCRIPTORS];
 static int highest = -1;
 
-/* The writable mappings of outputs. A file whose mapping is not among them counts as open until the process ends. */
+/* The writable memory mappings of output files, so that munmap can be recorded as closing the file. If a mapping is not
+ * in this table, its file counts as open until the process ends. */
 static struct {
     void *address;
     size_t length;
@@ -39,7 +47,8 @@ static bool record_status(const char *kind, const char *path, const struct stat 
     return record((Record){kind, path, .size = status->st_size, .time = time_of(status), .at = at});
 }
 
-/* Leave the journal, and return whether the call goes ahead. */
+/* Release the lock, and return whether the real call may go ahead. `is_safe` says whether the call could be undone. If
+ * not, it is refused in the setup code of a relaunch (rule 2), and goes ahead in any other phase. */
 static bool leave_or_refuse(bool is_safe, const char *path) {
     int error = errno;
     bool is_refused = !is_safe && settings->phase == START && settings->is_relaunch;
@@ -53,8 +62,10 @@ static bool leave_or_refuse(bool is_safe, const char *path) {
     return !is_refused;
 }
 
-/* ---- tallies: how large and how recent the job's own writes can have made a file ---- */
+/* ---- tallies: upper bounds for a file's size and modification time, if only the job has written it ---- */
 
+/* Write a descriptor's tally to the log, including a further write. Begin a new line if the tally has no current
+ * one. */
 static void count(int fd, off_t extent, off_t appended, int64_t time) {
     char path[PATH_MAX];
     Tally *tally = &descriptors[fd].tally;
@@ -70,8 +81,9 @@ static int counting_of(bool is_blind) { return is_blind || settings->phase == NO
 
 static bool is_counted(int fd) { return is_being_written(fd) && counting_of(descriptors[fd].is_blind) == COUNTED; }
 
-/* A kill may come before the write, within it or after it. So the tally first allows for all of it, at any time soon.
- */
+/* Update the tally in the log before a write. The process may be killed before, during or after the write, so the tally
+ * assumes the most: the full length, and a modification time up to SERVER_LAG_NS from now. after_write then replaces
+ * these bounds by the actual values. */
 static void announce_write(Write *write, int fd, off_t offset, size_t length, bool is_append) {
     off_t size = length < TO_THE_END / 4 ? length : TO_THE_END / 4;
     if (!is_counted(fd)) return;
@@ -96,8 +108,9 @@ ssize_t after_write(const Write *write, ssize_t result) {
     return result;
 }
 
-/* ---- names ---- */
+/* ---- opening, creating, removing and renaming ---- */
 
+/* Write a record for `change->path`, and count it so that after_change can withdraw it. */
 static bool announce(Change *change, Record line) {
     line.path = change->path;
     bool is_recorded = record(line);
@@ -105,12 +118,16 @@ static bool announce(Change *change, Record line) {
     return is_recorded;
 }
 
-/* The record says by when the job is sure to have made the file again, if it ever does. Its stamp is from before we
- * looked for the file: of two ranks that make one together, neither may seem to come after the other's writes. */
+/* Build the record for creating a file or directory. Its `size` and `time` hold the loop and the step by which the
+ * current steps will be over. After a rollback, a file that the job has not created again by that step is put back.
+ *
+ * For an open, `stamp` is taken before we check whether the file exists. If two ranks create the same file at once,
+ * both record it as new, and neither record may sort after the other rank's writes. */
 static Record making(const char *kind, int64_t stamp, int64_t at) {
     return (Record){kind, .size = settings->loop, .time = settings->step, .at = at, .stamp = stamp};
 }
 
+/* Record an open, and copy the content that it endangers. Return false if a needed record or copy failed. */
 static bool opening(Change *change, int directory, const char *name, int flags) {
     struct stat status;
     int64_t began = stamp_ns(), counting = counting_of(change->is_blind);
@@ -158,7 +175,8 @@ void after_open(const Change *change, int fd) {
     if (!fstat(fd, &status)) {
         begin_writing(fd, change->path, &status, change->is_blind);
         if (change->is_new) remember(change->path, &status, !status.st_size);
-        if ((change->is_new || change->is_emptied) && is_counted(fd)) count_write(fd, 0, 0); /* it has a new time */
+        /* Creating or emptying the file has set its modification time, which the tally must allow for. */
+        if ((change->is_new || change->is_emptied) && is_counted(fd)) count_write(fd, 0, 0);
     }
     leave();
 }
@@ -211,8 +229,9 @@ static int note_arrival(const char *path, const struct stat *status, int type, s
     return 0;
 }
 
-/* A directory arrives from a place that is not followed, so all in it is new. These records are not withdrawn if the
- * call fails. So there are none if it is going to: between two file systems, or if its target has files. */
+/* Record that the directory `source`, which is not followed, is renamed to the followed path `target`. Everything in it
+ * counts as newly created. These records cannot be withdrawn, so write none if the rename is bound to fail: across file
+ * systems, or onto a directory that is not empty. */
 static void arriving(const char *source, const struct stat *status, const char *target) {
     char parent[PATH_MAX];
     struct stat there;
@@ -228,7 +247,7 @@ static bool renaming(Change *change, const char *source, const struct stat *stat
     Record line = {S_ISDIR(status->st_mode) ? "moved" : "renamed", .other = source, status->st_size, time_of(status)};
     if (stays_followed && !removing(change, false)) return false;
     if (was_followed && (stays_followed || S_ISDIR(status->st_mode))) return announce(change, line);
-    /* What becomes of it there is not seen. */
+    /* The file moves to a path that is not followed, where we would miss later changes. So treat it as removed. */
     if (was_followed) return strcpy(change->path, source), removing(change, false);
     if (stays_followed && S_ISDIR(status->st_mode)) arriving(source, status, change->path);
     else if (stays_followed) announce(change, making("made", 0, 0));
@@ -275,7 +294,8 @@ void forget_descriptors(void) {
     for (int at = 0; at < mapping_count; at++) mappings[at].is_recorded = false;
 }
 
-/* Return whether a descriptor writes an output. One that was not seen being opened is looked at once. */
+/* Return whether `fd` writes to an output file. A descriptor whose open we did not see, such as an inherited or
+ * duplicated one, is examined and recorded at its first use. `is_new` says that its file has just been created. */
 static bool adopt(int fd, bool is_new) {
     char path[PATH_MAX];
     struct stat status;
@@ -294,7 +314,8 @@ static bool adopt(int fd, bool is_new) {
     return descriptors[fd].state == WRITTEN;
 }
 
-/* Return true if a file is more recent than our last write. To ask a server that would first send it all our writes. */
+/* Return true if the file was modified after our last write through `fd`, which reveals another writer. The check is
+ * skipped on network file systems, where fstat would first flush all our writes to the server. */
 static bool has_changed_meanwhile(int fd) {
     struct stat status;
     Descriptor *own = &descriptors[fd];
@@ -302,7 +323,8 @@ static bool has_changed_meanwhile(int fd) {
     return !fstat(fd, &status) && time_of(&status) > own->written_ns;
 }
 
-/* The first write of a segment notes how it finds the file, and so does one that follows another writer. */
+/* Prepare for a write through `fd`. Return the file's cache entry, or NULL if no copies are needed. The file's size and
+ * modification time are recorded before the first write of a segment, and again after another writer has changed it. */
 static File *written_file(int fd) {
     char path[PATH_MAX];
     struct stat status;
@@ -322,7 +344,8 @@ void after_temporary(int fd) {
     leave();
 }
 
-/* A child's standard streams may have been sent to a file, and are written within libc. */
+/* Start tracking standard output or error of a child process if it is redirected to an output file. This cannot wait
+ * for the first write, because stdio writes from within libc, unseen by our wrappers. */
 void after_redirect(int fd) {
     if (!is_child || fd < STDOUT_FILENO || fd > STDERR_FILENO || !enter()) return;
     adopt(fd, false);
@@ -352,7 +375,9 @@ bool before_write(Write *write, int fd, off_t offset, size_t length) {
     return leave_or_refuse_write(is_safe, fd);
 }
 
-/* Fortran and MPI-IO empty a file in this way, the former after it has written its first line. */
+/* Record a truncation. It counts as emptying the file if all bytes that remain were written through this descriptor.
+ * Fortran and MPI-IO replace a file in this way instead of with O_TRUNC; Fortran truncates after writing the first
+ * line. */
 bool before_truncate(Write *write, int fd, off_t length) {
     char path[PATH_MAX];
     write->fd = -1;
@@ -378,7 +403,8 @@ void before_allocate(Write *write, int fd, off_t end) {
     leave();
 }
 
-/* From now on a range may be written without passing through this library. */
+/* Copy a range that may from now on be written without passing through our wrappers, and stop counting the writes of
+ * `fd`. */
 bool before_blind_write(int fd, off_t offset, size_t length) {
     char path[PATH_MAX];
     if (!may_be_output(fd) || !enter()) return true;
@@ -394,7 +420,8 @@ bool before_blind_write(int fd, off_t offset, size_t length) {
     return leave_or_refuse_write(is_safe, fd);
 }
 
-/* A mapping outlives its descriptor, so the file counts as open from now on. */
+/* Copy the range of a writable shared mapping. The mapping can outlive its descriptor, so record it as a separate
+ * "open" of the file. */
 bool before_map(int fd, off_t offset, size_t length) {
     char path[PATH_MAX];
     struct stat status;
@@ -407,7 +434,8 @@ bool before_map(int fd, off_t offset, size_t length) {
     return leave_or_refuse_write(!file || keep_range(file, fd, NULL, offset, length, false), fd);
 }
 
-/* A server may give a mapped file its time long after the last write, so there its end tells nothing. */
+/* Add a mapping to the table, except on a network file system. There the server may set the modification time long
+ * after the last write, so the time that we would record at munmap would not be final. */
 void *after_map(void *address, int fd, size_t length) {
     if (address == MAP_FAILED || !is_being_written(fd) || descriptors[fd].lag_ns || !enter()) return address;
     if (mapping_count < MAPPINGS && path_of(fd, mappings[mapping_count].path)) {
@@ -438,6 +466,8 @@ void after_unmap(void *address, size_t length) {
     leave();
 }
 
+/* Record the size of a file that is mapped at a boundary. A mapping that the logs do not show yet is recorded as
+ * "open". */
 static void hold_mapped(const char *path, const struct stat *status) {
     bool is_known = false;
     for (int at = 0; at < mapping_count; at++)
@@ -465,8 +495,8 @@ void after_close(const Change *change) {
 
 /* ---- for Python ---- */
 
-/* Note the size of a file that stays open across a boundary, and keep its bytes from `unseen` on: writes may cover them
- * without passing through this library. Without a descriptor the file is mapped. */
+/* Record the size of a file that stays open across a boundary. Also copy its bytes from the offset `unseen` on, because
+ * blind writes may overwrite them. An `fd` of -1 means that the file is mapped. */
 void tg_journal_hold(const char *path, int fd, int64_t unseen, int is_preloaded) {
     struct stat status;
     if (!enter()) return;
@@ -486,7 +516,7 @@ void tg_journal_note(const char *kind, const char *path) {
     leave();
 }
 
-/* Note how this process leaves the files that it still has open. */
+/* Record the size and modification time of each file that this process still has open, as if it closed them now. */
 __attribute__((destructor)) void tg_journal_settle(void) {
     Change change;
     bool is_flushed = false;
@@ -497,8 +527,9 @@ __attribute__((destructor)) void tg_journal_settle(void) {
         }
 }
 
-/* Without preloading, Python's audit events stand for the calls. These return 0, or the error that refuses the call.
- * The first gives the path of an output in `found`, or an empty text. */
+/* If this library is not preloaded, its wrappers see no calls, and Python calls the following functions from its audit
+ * hook instead. Those with a result return 0, or the errno with which the call must be refused.
+ * tg_journal_opening writes the file's real path to `found` if the file is an output, and an empty string otherwise. */
 int tg_journal_opening(const char *path, int flags, char *found) {
     Change change;
     bool goes_ahead = before_open(&change, AT_FDCWD, path, flags, true);

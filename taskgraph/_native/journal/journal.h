@@ -1,16 +1,30 @@
-/* Record how to undo each change to a file, before the change is made. This is mechanism only: Python decides what is
- * undone (taskgraph/loops/outputs/), and records.py there describes the lines of a log.
+/* Record how to undo each change to a file, before the change is made.
  *
- * Rule 1: the program does not notice the journal. Its calls succeed, errno stays, and it keeps its locks and its room.
- * Rule 2: but a relaunch must not destroy what the first launch has written. Such a call fails if it cannot be undone.
+ * This library wraps the functions of libc that change files. It only records: Python decides what is rolled back
+ * (taskgraph/loops/outputs/), and records.py there describes the lines of a log.
+ *
+ * Rule 1: the program does not notice the journal. Its calls succeed, errno is preserved, it keeps its file locks, and
+ * the journal gives up disk space when the program needs it.
+ * Rule 2, the exception to rule 1: the setup code of a relaunch must not destroy what an earlier launch has written. A
+ * call that would do so fails if we cannot save what is needed to undo it.
  * Rule 3: a record is in the log before its change is in the file.
- * Rule 4: each process has a log of its own, so none waits for another. The times of the records give their order.
+ * Rule 4: each process has its own log, so no process waits for another. Timestamps order the records of different
+ * logs.
  *
- * calls.c and streams.c replace the functions of libc, and tell journal.c. That decides what to record, by scope.c, and
- * has log.c write the records and copies.c keep the old content. process.c has the settings and the lock. Python calls
- * the functions that are named tg_journal_*, through ctypes. */
+ * Terms:
+ * - Setup code: the code before the program's loop. A relaunch runs it again after a failure.
+ * - Segment: the time from one snapshot boundary to the next, and the records of that time.
+ * - Followed: a path is followed if changes to it are recorded (scope.c).
+ * - Copy: old content of a file, saved in the journal's directory. To "keep" bytes is to make such a copy.
+ * - Blind: a write is blind if it bypasses our wrappers, as the writes of C streams and of memory mappings do.
+ * - Tally: a log line that counts the writes of one descriptor. A rollback compares the file's size and modification
+ *   time with the tallies, to detect writers other than the job.
+ *
+ * calls.c and streams.c contain the wrappers, which report each call to journal.c. That file decides what to record,
+ * asking scope.c which paths matter. log.c writes the records, and copies.c saves the old content. process.c holds the
+ * settings and the lock. Python calls the functions named tg_journal_* through ctypes. */
 #pragma once
-#undef _FORTIFY_SOURCE /* its inline functions have the names that calls.c defines */
+#undef _FORTIFY_SOURCE /* it would define inline functions with the names of our wrappers */
 #undef _FILE_OFFSET_BITS
 #define _GNU_SOURCE 1
 #include <dlfcn.h>
@@ -25,19 +39,28 @@
 #include <sys/types.h>
 #include <unistd.h>
 
-#define DESCRIPTORS (1 << 16) /* higher ones are seen only when they are opened */
+/* The size of our tables of descriptors. For a higher descriptor we record only the open, and not the writes. */
+#define DESCRIPTORS (1 << 16)
+/* As an offset: the descriptor's current position. */
 #define AT_POSITION ((off_t) - 1)
+/* As a length: up to the end of the file. */
 #define TO_THE_END ((size_t)LONG_MAX / 2)
-/* How far the time of a file may be from our clock, if a server sets it when our cache is written back. */
+/* The most by which a file's modification time may differ from our clock on a network file system. There the server
+ * sets the time, and does so only when this host writes back its cache. */
 #define SERVER_LAG_NS 120000000000LL
 
 #pragma GCC visibility push(hidden)
 
 /* ---- process.c ---- */
 
+/* The phases of recording. START: the setup code, with copies. NOTES: the setup code of a launch that has nothing to
+ * resume, so the records stay in memory and no copies are made. CHILD: a child process during the loop. COMMIT: a
+ * thread in a call of tg.on_commit. PAUSED: a thread whose changes are not recorded. Python also sets 'l' for the
+ * loop. */
 enum { OFF = 0, NOTES = 'n', START = 's', CHILD = 'k', COMMIT = 'c', PAUSED = 'p' };
 
-/* A rank writes these, and shares them with its children. recorder.py describes the fields. */
+/* The rank's Python code writes the settings into memory that child processes share. recorder.py describes the
+ * fields. */
 typedef struct {
     int64_t token, segment, budget, spent_ns, failures, has_maps, phase;
     int64_t rank_process, clock_ns, born_ns, is_relaunch, loop, step;
@@ -57,6 +80,9 @@ void leave(void);
 
 /* ---- scope.c ---- */
 
+/* How changes to a path are treated. UNFOLLOWED: not recorded. CACHE: noted, but never undone. FOLLOWED: recorded, and
+ * undone if the file belongs to the job. NAMED: listed in outputs=, so undone even for child processes and for files
+ * that existed before the job. */
 typedef enum { UNFOLLOWED, CACHE, FOLLOWED, NAMED } Scope;
 
 Scope scope_of(const char *path);
@@ -74,16 +100,16 @@ int64_t lag_ns(const char *path, dev_t device);
 
 typedef struct {
     const char *kind, *path, *other;
-    int64_t size, time, offset, at, stamp; /* a stamp of 0 stands for now */
+    int64_t size, time, offset, at, stamp; /* a stamp of 0 means the current time */
 } Record;
 
-/* What one descriptor has written in a segment. Its line in the log is overwritten, and not appended again. */
+/* What one descriptor has written in a segment. Each write updates the tally's log line in place. */
 typedef struct {
-    int64_t log, place, stamp; /* `log` counts the logs that this process has opened */
-    uint32_t checksum;         /* of the line up to its numbers */
+    int64_t log, place, stamp; /* which of this process's logs has the line (-1: none), offset of its numbers, time */
+    uint32_t checksum;         /* of the fixed part of the line, which precedes the numbers */
     int phase;
-    off_t extent, appended;
-    bool is_of_thread;
+    off_t extent, appended; /* the highest offset written, and the number of bytes written with O_APPEND */
+    bool is_of_thread;      /* a thread other than the main thread has written */
 } Tally;
 
 int64_t stamp_ns(void);
@@ -101,16 +127,18 @@ void close_log(void);
 
 /* ---- copies.c ---- */
 
-enum { NOT_NEEDED = -1 }; /* the `at` of a record whose change would not be undone, and so has no copy */
+/* The `at` field of a record that has no copy because a rollback would not undo its change. */
+enum { NOT_NEEDED = -1 };
 
-/* What this process has kept of a file in the current segment. To forget it only costs a second copy. */
+/* Which blocks of a file this process has copied in the current segment. This is only a cache: if an entry is evicted,
+ * the blocks are copied a second time. */
 typedef struct {
     dev_t device;
     ino_t inode;
     int64_t segment;
-    off_t size;       /* bytes beyond it are new */
-    off_t older_size; /* not 0: the file was there before the job, with this size */
-    uint8_t *kept;    /* a bit for each block */
+    off_t size;       /* when first seen in the segment; later bytes are new, and need no copy */
+    off_t older_size; /* if not 0, the file existed before the job, and had this size */
+    uint8_t *kept;    /* bitmap of the blocks that need no further copy */
     bool is_new;
 } File;
 
@@ -128,22 +156,25 @@ bool gives_room(int result);
 
 /* ---- journal.c ---- */
 
-/* An announced change of a name. Its records are withdrawn if the call fails. */
+/* A call that opens, creates, removes or renames a path. Its records are written before the call, and `records` counts
+ * them, so that they can be withdrawn if the call fails. */
 typedef struct {
     int records;
     bool is_opened, is_new, is_emptied, is_blind;
     char path[PATH_MAX];
 } Change;
 
-/* An announced write. */
+/* A write in progress. before_write fills this in, and after_write uses it to update the tally. */
 typedef struct {
-    int fd; /* -1: it is not counted */
+    int fd; /* -1 if the write is not counted in a tally */
     off_t offset;
     bool is_append;
 } Write;
 
-/* Those that return false have set errno, and the call must not be made (rule 2).
- * `is_blind`: the writes will not pass through this library, so all that they may cover is kept now. */
+/* A wrapper calls before_* ahead of the real call, and after_* once that has returned. If a before_* function returns
+ * false, it has set errno, and the wrapper must not make the real call (rule 2).
+ * `is_blind` means that writes to the opened file will bypass this library, so all bytes that they might overwrite are
+ * copied at once. */
 bool before_open(Change *change, int directory, const char *path, int flags, bool is_blind);
 void after_open(const Change *change, int fd);
 bool before_make(Change *change, int directory, const char *path, bool is_directory);
@@ -174,7 +205,8 @@ bool has_stream(int fd);
 
 #pragma GCC visibility pop
 
-/* The next definition of a function that this library replaces. So other preloaded libraries see each call too. */
+/* Look up the next definition of a function that we wrap. Calling that one, instead of the kernel, lets other preloaded
+ * libraries see each call too. */
 #define NEXT(name)                                      \
     ({                                                  \
         static __typeof__(name) *next;                  \

@@ -1,4 +1,5 @@
-/* The log of this process: one file for each segment in which it changes anything. */
+/* Write the records of this process to its log. There is one log file for each segment in which the process changes
+ * anything. journal.h defines the terms. */
 #include "journal.h"
 
 #include <sys/syscall.h>
@@ -13,7 +14,8 @@ static struct {
 } current = {.fd = -1};
 static char line[6 * PATH_MAX + 2 * SECTOR];
 
-/* The ranks set their clocks forward to the fastest one at each boundary, and no clock is let go back. */
+/* Return a timestamp for a record, larger than all earlier ones of this process. Timestamps of different hosts can be
+ * compared because, at each boundary, the ranks adjust `clock_ns` to catch up with the clock that is furthest ahead. */
 int64_t stamp_ns(void) {
     static int64_t last;
     int64_t now = now_ns() + settings->clock_ns;
@@ -28,6 +30,7 @@ uint32_t adler32(uint32_t checksum, const char *from, const char *to) {
 
 /* ---- files of the journal ---- */
 
+/* Return the path of a file in the journal's directory. The next call overwrites the result. */
 char *in_journal(const char *name) {
     static char path[PATH_MAX + 128];
     snprintf(path, sizeof path, "%s/%s", settings->directory, name);
@@ -45,14 +48,16 @@ void make_journal(void) {
 int open_in_journal(const char *name, int flags) {
     flags |= O_WRONLY | O_CREAT | O_CLOEXEC | O_NOFOLLOW;
     int fd = open(in_journal(name), flags, 0600);
-    /* A neighbour that ends may remove the empty parents of the journal just when we have made them. */
+    /* Another job that is ending may remove the journal's empty parent directories just after we create them. */
     for (int tries = 0; fd < 0 && errno == ENOENT && tries < 4; tries++)
         make_journal(), fd = open(in_journal(name), flags, 0600);
     return fd;
 }
 
-/* A program may close descriptors that it has not opened, and then gets their numbers again. So one that we keep has a
- * sign that costs no visit to a server: the signal for asynchronous I/O, which it never sends. */
+/* Tag a descriptor as the journal's own. A program may close descriptors that it did not open, and their numbers are
+ * then reused, so we check the tag before we use a descriptor again. The tag is the signal number set with F_SETSIG.
+ * That signal is never sent, since we do not enable O_ASYNC, and reading it back needs no round trip to a file
+ * server. */
 int set_aside(int fd) { return fd >= 0 && !fcntl(fd, F_SETSIG, OUR_SIGNAL) ? fd : -1; }
 
 bool is_set_aside(int fd) { return fd >= 0 && fcntl(fd, F_GETSIG) == OUR_SIGNAL; }
@@ -74,7 +79,8 @@ static bool open_log(void) {
              (long)process);
     int fd = open_in_journal(name, 0);
     if (fd < 0) return false;
-    /* Out of the way of a shell's redirections, and of the numbers that the program would get without us. */
+    /* Move the descriptor to a high number. There a shell's redirections do not replace it, and the program gets the
+     * same descriptor numbers as it would without the journal. */
     int high = fcntl(fd, F_DUPFD_CLOEXEC, HIGH_DESCRIPTOR);
     if (high >= 0) close(fd), fd = high;
     current.fd = set_aside(fd), current.end = lseek(fd, 0, SEEK_END);
@@ -103,18 +109,21 @@ static char *escape(char *to, const char *path) {
     return to;
 }
 
-/* Begin a line, and return where its numbers go. */
+/* Write the text fields of a log line to `to`. Return the position at which its numbers follow. */
 static char *begin_line(char *to, const char *kind, const char *path, const char *other) {
     to += sprintf(to, "\n%s %c %lx ", kind, phase_of_thread(), (long)process);
     return escape(escape(to, path), other ? other : "");
 }
 
-/* Leave a sign that a change is not in the log. A short link needs no block, and a rename no inode either. */
+/* Leave a marker file which shows that a change to `path` is missing from the log. The disk is probably full, so the
+ * marker is a symbolic link: a short one needs no data block. If that fails too, rename the journal's existing file
+ * "born", which needs no new inode either. That marker cannot name a path, and so applies to all files. */
 static void note_failure(const char *path) {
     char name[64], born[PATH_MAX + 128];
     int error = errno;
     const char *shown = relative(path);
-    if (settings->phase == START && settings->is_relaunch) return; /* the call is refused, or it destroys nothing */
+    /* In the setup code of a relaunch, an unrecorded call is either refused (rule 2) or destroys nothing. */
+    if (settings->phase == START && settings->is_relaunch) return;
     settings->failures++;
     snprintf(name, sizeof name, "%ld.%x.unrecorded", (long)settings->segment, adler32(1, shown, strchr(shown, 0)));
     if (!*shown || (symlink(shown, in_journal(name)) && errno != EEXIST)) {
@@ -125,7 +134,8 @@ static void note_failure(const char *path) {
     errno = error;
 }
 
-/* Before the first launch of a job there is nothing to go back to. Then `directory` names a file in memory. */
+/* Append the current line in the NOTES phase. The first launch of a job has nothing to roll back to, so its setup code
+ * needs no log on disk, and `settings->directory` names an in-memory file instead. */
 static bool append_note(ssize_t length) {
     int fd = open(settings->directory, O_WRONLY | O_APPEND | O_CLOEXEC);
     if (fd < 0) return false;
@@ -147,7 +157,7 @@ bool record(Record one) {
     end += sprintf(end, "%ld %ld %ld %ld %ld", (long)one.size, (long)one.time, (long)one.offset, (long)one.at, stamp);
     end += sprintf(end, " %08x;", adler32(1, line + 1, end));
     if (settings->phase == NOTES) return append_note(end - line);
-    /* NFS sends a file to its server when any of its descriptors is closed. */
+    /* Closing a duplicate descriptor flushes the log to an NFS server, which happens at every close. */
     bool is_written = open_log() && write_at_end(line, end - line) && (!close(dup(current.fd)) || errno == EBADF);
     if (!is_written) note_failure(one.path);
     if (!is_written && one.other && *one.other == '/') note_failure(one.other); /* the old name */
@@ -156,10 +166,12 @@ bool record(Record one) {
 
 /* ---- tallies ---- */
 
+/* Return whether a tally's line is in the log that is open now, and belongs to the thread's current phase. */
 bool is_current(const Tally *tally) {
     return tally->log == current.number && tally->phase == phase_of_thread() && is_open();
 }
 
+/* Write the numbers and the checksum of a tally to `to`. They have a fixed width, so they can be updated in place. */
 static char *end_tally(char *to, const Tally *tally, off_t extent, off_t appended, int64_t time) {
     sprintf(to, "%019ld %019ld %019ld %d %019ld", (long)extent, (long)time, (long)appended, tally->is_of_thread,
             (long)tally->stamp);
@@ -180,8 +192,8 @@ void begin_tally(Tally *tally, const char *path, off_t extent, off_t appended, i
     char *first = line + SECTOR, *numbers = begin_line(first, "wrote", path, NULL);
     tally->checksum = adler32(1, first + 1, numbers);
     char *end = end_tally(numbers, tally, extent, appended, time);
-    /* A kill can tear a write between two pages, and a lost host between two sectors. Empty lines keep it within one.
-     */
+    /* An update of the numbers must be atomic. A kill can interrupt a write at a page boundary, and a host crash at a
+     * sector boundary. So pad the log with empty lines if the numbers would otherwise straddle two sectors. */
     off_t room = SECTOR - (current.end + (numbers - first)) % SECTOR;
     if (room < TALLY_END) first = memset(first - room, '\n', room);
     tally->place = current.end + (numbers - first);

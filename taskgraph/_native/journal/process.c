@@ -1,4 +1,5 @@
-/* The settings of this process, and the lock around all that the journal does. */
+/* The journal's per-process state: the settings, which are shared with Python and with child processes, and the lock
+ * that serializes all of the journal's work. journal.h defines the terms. */
 #include "journal.h"
 
 #include <pthread.h>
@@ -7,7 +8,7 @@
 #include <sys/syscall.h>
 #include <time.h>
 
-/* Wheels are built with headers that are older than this call. */
+/* Wheels are built against kernel headers that predate this system call. */
 #if !defined SYS_memfd_create && defined __x86_64__
 #define SYS_memfd_create 319
 #elif !defined SYS_memfd_create && defined __aarch64__
@@ -31,7 +32,8 @@ int64_t now_ns(void) {
 
 bool is_on(void) { return settings && settings->phase != OFF && !is_inside && thread_phase != PAUSED; }
 
-/* A child of vfork has our memory, so it must change nothing either. */
+/* Return true if the current call must not touch the journal's state: the library is not attached, or the call comes
+ * from the journal itself, or from a child of vfork. Such a child shares our memory, and would corrupt our tables. */
 bool is_own_call(void) { return !settings || is_inside || getpid() != pid; }
 
 static void take_lock(void) {
@@ -40,7 +42,8 @@ static void take_lock(void) {
     pthread_mutex_lock(&lock);
 }
 
-/* Between enter and leave the functions of libc do what they always do. */
+/* Take the lock and return true, unless this call is not to be recorded. Until leave(), this thread's calls of libc
+ * pass straight through our wrappers, so the journal does not record its own I/O. */
 bool enter(void) {
     if (!is_on() || getpid() != pid) return false;
     take_lock();
@@ -55,7 +58,8 @@ void leave(void) {
 
 static void begin_process(void) {
     pthread_mutex_init(&lock, NULL);
-    pid = getpid(), process = now_ns() ^ pid; /* unique, and it tells which of two began first */
+    /* `process` is a unique id. Its high bits are the start time, so ids also show which process began first. */
+    pid = getpid(), process = now_ns() ^ pid;
     take_lock();
     forget_descriptors(), close_log();
     leave();
@@ -63,7 +67,8 @@ static void begin_process(void) {
 
 static void begin_child(void) { is_child = true, begin_process(); }
 
-/* Record by the settings in a file, if they begin with this token. */
+/* Map the settings from the file `path`, and use them from now on. Return false unless the file begins with `token`,
+ * which proves that it is the right file. */
 int tg_journal_attach(const char *path, int64_t token) {
     int64_t found = 0;
     int fd = open(path, O_RDWR | O_CLOEXEC | O_NONBLOCK | O_NOCTTY);
@@ -77,7 +82,9 @@ int tg_journal_attach(const char *path, int64_t token) {
     return true;
 }
 
-/* `taskgraph check` preloads a second copy of this library, which records all that the first one and its job do. */
+/* When the library is loaded into a child process, attach to the parent's settings, which an environment variable
+ * names. `taskgraph check` preloads a second copy of this library, outer.so, with a variable of its own. That copy
+ * records everything that the job and the first copy do, so that the check can undo it afterwards. */
 __attribute__((constructor)) static void attach_to_parent(void) {
     Dl_info own;
     int error = errno;
@@ -88,7 +95,8 @@ __attribute__((constructor)) static void attach_to_parent(void) {
     errno = error;
 }
 
-/* Python has memfd_create only if it was built for a recent glibc, as that of conda is not. 1 is MFD_CLOEXEC. */
+/* Create an in-memory file. Python has os.memfd_create only if it was built against a recent glibc, which conda's
+ * Python is not. The flag 1 is MFD_CLOEXEC. */
 int tg_journal_make_memory(void) { return syscall(SYS_memfd_create, "taskgraph-journal", 1); }
 
 int tg_journal_set_thread_phase(int phase) {
@@ -99,14 +107,15 @@ int tg_journal_set_thread_phase(int phase) {
 
 int64_t tg_journal_process(void) { return process; }
 
-/* Forget the descriptors and files: they were replaced, or other settings apply. */
+/* Drop all cached knowledge of descriptors and files, because a rollback has replaced files or the settings changed. */
 void tg_journal_forget(void) {
     take_lock();
     forget_descriptors(), forget_files(), close_log();
     leave();
 }
 
-/* Close what the last segment has used. NFS cannot remove a file that is open, and no file system frees its room. */
+/* Close the descriptors that the journal used in the last segment, so that old logs can be deleted. NFS cannot remove
+ * an open file, and no file system frees the space of a deleted file while it is open. */
 void tg_journal_end_segment(void) {
     take_lock();
     close_log(), close_readers();

@@ -1,9 +1,10 @@
-/* Find the path of a file, and tell whether it may be an output. */
+/* Resolve names and descriptors to absolute paths, and decide whether changes to a path are recorded. */
 #include "journal.h"
 
 #include <dirent.h>
 #include <sys/vfs.h>
 
+/* Return the part of `path` below `directory`: "" for the directory itself, and NULL if the path lies outside it. */
 const char *below(const char *path, const char *directory) {
     size_t length = strlen(directory);
     if (length == 1) return path + 1;
@@ -16,7 +17,8 @@ bool ends_with(const char *path, const char *end) {
     return length >= tail && !strcmp(path + length - tail, end);
 }
 
-/* The first rule that matches decides. `scope` in scope.py says what their signs mean. */
+/* Classify a path by the first matching rule in `settings->scope`. A rule is one character followed by a path.
+ * loops/outputs/scope.py builds the rules, and explains the characters. */
 Scope scope_of(const char *path) {
     if (strstr(path, "/__pycache__") || ends_with(path, "-shm") || ends_with(path, " (deleted)")) return UNFOLLOWED;
     for (const char *rule = settings->scope; *rule; rule += strlen(rule) + 1) {
@@ -49,7 +51,7 @@ bool real_path(int directory, const char *name, char *path) {
     return is_found;
 }
 
-/* Find the absolute path of a name that need not exist. Only its last part may be a symbolic link. */
+/* Find the absolute path of `name`, which need not exist. Symbolic links are resolved, except in the last component. */
 bool place_of(int directory, const char *name, char *path) {
     char parent[PATH_MAX];
     size_t length = name ? strlen(name) : 0;
@@ -63,7 +65,7 @@ bool place_of(int directory, const char *name, char *path) {
     return snprintf(path + length, PATH_MAX - length, "/%s", last) < (int)(PATH_MAX - length);
 }
 
-/* Return false if nothing has this name, or an empty directory. */
+/* Return false if `path` does not exist or is an empty directory, and true otherwise. */
 bool has_entries(const char *path) {
     int count = 0;
     DIR *directory = opendir(path);
@@ -73,6 +75,7 @@ bool has_entries(const char *path) {
     return count == 3; /* the first two are . and .. */
 }
 
+/* Return whether a file is a regular file, and is not where the rank's standard output or standard error goes. */
 bool is_ordinary(const struct stat *status) {
     struct stat standard;
     for (int fd = 1; fd <= 2 && !is_child; fd++)
@@ -81,7 +84,8 @@ bool is_ordinary(const struct stat *status) {
     return S_ISREG(status->st_mode);
 }
 
-/* Return how far the times of a file may be from our clock. Only the file systems of this kernel use that clock. */
+/* Return the most by which a file's timestamps may differ from our clock. That is 0 on local file systems, where this
+ * kernel sets them. Any other file system is assumed to have a server with its own clock. */
 int64_t lag_ns(const char *path, dev_t device) {
     enum { EXT = 0xEF53, XFS = 0x58465342, TMPFS = 0x01021994, OVERLAY = 0x794C7630, ZFS = 0x2FC12FC1 };
     static const uint32_t local[] = {EXT, XFS, TMPFS, OVERLAY, ZFS, 0x9123683E /* btrfs */};

@@ -1,10 +1,14 @@
-/* The streams of C and C++. The writes of the former stay within libc, so one is taken to append until it seeks. */
+/* Wrappers for C's FILE streams and for C++'s std::filebuf.
+ *
+ * A FILE stream writes from within libc, so our wrapper of write() never sees its writes. We therefore assume that a
+ * stream only appends, until it seeks. At a seek, we copy everything from the new position to the end of the file. (A
+ * stream that starts within existing content, as with "r+", gets that copy when it is opened.) */
 #include "journal.h"
 
 enum { FILEBUF_WORDS = 24 };
 
-/* The stream on each descriptor. A std::filebuf opens one too, and has a buffer of its own that fflush does not know.
- */
+/* The FILE stream of each descriptor. A std::filebuf also opens a FILE, but adds its own buffer, which fflush does not
+ * flush. So we remember the filebuf and its sync() method as well. */
 static struct {
     FILE *stream;
     void **filebuf, *vtable;
@@ -29,6 +33,7 @@ static FILE *note(int fd, FILE *stream) {
 
 bool has_stream(int fd) { return streams[fd].stream; }
 
+/* After a seek, copy all that the stream might overwrite from its new position. */
 static void may_write_from_here(FILE *stream) {
     int error = errno, fd = descriptor_of(stream);
     if (is_being_written(fd)) before_blind_write(fd, ftello(stream), TO_THE_END);
@@ -85,13 +90,16 @@ static void *find_in(const char *file, const char *name) {
     return found;
 }
 
-/* `taskgraph check` preloads two copies of this library, which would call each other for ever. */
+/* Return `function`, or NULL if it belongs to a copy of this library. `taskgraph check` preloads two copies, whose
+ * wrappers would otherwise call each other forever. */
 static void *unless_ours(void *function) {
     Dl_info info;
     return function && dladdr(function, &info) && find_in(info.dli_fname, "tg_journal_flush") ? NULL : function;
 }
 
-/* Python loads extensions with RTLD_LOCAL, where RTLD_NEXT does not look. Their own handles do. */
+/* Find the real definition of the symbol `name`, as the code at the address `caller` would see it. Python loads
+ * extensions with RTLD_LOCAL, so RTLD_NEXT does not find the libstdc++ that an extension has loaded. A lookup through
+ * the extension's own handle does. */
 static void *as_seen_by(void *caller, const char *name) {
     Dl_info info;
     void *found = unless_ours(dlsym(RTLD_NEXT, name));
@@ -99,6 +107,7 @@ static void *as_seen_by(void *caller, const char *name) {
     return found ? found : find_in("libstdc++.so.6", name);
 }
 
+/* Wrap std::filebuf::open. The real method calls our fopen, which leaves the new descriptor in `last_opened`. */
 void *open_filebuf(void **filebuf, const char *path, int mode) __asm__(FILEBUF_OPEN);
 void *open_filebuf(void **filebuf, const char *path, int mode) {
     void *caller = __builtin_return_address(0);
@@ -113,7 +122,9 @@ void *open_filebuf(void **filebuf, const char *path, int mode) {
     return result;
 }
 
-/* A filebuf may have been moved, and its memory freed. A pipe reads that without a fault. */
+/* Return whether the filebuf of `fd` is still at the address that we noted, with the same vtable and the same FILE. It
+ * may have been moved, and its memory unmapped. So read the memory by writing it to a pipe: for a bad address, write()
+ * returns an error where a direct read would crash. */
 static bool is_in_place(int fd) {
     void *words[FILEBUF_WORDS];
     int ends[2];
@@ -126,7 +137,8 @@ static bool is_in_place(int fd) {
     return false;
 }
 
-/* Flush the filebuf on a descriptor. Return 1 if it has a stream, 0 if it has none, and -1 if the filebuf has moved. */
+/* Flush the std::filebuf of `fd`, if there is one. Return 1 if the descriptor has a C or C++ stream, 0 if it has none,
+ * and -1 if its filebuf cannot be flushed because the object was moved. */
 int tg_journal_flush(int fd) {
     if (fd >= DESCRIPTORS || !streams[fd].stream) return 0;
     if (!streams[fd].filebuf) return 1;
