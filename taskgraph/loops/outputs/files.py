@@ -1,4 +1,16 @@
-"""The output files of this process, from its first loop to the end of its job."""
+"""Keep a rank's output files consistent with its snapshots, from the first loop to the end of the job.
+
+`OutputFiles` is the interface between `taskgraph.steps` and the rest of this package. It starts the journal, flushes
+the files and begins a new segment at each boundary, and coordinates the ranks during a rollback.
+
+A file can be restored from two sources. The journal covers the paths that it follows, and one rank, its leader, rolls
+them back for all ranks. In addition, each rank's snapshot contains the small files that its setup code opened
+(`written_files.py`) and its temporary files (`temporaries.py`), which can be restored without a journal. Files that
+neither source can restore are reported in a warning.
+
+A file is *ours* if the job has created or emptied it, or if ``outputs=`` lists it. A rollback removes content only from
+such files. The package's docstring defines the other terms.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +66,7 @@ from taskgraph.state.gaps import Gap, note_gap
 from taskgraph.state.snapshot import LoopState
 
 Meet = Callable[[str, int], int]
-"""Waits for all ranks at a place, and returns the largest of their numbers."""
+"""A barrier for all ranks. Takes a description of the place and a number, and returns the maximum of all numbers."""
 
 _NAMES = 20
 
@@ -62,20 +74,22 @@ log = shared_logger(__name__)
 
 
 class OutputMark(NamedTuple):
-    """What a snapshot has of the output files, apart from the content of small ones.
+    """What a snapshot stores about the output files, apart from the content of the small ones.
 
     Attributes
     ----------
     root, journal, segment
         The working directory, the name of the journal in it, and the segment that begins at this boundary.
     positions
-        Where the open files of the rank are.
+        The positions in the rank's open files.
     names
-        Some files that the journal has followed, to name them if it is lost. Only the rank that trims it has any.
+        A sample of the files that the job has changed, for the warning if the journal is lost. Only the journal's
+        leader collects them.
     launch, stamp
-        Which launch has taken this boundary, and when.
+        The id of the launch that took this snapshot, and the snapshot's timestamp.
     shared
-        The files that this rank writes, and that neither the journal nor the snapshot can take back.
+        The files that this rank writes, but that neither the journal nor the snapshot can roll back: they are not ours,
+        and lie in a directory that the journal does not follow.
     has_children
         Whether child processes have run since the job began.
     temporaries
@@ -95,16 +109,16 @@ class OutputMark(NamedTuple):
 
 
 class OutputFiles:
-    """Records the changes to the files of the program, and takes them back to a boundary.
+    """Records the program's changes to files, and rolls the files back to a boundary.
 
     Attributes
     ----------
     written
-        The files that snapshots contain.
+        The small files whose content the snapshots contain.
     mark
-        That of the last boundary.
+        The `OutputMark` of the latest boundary.
     report
-        The files that may differ from those of an undisturbed run.
+        Collects and prints the files that may differ from those of a failure-free run.
     """
 
     def __init__(self, start: ProgramStart) -> None:
@@ -113,12 +127,14 @@ class OutputFiles:
         self._follows, self._is_named, self._unrecorded = start.follows, start.is_named, start.unrecorded
         self._temporaries = start.temporaries
         self._held = HeldFiles(lambda path: self._follows(path) or path in self._temporaries)
+        # Maps the path of an open file to the path that it had at the saved boundary (see `pairing_streams`).
         self._paired: dict[str, str] = {}
         self._committed: set[str] = set()
         self.mark = OutputMark(self._root)
         self._config: Config | None = None
         self._ours: set[str] = set()
         self._not_ours: set[str] = set()
+        # The files that the setup code has destroyed without a copy, because this launch was not expected to resume.
         self._unkept: set[str] = set()
         self._launch = 0
         self._new_journal = ""
@@ -136,7 +152,10 @@ class OutputFiles:
     # ---- before the loop ----
 
     def ask(self, config: Config, *, will_resume: bool) -> None:
-        """Note that the program asks whether it resumes. If so, let it find its files as they were at a boundary."""
+        """Handle a call of `taskgraph.resuming`. If the job will resume, roll the files back early, before the loop.
+
+        The setup code that follows then finds the files as they were at the journal's newest boundary.
+        """
         self._has_asked = True
         if self._recorder is not None and config.outputs and will_resume:
             with self._unrecorded():
@@ -147,7 +166,7 @@ class OutputFiles:
                     way_back.go_back_early(journal, self._places, self._is_named, has_ended=has_ended)
 
     def configure(self, config: Config) -> None:
-        """Take the options of the job that is about to start."""
+        """Apply the options of the job that is about to start. Stop recording if it will never roll files back."""
         self._start.take_job()
         self._config = config
         if self._recorder is not None and not (config.outputs and self._can_resume):
@@ -182,15 +201,18 @@ class OutputFiles:
         self._ours.update(logs)
 
     def start(self, meet: Meet, *, resumes: bool, is_first_rank: bool = True) -> None:
-        """Begin a journal, unless the job resumes. All ranks call this."""
+        """Agree on an id for this launch, and begin a new journal unless the job resumes. All ranks call this."""
         self._is_first_rank, self._places.resumes = is_first_rank, resumes
         records, self._of_children = self._take_over(), CHILD_USAGE.of_program()
         why_not = self._start.why_not or self._why_unseen
+        # The largest random number becomes the launch's id. Bit 48 lets a rank win that has a problem to report.
         own = secrets.randbits(48) | bool(why_not) << 48
         self._launch = meet("at the start of the job", own)
-        if why_not and own == self._launch and self._can_resume:  # one rank speaks for all
+        if why_not and own == self._launch and self._can_resume:  # only the winner warns
             log.warning("not all files are rolled back after a failure: %s", why_not)
-        born = -meet("at the start of the journal", -(_start_of_process() // 1000)) * 1000  # a number has 53 bits
+        # The job's birth is the earliest start of any rank, found as the maximum of the negated times. They are passed
+        # in microseconds, because `meet` carries only 53 bits.
+        born = -meet("at the start of the journal", -(_start_of_process() // 1000)) * 1000
         self._new_journal = self._places.new_name(self._launch, meet("at its name", self._places.command), born)
         if not resumes:
             self._begin_anew(records, meet)
@@ -199,7 +221,11 @@ class OutputFiles:
             self._go_on_to_saved_step()
 
     def _go_on_to_saved_step(self) -> None:
-        """Keep all that the code between the loops destroys, whatever was expected of this launch at its import."""
+        """Make the journal copy all that the program destroys from now until it reaches the saved step.
+
+        That includes the code between earlier loops. If this launch was not expected to resume when taskgraph was
+        imported, no copies were made so far. In that case, start making them, and note which files are already lost.
+        """
         assert self._recorder is not None
         if not self._recorder.keeps_start:
             records = condensed(self._recorder.records_of_start())
@@ -215,7 +241,7 @@ class OutputFiles:
 
     @property
     def _why_unseen(self) -> str:
-        """Why the library is not in a rank that ``taskgraph run`` has started. Empty if it is."""
+        """The warning for a rank of ``taskgraph run`` that lacks the preloaded library, or else an empty string."""
         if self._recorder is None or self._recorder.is_preloaded or not (self._config and self._config.supervised):
             return ""
         return (
@@ -224,11 +250,13 @@ class OutputFiles:
         )
 
     def _take_over(self) -> list[Change]:
-        """Return records that say which files the setup code has made its own."""
+        """Note the files that the setup code has created or emptied as ours, and return records that say so."""
         ownership = Ownership()
         with self._unrecorded():
             for record in self._recorder.records_of_start() if self._recorder else ():
-                ownership.forget_state(record.paths[-1])  # what the other ranks have written is not in these records
+                # These records lack the other ranks' writes, so a changed size or time must not count as an outside
+                # writer's.
+                ownership.forget_state(record.paths[-1])
                 ownership.take(record)
         paths = {path for path, one in ownership.files.items() if one.is_ours}
         paths |= {one.removeprefix(f"{self._root}/") for one in self.written.emptied if self._follows(one)}
@@ -236,6 +264,7 @@ class OutputFiles:
         return [Change("emptied", START, "", path) for path in sorted(paths)]
 
     def _begin_anew(self, records: list[Change], meet: Meet) -> None:
+        """Begin a new journal with `records`, and remove what earlier runs of this job have left."""
         self.mark = OutputMark(self._root, self._new_journal)
         if self._recorder is not None and self._is_first_rank:
             with self._unrecorded(), suppress(OSError):
@@ -251,10 +280,11 @@ class OutputFiles:
             self._record_loop()
 
     def _keep_previous_run(self) -> None:
-        """Keep what the setup code has destroyed of a finished run of this job."""
+        """If this job starts over after a finished run, save that run's files which the setup code has destroyed."""
         assert self._config is not None
         journal = self._journal
-        # A journal whose name does not say when it was born does not say whether it is finished either.
+        # A journal without a birth time in its name has an older format, which has no "finished" marker either. Assume
+        # that its run has finished.
         if any(os.path.exists(one / "finished") or not born_of(one.name) for one in self._places.journals()):
             journal.previous.begin()
             say(f"files of the finished run that this one overwrites are kept in {shown(journal.previous.directory)}")
@@ -262,10 +292,11 @@ class OutputFiles:
             journal.keep_previous(logs.spans(), self._config.outputs_limit_mb << 20, logs)
 
     def _keep_earlier_starts(self) -> None:
-        """Keep what was destroyed on the way to a resume that will not happen, since the job starts afresh.
+        """Stash what earlier launches' setup code has destroyed, since the job starts afresh and will not undo it.
 
-        That is the work of launches that were refused or have failed before their loop, and of this one if it is a
-        relaunch without a state. Only a first launch destroys what the user has asked for.
+        This concerns launches that were refused or that failed before their loop. It also concerns this launch if it is
+        a relaunch that has found no saved state. Only in a first launch can we assume that the user wants the setup
+        code to overwrite existing files.
         """
         assert self._config is not None
         attempt, journal = SupervisedAttempt.of(self._config.supervised), self._journal
@@ -274,6 +305,7 @@ class OutputFiles:
         say(*describe_salvage({path for start in starts for path in journal.keep_destroyed(start)}, journal))
 
     def _record_loop(self) -> None:
+        """Switch the recorder to the job's journal, beginning with the segment of `mark`."""
         assert self._recorder is not None
         assert self._config is not None
         recorder, journal = self._recorder, self._journal
@@ -287,7 +319,7 @@ class OutputFiles:
         self._hold()
 
     def _name_gaps(self) -> None:
-        """Name the open files that a resume would not bring back."""
+        """Report the open files that a resume could not restore."""
         assert self._config is not None
         sees_all = self._recorder is not None and self._recorder.is_preloaded
         unseen = [one for one in self._held.reopened if not (self._has_asked or (sees_all and self._follows(one)))]
@@ -315,7 +347,11 @@ class OutputFiles:
 
     @contextmanager
     def committing(self, *, has_calls: bool) -> Iterator[None]:
-        """Let what this thread writes never be undone."""
+        """Record this thread's writes within the context as those of `taskgraph.on_commit`, which are never undone.
+
+        `has_calls` says whether any such calls may run. If so, streams are flushed on entry and on exit, so that
+        buffered data is attributed to the code that wrote it.
+        """
         if self._recorder is None:
             yield
             return
@@ -336,12 +372,12 @@ class OutputFiles:
             self._journal.note_committed(path)
 
     def flush(self) -> None:
-        """Complete all files for a boundary. All ranks call this.
+        """Flush all open output files for a boundary. All ranks call this.
 
         Raises
         ------
         UsageError
-            A library cannot now.
+            A library cannot flush its file at this moment, so the snapshot has to be postponed.
         """
         self.written.flush()
         self._held.flush_libraries()
@@ -358,7 +394,7 @@ class OutputFiles:
         self._held.flush_streams()
 
     def contents(self) -> Contents:
-        """Return what the small files of the job contain now."""
+        """Return the current content of the small files that go into a snapshot."""
         self.written.flush()
         if self._config is None or not self._config.outputs:
             return {}
@@ -366,18 +402,22 @@ class OutputFiles:
             return self.written.take(self._is_ours, self._follows)
 
     def clock(self) -> int:
-        """Return the time by which this rank orders its records, in microseconds."""
+        """Return the current time in microseconds, on the adjusted clock that timestamps this rank's records."""
         return (time.time_ns() + (self._recorder.settings.clock_ns if self._recorder else 0)) // 1000
 
     def advance(self, boundary: int, latest: int = 0, is_in_state: Callable[[str], bool] | None = None) -> OutputMark:
-        """Begin the next segment, once all ranks have flushed and wait. Return the mark for the snapshot.
+        """Begin the next segment, and return the mark for the snapshot. All ranks must have flushed, and be waiting.
 
         Parameters
         ----------
+        boundary
+            The number of the boundary.
         latest
-            The largest `clock` of all ranks when they began to wait. A clock that is still behind it is set forward.
+            The largest `clock` of all ranks when they began to wait. If this rank's clock is still behind that value,
+            it is set forward, so that new records sort after all records of the previous segment.
         is_in_state
-            Returns whether a file name occurs in the variables. None: the program has ended.
+            Returns whether a file name occurs in the saved variables. It is None if the program has ended, and
+            temporary files are then not saved.
         """
         previous, recorder = self.mark.segment, self._recorder
         if recorder is not None:
@@ -418,7 +458,10 @@ class OutputFiles:
         return tuple(path for path in self.written.changed() if not (self._follows(path) or self._is_ours(path)))
 
     def note_progress(self, reached: Progress, until: Progress) -> None:
-        """Note how far all ranks have come, and how far they go before they meet again."""
+        """Note that all ranks have reached `reached`, and will next synchronize at `until`.
+
+        Once the job is past the point of its failure, the leader puts back the files that were not created again.
+        """
         if self._recorder is None:
             return
         self._recorder.settings.loop, self._recorder.settings.step = until
@@ -428,7 +471,7 @@ class OutputFiles:
             self.report.flush()
 
     def sync(self) -> None:
-        """Sync what this rank has changed to the disk. The thread that writes a checkpoint calls this first."""
+        """Sync the files that this rank has changed to disk. The checkpoint thread calls this before it writes."""
         if self._syncer is None:
             return
         if failed := self._syncer.sync(self._journal.logs, Path(self._root), self.mark.segment):
@@ -438,6 +481,7 @@ class OutputFiles:
             self.report.flush()
 
     def _elect(self) -> None:
+        """Take part in the election of the journal's leader, once, as soon as the journal's directory exists."""
         if self._recorder is not None and not self._is_elected and self._journal.directory.exists():
             assert self._config is not None
             self._is_elected = True
@@ -446,7 +490,10 @@ class OutputFiles:
                 way_back.mark_as_running(self._journal)
 
     def _hold(self) -> None:
-        """Record the open files, with the bytes that may be overwritten unseen."""
+        """Record the files that are open as a segment begins, and copy the bytes that unseen writes may overwrite.
+
+        The library does not see writes through C streams or mappings. Unless it is preloaded, it sees no writes at all.
+        """
         assert self._recorder is not None
         recorder = self._recorder
         for one in (one for one in self._held.descriptors if self._follows(one.path)):
@@ -463,14 +510,14 @@ class OutputFiles:
                 recorder.note("drained", file.path)
 
     def spent_s(self) -> float:
-        """Return the time that copies for the journal have taken since the last call."""
+        """Return the seconds spent on copying old content into the journal since the last call."""
         before, self._spent_ns = self._spent_ns, self._recorder.settings.spent_ns if self._recorder else 0
         return (self._spent_ns - before) / 1e9
 
     # ---- resuming ----
 
     def written_by_steps(self, paths: Iterable[str]) -> set[str]:
-        """Return those of some paths that earlier launches of the job have changed in their loops, by any code."""
+        """Return the members of `paths` that the loops of earlier launches have changed, according to the journal."""
         changed: set[str] = set()
         with self._unrecorded(), suppress(OSError):
             for logs in map(ChangeLogs, self._places.journals()):
@@ -480,14 +527,22 @@ class OutputFiles:
         return set()
 
     def relocation(self, saved: OutputMark | None) -> Relocation | None:
-        """Return how the run was copied or moved since a mark. None: it was not, or only starts from elsewhere."""
+        """Return the change of working directory if the run was copied or moved since the mark `saved`.
+
+        Return None if the directory is the same, or if the job is merely started from another directory. A run counts
+        as moved only if its checkpoints or its journal are in the new directory, and neither directory contains the
+        other.
+        """
         if saved is None or is_within(self._root, saved.root) or is_within(saved.root, self._root):
             return None
         is_here = self._has_checkpoints_here or (self._places.directory / saved.journal).exists()
         return Relocation(saved.root, self._root, self.written) if is_here else None
 
     def fill_temporaries(self, saved: OutputMark | None) -> dict[str, str]:
-        """Fill the temporaries that the setup code has made again. Return their paths by the saved ones."""
+        """Restore the saved content into the temporary files and directories that the setup code has created again.
+
+        Return a mapping from their saved paths to their new paths.
+        """
         if saved is None or self._recorder is None:
             return {}
         temporaries = [SavedTemporary(*one) for one in saved.temporaries]
@@ -497,9 +552,14 @@ class OutputFiles:
 
     @contextmanager
     def pairing_streams(self, saved: OutputMark | None, state: LoopState, start: bytes) -> Iterator[None]:
-        """Let an open file continue in an earlier one, if a restore in this context gives a variable that one's name.
+        """Match newly named open files to their predecessors, by watching variables while the context restores them.
 
-        `start` is how the loop began. A variable that steps have changed since says nothing about the setup code.
+        The setup code may open a file under a new name in each launch, and keep that name in a variable. If restoring
+        `state` changes the variable to the name of a file that was open at the boundary `saved`, the two files are
+        paired. `restore` then redirects the open descriptor to the earlier file.
+
+        `start` is the encoded `Start` of the loop, with a digest of each variable as the loop first began. A variable
+        is ignored if the steps had changed it, since it then no longer names the file that the setup code opened.
         """
         then = set(saved.positions.paths if saved else ())
         now = {one.path for one in self._held.descriptors if self._follows(one.path)}
@@ -520,16 +580,26 @@ class OutputFiles:
         is_edited: bool,
         moves: Mapping[str, str] = {},
     ) -> list[str]:
-        """Take the files back to a boundary. All ranks call this, when the state is accepted.
+        """Roll the files back to a boundary. All ranks call this, after the saved state has been accepted.
 
-        The rank that has undone changes returns messages about them, for the caller to print.
+        The ranks close their files, the leader undoes the journal, and each rank then restores files from its own
+        snapshot and reopens its files. Barriers separate these phases.
 
         Parameters
         ----------
         saved
-            None if the state is from a release without journals.
+            The boundary's mark. None if the state was saved by a release without journals.
+        contents
+            The small files in this rank's snapshot.
+        is_edited
+            Whether the program has changed since the boundary.
         moves
-            The temporary paths of this launch, by the saved ones.
+            Maps the saved paths of temporary files to their paths in this launch.
+
+        Returns
+        -------
+        list of str
+            Messages about the undone changes, for the caller to print. Only the leader has any.
         """
         assert self._config is not None
         if move := self.relocation(saved):
@@ -569,7 +639,9 @@ class OutputFiles:
                     changed = (path for path, one in contents.items() if one[1])
                     self._journal.note_loss({*mark.names, *mark.positions.paths, *changed})
                 self._journal.pin(self._held.pinned)
-            if self._is_first_rank:  # so the rank that prints the last lines of the job is the one that knows them
+            # Let the first rank win the election. It prints the job's closing lines, and these include the leader's
+            # warnings about files.
+            if self._is_first_rank:
                 self._elect()
             of_temporaries = self._restore_temporaries(mark, moves)
             meet("before the files go back", 0)
@@ -611,7 +683,7 @@ class OutputFiles:
         )
 
     def _undo(self, mark: OutputMark, *, is_edited: bool) -> UndoOutcome | None:
-        """Take the files of the journal back, if this rank is the one to do that."""
+        """Undo the journal and publish the outcome if this rank is the leader. Return None on other ranks."""
         self._elect()
         if self._leader is None:
             return None
@@ -620,14 +692,18 @@ class OutputFiles:
         way_back.publish(self._journal, self._launch, outcome)
         if self._journal.directory.exists():
             self._leader.after_undo(mark.stamp, mark.segment, outcome.of_threads, is_edited=is_edited)
-        else:  # it was moved away, and another rank may look after the next one
+        else:  # the unusable journal was moved to the stash, so its successor needs a new election
             self._leader, self._is_elected = None, False
         return outcome
 
     def _restore_contents(
         self, contents: Contents, mark: OutputMark, outcome: UndoOutcome, *, has_all: bool
     ) -> set[str]:
-        """Restore from the snapshot what the journal has not taken back. Name the files that stay, and return them."""
+        """Restore from the snapshot the files that the journal has not rolled back.
+
+        Report the files that neither source could restore, and return their paths. With `has_all`, also restore files
+        that the snapshot does not mark as changed by the loop.
+        """
         left, held = dict(outcome.left), set(mark.positions.paths)
         own = dict.fromkeys(mark.shared, reasons.TEMPORARY)
         if not outcome.is_complete:
@@ -644,7 +720,8 @@ class OutputFiles:
                 elif not why:
                     del left[path]
         own |= dict.fromkeys(self._held.make_missing(mark.positions), reasons.MISSING)
-        if self._recorder is not None and not self._recorder.is_preloaded:  # nobody has seen compiled code make them
+        # Without the preloaded library, a file that compiled code has created looks like one from before the job.
+        if self._recorder is not None and not self._recorder.is_preloaded:
             left |= {
                 path: reasons.UNSEEN for path in held if left.get(path) == reasons.FOREIGN and path not in self.written
             }
@@ -655,21 +732,26 @@ class OutputFiles:
         return {*left, *(path for path, why in own.items() if why)}
 
     def _unseen(self, mark: OutputMark, outcome: UndoOutcome, but: set[str]) -> dict[str, str]:
-        """Return the files whose changes the journal may have missed, with the reason."""
+        """Return the files whose changes the journal may have missed, with the reason, except those in `but`."""
         is_preloaded = self._recorder is not None and self._recorder.is_preloaded
         if is_preloaded and outcome.is_complete:
             return {}
         found = unseen.cut_short(mark.positions.streams)
         if not is_preloaded and self._is_first_rank and mark.stamp:
             changed = unseen.changed_since(self._root, mark.stamp, self._follows)
-            if not self._why_unseen:  # nobody expects the library under plain `python`, so name only the likely ones
+            # Under plain `python` the library is never preloaded. Warning about every changed file would be noise
+            # there, so list only the files that the job has probably updated.
+            if not self._why_unseen:
                 times = mark.stamp, _start_of_process()
                 changed = [path for path in changed if unseen.seems_updated(path, times, mark.has_children)]
             found += [path for path in changed if path not in outcome.ours and path not in self.written]
         return dict.fromkeys(set(found) - but, reasons.NO_JOURNAL if is_preloaded else reasons.UNSEEN)
 
     def _drop(self, names: Mapping[str, str]) -> None:
-        """Remove the files that this run has made under new names, and the directories that it has made for them."""
+        """Remove the newly named files in `names`, whose descriptors now write to the earlier files.
+
+        Also remove the directories that this launch has created for them, if these are now empty.
+        """
         for path in map(Path, filter(self._ours.__contains__, names)):
             with suppress(OSError):
                 path.unlink()
@@ -677,6 +759,7 @@ class OutputFiles:
                     path.rmdir()
 
     def _go_on(self, mark: OutputMark, names: Mapping[str, str], outcome: UndoOutcome) -> None:
+        """After a rollback, start recording the loop again, and let the libraries reopen their files."""
         if self._recorder is not None:
             if not outcome.is_complete:
                 own = (one.removeprefix(f"{self._root}/") for one in sorted(self._ours) if self._follows(one))
@@ -692,7 +775,10 @@ class OutputFiles:
         self._name_gaps()
 
     def _leave_start(self) -> None:
-        """Remove the directory of this start. If no undo has looked after its copies, as on a full disk, keep them."""
+        """Remove this launch's start directory, or move it to the stash if it still contains copies.
+
+        Copies remain if no rollback has used them, as on a full disk. They may be all that is left of some files.
+        """
         start, stash = self._places.start, self._journal.stash
         with suppress(OSError):
             if ChangeLogs(start).copies():
@@ -704,7 +790,7 @@ class OutputFiles:
     # ---- the end ----
 
     def leave_as_found(self, saved: OutputMark | None, meet: Meet) -> None:
-        """Undo what the setup code has done to files, since the resume is refused. All ranks call this."""
+        """Undo the setup code's changes to files, because the resume was refused. All ranks call this."""
         recorder, name = self._recorder, "" if saved is None else saved.journal
         self._held.find_all()
         with suppress(UsageError):
@@ -731,13 +817,19 @@ class OutputFiles:
         self.report.flush()
 
     def leave_to_resume(self) -> None:
-        """Say what becomes of the files that the setup code has destroyed, as the job fails on its way."""
+        """Tell the user that the next resume will restore the files that the setup code has destroyed.
+
+        Call this if the job fails before it reaches its saved step.
+        """
         with self._unrecorded(), suppress(OSError):
             if self._is_first_rank and ChangeLogs(self._places.start).copies():
                 way_back.leave_to_resume("the job did not reach its saved step")
 
     def leave(self) -> None:
-        """Note how this process leaves its files, since the job has stopped."""
+        """Record the final size and modification time of each open file, because the job is stopping.
+
+        The next resume compares the files with these records, to detect changes by anyone else.
+        """
         if self._recorder is not None:
             self.written.flush()
             self._recorder.settle_all()
@@ -746,14 +838,20 @@ class OutputFiles:
                 self.report.collect(self._journal)
 
     def leave_at_exit(self) -> None:
-        """Do the same where no library sees the program close them."""
+        """At exit, record the final size and modification time of the files that the program has closed.
+
+        Without the preloaded library, closing a file leaves no record, because Python has no audit event for it.
+        """
         if self._recorder is not None and self._config is not None:
             with self._unrecorded():
                 self._held.find(has_maps=False)
             self._recorder.settle(but={one.path for one in self._held.descriptors})
 
     def conclude(self) -> None:
-        """Follow up on the last undo when the program has ended on all ranks, and list the outputs for a proof."""
+        """Follow up on the last rollback, once the program has ended on all ranks.
+
+        Under ``taskgraph chaos``, also write the list of outputs to the directory `proof`, so that it can compare them.
+        """
         if self._leader is None or self._config is None:
             return
         with self._unrecorded():
@@ -767,7 +865,10 @@ class OutputFiles:
         self.report.flush()
 
     def finish(self) -> None:
-        """Remove what is no longer needed, since the job has finished. One with checkpoints may get more steps."""
+        """Clean up after the job has finished.
+
+        A job with checkpoints keeps its journal, because a later run may extend it by more steps.
+        """
         if self._recorder is None or self._config is None:
             return
         with self._unrecorded():
@@ -780,7 +881,7 @@ class OutputFiles:
 
 
 def _naming(paths: set[str], state: LoopState) -> dict[str, tuple[str, int]]:
-    """Return the values of a state that name one of some files, each as the real path and its own digest."""
+    """Return the variables of `state` that name one of `paths`, each with the real path and the value's digest."""
     found, names = {}, set(map(os.path.basename, paths))
     for variable, entry in state.entries().items() if paths else ():
         value = entry.slot.value

@@ -1,7 +1,15 @@
-"""The directory in which the changes to the files of one job are recorded. One of its ranks looks after it.
+"""A job's journal as a whole: trim it while the job runs, and use it to roll the files back after a failure.
 
-`logs.py` describes its logs and copies. ``plan`` stands for the segments that are being undone. The code before the
-loop does not know its job yet, and writes to a directory ``start-*`` beside it.
+The journal is a directory. All ranks write logs and copies into it (`logs.py`), and one elected rank, the leader, trims
+it and carries out rollbacks. `plan.py` decides what a rollback undoes, and `undo.py` does each undo step. This module
+connects them to the disk, in such a way that a rollback may be killed at any point: the plan is stored in the file
+``plan`` before the logs that it replaces are deleted, and the next rollback finishes it.
+
+A plan also has *facts*: records that say who owns each file after the rollback. They become the first records of the
+segment from which the job continues.
+
+The setup code runs before the job's name is known, so it cannot write to the journal. Each launch records it in a start
+directory, ``start-*``, beside the journal. Arguments named `start` or `starts` are such directories, or their records.
 """
 
 from __future__ import annotations
@@ -50,18 +58,20 @@ _TAKES_OVER = (*MAKES, "rewrite", "mkdir", "removed", "rmdir", "renamed", "moved
 
 
 class Destination(NamedTuple):
-    """The boundary that files go back to.
+    """The boundary to which the files are rolled back.
 
     Attributes
     ----------
-    segment, launch, stamp
-        The segment that begins there, and which launch has begun it when. 0: the snapshot does not say.
+    segment
+        The segment that begins at the boundary.
+    launch, stamp
+        The id of the launch that took the boundary's snapshot, and its timestamp. Each is 0 if it is not known.
     is_moved
-        Whether the working directory was another one then.
+        Whether the working directory has changed since the boundary.
     names
-        Some of the files that the job had written by then, in case the journal cannot tell any more.
+        Some of the files that the job had written by then. The warning lists them if the journal is damaged.
     is_edited
-        Whether the program has changed since.
+        Whether the program has changed since the boundary.
     """
 
     segment: int
@@ -86,7 +96,11 @@ class FileJournal:
         self.lineage = Lineage(self.logs)
 
     def elect(self, launch: int) -> bool:
-        """Return True in one of the processes of a launch that see this directory. A local disk has one of its own."""
+        """Elect the journal's leader: return True in exactly one of the processes of `launch` that call this.
+
+        If the working directory is on local disks, each host has its own journal, and thus its own leader. The winner
+        also removes the markers of earlier launches.
+        """
         try:
             (self.directory / f"leader.{launch:x}").mkdir()
         except OSError:
@@ -103,7 +117,11 @@ class FileJournal:
         return True
 
     def begin(self, segment: int, previous: int, process: int) -> list[str]:
-        """Begin the log of a segment. Return some of the paths that a process has changed in the previous one."""
+        """Begin the log of `segment` with a link to the segment `previous`, if that has any records.
+
+        The link lets a rollback detect missing logs. Return a sample of the paths that the rank with the id `process`
+        has changed in `previous`, for `Destination.names`.
+        """
         names = f"{previous}.log", f"{previous}.{process:x}.{process:x}.log"
         heads = []
         for name in names:
@@ -114,26 +132,30 @@ class FileJournal:
         return [one.path for one in records if one.path and one.kind != "cached" and one.phase != START]
 
     def pin(self, paths: Collection[str]) -> None:
-        """Say that some files have to keep their inodes during the next undo."""
+        """Make the next rollback restore `paths` in place, keeping their inodes, since they cannot be closed."""
         for path in paths:
             with suppress(OSError):
                 (self.directory / f"pin.{secrets.token_hex(8)}").symlink_to(path)
 
     def note_committed(self, path: str) -> None:
-        """Say that a call of `on_commit` writes a temporary file, so that no snapshot takes it back."""
+        """Record that a call of `on_commit` writes the temporary file `path`, so that no resume rolls it back."""
         with suppress(OSError):
             self.logs.make_directory()
             with (self.directory / "committed").open("ab") as file:
                 file.write(os.fsencode(f"{path}\0"))
 
     def committed(self) -> list[str]:
-        """Return these files."""
+        """Return the paths that `note_committed` has recorded."""
         with suppress(OSError):
             return os.fsdecode((self.directory / "committed").read_bytes()).split("\0")[:-1]
         return []
 
     def note_loss(self, own: Iterable[str]) -> None:
-        """Say that the journal was missing at this resume, and which files a rank knows to be outputs all the same."""
+        """Record that the journal was missing at this resume.
+
+        `own` are the files that the calling rank knows from its snapshot to be outputs. The rollback undoes the setup
+        code's changes to them, although no log shows that they are outputs.
+        """
         with suppress(OSError):
             self.logs.make_directory()
             paths = [path.removeprefix(f"{self.root}/") for path in own]
@@ -141,15 +163,15 @@ class FileJournal:
 
     @property
     def was_lost(self) -> bool:
-        """Whether it has only the code before the loop, and no steps."""
+        """Whether the journal was missing at this resume, so that only the setup code can be undone, and no steps."""
         return any(self.directory.glob("lost.*"))
 
     def newest(self) -> int | None:
-        """Return the newest boundary. No snapshot is newer."""
+        """Return the newest boundary in the journal, or None if it has no logs. No snapshot can be newer."""
         return max((one.first for one in self.logs.spans()), default=None)
 
     def known_paths(self) -> set[str]:
-        """Return all files and directories that the job is known to have changed. This changes nothing."""
+        """Return all files and directories that the job is known to have changed. This only reads the journal."""
         ownership = self.logs.ownership(self.logs.spans(), is_strict=False)
         paths = {*ownership.files, *ownership.first}
         with suppress(DamagedJournal):
@@ -165,7 +187,18 @@ class FileJournal:
     # ---- trimming ----
 
     def trim(self, needed: Collection[int], recent: int, limit: int) -> None:
-        """Keep the way back to some boundaries and to all from `recent` on, and at most `limit` bytes of copies."""
+        """Delete and merge old segments, keeping only what a rollback may still need.
+
+        Parameters
+        ----------
+        needed
+            The boundaries of checkpoints. Segments before the oldest are deleted, and the segments between two of them
+            are merged into one log.
+        recent
+            The oldest boundary that may have a snapshot in memory. Segments from there on are not merged or deleted.
+        limit
+            The most bytes of copies to keep.
+        """
         if (awaited := self.taken.first_segment()) is not None:
             needed = {*needed, awaited}
         spans = [one for one in self.logs.spans() if one.last < recent]
@@ -181,10 +214,12 @@ class FileJournal:
         self._drop_copies(limit)
 
     def _merge(self, groups: list[list[LogSpan]], ownership: Ownership) -> None:
+        """Merge each group of spans into one log. `ownership` is the state before the first group, and is updated."""
         while groups and len(groups[-1]) == 1:
             groups.pop()
         for group in groups:
-            # The sizes and times that show another writer are among the records that a merge leaves out.
+            # Merging drops the sizes and modification times that reveal another writer. So detect such writers now, and
+            # insert an explicit "disturbed" record for each.
             records = []
             for record in self.logs.read(group):
                 if ownership.take(record).disturbance == reasons.DISTURBED and record.kind != "disturbed":
@@ -196,10 +231,14 @@ class FileJournal:
                 self.logs.remove(group[0].first, group[-1].last, {name, *(one.other for one in records)})
 
     def _drop_copies(self, limit: int) -> None:
-        """Keep the newest copies that fit into a limit. They take no more room than they leave to the program."""
+        """Delete the oldest copies until the rest fit into `limit` bytes, and into half of the space available.
+
+        The available space is the free space plus what the copies occupy. The files saved from the previous run count
+        towards the limit, and are deleted first.
+        """
         sizes = []
         for _, copy in reversed(self.logs.copies()):
-            with suppress(FileNotFoundError):  # a rank has needed its room
+            with suppress(FileNotFoundError):  # a rank has deleted it because the disk was full
                 sizes.append((copy.path, copy.stat(follow_symlinks=False).st_size))
         own, previous = sum(size for _, size in sizes), self.previous.size()
         limit = min(limit, (own + previous + self._free_bytes()) // 2)
@@ -214,10 +253,13 @@ class FileJournal:
         return disk.free if disk.total else 1 << 62  # some file systems report nothing
 
     def keep_previous(self, spans: Sequence[LogSpan], limit: int, logs: ChangeLogs | None = None) -> None:
-        """Keep what some segments have destroyed of a finished run. `logs` are those of the code before the loop."""
+        """Save the files of an earlier, finished run that were overwritten or removed in `spans`.
+
+        `logs` is the directory that contains `spans`: a start directory, or by default the journal itself.
+        """
         if self.previous.directory.exists():
             records = (logs or self.logs).read(spans, is_strict=False, locates=True)
-            room = min(limit, self._free_bytes()) // 2  # the way back comes first
+            room = min(limit, self._free_bytes()) // 2  # leave half for the copies that a rollback needs
             self.previous.keep(records, self.directory.parent, born_of(self.directory.name), room)
 
     # ---- undoing ----
@@ -225,18 +267,30 @@ class FileJournal:
     def go_back(
         self, to: Destination, starts: Sequence[Path], is_named: Callable[[str], bool], launch: int | None
     ) -> UndoPlan:
-        """Undo all since a boundary, and what some runs of the code before the loop have done to the outputs.
+        """Roll the files back to a boundary, and undo what rerun setup code has done to the outputs since.
 
         Parameters
         ----------
+        to
+            The boundary.
+        starts
+            The start directories of the launches whose setup code has run since the failure, oldest first.
+        is_named
+            Returns whether the option ``outputs=`` lists a path.
         launch
-            The one that resumes. None: that code still runs. Then this does nothing if it has touched one of the files,
-            or if any would stay.
+            The id of the launch that resumes. None requests an *early* rollback, for `taskgraph.resuming`, while the
+            setup code is still running. An early rollback undoes only the loop's steps. It does nothing at all if the
+            setup code has already touched one of their files, or if some file could not be rolled back.
+
+        Returns
+        -------
+        UndoPlan
+            The plan that was carried out.
 
         Raises
         ------
         DamagedJournal
-            The plan of an interrupted undo cannot be read. Nothing was changed.
+            The plan of an interrupted rollback cannot be read. Nothing was changed.
         """
         pending, is_early = self._pending(), launch is None
         spans = self.logs.spans()
@@ -290,7 +344,10 @@ class FileJournal:
         )
 
     def _why_not(self, to: Destination, spans: Sequence[LogSpan], *, is_early: bool) -> tuple[str, Collection[str]]:
-        """Return why the steps since a boundary cannot be undone, if so, and the files that no later log names."""
+        """Return why the journal cannot roll the loop's steps back to `to`, or an empty string if it can.
+
+        The second result lists files to warn about in that case, because the logs after the boundary may not name them.
+        """
         if not is_early and (branch := self.lineage.branch_before(to.segment, to.launch)) is not None:
             since = self.logs.read((one for one in spans if one.last >= branch.segment), is_strict=False)
             return reasons.REWOUND, {*branch.undone, *_changed_files(since)}
@@ -310,11 +367,12 @@ class FileJournal:
         return "", ()
 
     def _changed_since(self, stamp: int, ownership: Ownership) -> list[str]:
+        """Return the existing files that a loop has changed, except those last changed before the timestamp `stamp`."""
         changed = (path for path, one in ownership.files.items() if one.is_changed and not 0 < one.stamp < stamp)
         return [path for path in changed if self._status(path) is not None]
 
     def _begin_again(self, first: int, segment: int, plan: UndoPlan) -> None:
-        """Put the facts of a plan that is carried out in the place of the segments from `first` on."""
+        """After a rollback, replace the segments from `first` on by a log of `segment` with the facts of `plan`."""
         trimmed = 0
         with suppress(DamagedJournal):
             trimmed = self.logs.owners()[0]
@@ -330,7 +388,10 @@ class FileJournal:
         self.logs.remove(first, float("inf"), {f"{segment}.log"})
 
     def undo_all(self, start: Path) -> dict[str, str]:
-        """Undo all that is recorded in a directory beside this one, whose files they are. Return those that stay."""
+        """Undo every change in the start directory `start`, no matter who owns the files, for ``taskgraph check``.
+
+        Return the files that could not be restored, each with the reason.
+        """
         changes = ChangeLogs(start).read_start()
         now = self._surroundings(bool)._replace(also_undone=_paths_of(changes))
         plan = plan_undo(Ownership(), [], [changes], now)
@@ -339,14 +400,16 @@ class FileJournal:
         return {path: why for path, why in plan.left.items() if why}
 
     def undo_starts(self, starts: Sequence[Path], is_named: Callable[[str], bool], since: int) -> UndoPlan | None:
-        """Undo the code before the loop of some launches, and none of the job's steps.
+        """Undo the setup code recorded in the start directories `starts`, but none of the loop's steps.
 
-        What that code has appended to somebody else's file stays. `since` is the stamp of the saved boundary.
+        This is for launches that will not resume. Data that their setup code has appended to someone else's file stays.
+        `since` is the timestamp of the saved boundary.
 
         Returns
         -------
         UndoPlan or None
-            None if only a resume can do this. Nothing was changed then.
+            None, with nothing changed, if only a resume can do the rollback. That is the case if an earlier rollback
+            was interrupted, or if a call of `on_commit` has appended to a file that the setup code changed.
         """
         records = [ChangeLogs(one).read_start() for one in starts]
         own = _paths_of([one for start in records for one in start if one.phase == START and one.kind in _TAKES_OVER])
@@ -356,22 +419,24 @@ class FileJournal:
         if (self.directory / "plan").exists() or any(one.kind == "lift" for one in plan.steps):
             return None
         plan.facts, undone = [], _paths_of(plan.steps)
-        # After a kill, the next resume finds the rest of this plan as it would find that of another resume.
+        # If this rollback is killed, the next resume finishes the stored plan, like any other interrupted rollback.
         logs = [os.path.relpath(log, self.directory) for one in starts for log in one.glob("*.log")]
         self._carry_out(plan, 0, logs, as_found=True)
         (self.directory / "plan").unlink()
         for directory, start in zip(starts, records, strict=True):
             for _, copy in ChangeLogs(directory).copies():
                 os.unlink(copy)
-            # Without these records, what stays would seem to be the work of somebody else.
+            # Keep the records of changes that were not undone, or the next resume would attribute them to another
+            # writer.
             if rest := [one for one in start if undone.isdisjoint(one.paths) and one.kind not in WITH_COPY]:
                 ChangeLogs(directory).append(0, rest)
         return plan
 
     def keep_destroyed(self, start: Path, *, if_ours: bool = False) -> set[str]:
-        """Move into the stash what a launch has destroyed whose code is not undone. Return the paths.
+        """Move to the stash what the setup code in `start` has overwritten or removed, instead of undoing its changes.
 
-        With `if_ours`, do so only if one of these files is an output.
+        Delete the start directory, and return the paths whose old content is now only in the stash. With `if_ours`, do
+        nothing unless one of the destroyed files is an output of this job.
         """
         destroyed = [one for one in condensed(ChangeLogs(start).read_start()) if one.kind in WITH_COPY and one.other]
         if if_ours:
@@ -384,7 +449,11 @@ class FileJournal:
         return {str(self.root / path) for path in self.salvage.settle()}
 
     def _join(self, plan: UndoPlan, pending: UndoPlan) -> None:
-        """Put the rest of an interrupted undo between those of the code before the loop and of the older steps."""
+        """Insert the remaining undo steps of the interrupted rollback `pending` into `plan`.
+
+        Changes are undone newest first. So the pending undo steps go after those for this launch's setup code, and
+        before those for the loop's older records. This also chooses the files in which ``lift`` steps set data aside.
+        """
         aside = f"{self.directory.name}/end.{secrets.token_hex(4)}"
         places = {one.path: f"{aside}.{at}" for at, one in enumerate(plan.steps) if one.kind == "lift"}
         steps = [one._replace(other=places[one.path]) if one.kind in ("lift", "land") else one for one in plan.steps]
@@ -395,7 +464,11 @@ class FileJournal:
     def _carry_out(
         self, plan: UndoPlan, segment: int, consumed: Sequence[str], *, as_found: bool = False, keeps_all: bool = False
     ) -> None:
-        """Store a plan in place of its logs, and add a dot to it for each step that is done."""
+        """Carry out `plan`, in a way that the next rollback can continue after a kill.
+
+        The plan is stored first, and only then are the logs that it replaces, `consumed`, deleted. After each undo
+        step, a dot is appended to the stored plan to mark the progress. `as_found` and `keeps_all` are as in `Undoer`.
+        """
         pins = list(self.directory.glob("pin.*"))
         pinned, note_taken = {one.readlink() for one in pins}, partial(self.taken.note, segment)
         journals = self.directory.parent
@@ -424,14 +497,14 @@ class FileJournal:
         plan.facts = [one._replace(size=-1) if one.path in unknown else one for one in plan.facts]
 
     def _pending(self) -> UndoPlan:
-        """Return the rest of an undo that was killed."""
+        """Return what remains to be done of an interrupted rollback, and finish deleting the logs that it replaces."""
         consumed, plan = self._read_plan()
         for name in consumed:
             (self.directory / name).unlink(missing_ok=True)
         return plan
 
     def _read_plan(self) -> tuple[list[str], UndoPlan]:
-        """Return the logs that the stored plan stands for, and what is left of it."""
+        """Return the names of the logs that the stored plan replaces, and the plan without its completed undo steps."""
         try:
             text, _, done = (self.directory / "plan").read_bytes().partition(b"\n")
             consumed, steps, facts, left = json.loads(text)
@@ -442,6 +515,7 @@ class FileJournal:
         return consumed, UndoPlan([Change(*one) for one in steps[len(done) :]], [Change(*one) for one in facts], left)
 
     def _as_it_is(self, fact: Change) -> Change:
+        """Fill in the current size and modification time of a fact's file, or 0 (unknown) if `size` is negative."""
         size, time = (fact.size >= 0 and self._status(fact.path)) or (0, 0)
         return fact._replace(size=size, time=time)
 
@@ -456,7 +530,11 @@ class FileJournal:
         return bool(name) and os.path.lexists(self.directory.parent / name)
 
     def _note_birth(self) -> None:
-        """Write a file that contains its own time. In a copy of the run the two differ, as do those of the outputs."""
+        """Write the file ``born``, whose content is its own modification time.
+
+        If someone copies the run without preserving timestamps, content and time no longer match. That shows that the
+        modification times of the outputs cannot be compared with the journal's either.
+        """
         born = self.directory / "born"
         born.write_bytes(b"")
         time = born.stat().st_mtime_ns
@@ -464,7 +542,7 @@ class FileJournal:
         os.utime(born, ns=(time, time))
 
     def _is_copy(self) -> bool:
-        """Return True unless the times of the files are known to be the original ones."""
+        """Return True if the run may have been copied, so that its files may not have their original timestamps."""
         born = self.directory / "born"
         return not born.exists() or born.read_text() != str(born.stat().st_mtime_ns)
 
@@ -479,6 +557,7 @@ def _changed_files(records: Sequence[Change]) -> set[str]:
 
 
 def _is_safe_early(plan: UndoPlan, half_undone: set[str], starts: Sequence[Sequence[Change]]) -> bool:
+    """Return whether an early rollback would be complete, and would touch no file that the setup code has changed."""
     touched = {path for one in plan.steps for path in one.paths} | half_undone
     if plan.refusal or any(why != reasons.CACHE for why in plan.left.values()):
         return False
@@ -486,13 +565,15 @@ def _is_safe_early(plan: UndoPlan, half_undone: set[str], starts: Sequence[Seque
 
 
 def _why_failed(undoer: Undoer, step: Change) -> str:
-    """Undo a step. Return why that has failed, or an empty text."""
+    """Carry out one undo step. Return why it failed, or an empty string if it succeeded."""
     try:
         undoer.undo(step)
     except StepRefused as refusal:
         return str(refusal)
     except OSError as error:
-        if error.errno in NO_ROOM and step.phase == START:  # the work of the job waits in the plan until there is room
+        # This undo step restores results that the setup code has destroyed, so it must not be skipped on a full disk.
+        # Abort instead: the stored plan keeps the step until a later launch finds free space.
+        if error.errno in NO_ROOM and step.phase == START:
             raise
         return f"the rollback failed: {error.strerror}"
     return ""

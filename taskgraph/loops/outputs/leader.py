@@ -1,4 +1,10 @@
-"""What the rank does that looks after a journal, while the job runs and when it ends."""
+"""The duties of the journal's leader, the one rank that maintains a journal on behalf of all ranks.
+
+Every rank writes records, but only the leader trims the journal and rolls the files back. Some effects of a rollback
+show only later, so the leader also follows up on it. Once the job has passed the point of failure again, it puts back
+the files that the repeated steps did not recreate. At the end of the job, it reports the files that may differ from
+those of a failure-free run, and cleans up.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +28,12 @@ from taskgraph.notices import say
 
 
 class JournalLeader:
-    """The one rank that trims a journal, undoes it, and follows up on the undo.
+    """Trims a journal, and follows up on its rollbacks. Only the elected rank has an instance.
 
     Attributes
     ----------
     due
-        When to call `put_back`. None: there is no need.
+        The progress of the job at which `put_back` must be called, or None if no files are waiting for that.
     """
 
     def __init__(self, journal: FileJournal, config: Config, recorder: FileRecorder, report: FileReport) -> None:
@@ -37,23 +43,36 @@ class JournalLeader:
         self._of_threads = journal.directory / "threads"
 
     def after_undo(self, stamp: int, segment: int, of_threads: Collection[str], *, is_edited: bool) -> None:
-        """Note what has to be looked at later, given the boundary that the files are back at."""
+        """Schedule the follow-up work for a rollback that has just been done.
+
+        Parameters
+        ----------
+        stamp, segment
+            The timestamp and the number of the boundary that the files were rolled back to.
+        of_threads
+            The rolled-back files that background threads had written. `conclude` checks that they were written again.
+        is_edited
+            Whether the program has changed since the boundary.
+        """
         taken = self._journal.taken
         with suppress(OSError):
             if is_edited or (taken.due() is not None and self._is_rewind(stamp, segment)):
-                taken.forget()  # the user wants other steps, or none, in place of the undone ones
+                # After an edit or a rewind, the user wants to discard the undone steps, so their files stay away.
+                taken.forget()
             elif of_threads:
                 self._of_threads.write_text(json.dumps([*of_threads, *self._written_by_threads()]))
         self.due = taken.due()
 
     def _is_rewind(self, stamp: int, segment: int) -> bool:
-        """Return whether this run has passed over a later checkpoint of the one that it continues."""
+        """Return whether this run is a rewind: it resumes from `segment` although a later checkpoint exists."""
         if self._config.checkpoint is None:
             return False
         store = CheckpointStore(self._config.checkpoint, numbered(self._config).name, patience_s=0)
         for name in store.names():
             with suppress(CheckpointError):
-                manifest = store.manifest(name) if name.boundary > segment + 2 else None  # an end has three boundaries
+                # The state at the end of a loop is saved at up to three consecutive boundaries, so a checkpoint within
+                # two boundaries of `segment` does not count as later.
+                manifest = store.manifest(name) if name.boundary > segment + 2 else None
                 if manifest is not None and manifest.written * 1e9 > stamp:
                     return True
         return False
@@ -65,7 +84,7 @@ class JournalLeader:
             return []
 
     def put_back(self, segment: int) -> None:
-        """Put back the complete files that the undo has taken away, and that the steps have not made again."""
+        """Put back the complete files that the rollback removed, and that the repeated steps have not recreated."""
         self.due, journal = None, self._journal
         self.trimmer.join()
         with suppress(OSError):
@@ -77,16 +96,20 @@ class JournalLeader:
                 )
             if back:
                 self._report.name({str(journal.root / path): reasons.PUT_BACK for path in back}, journal)
-                # A later undo of these steps leaves them, and the code before the loop cannot remove them for good.
+                # Record the files in the COMMIT phase, so that a later rollback of these steps leaves them in place. As
+                # the job's own files, they are also restored if rerun setup code removes them.
                 journal.logs.append(segment, [Change("ours", COMMIT, "", path, reasons.PUT_BACK) for path in back])
 
     def conclude(self, segment: int, starts: Iterable[Path]) -> None:
-        """Find the last files that may differ, when the program has ended on all ranks.
+        """Report the remaining files that may differ from a failure-free run's, once the program has ended.
 
         Parameters
         ----------
+        segment
+            The current segment.
         starts
-            The directories of the launches that were refused meanwhile.
+            The start directories of other launches of this job, which were refused while this one was running. Their
+            setup code may have overwritten this job's files.
         """
         if self.due is not None:
             self.put_back(segment)
@@ -105,11 +128,11 @@ class JournalLeader:
                 claims.leave_word(self._journal.directory)
 
     def finish(self) -> None:
-        """Remove what the job has written again, since it has finished."""
+        """Clean up after the job has finished: delete the saved old content that the job has written again."""
         journal = self._journal
         self.trimmer.join()
         journal.stash.clear_out()
-        if self._config.proof is not None:  # nobody wants those of each run of `taskgraph chaos`
+        if self._config.proof is not None:  # `taskgraph chaos` would otherwise leave a stash for each run
             shutil.rmtree(journal.stash.directory, ignore_errors=True)
         if self._config.checkpoint is None:
             return

@@ -1,8 +1,16 @@
-"""The logs in the directory of a journal, and what is known of the files before the oldest of them.
+"""Read and write the log files in a journal's directory.
 
-Segment N begins at boundary N. Its records are in ``N.log``, which Python writes, and in one ``N.RANK.PROCESS.log`` for
-each process. ``N-M.log`` has those of several segments, and ``owners`` stands for the segments that were trimmed. A
-link ``N.*.unrecorded`` names a file whose record was not written. Other files whose names begin with N are copies.
+Each process writes its own log for each segment, so the history of a job is spread over many files. This module puts
+their records back in order. Segment N begins at boundary N, and the directory contains:
+
+- ``N.RANK.PROCESS.log``: the records of one process in segment N, written by the compiled library.
+- ``N.log``: the records of segment N that Python writes.
+- ``N-M.log``: the merged records of the segments N to M.
+- ``N.*.unrecorded``: a marker for a record that could not be written, as on a full disk. It is a symbolic link to the
+  affected path. ``N.0.unrecorded`` is a plain file, and means that any path may be affected.
+- Any other name that begins with N: a copy of old content.
+- ``owners``: a summary of the segments that were trimmed away. It holds the `Standing` of each file, which says whether
+  the file belongs to the job and how the job left it.
 """
 
 from __future__ import annotations
@@ -25,7 +33,7 @@ _OF_SEGMENT = re.compile(r"(\d+)[-.][0-9a-z.]+")
 
 
 class LogSpan(NamedTuple):
-    """Some segments, and the files that have their records."""
+    """The segments `first` to `last`, and the names of their log files. Only a merged log spans several segments."""
 
     first: int
     last: int
@@ -33,13 +41,16 @@ class LogSpan(NamedTuple):
 
 
 class ChangeLogs:
-    """The logs in a directory."""
+    """The logs in one directory: a job's journal, or the start directory of a launch."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
 
     def spans(self) -> list[LogSpan]:
-        """Return the logs in order, without those that a kill has left behind after they were merged or trimmed."""
+        """Return the spans of the logs, oldest first.
+
+        A kill during a merge can leave the original logs beside the merged one. Such leftovers are skipped.
+        """
         names: dict[tuple[int, int], list[str]] = {}
         for found in filter(None, map(_LOG.fullmatch, sorted(os.listdir(self.directory)))):
             names.setdefault((int(found[1]), int(found[2] or found[1])), []).append(found[0])
@@ -51,18 +62,21 @@ class ChangeLogs:
         return spans
 
     def read(self, spans: Iterable[LogSpan], *, is_strict: bool = True, locates: bool = False) -> list[Change]:
-        """Return the records of some spans. With `locates`, the names of copies begin with that of this directory.
+        """Return the records of `spans`, in order.
+
+        With `locates`, the name of each copy is prefixed with this directory's name. Records from several sibling
+        directories can then be mixed, and their copies still be found.
 
         Raises
         ------
         DamagedJournal
-            Only if `is_strict`.
+            A log is damaged, and `is_strict` is set. Otherwise damaged lines are skipped.
         """
         records = [record for span in spans for record in self._read(span, is_strict=is_strict)]
         return list(map(self._located, records)) if locates else records
 
     def read_start(self) -> list[Change]:
-        """Return the records of the code before the loop, with located copies. The directory need not exist."""
+        """Return all records of a start directory, as `read` does with `locates`. A missing directory has none."""
         try:
             records = self.read(self.spans(), is_strict=False, locates=True)
         except OSError:
@@ -88,7 +102,7 @@ class ChangeLogs:
         return record
 
     def owners(self) -> tuple[int, Ownership]:
-        """Return the first segment that was not trimmed, and the standing of the files before it."""
+        """Return the first segment that has not been trimmed, and the ownership of the files at its beginning."""
         try:
             trimmed, files, first = json.loads((self.directory / "owners").read_bytes())
             return trimmed, Ownership(((path, Standing(*one)) for path, one in files.items()), first.items())
@@ -98,7 +112,10 @@ class ChangeLogs:
             raise DamagedJournal("its list of files is damaged") from None
 
     def ownership(self, spans: Iterable[LogSpan], more: Iterable[Change] = (), *, is_strict: bool = True) -> Ownership:
-        """Return the standing of the files after some of the first spans, and some more records."""
+        """Return the ownership of the files after `spans`, followed by the records `more`.
+
+        `spans` must be a prefix of the result of `spans()`, since the replay starts from the summary in ``owners``.
+        """
         try:
             trimmed, ownership = self.owners()
         except DamagedJournal:
@@ -110,31 +127,31 @@ class ChangeLogs:
         return ownership
 
     def copies(self) -> list[tuple[int, os.DirEntry[str]]]:
-        """Return the copies with their segments, the oldest first."""
+        """Return the segment and the directory entry of each copy, oldest first."""
         with os.scandir(self.directory) as entries:
             named = ((_OF_SEGMENT.fullmatch(one.name), one) for one in entries if not _LOG.fullmatch(one.name))
             return sorted(((int(found[1]), one) for found, one in named if found), key=lambda pair: pair[0])
 
     def make_directory(self) -> None:
-        """Make the directory. A neighbour that ends may remove its empty parents at any moment."""
+        """Create the directory, with retries: another job that is ending may remove its empty parents at any moment."""
         for _ in range(_TRIES):
             with suppress(FileNotFoundError):
                 return self.directory.mkdir(0o700, parents=True, exist_ok=True)
         return self.directory.mkdir(0o700, parents=True, exist_ok=True)
 
     def append(self, segment: int, records: Iterable[Change]) -> None:
-        """Add records to the log of a segment. They count as its first ones."""
+        """Append `records` to Python's log of `segment`. With timestamp 0, they sort before the library's records."""
         self.make_directory()
         with (self.directory / f"{segment}.log").open("ab", buffering=0) as log:
             log.write(encode(records))
 
     def replace(self, name: str, content: bytes) -> None:
-        """Give a file a new content at once."""
+        """Replace the content of the file `name` atomically."""
         (self.directory / f"next.{name}").write_bytes(content)
         (self.directory / f"next.{name}").replace(self.directory / name)
 
     def remove(self, first: int, last: float, but: Collection[str] = ()) -> None:
-        """Remove the logs and the copies of some segments."""
+        """Remove the logs and copies of the segments `first` to `last` inclusive, except the names in `but`."""
         for name in os.listdir(self.directory):
             found = _OF_SEGMENT.fullmatch(name)
             if found and first <= int(found[1]) <= last and name not in but:
@@ -142,7 +159,11 @@ class ChangeLogs:
 
 
 def _with_holes(records: Iterable[Change], paths: Collection[str]) -> list[Change]:
-    """Say of some files that a change is missing. It may have been before any of their records, or after all."""
+    """Add ``unrecorded`` records for `paths`, the files that have a change missing from the log.
+
+    It is not known when the missing change happened. So one such record goes before each record of the file, and
+    another one at the very end.
+    """
     found = []
     for record in records:
         if record.paths[-1] in paths and record.kind != "boundary":
