@@ -1,4 +1,9 @@
-"""Watch what a script does before its loop: its changes to files, and its failures."""
+"""Install the hooks that watch a script's setup code, from the import of taskgraph to the first loop.
+
+No job exists yet at that time, but two things must not be missed. The setup code of a relaunch may overwrite the job's
+output files, so its changes are recorded. And if the script fails before its loop, ``taskgraph run`` needs the cause to
+decide whether, and on which hosts, to launch it again.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +44,16 @@ def watch_start() -> None:
 
 
 def _note_early_failure() -> None:
-    """Tell ``taskgraph run`` if this host may be to blame, or if another launch would fail in the same way."""
+    """At exit, report a failure of the setup code to ``taskgraph run``.
+
+    Three kinds of failure are reported:
+
+    - The setup code cannot run twice, because it trips over its own files. Another launch would fail in the same way.
+      If no supervisor has relaunched the script, the explanation is printed instead.
+    - The host may be to blame: a device has failed, or code fails that succeeded in an earlier launch.
+    - A library has mistaken a single rank for a parallel run, which the next launch can prevent
+      (`launch/lone_rank.py`).
+    """
     error = getattr(sys, "last_value", None)
     attempt = SupervisedAttempt.of(from_environment("supervised", os.environ))
     ending = error or (SystemExit(message) if isinstance(message := exit_argument(), str) else None)
@@ -50,7 +64,7 @@ def _note_early_failure() -> None:
     fault, has_state = fault_of(error), attempt is not None and attempt.has_state
     why = fault is None and (program_start.is_relaunch or has_state) and why_not_twice(ending, is_before_loop=True)
     host = os.environ.get("SLURMD_NODENAME") or socket.gethostname()
-    if why and (attempt is None or not attempt.number):  # no supervisor thinks of another launch
+    if why and (attempt is None or not attempt.number):  # not a supervisor's relaunch, so print it here
         say(why)
     elif why and attempt is not None:
         leave_failure(attempt.supervisor_id, HostFailure(host, why, False, time.time(), is_of_program=True))

@@ -1,4 +1,9 @@
-"""Find the files that others have a claim to: the jobs beside this one, the users of a cache, and holders of locks."""
+"""Find the files that a rollback must leave alone because someone else uses them.
+
+Someone else has a *claim* to a file if another process holds a lock on it, if it lies in a shared cache, or if another
+job in the same working directory has written it since the boundary. Other jobs are detected through their journals. A
+job that deletes its journal at its end therefore leaves a list of the files that it may share with others.
+"""
 
 from __future__ import annotations
 
@@ -15,23 +20,27 @@ from taskgraph.loops.outputs.locks import is_locked
 from taskgraph.loops.outputs.logs import ChangeLogs
 
 ENDED = "ended"
-"""The directory in which a job that removes its journal leaves word of the files that it has shared."""
+"""The directory in which ended jobs leave the lists of their shared files, in place of their deleted journals."""
 
 
 def claims(journal: Path, since: int, paths: set[str], held: set[str]) -> dict[str, str]:
-    """Return those of some paths that must not be changed, with the reasons.
+    """Return the members of `paths` that must not be rolled back, each with the reason.
 
     Parameters
     ----------
+    journal
+        The directory of this job's journal.
     since
-        The stamp of the boundary. What other jobs did before it does not count, and with 0 nothing does.
+        The timestamp of the boundary to roll back to. Only later writes of other jobs count. With 0, the journals of
+        other jobs are not consulted.
     held
-        The paths that this job has open. Their locks may be its own.
+        The paths that this job has open. Locks on them are ignored, since they may be the job's own.
     """
     root = journal.parents[2]
     found = {path: reasons.LOCKED for path in paths - held if (root / path).is_file() and is_locked(root / path)}
 
-    # The job has left the write-ahead log of its databases before an undo, unless another connection still uses it.
+    # Before a rollback, the job takes its SQLite databases out of write-ahead mode, which removes the "-wal" file. If
+    # that file remains and the database is locked, another connection must be using it.
     for log in (path for path in paths if path.endswith("-wal") and (root / path).is_file()):
         if is_locked(root / main_file(log)):
             found |= dict.fromkeys((log, main_file(log)), reasons.LOCKED)
@@ -60,7 +69,7 @@ def other_journals(journal: Path) -> list[Path]:
 
 
 def _of_other_jobs(journal: Path) -> Iterator[tuple[str, int]]:
-    """Yield the files that other jobs have written, each with the stamp of the latest change."""
+    """Yield the files that other jobs have written, each with the timestamp of the latest change."""
     for logs in map(ChangeLogs, other_journals(journal)):
         with unless_gone_or_foreign():
             for path, standing in logs.ownership(logs.spans(), is_strict=False).files.items():
@@ -71,7 +80,10 @@ def _of_other_jobs(journal: Path) -> Iterator[tuple[str, int]]:
 
 
 def leave_word(journal: Path) -> None:
-    """Tell the jobs that still run which files this one has written without having made them."""
+    """Store the list of files that this job has written but does not own, for other jobs that are still running.
+
+    Call this before the job's journal is deleted. Without the list, another job's rollback could undo these writes.
+    """
     if not other_journals(journal):
         return
     logs = ChangeLogs(journal)
@@ -82,5 +94,5 @@ def leave_word(journal: Path) -> None:
 
 
 def unneeded_words(home: Path) -> Iterable[Path]:
-    """Return what ended jobs have left, once no journal is left whose job could ask for it."""
+    """Return the lists that `leave_word` has stored in `home`, but only if no journal remains whose job needs them."""
     return [] if matching(home, "of-*/*") else matching(home / ENDED, "*")

@@ -1,4 +1,9 @@
-"""Leave out the records that a way back to the first of them does not need. No I/O."""
+"""Shrink a sequence of journal records that will only ever be undone as a whole. No I/O.
+
+To restore the state before the first record, only the oldest size of each file and the oldest copy of each byte range
+are needed. Later sizes and copies lead to intermediate states, so `condensed` drops or disables them. `merged` also
+collapses repeated cycles of opening, writing and closing a file, which keeps the journal of a long job small.
+"""
 
 from __future__ import annotations
 
@@ -8,16 +13,17 @@ from taskgraph.loops.outputs.records import COMMIT, FINDS, MAKES, Change, rebase
 
 
 def condensed(records: Sequence[Change]) -> list[Change]:
-    """Return records that lead back to the same first state, without those that only lead to a later one.
+    """Return `records` without the undo information that would only restore an intermediate state.
 
-    Those that only tell who has changed a file stay, with a negative `offset`.
+    Undoing the result gives the same state as undoing all of `records`. A record that is not needed for the undo, but
+    still shows who has changed a file, is kept and marked with a negative `offset`.
     """
     return list(_condensing(records))
 
 
 def _condensing(records: Iterable[Change]) -> Iterator[Change]:
-    sizes: dict[str, int] = {}  # as first found; -1: the file is new
-    covered: dict[str, set[tuple[int, int]]] = {}
+    sizes: dict[str, int] = {}  # the first recorded size of each file, or -1 if these records create it
+    covered: dict[str, set[tuple[int, int]]] = {}  # the (offset, size) ranges that already have a copy
     for one in records:
         kind, path = one.kind, one.path
         if one.phase == COMMIT or kind in ("removed", "renamed", *MAKES):
@@ -42,7 +48,7 @@ def _condensing(records: Iterable[Change]) -> Iterator[Change]:
 
 
 def merged(records: Sequence[Change]) -> list[Change]:
-    """Return the records of several segments as one, so that a file that each step writes has only a few."""
+    """Merge the records of several segments, so that a file which every step writes needs only a few records."""
     merger = _Merger()
     for one in condensed(records):
         if one.kind != "boundary" and not (one.kind == "size" and one.offset < 0):
@@ -51,7 +57,10 @@ def merged(records: Sequence[Change]) -> list[Change]:
 
 
 class _Merger:
-    """Joins the turns in which a file is opened, written and closed into one long turn."""
+    """Joins consecutive *turns* of a file into one. A turn is one cycle of opening, writing and closing the file.
+
+    `kept` collects the resulting records. A record that is dropped later is replaced by None, so indices stay valid.
+    """
 
     def __init__(self) -> None:
         self.kept: list[Change | None] = []
@@ -79,6 +88,11 @@ class _Merger:
         self.kept.append(record)
 
     def _is_absorbed(self, turn: _Turn, record: Change) -> bool:
+        """Fold `record` into `turn` if possible, and return whether that was done.
+
+        A ``wrote`` record is added to the turn's earlier one. A record that reopens the file cancels the ``left``
+        record that closed it.
+        """
         if record.phase != turn.first.phase:
             del self._turns[record.path]
             return False
@@ -100,14 +114,14 @@ class _Merger:
 
 
 class _Turn:
-    """The record with which a turn begins, and the places of its latest ``wrote`` and ``left``."""
+    """The record that begins a turn, and the indices in `_Merger.kept` of its latest ``wrote`` and ``left``."""
 
     def __init__(self, first: Change) -> None:
         self.first = first
         self.places: dict[str, int] = {}
 
     def is_continued(self, left: Change, record: Change) -> bool:
-        """Return whether a record opens the file again just as it was left, and tells nothing new of it."""
+        """Return whether `record` only reopens the file, in the same process and unchanged since `left` closed it."""
         kinds = {"open": ("open",), "new": ("open", "rewrite"), "rewrite": ("open", "rewrite")}
         is_again = record.kind in kinds.get(self.first.kind, ()) and record.offset < 0 and record.at == self.first.at
         return is_again and (record.process, record.size, record.time) == (left.process, left.size, left.time)

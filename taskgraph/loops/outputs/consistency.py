@@ -1,4 +1,12 @@
-"""Find the files that the steps of a plan would leave in a state that never was. No I/O."""
+"""Check that a rollback does not leave files in a state that never existed. No I/O.
+
+Some files cannot be rolled back, and undoing only part of a set of related changes is worse than undoing none. For
+example, a database must not be rolled back without its write-ahead log, and a file must not be extended with bytes that
+nobody wrote. The functions here find such files, and `plan.py` then leaves them alone.
+
+A *companion* is SQLite's rollback journal or write-ahead log, which lies beside its database. An argument named `steps`
+holds journal records: either the undo steps of a plan, or the records of the loop's steps. Each function says which.
+"""
 
 from __future__ import annotations
 
@@ -8,36 +16,53 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from taskgraph.loops.outputs.records import FINDS, MAKES, START, Change, is_within, rebased
 
 Status = Callable[[str], tuple[int, int] | None]
-"""Returns the size and the time of a file, or None if there is none."""
+"""Returns the current size and modification time of a file, or None if the file does not exist."""
 
 _COMPANIONS = "-journal", "-wal"
-"""A database is only whole together with these files of its name: https://www.sqlite.org/howtocorrupt.html."""
+"""The suffixes of the files that must stay in sync with a database: https://www.sqlite.org/howtocorrupt.html."""
 
 
 def is_companion(path: str) -> bool:
-    """Return whether a file belongs to another one, whose library makes and removes it as it likes."""
+    """Return whether `path` is SQLite's journal or write-ahead log, which SQLite creates and removes at will."""
     return path.endswith(_COMPANIONS)
 
 
 def may_vanish(path: str) -> bool:
-    """Return whether a file is a companion, or a temporary one of Rust, which renames it by a raw system call."""
+    """Return whether a file may disappear without a record, so that its absence is no sign of another writer.
+
+    That holds for SQLite's journals, and for the temporary files of Rust libraries. Rust renames these with a raw
+    system call, which the journal does not see.
+    """
     return is_companion(path) or re.fullmatch(r"(.*/)?\.tmp[A-Za-z0-9]{6}", path) is not None
 
 
 def main_file(path: str) -> str:
-    """Return the file that a companion belongs to. Any other file stands for itself."""
+    """Return the database that `path` is a companion of, or `path` itself if it is not a companion."""
     return path.rpartition("-")[0] if is_companion(path) else path
 
 
 def parted_companions(left: Mapping[str, str], steps: Iterable[Change]) -> dict[str, str]:
-    """Return the files that would go back while one that belongs to them stays, with the reason of that one."""
+    """Return the files that a plan would roll back without their database, or without its companions.
+
+    Parameters
+    ----------
+    left
+        The files that are not rolled back, each with the reason.
+    steps
+        The undo steps of the plan.
+
+    Returns
+    -------
+    dict
+        For each such file, the reason why its related file is not rolled back.
+    """
     reasons = {main_file(path): why for path, why in left.items() if why}
     undone = {one.path for one in steps if one.phase != START}
     return {path: reasons[main_file(path)] for path in undone if main_file(path) in reasons and not left.get(path)}
 
 
 def with_later_names(stay: Mapping[str, str], records: Iterable[Change]) -> dict[str, str]:
-    """Return the files that stay as they are, also under the names that some records give them."""
+    """Extend `stay`, the files that are not rolled back and the reasons, by their other names in `records`."""
     found = dict(stay)
     for one in records:
         if one.kind == "renamed" and (why := found.get(one.other) or found.get(one.path)):
@@ -48,7 +73,7 @@ def with_later_names(stay: Mapping[str, str], records: Iterable[Change]) -> dict
 
 
 def passing(records: Iterable[Change], exists: Callable[[str], bool]) -> set[str]:
-    """Return the files that have come and gone within some records. Whatever became of them, nothing is amiss."""
+    """Return the transient files: those that `records` create and that no longer exist. They need no warning."""
     first: dict[str, Change] = {}
     for one in records:
         for path in one.paths:
@@ -58,8 +83,13 @@ def passing(records: Iterable[Change], exists: Callable[[str], bool]) -> set[str
 
 
 def reoccupied(steps: Iterable[Change], starts: Iterable[Change], status: Status) -> set[str]:
-    """Return the names that steps have given up, and under which somebody else has then put another file."""
-    vacant: dict[str, tuple[int, int]] = {}  # with the old file, which stays if the process dies before its call
+    """Return the paths that the loop has removed or renamed away, and where someone else has since put another file.
+
+    `steps` are the records of the loop, and `starts` are the records of the setup code that has run since.
+    """
+    # The size and modification time of the file that last had each vacated path. Finding that same file there is no
+    # sign of another writer: a record precedes its call, and the process may have died in between.
+    vacant: dict[str, tuple[int, int]] = {}
     found = set()
     for one in (*steps, *starts):
         source = one.paths[-1]
@@ -75,7 +105,11 @@ def reoccupied(steps: Iterable[Change], starts: Iterable[Change], status: Status
 
 
 def too_short(steps: Sequence[Change], status: Status, but: Collection[str]) -> set[str]:
-    """Return the files that steps would give a size for which there are not enough bytes."""
+    """Return the files whose old size cannot be restored, because bytes would be missing.
+
+    This simulates the undo steps `steps`. A file is too short if its present content and the journal's copies together
+    do not cover its old size. The paths in `but` are never returned.
+    """
     files, short = _Extents(status), set()
     for step in steps:
         ranges = files.of(step.path)
@@ -91,7 +125,7 @@ def too_short(steps: Sequence[Change], status: Status, but: Collection[str]) -> 
 
 
 def _covered(ranges: Iterable[tuple[int, int]]) -> int:
-    """Return up to where some ranges have no hole."""
+    """Return the offset up to which `ranges` cover a file from its start, without a hole."""
     end = 0
     for first, last in sorted(ranges):
         if first > end:
@@ -101,7 +135,7 @@ def _covered(ranges: Iterable[tuple[int, int]]) -> int:
 
 
 class _Extents:
-    """The ranges of each file that have real content, while a plan is played through. None: there is no such file."""
+    """Tracks which byte ranges of each file hold real content while a plan is simulated."""
 
     def __init__(self, status: Status) -> None:
         self._status = status
@@ -109,6 +143,7 @@ class _Extents:
         self._moves: list[Change] = []
 
     def of(self, path: str) -> list[tuple[int, int]] | None:
+        """Return the ranges of `path` at this point of the simulation, or None if no such file exists then."""
         if path not in self._ranges:
             today = path
             for move in reversed(self._moves):

@@ -1,4 +1,9 @@
-"""Copy into a snapshot what steps have changed in a file or below a directory, and write it back, perhaps elsewhere."""
+"""Save a temporary file or directory in a snapshot, and restore it, possibly under another path.
+
+The journal does not cover temporary directories, so `temporaries.py` stores their content in snapshots. To keep these
+small, a `FileTree` holds only the content that the loop's steps have changed. After a failure, the setup code runs
+again and creates the rest.
+"""
 
 from __future__ import annotations
 
@@ -14,11 +19,14 @@ from taskgraph.loops.outputs.locks import opened
 MOST_FILES = 10_000
 
 Listing = Mapping[str, tuple[int, int, int]]
-"""The mode, size and time of each entry, parents first. A name is what follows the root's path, such as ``/a/b``."""
+"""The mode, size and modification time of each entry of a tree, with directories before their contents.
+
+A key is the suffix to append to the root's path, such as ``/a/b``. The root itself has the empty key.
+"""
 
 
 def scan(root: str, but: Container[str] = ()) -> Listing | None:
-    """Return the files, directories and links at and below a path. None: they are too many."""
+    """List `root` and all below it, except the paths in `but`. Return None for more than `MOST_FILES` entries."""
     found, names = {}, [""]
     for name in names:
         if (status := _status(root + name)) is not None:
@@ -51,14 +59,17 @@ def remove(path: str) -> None:
 
 
 class FileTree(NamedTuple):
-    """A file or a directory at a boundary.
+    """The state of a file or a directory tree at a boundary.
 
     Attributes
     ----------
+    listing
+        All entries at the boundary.
     changed
-        The content of the entries that steps have made or changed. None: there was no room for it.
+        The content of each entry that the loop has created or changed. It is None for a directory, and for a file that
+        did not fit into the snapshot or could not be read.
     removed
-        The entries of the setup code that steps have removed.
+        The entries that the setup code created and the loop has removed.
     """
 
     listing: Listing
@@ -67,7 +78,10 @@ class FileTree(NamedTuple):
 
     @classmethod
     def take(cls, root: str, first: Listing, now: Listing, room: int) -> FileTree:
-        """Read what differs between two listings, the smallest files first, up to so many bytes."""
+        """Read the entries of `root` that differ between the listings `first` (before the loop) and `now`.
+
+        At most `room` bytes are read, beginning with the smallest files.
+        """
         changed: dict[str, bytes | None] = {name: None for name in now if now[name] != first.get(name)}
         for name in sorted(changed, key=lambda name: now[name][1]):
             mode, size, _ = now[name]
@@ -78,23 +92,25 @@ class FileTree(NamedTuple):
 
     @property
     def nbytes(self) -> int:
-        """The size of the contents."""
+        """The total size of the saved file contents."""
         return sum(len(content or b"") for content in self.changed.values())
 
     def omitted(self, root: str) -> list[str]:
-        """Return the paths of the changed files whose content is missing, unless they have vanished meanwhile."""
+        """Return the paths of the changed files whose content was not saved, and that still exist."""
         paths = (root + name for name, content in self.changed.items() if content is None)
         return [path for path in paths if os.path.isfile(path)]
 
     def restore(self, source: str, target: str, but: Container[str]) -> Iterator[str]:
-        """Write the tree to a path, and yield the files that do not come out as they were.
+        """Restore the tree at `target`, and yield the paths of the files that could not be restored exactly.
 
         Parameters
         ----------
         source
-            The tree as the failure has left it, if it still exists. It supplies the files without a content.
+            The path of the tree that the failed launch has left behind, which may no longer exist. Files whose content
+            was not saved are taken from there.
         target
-            The same path, or one that the setup code has just filled. Its version of an unchanged file stays.
+            Either `source` itself, or a new path that the rerun setup code has just filled. In a new path, files that
+            the loop has not changed stay as the setup code wrote them.
         but
             Paths to leave alone.
         """
@@ -121,7 +137,10 @@ def _read(path: str, mode: int) -> bytes:
 
 
 def _restore(source: str, target: str, status: tuple[int, int, int], content: bytes | None) -> bool:
-    """Restore one entry, and return whether it is as it was. An existing file keeps its inode, since it may be open."""
+    """Restore one entry, and return whether that has succeeded.
+
+    An existing file is overwritten in place, keeping its inode, because the program may have it open.
+    """
     mode, _, time = status
     if stat.S_ISDIR(mode):
         os.makedirs(target, stat.S_IMODE(mode), exist_ok=True)

@@ -1,4 +1,9 @@
-"""Undo the code before the loop of relaunches that have failed, when no later run can resume their job."""
+"""Restore the output files of a job without checkpoints when ``taskgraph run`` gives up on it.
+
+Each relaunch runs the setup code again, which may empty or remove the job's results. Normally the resume undoes that
+when it reaches the loop. If all relaunches fail before the loop, and there is no checkpoint from which a later run
+could resume, nothing else would undo the damage. So the supervisor does it before it exits.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +21,10 @@ from taskgraph.notices import say
 
 
 def leave_as_found(supervisor_id: str) -> None:
-    """Give a job without checkpoints back the files that it had at its failure. Call this when all ranks have ended."""
+    """Undo the setup code of the failed relaunches, so that the files are as they were when the job failed.
+
+    Call this after all ranks have ended. If a rollback is not possible, the destroyed content goes to the stash.
+    """
     with suppress(OSError):
         for journal in map(FileJournal, matching(Path(os.getcwd(), HOME), f"of-*/*.{PASSING}{supervisor_id}.*")):
             starts = starts_of_supervisor(journal.directory.parent, supervisor_id)

@@ -1,7 +1,8 @@
-"""Open a file of the program without releasing its locks, and ask for those of others.
+"""Open the program's files without releasing its locks on them, and test whether a file is locked.
 
-To close any descriptor of a file releases all the locks that the process has on it by ``lockf`` or ``fcntl``:
-https://man7.org/linux/man-pages/man2/fcntl_locking.2.html. So ours stays open for as long as the file is locked.
+Closing any descriptor of a file releases all ``lockf`` and ``fcntl`` locks that the process holds on that file:
+https://man7.org/linux/man-pages/man2/fcntl_locking.2.html. Merely reading a database for a snapshot could thus unlock
+it. So a descriptor that we open stays open for as long as its file is locked, and is reused meanwhile.
 """
 
 from __future__ import annotations
@@ -15,14 +16,17 @@ from typing import BinaryIO
 
 _F_OFD_GETLK = 36
 _FLOCK = struct.Struct("hhqqi4x")
-_OUR_SIGNAL = 61  # the sign of a descriptor that is not the program's, as in _native/journal/log.c
+# We tag the descriptors that we keep open by setting this signal number with F_SETSIG, as _native/journal/log.c does.
+# The signal is never sent.
+_OUR_SIGNAL = 61
 
+# The descriptors that must stay open, by device, inode and access mode.
 _kept_open: dict[tuple[int, int, int], int] = {}
 
 
 @contextmanager
 def opened(path: str | os.PathLike[str], *, writes: bool = False) -> Iterator[BinaryIO]:
-    """Yield a file that exists, at its first byte."""
+    """Open an existing file at offset 0. Afterwards, close the descriptor only if the file is not locked."""
     status, access = os.stat(path), os.O_RDWR if writes else os.O_RDONLY
     key = status.st_dev, status.st_ino, access
     fd = _kept_open.pop(key, -1)
@@ -41,7 +45,7 @@ def opened(path: str | os.PathLike[str], *, writes: bool = False) -> Iterator[Bi
 
 
 def close_unlocked() -> None:
-    """Close the descriptors whose files are not locked any more."""
+    """Close the descriptors that `opened` has kept open, if their files are no longer locked."""
     for key, fd in list(_kept_open.items()):
         if not (is_own(fd) and _has_record_lock(fd)):
             del _kept_open[key]
@@ -50,7 +54,10 @@ def close_unlocked() -> None:
 
 
 def is_own(fd: int) -> bool:
-    """Return whether the journal keeps a descriptor open. The program may have closed it, and got its number."""
+    """Return whether `fd` carries the tag of a descriptor that the journal keeps open.
+
+    The number alone proves nothing: the program may have closed our descriptor, and reused the number for its own file.
+    """
     try:
         return fd >= 0 and fcntl.fcntl(fd, fcntl.F_GETSIG) == _OUR_SIGNAL
     except OSError:
@@ -58,7 +65,7 @@ def is_own(fd: int) -> bool:
 
 
 def is_locked(path: str | os.PathLike[str]) -> bool:
-    """Return whether any process holds a lock on a file, as a reader of HDF5 or of a database does."""
+    """Return whether any process holds a lock on a file, as readers of HDF5 files and of databases do."""
     with suppress(OSError), opened(path) as file:
         if _has_record_lock(file.fileno()):
             return True
@@ -71,7 +78,10 @@ def is_locked(path: str | os.PathLike[str]) -> bool:
 
 
 def _has_record_lock(fd: int) -> bool:
-    """Return whether a file has a lock of ``lockf``. This kind of query sees those of this process too."""
+    """Return whether any process has a ``lockf`` or ``fcntl`` lock on the file.
+
+    Unlike ``F_GETLK``, the query ``F_OFD_GETLK`` also reports the locks of this process.
+    """
     try:
         answer = fcntl.fcntl(fd, _F_OFD_GETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
     except OSError:  # the file system has no locks
