@@ -106,8 +106,8 @@ int64_t fingerprint(int fd, const char *path, off_t size) {
 
 /* ---- free space ---- */
 
-/* Return whether the disk has space for a copy of `size` bytes. After the copy, twice that size must remain for the
- * program's next file, plus a reserve: a tenth of the disk, but at most MOST_RESERVE. */
+/* Return whether the disk has space for a copy of `size` bytes. After the copy, twice that size must remain, so that
+ * the program can write its next such file, plus a reserve: a tenth of the disk, but at most MOST_RESERVE. */
 static bool has_room(off_t size) {
     struct statvfs disk;
     if (statvfs(settings->root, &disk) || !disk.f_blocks) return true;
@@ -132,7 +132,8 @@ static int remove_entry(const char *path, const struct stat *status, int type, s
     return remove(path), 0;
 }
 
-/* Free space by deleting the saved files of the previous run, or else the journal's copies. Return whether any went. */
+/* Free space by deleting the files saved from the previous, finished run of the job, or else the journal's copies.
+ * Return whether anything was deleted. */
 static bool remove_copies(void) {
     bool has_removed = *settings->previous && !nftw(settings->previous, remove_entry, 16, FTW_DEPTH | FTW_PHYS);
     DIR *journal = has_removed ? NULL : opendir(settings->directory);

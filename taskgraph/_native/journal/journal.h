@@ -105,8 +105,10 @@ typedef struct {
 
 /* What one descriptor has written in a segment. Each write updates the tally's log line in place. */
 typedef struct {
-    int64_t log, place, stamp; /* which of this process's logs has the line (-1: none), offset of its numbers, time */
-    uint32_t checksum;         /* of the fixed part of the line, which precedes the numbers */
+    /* `log` is the sequence number of the log file that contains the line, or -1 if there is no line. `place` is the
+     * offset of the line's numbers in that file, and `stamp` is the line's timestamp. */
+    int64_t log, place, stamp;
+    uint32_t checksum; /* checksum of the line's fixed part, which precedes the numbers */
     int phase;
     off_t extent, appended; /* the highest offset written, and the number of bytes written with O_APPEND */
     bool is_of_thread;      /* a thread other than the main thread has written */
@@ -136,7 +138,7 @@ typedef struct {
     dev_t device;
     ino_t inode;
     int64_t segment;
-    off_t size;       /* when first seen in the segment; later bytes are new, and need no copy */
+    off_t size;       /* the size when first seen in the segment; bytes beyond it are new, and need no copy */
     off_t older_size; /* if not 0, the file existed before the job, and had this size */
     uint8_t *kept;    /* bitmap of the blocks that need no further copy */
     bool is_new;
