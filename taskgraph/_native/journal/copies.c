@@ -24,7 +24,7 @@
 
 enum { BLOCK = 4096, FILES = 1024, READERS = 256, FINGERPRINT = 256, MOST_RESERVE = 1 << 30 };
 /* The largest range of a file from before the job that the setup code of a relaunch copies. */
-enum { MOST_OF_OTHERS = 64 << 20 };
+enum { MAX_FOREIGN_RANGE = 64 << 20 };
 #define TICK_NS 20000000 /* file times come from the kernel's last timer tick, so they may be this early */
 
 static File files[FILES];
@@ -32,11 +32,11 @@ static int readers[READERS], reader_count;
 static int64_t spent, spent_in, copies;
 
 /* Return whether the current phase makes copies. A first launch's setup code and tg.on_commit are never undone. */
-static bool keeps(void) { return settings->phase != NOTES && thread_phase != COMMIT; }
+static bool makes_copies(void) { return settings->phase != NOTES && thread_phase != COMMIT; }
 
 /* Return whether a rollback might undo this process's change to `path`. Changes by a child process are undone only for
  * paths in outputs=, or in the setup code, where a child such as `rm -r out` acts on behalf of the program. */
-static bool is_undone(const char *path) {
+static bool may_be_undone(const char *path) {
     Scope scope = scope_of(path);
     return scope == NAMED || (scope == FOLLOWED && (!is_child || settings->phase == START));
 }
@@ -116,13 +116,13 @@ static bool has_room(off_t size) {
 }
 
 /* Return true in the setup code of a relaunch. What that code destroys would survive only in our copy. */
-static bool is_only_copy(void) { return settings->phase == START && settings->is_relaunch; }
+static bool must_copy(void) { return settings->phase == START && settings->is_relaunch; }
 
 /* Return whether a copy of `size` bytes may be made, and if so, charge it to the segment's budget. The budget does not
  * limit the setup code: it may destroy the results of a whole job, and its copies are needed only until the resume. */
 static bool afford(off_t size) {
     if (spent_in != settings->segment) spent_in = settings->segment, spent = 0;
-    if (is_only_copy()) return true;
+    if (must_copy()) return true;
     if ((settings->phase != START && spent + size > settings->budget) || !has_room(size)) return false;
     spent += size;
     return true;
@@ -151,7 +151,7 @@ static bool remove_copies(void) {
  * deleted: if the retry fails too, the job fails, and needs the logs to resume. */
 bool gives_room(int result) {
     if (result >= 0 || (errno != ENOSPC && errno != EDQUOT) || !enter()) return false;
-    bool has_removed = !is_only_copy() && remove_copies();
+    bool has_removed = !must_copy() && remove_copies();
     if (has_removed) spent = settings->budget, spent_in = settings->segment;
     leave();
     return has_removed;
@@ -166,7 +166,7 @@ static File *slot_of(dev_t device, ino_t inode) { return &files[(inode * 31 + de
 File *known(dev_t device, ino_t inode) {
     File *file = slot_of(device, inode);
     bool is_known = file->inode == inode && file->device == device && file->segment == settings->segment;
-    return is_known && keeps() ? file : NULL;
+    return is_known && makes_copies() ? file : NULL;
 }
 
 /* Return the size of a file that existed before the job, or 0 if the file may be the job's own. A file predates the job
@@ -185,7 +185,7 @@ File *remember(const char *path, const struct stat *status, bool is_new) {
     *file = (File){
         .device = status->st_dev,
         .inode = status->st_ino,
-        .segment = keeps() ? settings->segment : -1,
+        .segment = makes_copies() ? settings->segment : -1,
         .size = status->st_size,
         .older_size = is_new ? 0 : older_size(file, path, status),
         .is_new = is_new,
@@ -261,7 +261,7 @@ static bool keep_bytes(int fd, const char *path, off_t offset, off_t end) {
     if (end <= offset) return true;
     /* If a mandatory copy has failed, the call will be refused. It then changes nothing, and needs no record. */
     Record line = {"bytes", path, is_kept ? name : "", .size = end - offset, .offset = offset, .at = at};
-    if ((is_kept || !is_only_copy()) && !record(line)) return false;
+    if ((is_kept || !must_copy()) && !record(line)) return false;
     errno = error;
     return is_kept;
 }
@@ -270,7 +270,7 @@ static bool is_kept(const File *file, off_t block) { return file->kept && file->
 
 /* Return whether a file still counts as one from before the job. Another rank may have emptied it after this rank
  * opened it, as happens with MPI-IO, and the file then belongs to the job. */
-static bool is_older(File *file, int fd) {
+static bool predates_job(File *file, int fd) {
     struct stat status;
     if (file->older_size && fd >= 0 && !fstat(fd, &status) && status.st_size < file->older_size) file->older_size = 0;
     return file->older_size;
@@ -282,8 +282,8 @@ static bool is_older(File *file, int fd) {
  * job's own. */
 bool keep_range(File *file, int fd, const char *path, off_t offset, size_t length, bool is_replaced) {
     char found[PATH_MAX];
-    bool is_whole = true;
-    if (!keeps() || offset >= file->size || !length) return true;
+    bool is_all_kept = true;
+    if (!makes_copies() || offset >= file->size || !length) return true;
     off_t end = length < (size_t)(file->size - offset) ? offset + (off_t)length : file->size;
     if (!file->kept)
         file->kept = mmap(NULL, bitmap_size(file), PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
@@ -295,14 +295,14 @@ bool keep_range(File *file, int fd, const char *path, off_t offset, size_t lengt
         off_t from = first * BLOCK, to = block * BLOCK < file->size ? block * BLOCK : file->size;
         /* The setup code of a relaunch must not destroy files from before the job either. But a huge range of such a
          * file is most likely an input that is mapped writable and hardly written, so it is not copied. */
-        bool is_owed = is_only_copy() && to - from <= MOST_OF_OTHERS;
-        if (is_undone(path) && (is_replaced || is_owed || scope_of(path) == NAMED || !is_older(file, fd)))
-            is_whole &= keep_bytes(fd, path, from, to);
+        bool is_owed = must_copy() && to - from <= MAX_FOREIGN_RANGE;
+        if (may_be_undone(path) && (is_replaced || is_owed || scope_of(path) == NAMED || !predates_job(file, fd)))
+            is_all_kept &= keep_bytes(fd, path, from, to);
         else record((Record){"bytes", path, .size = to - from, .offset = from, .at = NOT_NEEDED});
-        if (!is_whole && is_only_copy()) return false;
+        if (!is_all_kept && must_copy()) return false;
         for (; first < block && file->kept; first++) file->kept[first / 8] |= 1 << first % 8;
     }
-    return is_whole;
+    return is_all_kept;
 }
 
 /* ---- keeping whole files ---- */
@@ -350,15 +350,15 @@ bool keep_file(const char *path, const struct stat *status, bool is_unlinked) {
     char name[64];
     File *file = known(status->st_dev, status->st_ino);
     name_copy(name);
-    bool is_needed = keeps() && !(file && file->is_new) && is_undone(path);
+    bool is_needed = makes_copies() && !(file && file->is_new) && may_be_undone(path);
     bool is_kept = is_needed && afford(status->st_size);
     if (is_kept && !link_in_journal(path, name)) {
-        if (is_unlinked && is_only_copy() && errno != EXDEV && move_into_journal(path, status, name)) return true;
+        if (is_unlinked && must_copy() && errno != EXDEV && move_into_journal(path, status, name)) return true;
         is_kept = copy_into_journal(path, status, name);
     }
-    if (is_needed && !is_kept && is_only_copy()) return false;
+    if (is_needed && !is_kept && must_copy()) return false;
     Record line = removal(path, status, is_kept ? name : "");
-    line.at = is_undone(path) ? 0 : NOT_NEEDED;
+    line.at = may_be_undone(path) ? 0 : NOT_NEEDED;
     return record(line);
 }
 
@@ -370,7 +370,7 @@ bool keep_file(const char *path, const struct stat *status, bool is_unlinked) {
  * number. The others wait until the inode has changed, so that all ranks open the same file. */
 void swap_for_empty(const char *path, struct stat *status) {
     char name[64], twin[64];
-    if (status->st_nlink == 1 && status->st_uid == geteuid() && is_undone(path) && afford(status->st_size)) {
+    if (status->st_nlink == 1 && status->st_uid == geteuid() && may_be_undone(path) && afford(status->st_size)) {
         snprintf(name, sizeof name, "%ld.inode.%lu", (long)settings->segment, (unsigned long)status->st_ino);
         name_copy(twin);
         int fd = open_in_journal(twin, O_EXCL);

@@ -66,7 +66,7 @@ static bool leave_or_refuse(bool is_safe, const char *path) {
 
 /* Write a descriptor's tally to the log, including a further write. Begin a new line if the tally has no current
  * one. */
-static void count(int fd, off_t extent, off_t appended, int64_t time) {
+static void write_tally(int fd, off_t extent, off_t appended, int64_t time) {
     char path[PATH_MAX];
     Tally *tally = &descriptors[fd].tally;
     if (is_current(tally)) {
@@ -88,13 +88,13 @@ static void announce_write(Write *write, int fd, off_t offset, size_t length, bo
     off_t size = length < TO_THE_END / 4 ? length : TO_THE_END / 4;
     if (!is_counted(fd)) return;
     *write = (Write){fd, offset, is_append};
-    count(fd, is_append ? 0 : offset + size, is_append ? size : 0, now_ns() + SERVER_LAG_NS);
+    write_tally(fd, is_append ? 0 : offset + size, is_append ? size : 0, now_ns() + SERVER_LAG_NS);
 }
 
 static void count_write(int fd, off_t extent, off_t appended) {
     Descriptor *own = &descriptors[fd];
     own->written_ns = now_ns();
-    count(fd, extent, appended, own->written_ns + own->lag_ns);
+    write_tally(fd, extent, appended, own->written_ns + own->lag_ns);
     if (extent > own->tally.extent) own->tally.extent = extent;
     own->tally.appended += appended;
 }
@@ -123,7 +123,7 @@ static bool announce(Change *change, Record line) {
  *
  * For an open, `stamp` is taken before we check whether the file exists. If two ranks create the same file at once,
  * both record it as new, and neither record may sort after the other rank's writes. */
-static Record making(const char *kind, int64_t stamp, int64_t at) {
+static Record creation(const char *kind, int64_t stamp, int64_t at) {
     return (Record){kind, .size = settings->loop, .time = settings->step, .at = at, .stamp = stamp};
 }
 
@@ -136,7 +136,7 @@ static bool opening(Change *change, int directory, const char *name, int flags) 
     if (scope_of(change->path) == CACHE) announce(change, (Record){"cached"});
     if (!is_followed(change->path)) return true;
     if (lstat(change->path, &status)) {
-        if ((change->is_opened = change->is_new = flags & O_CREAT)) announce(change, making("new", began, counting));
+        if ((change->is_opened = change->is_new = flags & O_CREAT)) announce(change, creation("new", began, counting));
         return true;
     }
     if (!is_ordinary(&status) || (flags & O_CREAT && flags & O_EXCL) || !(flags & (O_ACCMODE | O_TRUNC))) return true;
@@ -186,7 +186,7 @@ bool before_make(Change *change, int directory, const char *path, bool is_direct
     change->records = 0;
     if (!enter()) return true;
     if (place_of(directory, path, change->path) && is_followed(change->path) && lstat(change->path, &status))
-        announce(change, making(is_directory ? "mkdir" : "made", 0, 0));
+        announce(change, creation(is_directory ? "mkdir" : "made", 0, 0));
     leave();
     return true;
 }
@@ -222,7 +222,7 @@ static struct {
 
 static int note_arrival(const char *path, const struct stat *status, int type, struct FTW *walk) {
     char target[PATH_MAX];
-    Record line = making(S_ISDIR(status->st_mode) ? "mkdir" : "made", 0, 0);
+    Record line = creation(S_ISDIR(status->st_mode) ? "mkdir" : "made", 0, 0);
     line.path = target;
     int length = snprintf(target, PATH_MAX, "%s%s", arrival.target, path + arrival.source_length);
     if (length < PATH_MAX && is_followed(target)) record(line);
@@ -250,7 +250,7 @@ static bool renaming(Change *change, const char *source, const struct stat *stat
     /* The file moves to a path that is not followed, where we would miss later changes. So treat it as removed. */
     if (was_followed) return strcpy(change->path, source), removing(change, false);
     if (stays_followed && S_ISDIR(status->st_mode)) arriving(source, status, change->path);
-    else if (stays_followed) announce(change, making("made", 0, 0));
+    else if (stays_followed) announce(change, creation("made", 0, 0));
     return true;
 }
 
@@ -306,7 +306,7 @@ static bool adopt(int fd, bool is_new) {
         if (is_set_aside(fd) || !path_of(fd, path) || !is_followed(path) || !is_ordinary(&status)) return false;
         begin_writing(fd, path, &status, fd <= STDERR_FILENO || has_stream(fd));
         int64_t counting = counting_of(descriptors[fd].is_blind);
-        Record line = making("new", 0, counting);
+        Record line = creation("new", 0, counting);
         line.path = path;
         if (is_new) record(line), remember(path, &status, true);
         else record_status("open", path, &status, counting), file_of(path, &status);

@@ -68,7 +68,7 @@ from taskgraph.state.snapshot import LoopState
 Meet = Callable[[str, int], int]
 """A barrier for all ranks. Takes a description of the place and a number, and returns the maximum of all numbers."""
 
-_NAMES = 20
+_MOST_NAMES = 20
 
 log = shared_logger(__name__)
 
@@ -203,7 +203,7 @@ class OutputFiles:
     def start(self, meet: Meet, *, resumes: bool, is_first_rank: bool = True) -> None:
         """Agree on an id for this launch, and begin a new journal unless the job resumes. All ranks call this."""
         self._is_first_rank, self._places.resumes = is_first_rank, resumes
-        records, self._of_children = self._take_over(), CHILD_USAGE.of_program()
+        records, self._of_children = self._claim_setup_files(), CHILD_USAGE.of_program()
         why_not = self._start.why_not or self._why_unseen
         # The largest random number becomes the launch's id. Bit 48 lets a rank win that has a problem to report.
         own = secrets.randbits(48) | bool(why_not) << 48
@@ -216,11 +216,11 @@ class OutputFiles:
         self._new_journal = self._places.new_name(self._launch, meet("at its name", self._places.command), born)
         if not resumes:
             self._begin_anew(records, meet)
-            self._name_gaps()
+            self._report_gaps()
         elif self._recorder is not None and self._places.is_writable:
-            self._go_on_to_saved_step()
+            self._keep_copies_until_resume()
 
-    def _go_on_to_saved_step(self) -> None:
+    def _keep_copies_until_resume(self) -> None:
         """Make the journal copy all that the program destroys from now until it reaches the saved step.
 
         That includes the code between earlier loops. If this launch was not expected to resume when taskgraph was
@@ -249,7 +249,7 @@ class OutputFiles:
             f"run in a container, set LD_PRELOAD={LIBRARY} within it"
         )
 
-    def _take_over(self) -> list[Change]:
+    def _claim_setup_files(self) -> list[Change]:
         """Note the files that the setup code has created or emptied as ours, and return records that say so."""
         ownership = Ownership()
         with self._unrecorded():
@@ -316,9 +316,9 @@ class OutputFiles:
         for one in (*self._held.mapped, *(one.path for one in self._held.descriptors)):
             if one in self._not_ours:
                 recorder.disown(one)
-        self._hold()
+        self._record_open_files()
 
-    def _name_gaps(self) -> None:
+    def _report_gaps(self) -> None:
         """Report the open files that a resume could not restore."""
         assert self._config is not None
         sees_all = self._recorder is not None and self._recorder.is_preloaded
@@ -442,11 +442,11 @@ class OutputFiles:
             self._elect()
             if self._leader is not None:
                 begun = self._journal.begin(self.mark.segment, previous, recorder.settings.rank_process)
-                self.mark = self.mark._replace(names=tuple(dict.fromkeys([*begun, *self.mark.names]))[:_NAMES])
+                self.mark = self.mark._replace(names=tuple(dict.fromkeys([*begun, *self.mark.names]))[:_MOST_NAMES])
                 self._leader.trimmer.note(self.mark.segment)
         recorder.begin_segment(self.mark.segment)
         with recorder.phase(LOOP):
-            self._hold()
+            self._record_open_files()
         if recorder.settings.failures:
             remedy = "Start the job in a directory with free space, or pass outputs=False"
             note_gap(Gap(HOME, "a directory that cannot be written, so output files cannot be rolled back", remedy))
@@ -489,7 +489,7 @@ class OutputFiles:
                 self._leader = JournalLeader(self._journal, self._config, self._recorder, self.report)
                 way_back.mark_as_running(self._journal)
 
-    def _hold(self) -> None:
+    def _record_open_files(self) -> None:
         """Record the files that are open as a segment begins, and copy the bytes that unseen writes may overwrite.
 
         The library does not see writes through C streams or mappings. Unless it is preloaded, it sees no writes at all.
@@ -563,11 +563,11 @@ class OutputFiles:
         """
         then = set(saved.positions.paths if saved else ())
         now = {one.path for one in self._held.descriptors if self._follows(one.path)}
-        before = _naming(now - then, state) if then - now else {}
+        before = _variables_naming(now - then, state) if then - now else {}
         yield
         if before:
             began = Start.decode(start).values or {}
-            for variable, (path, digest) in _naming(then - now, state).items():
+            for variable, (path, digest) in _variables_naming(then - now, state).items():
                 if variable in before and variable in began and began[variable][0] == digest:
                     self._paired[before[variable][0]] = path
 
@@ -656,7 +656,7 @@ class OutputFiles:
             offsets = self._held.reconnect(mark.positions, names, stay, () if is_edited else outcome.undone)
             self.written.go_on((path for path, one in contents.items() if one[1]), offsets)
             self.written.rename({now: then for now, then in self._paired.items() if now in names})
-            self._drop(names)
+            self._remove_superseded(names)
             reopened = connect_restored(moved)
             if others := [path for path, is_back in reopened.items() if not is_back and path not in stay]:
                 self.report.warn(
@@ -669,7 +669,7 @@ class OutputFiles:
                 )
             self._not_ours = {path for path in stay.difference(outcome.ours) if self._follows(path)}
             self._ours = {*self._ours, *contents, *outcome.ours} - self._not_ours
-        self._go_on(mark, names, outcome)
+        self._resume_recording(mark, names, outcome)
         self.report.flush()
         return messages
 
@@ -747,7 +747,7 @@ class OutputFiles:
             found += [path for path in changed if path not in outcome.ours and path not in self.written]
         return dict.fromkeys(set(found) - but, reasons.NO_JOURNAL if is_preloaded else reasons.UNSEEN)
 
-    def _drop(self, names: Mapping[str, str]) -> None:
+    def _remove_superseded(self, names: Mapping[str, str]) -> None:
         """Remove the newly named files in `names`, whose descriptors now write to the earlier files.
 
         Also remove the directories that this launch has created for them, if these are now empty.
@@ -758,7 +758,7 @@ class OutputFiles:
                 while str(path := path.parent) in self._ours:
                     path.rmdir()
 
-    def _go_on(self, mark: OutputMark, names: Mapping[str, str], outcome: UndoOutcome) -> None:
+    def _resume_recording(self, mark: OutputMark, names: Mapping[str, str], outcome: UndoOutcome) -> None:
         """After a rollback, start recording the loop again, and let the libraries reopen their files."""
         if self._recorder is not None:
             if not outcome.is_complete:
@@ -767,14 +767,14 @@ class OutputFiles:
                     if records := [Change("emptied", START, "", path) for path in own]:
                         self._journal.logs.append(mark.segment, records)
             with self._unrecorded():
-                self._leave_start()
+                self._remove_start_directory()
                 self._held.find(has_maps=True)
             self._record_loop()
         self._held.reopen(mark.positions, names)
         self.begin_loop()
-        self._name_gaps()
+        self._report_gaps()
 
-    def _leave_start(self) -> None:
+    def _remove_start_directory(self) -> None:
         """Remove this launch's start directory, or move it to the stash if it still contains copies.
 
         Copies remain if no rollback has used them, as on a full disk. They may be all that is left of some files.
@@ -880,7 +880,7 @@ class OutputFiles:
             self._places.remove_empty()
 
 
-def _naming(paths: set[str], state: LoopState) -> dict[str, tuple[str, int]]:
+def _variables_naming(paths: set[str], state: LoopState) -> dict[str, tuple[str, int]]:
     """Return the variables of `state` that name one of `paths`, each with the real path and the value's digest."""
     found, names = {}, set(map(os.path.basename, paths))
     for variable, entry in state.entries().items() if paths else ():

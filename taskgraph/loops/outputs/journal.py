@@ -295,7 +295,7 @@ class FileJournal:
         pending, is_early = self._pending(), launch is None
         spans = self.logs.spans()
         later = [one for one in spans if one.last >= to.segment]
-        refusal, amiss = self._why_not(to, spans, is_early=is_early)
+        refusal, amiss = self._why_no_rollback(to, spans, is_early=is_early)
         steps = self.logs.read(later, is_strict=False, locates=True)
         start = [ChangeLogs(one).read_start() for one in starts]
         first = self.logs.read([one for one in later if one.first == to.segment], is_strict=False)
@@ -322,7 +322,7 @@ class FileJournal:
         consumed += [log for one in starts if not is_early for log in one.glob("*.log")]
         names = [os.path.relpath(one, self.directory) for one in consumed]
         self._carry_out(plan, to.segment, names, keeps_all=bool(pending.steps) or sum(map(bool, start)) > 1)
-        self._begin_again(min([to.segment, *(one.first for one in later)]), to.segment, plan)
+        self._replace_undone_logs(min([to.segment, *(one.first for one in later)]), to.segment, plan)
         for one in () if is_early else starts:
             shutil.rmtree(one, ignore_errors=True)
         for one in lost:
@@ -343,7 +343,9 @@ class FileJournal:
             was_taken=lambda path: self.stash.has_file(self.root / path),
         )
 
-    def _why_not(self, to: Destination, spans: Sequence[LogSpan], *, is_early: bool) -> tuple[str, Collection[str]]:
+    def _why_no_rollback(
+        self, to: Destination, spans: Sequence[LogSpan], *, is_early: bool
+    ) -> tuple[str, Collection[str]]:
         """Return why the journal cannot roll the loop's steps back to `to`, or an empty string if it can.
 
         The second result lists files to warn about in that case, because the logs after the boundary may not name them.
@@ -371,7 +373,7 @@ class FileJournal:
         changed = (path for path, one in ownership.files.items() if one.is_changed and not 0 < one.stamp < stamp)
         return [path for path in changed if self._status(path) is not None]
 
-    def _begin_again(self, first: int, segment: int, plan: UndoPlan) -> None:
+    def _replace_undone_logs(self, first: int, segment: int, plan: UndoPlan) -> None:
         """After a rollback, replace the segments from `first` on by a log of `segment` with the facts of `plan`."""
         trimmed = 0
         with suppress(DamagedJournal):
@@ -381,7 +383,7 @@ class FileJournal:
             ownership = self.logs.ownership(earlier, is_strict=False)
             self.logs.replace("owners", json.dumps([segment, ownership.files, ownership.first]).encode())
             first = 0
-        self.logs.replace(f"{segment}.log", encode(map(self._as_it_is, plan.facts)))
+        self.logs.replace(f"{segment}.log", encode(map(self._with_current_status, plan.facts)))
         self._note_birth()
         (self.directory / "plan").unlink()
         (self.directory / "incomplete").unlink(missing_ok=True)
@@ -514,7 +516,7 @@ class FileJournal:
             raise DamagedJournal("its plan is damaged") from None
         return consumed, UndoPlan([Change(*one) for one in steps[len(done) :]], [Change(*one) for one in facts], left)
 
-    def _as_it_is(self, fact: Change) -> Change:
+    def _with_current_status(self, fact: Change) -> Change:
         """Fill in the current size and modification time of a fact's file, or 0 (unknown) if `size` is negative."""
         size, time = (fact.size >= 0 and self._status(fact.path)) or (0, 0)
         return fact._replace(size=size, time=time)

@@ -94,7 +94,7 @@ class ChangeLogs:
         records = [record for log in logs for record in log]
         if len(logs) > 1:
             records.sort(key=attrgetter("stamp"))
-        return _with_holes(records, unrecorded) if unrecorded else records
+        return _with_unrecorded(records, unrecorded) if unrecorded else records
 
     def _located(self, record: Change) -> Change:
         if record.kind in WITH_COPY and record.other:
@@ -158,7 +158,7 @@ class ChangeLogs:
                 (self.directory / name).unlink(missing_ok=True)
 
 
-def _with_holes(records: Iterable[Change], paths: Collection[str]) -> list[Change]:
+def _with_unrecorded(records: Iterable[Change], paths: Collection[str]) -> list[Change]:
     """Add ``unrecorded`` records for `paths`, the files that have a change missing from the log.
 
     It is not known when the missing change happened. So one such record goes before each record of the file, and
