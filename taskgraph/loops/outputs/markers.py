@@ -1,8 +1,12 @@
-"""Decide which of the empty files that undone steps have made go back. No I/O.
+"""Decide whether a rollback removes the empty files that the rolled-back steps created. This module does no I/O.
 
-A marker such as ``17.done`` says that some work is done. It has to go back with that work, or the repeated steps skip
-it. But a program that fails on purpose, to try its recovery, notes that in an empty file too, and would fail for ever.
-Such a file is the last thing that its process has made, and is not one of a series.
+A *marker* is an empty file, such as ``17.done``, that says that some work is done. It must be rolled back with that
+work, or the repeated steps would skip the work. However, a program that crashes on purpose to test its recovery also
+creates an empty file, so that it crashes only once. Removing that file would make the program crash forever.
+
+We recognize such a crash marker by two signs: it is the last file that its process worked on, and it is not part of a
+series of similar names. A marker with both signs is kept. A marker with one sign is removed the first time, but kept if
+an earlier rollback has already removed it and the job has failed again.
 """
 
 from __future__ import annotations
@@ -25,21 +29,27 @@ def with_markers_judged(
     status: Status,
     was_taken: Callable[[str], bool],
 ) -> tuple[list[Change], set[str]]:
-    """Give an `offset` of 1 to each record whose new file is taken away even if it is empty.
+    """Set `offset` in each ``new`` record: 1 if the rollback removes the file even when empty, 0 for a kept marker.
 
     Parameters
     ----------
-    undone, steps
-        The condensed records that are undone, and all since the boundary.
+    undone
+        The condensed records that the rollback undoes.
+    steps
+        All records of the loop's steps since the boundary.
     before
-        The standing of the files at the boundary.
+        What was known about each file at the boundary.
+    status
+        Returns the current size and mtime of a file.
     was_taken
-        Returns whether an earlier undo has taken a file away.
+        Returns whether an earlier rollback has removed a file.
 
     Returns
     -------
-    records, doubtful
-        The second has the markers that stay only because it has not helped to take them away before.
+    records
+        `undone`, with the offsets set.
+    doubtful
+        The markers that are kept only because the job failed again after an earlier rollback removed them.
     """
     unused = _unused(undone)
     markers = {undone[at].path for at in unused if not (status(undone[at].path) or (0, 0))[0]}
@@ -64,7 +74,7 @@ def with_markers_judged(
 
 
 def _unused(records: Sequence[Change]) -> set[int]:
-    """Return the places of the records that make a file to which nothing else happens."""
+    """Return the indices of the ``new`` records for files that are never written, truncated, renamed or removed."""
     made: dict[str, int] = {}
     for at, one in enumerate(records):
         is_use = one.kind in ("renamed", "removed", "cut") or (one.kind in ("wrote", "left", *FINDS) and one.size)
@@ -76,14 +86,22 @@ def _unused(records: Sequence[Change]) -> set[int]:
 
 
 def _last_made(steps: Sequence[Change]) -> set[str]:
-    """Return the last path that each rank has worked on. A child, such as ``touch``, ends without a failure."""
+    """Return the last path that each rank worked on, and the last path overall.
+
+    A child process, such as ``touch``, exits normally after its last file, so that file is no sign of a crash unless it
+    is also the last one overall.
+    """
     work = [one for one in steps if one.kind in _WORK and one.phase != COMMIT]
     last = {one.process: one.path for one in work if one.phase != CHILD}
     return {*last.values(), *(one.path for one in work[-1:])}
 
 
 def _forms(path: str) -> list[str]:
-    """Return what the markers of a series have in common: all but their numbers, their suffix, or their name."""
+    """Return two patterns for `path`. Markers that share a pattern belong to one series.
+
+    The first pattern masks the numbers, as in ``#.done``. The second keeps only the directory and the suffix, as in
+    ``out/*.done``, or only the file name if there is no suffix, as in ``*/DONE``.
+    """
     directory, name = os.path.split(path)
     stem, suffix = os.path.splitext(name)
     return [re.sub(r"\d+", "#", path), f"{directory}/*{suffix}" if suffix else f"{directory and '*/'}{stem}"]

@@ -1,8 +1,15 @@
-"""Follow from the records which files are the job's own, and notice where somebody else has changed one. No I/O.
+"""Work out from the journal's records which files the job owns, and detect other writers. This module does no I/O.
 
-A file that is closed has the size and the time with which it was closed. One that is open is no larger and no more
-recent than the job's own writes can have made it, and the library counts these. Whatever is found beyond that is
-another writer's. Only of a file that is written unseen, as by a stream of C or a mapping, nothing is known meanwhile.
+A rollback must not destroy what somebody else wrote. We detect another writer, called a *disturbance*, by a file's size
+and modification time (mtime):
+
+- A closed file must still have the size and mtime with which the job closed it.
+- An open file can be no larger and no newer than the job's own writes explain. The journal's C library counts those
+  writes.
+- Writes through a C stream or a memory mapping bypass the library and cannot be counted. No other writer can be
+  detected while such a file is open.
+
+The *standing* of a file is everything that the records so far say about it.
 """
 
 from __future__ import annotations
@@ -17,35 +24,40 @@ _UNCOUNTED = -1
 
 
 class Standing(NamedTuple):
-    """What is known of one file. A journal stores these as lists, so new fields go to the end.
+    """What the records say about one file. Journals store a standing as a list, so add new fields at the end.
 
     Attributes
     ----------
     is_ours
-        The job has made or emptied it, and nobody else has changed it since.
+        The job created or emptied the file, and nobody else has changed it since.
     is_shared
-        It was ours, until somebody else changed it. Or it may be ours, and the record that would say so is missing.
+        The job owned the file until another writer changed it. Also true if the job may own the file, but the record
+        that would prove it is missing.
     is_changed
-        A loop has changed it.
+        The job has changed the file after its setup code.
     writers
-        The number of descriptors that write it.
+        The number of descriptors that have the file open for writing.
     time, sizes
-        The latest time with which a process has left it, and the sizes that it had at this tick of the clock.
+        The latest mtime with which a process closed the file, and the sizes seen with that mtime. There can be several
+        sizes, because mtimes only advance once per clock tick.
     is_committed
-        A call of `on_commit` has written it.
-    extent, appended, until
-        While it is open, its size is at most the sum of the first two, and its time at most the third. An `extent` of
-        -1 says that its writes are not counted, and an `until` of 0 that none has been yet.
+        A callback of `on_commit` has written the file.
+    extent, appended
+        While the file is open, its size is at most ``extent + appended``. `extent` is the larger of the initial size
+        and the end of the furthest positioned write, or -1 if writes are not counted. `appended` is the number of bytes
+        written in append mode.
+    until
+        While the file is open, its mtime is at most `until`. 0 means that no write has been counted yet.
     is_cut
-        It was truncated while it was open, so it may be much smaller than that sum.
+        The file was truncated while open, so it may be much smaller than ``extent + appended``.
     was_open
-        A launch has ended without closing it.
+        A launch ended without closing the file.
     is_of_child
-        A child process has made it.
+        A child process created the file.
     stamp
-        That of its latest record, if it is known to exist.
+        The timestamp of the file's latest record, if the file is known to exist. Otherwise 0.
     why_shared
-        The reason for `is_shared`, unless that is the usual one.
+        The reason for `is_shared`. Empty for the usual reason, `reasons.DISTURBED`.
     """
 
     is_ours: bool = False
@@ -66,13 +78,22 @@ class Standing(NamedTuple):
 
     @property
     def exists(self) -> bool:
-        """Whether the file was seen. A record that makes it is no proof: the process may have died before it did."""
+        """Whether the file was seen to exist.
+
+        A record that announces its creation is no proof, because the process may have died before creating it.
+        """
         return bool(self.sizes or self.stamp)
 
     def disturbance(self, size: int, time: int | None, *, is_running: bool = False) -> str:
-        """Return why a file cannot be as the job has left it, or an empty text. A copy has no `time` to compare.
+        """Return why the job's own writes cannot explain a file's `size` and mtime, or an empty string if they can.
 
-        While the job is running, a process may report a state that another one has since changed.
+        Parameters
+        ----------
+        time
+            The mtime. None if it cannot be compared, because the run's directory was copied.
+        is_running
+            Whether the values were observed while the job was writing files. One process may then report values that
+            another has since superseded, so only newer or larger values count as a disturbance.
         """
         if self.writers or self.was_open:
             is_larger = size > self.extent + self.appended
@@ -93,21 +114,24 @@ class Standing(NamedTuple):
         if self.writers:
             extent = self.extent if record.at else _UNCOUNTED
             return self._replace(writers=self.writers + 1, extent=extent, is_cut=self.is_cut or is_emptied)
-        # Another process may have come and gone since this one has looked at the file.
+        # Another process may have opened, written and closed the file since this one read its size and mtime.
         size = 0 if is_emptied else max((record.size, *self.sizes))
         until = 0 if is_emptied else max(record.time, self.time)
         extent = size if record.at else _UNCOUNTED
         return self._replace(writers=1, extent=extent, appended=0, until=until, is_cut=False, was_open=False)
 
     def written(self, record: Change) -> Standing:
-        """Return the standing after the writes of one descriptor."""
+        """Return the standing after a ``wrote`` record, which sums up the writes of one descriptor."""
         if self.extent == _UNCOUNTED:
             return self
         extent, until = max(self.extent, record.size), max(self.until, record.time)
         return self._replace(extent=extent, appended=self.appended + record.offset, until=until)
 
     def measured(self, size: int) -> Standing:
-        """Return the standing after a process has found the size of an open file. Its next writes count from there."""
+        """Return the standing after a process has read the `size` of the open file.
+
+        If the file was truncated and has a single writer, later writes are counted from this size.
+        """
         if self.is_cut and self.writers == 1 and self.extent != _UNCOUNTED:
             return self._replace(extent=size, appended=0, is_cut=False)
         return self
@@ -121,7 +145,7 @@ class Standing(NamedTuple):
         return self._replace(writers=writers, time=time, sizes=sizes)
 
     def disturbed(self, why: str, size: int, time: int) -> Standing:
-        """Return the standing of a file that was found changed. One that has only lost something is still ours."""
+        """Return the standing after an unexplained change. A file that is only shorter or missing is still ours."""
         extent = _UNCOUNTED if self.extent == _UNCOUNTED else max(self.extent, size)
         found = self._replace(time=0, sizes=(), extent=extent, until=max(self.until, time))
         if why != reasons.DISTURBED:
@@ -133,16 +157,17 @@ _UNKNOWN = Standing()
 
 
 class Observation(NamedTuple):
-    """What a record shows.
+    """What `Ownership.take` concludes from one record.
 
     Attributes
     ----------
     standing
-        That of the file which it changes.
+        The standing of the file that the record changes.
     disturbance
-        Why the file is not as the job has left it. Empty if it is.
+        Why the file was not as the job had left it. Empty if it was.
     takes_lost_name
-        Whether it gives a file the name of one that should have been there.
+        Whether the record renames or links a file to a path where, by the earlier records, another file should still
+        exist. Somebody else must have removed that other file.
     """
 
     standing: Standing
@@ -151,14 +176,14 @@ class Observation(NamedTuple):
 
 
 class Ownership:
-    """The standing of each file after some records.
+    """The standing of each file, updated record by record.
 
     Attributes
     ----------
     files
-        By path.
+        The standings, by path.
     first
-        The paths that the code before the loop makes, and whether a loop has removed each.
+        For each path that the setup code creates or empties, whether later code has removed it.
     """
 
     def __init__(self, files: Iterable[tuple[str, Standing]] = (), first: Iterable[tuple[str, bool]] = ()) -> None:
@@ -166,7 +191,7 @@ class Ownership:
         self._at_rest: set[str] = set()
 
     def copy(self) -> Ownership:
-        """Return one that takes other records than this one."""
+        """Return an independent copy, to which other records can be applied."""
         return Ownership(self.files.items(), self.first.items())
 
     def of(self, path: str) -> Standing:
@@ -174,29 +199,36 @@ class Ownership:
         return self.files.get(path, _UNKNOWN)
 
     def outputs(self, is_named: Callable[[str], bool]) -> set[str]:
-        """Return the paths that the job has made its own, and that its loops have changed."""
+        """Return the job's outputs: the files that it has changed or removed after its setup code.
+
+        A file counts only if the job owns it, once owned it, or names it in ``outputs=`` (`is_named`).
+        """
         changed = ((path, one) for path, one in self.files.items() if one.is_changed)
         own = {path for path, one in changed if one.is_ours or one.is_shared or is_named(path)}
         return own | {path for path, is_removed in self.first.items() if is_removed}
 
     def end_launch(self) -> None:
-        """Note that all processes have ended. The next record of each file has to find it just as they have left it."""
+        """Note that all processes have ended. The next record of each file must find it exactly as they left it."""
         self._at_rest = set(self.files)
         for path, standing in self.files.items():
             if standing.writers:
                 self.files[path] = standing._replace(writers=0, was_open=True, time=0, sizes=())
 
     def disturb(self, path: str, why: str, size: int = 0, time: int = 0) -> None:
-        """Note that a file was found changed."""
+        """Note that a file has a change that the job's writes do not explain."""
         self.files[path] = self.of(path).disturbed(why, size, time)
 
     def forget_state(self, path: str) -> None:
-        """Note that a file may have any size and time, without the doing of somebody else."""
+        """Forget the expected size and mtime of a file, so that no value counts as a sign of another writer."""
         if path in self.files:
             self.files[path] = self.files[path]._replace(time=0, sizes=(), extent=_UNCOUNTED, stamp=0)
 
     def take(self, record: Change, *, is_copy: bool = False) -> Observation:
-        """Take in a record. In a copy of the run, the files have other times than an earlier launch gave them."""
+        """Apply one record, and return what it shows.
+
+        `is_copy` says that the run's directory was copied. The files then no longer have the mtimes that an earlier
+        launch recorded.
+        """
         path, source = record.path, record.paths[-1]
         if why := self._disturbance(record, is_copy=is_copy):
             self.disturb(source, why, record.size, record.time)
@@ -232,6 +264,7 @@ class Ownership:
         return ""
 
     def _take_away(self, record: Change) -> None:
+        """Apply a record that removes or renames a file or a directory."""
         source, in_loop = record.paths[-1], record.phase != START
         for path in [one for one in self.files if is_within(one, source)] if record.kind == "moved" else [source]:
             old = self.files.pop(path, _UNKNOWN)
@@ -244,10 +277,11 @@ class Ownership:
 
 
 def _changed(old: Standing, record: Change) -> Standing | None:
-    """Return the standing of a file after a record that leaves it its name. None: it stays as it is."""
+    """Return a file's standing after a record that neither removes nor renames it, or None if nothing changes."""
     kind, in_loop, by_child = record.kind, record.phase != START, record.phase == CHILD
     seen = old._replace(is_changed=old.is_changed or in_loop, stamp=max(old.stamp, record.stamp))
-    if kind == "new" and old.writers:  # several ranks make it together
+    # Several ranks create the file at the same time.
+    if kind == "new" and old.writers:
         return old.opened(record)
     if kind in ("new", "made", "mkdir"):
         made = Standing(is_ours=not by_child, is_changed=in_loop, is_of_child=by_child)

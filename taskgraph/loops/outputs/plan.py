@@ -1,11 +1,19 @@
-"""Decide which changes a resume undoes. No I/O.
+"""Decide which recorded changes a resume undoes, and in which order. This module does no I/O.
 
-Rule 1: content is taken away only from a file that is the job's own, or that `outputs=` names, and only if nothing
-shows another writer. To give a file its name back takes nothing away, so that is done for any file.
-Rule 2: `repeated.py` says what is undone of the code before the loop. All else that it has destroyed is salvaged.
-Rule 3: nothing is undone beneath a change that stays: one by somebody else, by `on_commit`, or one without a copy.
-Rule 4: nothing is undone above a change that stays either, if the two belong together (`consistency.py`).
-Rule 5: each file that does not come out as it was at the boundary gets a reason.
+A rollback must not destroy the data of others, nor leave files in a state that never existed. The plan therefore
+follows five rules:
+
+1. Content is removed only from a file that the job owns or that ``outputs=`` names, and only if there is no sign of
+another writer. Giving a file its old name back removes no content, so that is done for any file.
+2. `repeated.py` decides which changes of the repeated setup code are undone. Anything else that this code destroyed is
+saved by `salvage.py`.
+3. Some changes have to stay: those of another writer, those of an `on_commit` callback, and those whose old content was
+not saved. No earlier change to the same file is undone.
+4. A later change is not undone either if it belongs together with a change that stays (`consistency.py`).
+5. Each file that does not return to its state at the boundary gets a reason from `reasons.py`.
+
+`UndoPlan.steps` are undo operations. All other variables named `steps` hold the records that the steps of the program's
+loops have produced since the boundary.
 """
 
 from __future__ import annotations
@@ -41,28 +49,35 @@ _OF_NAMES = ("removed", "rmdir", "renamed", "moved")
 
 
 class Surroundings(NamedTuple):
-    """What a plan has to know of the files as they are now.
+    """What the planner needs to know about the current state of the files. The callbacks do its I/O.
 
     Attributes
     ----------
     status
-        Returns the size and the time of a file, or None if there is none.
-    exists, entries
-        Return whether a name is in use, and the names in a directory.
-    is_named, is_kept, was_taken
-        Return whether `outputs=` names a path, whether the journal still has one of its copies, and whether an earlier
-        undo has taken a file away.
-    is_copy, is_moved
-        Whether the files have other times than the job gave them, and whether the working directory is another one.
+        Returns the size and mtime of a file, or None if there is no such file.
+    exists
+        Returns whether anything exists at a path.
+    entries
+        Yields the entries of a directory.
+    is_named
+        Returns whether ``outputs=`` names a path.
+    is_kept
+        Returns whether the journal still has the copy with a given name.
+    was_taken
+        Returns whether an earlier rollback has moved a file to the stash.
+    is_copy
+        Whether the files no longer have the mtimes that the job gave them, as when the run's directory was copied.
+    is_moved
+        Whether the working directory has changed since the boundary.
     half_undone
-        The paths that an undo was changing when it was killed.
+        The paths that an earlier rollback was changing when it was killed.
     claims
-        Returns those of some paths that others have a claim to, with the reasons. It also gets the paths that the
-        processes of this launch have open.
+        Takes the paths to check, and the paths that this launch has open. Returns the checked paths that others use
+        too, each with the reason (`claims.py`).
     also_undone
-        The paths for which the code before the loop is undone, beside the outputs of loops.
+        Paths for which the changes of the setup code are undone, in addition to the outputs of the loops.
     is_edited
-        Whether the program is another one than that of the steps.
+        Whether the program was edited since it ran the recorded steps.
     """
 
     status: consistency.Status
@@ -81,28 +96,33 @@ class Surroundings(NamedTuple):
 
 @dataclass
 class UndoPlan:
-    """What a resume does.
+    """The operations of a rollback, and their expected result.
 
     Attributes
     ----------
     steps
-        The records to undo, in this order. Two kinds are only here: ``lift`` sets the end of a file aside, from `size`
-        on, and ``land`` appends it again. In one that makes a file, `other` is the name under which it was complete,
-        and `offset` says whether it goes even if it is empty.
+        The undo operations in order, each given as the record to undo. Two kinds occur only in plans: ``lift`` sets
+        aside the end of a file from position `size` on, and ``land`` appends that end again. In a record that creates a
+        file, `other` is the file's final name if the file was completed, and `offset` says whether to remove the file
+        even if it is empty.
     facts
-        The records that stand for the old ones afterwards.
+        The ownership records that replace the undone logs.
     left
-        The files that do not come out as they were at the boundary, each with the reason. It is empty if all is well.
+        The files that do not return to their state at the boundary, each with the reason. An empty reason means that no
+        warning is needed.
     of_threads
-        The files that are cut although a thread has written them, which may lag behind the steps.
+        The files that are truncated or removed although a background thread wrote them. The thread may lag behind the
+        loop, so the removed data may belong to steps that are not repeated.
     unused
-        The records that are not undone, and whose copies have bytes that would be lost otherwise.
-    back, of_start
-        The paths that go back, and the files that only the code before the loop of this job writes.
+        The records that are not undone, but whose copies must be salvaged because they hold the only old content.
+    back
+        The paths that are rolled back.
+    of_start
+        The job's own files that only its setup code writes.
     salvaged
-        Once the plan is carried out: the paths whose old bytes are only in the stash.
+        The paths whose old content exists only in the stash. Set when the plan has been executed.
     refusal
-        Why no step at all is undone. Empty if they are.
+        Why none of the loop's steps can be rolled back. Empty if they can.
     """
 
     steps: list[Change] = field(default_factory=list)
@@ -119,14 +139,20 @@ class UndoPlan:
 def plan_undo(
     before: Ownership, steps: Sequence[Change], starts: Sequence[Sequence[Change]], now: Surroundings, refusal: str = ""
 ) -> UndoPlan:
-    """Plan the way back to a boundary.
+    """Plan the rollback to a boundary.
 
     Parameters
     ----------
-    steps, starts
-        What the loops have done since, and then the code before them in each of some launches.
+    before
+        The standing of the files at the boundary.
+    steps
+        The records of the loops since the boundary.
+    starts
+        The records of the setup code, for each launch since then.
+    now
+        The current state of the files.
     refusal
-        Why the steps cannot be undone at all. What the code before the loop has destroyed still comes back.
+        Why `steps` cannot be undone at all, if so. What the setup code has destroyed is restored even then.
     """
     cached = {one.path: reasons.CACHE for one in steps if one.kind == "cached"}
     history = _History(before, steps, starts, now, is_whole=refusal not in (reasons.DAMAGED, reasons.UNRECORDED))
@@ -134,9 +160,9 @@ def plan_undo(
     at_stake = {path for one, _ in history.judged if history.may_undo(one) for path in one.paths}
     found = history.disturbances(at_stake)
     held = {path for path, standing in history.after.files.items() if standing.writers}
-    # A claim says more than that somebody has changed a file.
+    # A claim, such as a lock, is a more specific reason than DISTURBED, so it replaces that reason.
     claims = now.claims({path for path in at_stake if found.get(path, reasons.DISTURBED) == reasons.DISTURBED}, held)
-    # To put back what the code before the loop has removed takes nothing from anybody.
+    # Ignore claims to files that do not exist: restoring a file that the setup code removed harms nobody.
     found |= {path: why for path, why in claims.items() if path in found or now.exists(path)}
 
     stay = dict.fromkeys(paths, refusal) if refusal else _without_way_back(condensed(history.steps), now)
@@ -149,7 +175,7 @@ def plan_undo(
             walk.block(path, reasons.COMMITTED)
 
     passing = consistency.passing(history.steps, history.has_outlasted)
-    passing -= {one.path for one in plan.steps if one.kind == "removed" and one.other}  # these come back
+    passing -= {one.path for one in plan.steps if one.kind == "removed" and one.other}  # the plan restores these
     plan.left = {path: why if path not in passing else "" for path, why in plan.left.items()} | cached
     _account_for_copies(plan, history, now)
     plan.back = history.restored - walk.blocked.keys()
@@ -160,18 +186,25 @@ def plan_undo(
 
 
 class _History:
-    """The records since a boundary, each with what it shows, and the standing of the files.
+    """The records since a boundary, applied in order to the standing of the files.
 
     Attributes
     ----------
-    at_failure, after
-        The standing after the steps, and after the code before the loop too.
-    outputs, restored
-        The files of the steps, and all paths whose changes by that code are undone.
+    judged
+        Each record with its `Observation`: first those of the steps, then those of the repeated setup code.
+    at_failure
+        The standing of each file after the steps.
+    after
+        The standing of each file after the steps and the repeated setup code.
+    outputs
+        The output files of the steps.
+    restored
+        All paths for which the changes of the setup code are undone. They include `outputs`.
     reoccupied
-        The names that the steps have given up, and that somebody else uses now.
+        The paths that the steps removed or renamed, and where somebody else has since put another file.
     appended
-        The files that the code has changed and pending calls have then extended, with their sizes before that.
+        The files that the setup code changed and that pending `on_commit` callbacks then appended to, each with its
+        size before the callbacks.
     """
 
     def __init__(
@@ -196,7 +229,8 @@ class _History:
         start = [record for one in starts for record in one]
         half_undone = set(now.half_undone)
         reoccupied = consistency.reoccupied(self.steps, start, now.status) if is_whole else ()
-        # The records of the later steps that have used a name again are gone if their undo was killed.
+        # A later step may have reused such a path itself. If a rollback was killed while undoing that step, the step's
+        # records are gone, and its file would be mistaken for somebody else's.
         self.reoccupied = {path for path in reoccupied if half_undone.isdisjoint(_with_parents(path))}
         for path in list(self.after.files):
             if not is_whole or (half_undone and not half_undone.isdisjoint(_with_parents(path))):
@@ -220,18 +254,23 @@ class _History:
         self.restored = {*self.outputs, *put_back, *(path for path in added if not self.after.of(path).writers)}
 
     def has_outlasted(self, path: str) -> bool:
-        """Return whether a file was there when the steps ended."""
-        is_on_its_way = path in self._now.half_undone and path in self.at_failure  # an undo has yet to bring it back
+        """Return whether a file still existed when the steps ended."""
+        # An interrupted rollback may not have restored the file yet.
+        is_on_its_way = path in self._now.half_undone and path in self.at_failure
         return is_on_its_way or path in self._found_by_start or self._now.status(path) is not None
 
     def may_undo(self, record: Change) -> bool:
-        """Return False for a record that no plan undoes."""
+        """Return whether a record is a candidate for undoing. `_Walk` makes the final decision."""
         if record.phase == START:
             return self._code.is_undone(record, self.outputs, self.restored)
         return record.kind != "boundary"
 
     def disturbances(self, touched: Collection[str]) -> dict[str, str]:
-        """Compare the outputs with how the job has left them. To add to one that no undo touches needs no word."""
+        """Return the outputs and `touched` files that are not as the job left them, each with the reason.
+
+        `touched` are the paths that the rollback may change. If somebody has added to an output that is not among them,
+        no warning is needed, so the reason is empty.
+        """
         found, now = {}, self._now
         for path, standing in sorted(self.after.files.items()):
             is_output = standing.is_changed and (standing.is_ours or now.is_named(path))
@@ -250,7 +289,17 @@ class _History:
 def _walk_back(
     history: _History, found: Mapping[str, str], stay: dict[str, str], now: Surroundings
 ) -> tuple[_Walk, UndoPlan]:
-    """Find the steps of a plan. If they would leave files in a state that never was, let these stay, and try again."""
+    """Choose the undo operations, and return them as a plan together with the walk that found them.
+
+    If the operations would leave some files in a state that never existed, add those files to `stay` and plan again.
+
+    Parameters
+    ----------
+    found
+        The files that others have changed or claimed, with the reasons.
+    stay
+        The files for which the changes of the steps must not be undone, with the reasons.
+    """
     while True:
         plan = UndoPlan()
         walk = _Walk(now, plan, consistency.with_later_names(stay, history.steps))
@@ -259,7 +308,8 @@ def _walk_back(
             plan.left[path] = why
         backwards = (pair for pair in reversed(history.judged) if history.may_undo(pair[0]))
         undone = [record for record, seen in backwards if walk.undoes(record, seen)][::-1]
-        # What the code before the loop has done is undone in full, so the steps find the files as they have left them.
+        # Condense the steps and the setup code separately. The setup code is then undone completely, so the operations
+        # for the steps find the files exactly as the steps left them.
         of_steps = condensed([one for one in undone if one.phase != START])
         of_steps, doubtful = with_markers_judged(
             of_steps, history.steps, history.before.files, now.status, now.was_taken
@@ -276,7 +326,7 @@ def _walk_back(
 
 
 def _account_for_copies(plan: UndoPlan, history: _History, now: Surroundings) -> None:
-    """List the copies that no step uses and that have to be kept, and name what was destroyed without a copy."""
+    """Add to `plan` the unused copies that must be salvaged, and the files that were destroyed without a copy."""
     used = {(one.other, one.at) for one in plan.steps if one.kind in WITH_COPY}
     found: dict[str, tuple[int, int]] = {}
     for one, _ in history.judged:
@@ -288,20 +338,21 @@ def _account_for_copies(plan: UndoPlan, history: _History, now: Surroundings) ->
         if one.other:
             plan.unused += [one] * ((one.other, one.at) not in used)
         elif one.phase == START and one.size and not plan.left.get(one.path):
-            is_changed = one.kind == "removed" or found.get(one.path) != now.status(one.path)  # or it was only mapped
+            # A file with an unchanged size and mtime was only mapped into memory, and has lost nothing.
+            is_changed = one.kind == "removed" or found.get(one.path) != now.status(one.path)
             if is_changed and not consistency.may_vanish(one.path):
                 plan.left[one.path] = reasons.LOST
 
 
 class _Walk:
-    """Goes through the records from the last to the first.
+    """Decides for each record, from the newest to the oldest, whether it is undone.
 
     Attributes
     ----------
     blocked
-        The files of which no earlier record is undone, with the reasons.
+        The files for which no earlier record may be undone, with the reasons.
     half_replaced
-        The names whose new file would be taken away, while the old one cannot come back.
+        The paths where the rollback would remove a new file, but could not restore the old file that it replaced.
     """
 
     def __init__(self, now: Surroundings, plan: UndoPlan, stay: Mapping[str, str]) -> None:
@@ -319,7 +370,8 @@ class _Walk:
     def undoes(self, record: Change, seen: Observation) -> bool:
         source = record.paths[-1]
         if seen.disturbance == reasons.MISSING and record.phase == START:
-            self._name(source, reasons.MISSING)  # the program has the new file open, and goes on in it
+            # The setup code has created the missing file again. Keep the new file, which the program has open.
+            self._name(source, reasons.MISSING)
         if why := self._why_not(record, seen):
             self._refuse(record, why)
         elif record.kind == "moved":
@@ -381,7 +433,7 @@ class _Walk:
         return reasons.CHILD if standing.is_of_child or record.phase == CHILD else reasons.FOREIGN
 
     def _has_effect(self, record: Change) -> bool:
-        """Return False if a file was only open, as a database is for a query."""
+        """Return whether a record changed a file. Opening alone does not, as when a database is only queried."""
         if record.kind not in ("open", "size"):
             return record.kind not in (*_PASSIVE, "bytes", "mkdir", "rmdir")
         later = self._later.get(record.path) or self._now.status(record.path)
@@ -389,7 +441,7 @@ class _Walk:
 
 
 def _carried_out(records: Sequence[Change], now: Surroundings) -> list[Change]:
-    """Leave out the caches, and each rename that a process has announced just before it died."""
+    """Return `records` without writes to caches, and without renames that a process announced but died before doing."""
     last = {one.process: one for one in records}
     renames = (one for one in last.values() if one.kind == "renamed")
     announced = {one for one in renames if now.status(one.other) == (one.size, one.time)}
@@ -401,7 +453,7 @@ def _with_parents(path: str) -> list[str]:
 
 
 def _earlier_names(paths: set[str], steps: Sequence[Change]) -> set[str]:
-    """Return these paths, and the names that they had before their directories were moved."""
+    """Return `paths`, together with the names that they had before `steps` renamed their directories."""
     names = set(paths)
     for one in reversed(steps):
         if one.kind == "moved":
@@ -410,7 +462,10 @@ def _earlier_names(paths: set[str], steps: Sequence[Change]) -> set[str]:
 
 
 def _appended_by_calls(start: Sequence[Change]) -> dict[str, int]:
-    """Return the files that the code before the loop has changed and pending calls have then extended, with sizes."""
+    """Return the files that the setup code changed and that `on_commit` callbacks then only appended to.
+
+    Each file maps to its size before the callbacks.
+    """
     sizes: dict[str, int] = {}
     changed, others = set[str](), set[str]()
     for one in start:
@@ -426,7 +481,7 @@ def _appended_by_calls(start: Sequence[Change]) -> dict[str, int]:
 
 
 def _why_lost(record: Change, now: Surroundings) -> str:
-    """Return why a record cannot be undone although nothing else is against it, or an empty text."""
+    """Return why the journal lacks the means to undo `record`, or an empty string if it has them."""
     if record.kind == "unrecorded":
         return reasons.UNRECORDED
     if record.kind == "exchanged":
@@ -439,12 +494,18 @@ def _why_lost(record: Change, now: Surroundings) -> str:
 
 
 def _without_way_back(records: Iterable[Change], now: Surroundings) -> dict[str, str]:
-    """Return the paths that cannot go all the way back. Half of the way would leave a file that never existed."""
+    """Return the paths that cannot be rolled back completely, with the reasons.
+
+    These files are left alone, because a partial rollback would produce content that never existed.
+    """
     return {path: why for one in records if (why := _why_lost(one, now)) for path in one.paths}
 
 
 def _with_final_names(records: Sequence[Change]) -> list[Change]:
-    """Give each record that makes a file in a step the name that the file had in the end, if it was closed then."""
+    """Set `other` to the file's final name in each record that creates a file, if that file was completed.
+
+    A file counts as complete if it was closed or renamed.
+    """
     origins: dict[str, int] = {}
     writers: dict[int, int] = {}
     for at, one in enumerate(records):
@@ -452,7 +513,7 @@ def _with_final_names(records: Sequence[Change]) -> list[Change]:
             origins.setdefault(one.path, at)
         if one.kind in ("renamed", "moved"):
             origins = {rebased(path, one.other, one.path): origin for path, origin in origins.items()}
-            writers.pop(origins.get(one.path, -1), None)  # a program gives a file its name when it is complete
+            writers.pop(origins.get(one.path, -1), None)  # programs rename a file once it is complete
         elif one.kind == "removed":
             origins.pop(one.path, None)
         elif one.path in origins and one.kind in ("new", "open", "rewrite", "left"):
@@ -462,6 +523,7 @@ def _with_final_names(records: Sequence[Change]) -> list[Change]:
 
 
 def _of_threads(records: Sequence[Change], undone: Sequence[Change]) -> set[str]:
+    """Return the files that lose data of a background thread for which no adapter waited at the boundary."""
     written = {one.path for one in records if one.kind == "wrote" and one.at and one.phase == LOOP}
     drained = {one.path for one in records if one.kind == "drained"}
     cut = {one.path for one in undone if one.kind in ("open", "size") and one.offset >= 0 and one.phase == LOOP}
@@ -472,7 +534,7 @@ def _of_threads(records: Sequence[Change], undone: Sequence[Change]) -> set[str]
 def _facts(
     before: Ownership, history: _History, paths: set[str], blocked: Mapping[str, str], now: Surroundings
 ) -> list[Change]:
-    """Return records that say whose the files are after the undo."""
+    """Return the ownership records that describe the files after the rollback."""
     facts, outputs = [], history.outputs
     of_steps = {path for one in history.steps for path in one.paths}
     earlier = before.files.keys() if now.is_copy else before.files.keys() & _earlier_names(paths, history.steps)
@@ -489,7 +551,9 @@ def _facts(
         elif standing.is_shared:
             facts.append(Change("shared", phase, "", path, why or standing.why_shared))
         elif not why and path in history.restored and path not in outputs and path not in of_steps:
-            continue  # it is only put back, so what is known of it still holds, such as that a child has made it
-        elif why or path in before.files:  # what stays now also stays when the job goes further back
+            # The file is merely restored, so its earlier standing still holds, such as that a child created it.
+            continue
+        # The COMMIT phase is never undone, so a change that stays now also survives a rollback to an earlier boundary.
+        elif why or path in before.files:
             facts.append(Change("gone", COMMIT if why else LOOP, "", path, why))
     return facts

@@ -1,11 +1,12 @@
-"""Why a file may differ from that of an undisturbed run. Each text follows a list of files in a message.
+"""The reasons why a file may differ from the same file after a run without failures.
 
-Journals store these texts, and a resume compares them by value. Rewording one that is compared changes the format.
+In a warning, each text follows a list of files, to which its "they" refers. Journals store these texts, and a resume
+compares some of them by value. Rewording such a text therefore changes the journal's format.
 """
 
 from __future__ import annotations
 
-# They are not the job's to take back.
+# The job has no right to roll the files back.
 FOREIGN = "they were there before the job, and may belong to others too; if they do not, list them in outputs="
 DISTURBED = "somebody else has changed them"
 OTHER_JOB = "another job in this directory writes them too"
@@ -17,7 +18,7 @@ COMMITTED = "tg.on_commit has written them too, and that is never undone"
 ELSEWHERE = "they are outside this copy of the run"
 TEMPORARY = "they were there before the job, in a temporary or system directory; to roll them back, use outputs="
 
-# They are not as the job has left them.
+# The files are not as the job left them.
 MISSING = "they were missing at a resume: somebody has moved, compressed or removed them"
 SHORTER = "they are shorter than the job left them: they were edited, or a lost host had not flushed them"
 MARKER = (
@@ -25,7 +26,7 @@ MARKER = (
     "work"
 )
 
-# The journal does not have the way back.
+# The journal lacks the records or copies that a rollback needs.
 LOST = "the journal has no copy of their old content: that needs room on the disk, and within outputs_limit_mb="
 UNRECORDED = "the journal could not record a change to them, as on a full disk"
 EXCHANGED = "their names were swapped, which cannot be undone"
@@ -37,12 +38,12 @@ NO_JOURNAL = "the journal is missing"
 UNSEEN = "their changes were not seen, because the journal's library was not loaded into the ranks"
 
 WITHOUT_WAY_BACK = frozenset({LOST, UNRECORDED, BEYOND, REWOUND, DAMAGED})
-"""Nobody else has a claim to such a file, so a snapshot that contains it may restore it."""
+"""Reasons that blame only the journal. No other writer is involved, so a snapshot with the file may restore it."""
 
-# The repeated code has changed them, and that stays.
+# The repeated setup code has changed the files, and the rollback keeps that change.
 REPEATED = "the setup code has removed or overwritten them again; their old content is in undone/"
 
-# Found while the job runs.
+# Problems that are detected while the job runs, not during a rollback.
 PUT_BACK = "the job has not made them again, so they are back as the failed run had left them"
 THREAD = (
     "a thread writes them, and has not rewritten everything that was rolled back: that data may belong to earlier steps"
