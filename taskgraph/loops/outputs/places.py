@@ -1,6 +1,11 @@
-"""Where the journals of a script lie: ``HOME/of-SCRIPT/JOB.TOKEN`` for each job, and ``start-*`` for each launch.
+"""Name, find and remove the directories that hold the journals of a script.
 
-Several jobs may run one script in one directory. A job removes only what is known to be its own.
+Several jobs may run the same script in the same working directory, so a job removes only what it knows to be its own.
+The directory ``HOME/of-SCRIPT/`` contains:
+
+- ``JOB.TOKEN``, the journal of each job.
+- ``start-*``, a *start directory* for each launch, with the records of its setup code. These cannot go into the job's
+  journal, because the setup code runs before the process knows the name of its job.
 """
 
 from __future__ import annotations
@@ -25,13 +30,13 @@ from taskgraph.loops.outputs.records import HOME, WITH_COPY, born_of
 from taskgraph.state.outlook import is_worker
 
 ABANDONED_S = 7 * 86400
-"""A job without checkpoints that has had no boundary for so many seconds has failed."""
+"""A job without checkpoints counts as failed once its journal has not changed for this many seconds."""
 PASSING = "launch-"
-"""In the name of a journal, the id of a supervisor follows this if the job has no checkpoints."""
+"""Marks the name of a journal whose job has no checkpoints. The id of the job's supervisor follows this prefix."""
 _LAUNCH = "held.launch"
-"""A link in the directory of a start. It names the supervisor, and the host and the pid of one rank."""
+"""A symbolic link in a start directory. Its target text holds the supervisor's id, and one rank's host and pid."""
 OUTER = "TG_OUTER_JOURNAL"
-"""The variable by which ``taskgraph check`` records the programs that it starts."""
+"""The environment variable that tells a program that ``taskgraph check`` has started it and records its changes."""
 
 
 def _digest(*parts: object) -> str:
@@ -39,21 +44,22 @@ def _digest(*parts: object) -> str:
 
 
 def directory_of_check(root: str, outer: str) -> Path:
-    """Return where the jobs of one ``taskgraph check`` have their journals, apart from those of real runs."""
+    """Return the directory for the journals of one ``taskgraph check``, which is separate from those of real runs."""
     return Path(root, HOME, f"check-{_digest(outer)}")
 
 
 class JournalPlaces:
-    """The journals of this script in a working directory.
+    """The journals and start directories of this script in a working directory.
 
     Attributes
     ----------
     directory
-        It exists only if an earlier run has left a journal, or if this one may resume without.
+        The directory that contains them. During the setup code, it exists only if an earlier run has left a journal, or
+        if this run may resume without one.
     start
-        The directory for the code before the loop of this launch.
+        The start directory of this launch.
     command
-        A number that stands for the arguments of the script, and for the variables that name its job.
+        A hash of the script's arguments and of the environment variables that identify its job.
     resumes
         Whether the job is known to resume.
     """
@@ -69,7 +75,7 @@ class JournalPlaces:
         command = _digest(sys.argv[1:], *of_job)
         self.command = int(command[:8], 16)
         launch = environ.get(variable_of("supervised")) or environ.get("PMIX_NAMESPACE")
-        alone = os.uname().nodename, os.getpid(), time.time_ns()  # in a container each launch has the same pid
+        alone = os.uname().nodename, os.getpid(), time.time_ns()  # in a container, the pid alone is not unique
         self.start = self.directory / f"start-{'worker' if is_worker() else command}-{_digest(launch or alone)}"
         self._environ, self._job, self.resumes = environ, "", False
 
@@ -78,25 +84,25 @@ class JournalPlaces:
         return SupervisedAttempt.of(self._environ.get(variable_of("supervised")))
 
     def begin_start(self) -> None:
-        """Say whose the directory of this start is. The job has no name yet."""
+        """Create the start directory, and label it with the supervisor and this process. The job has no name yet."""
         supervisor = "-" if self._attempt is None else self._attempt.supervisor_id
         with suppress(OSError):
             ChangeLogs(self.start).make_directory()
             (self.start / _LAUNCH).symlink_to(f"{supervisor} {os.uname().nodename} {os.getpid()}")
 
     def end_start(self) -> None:
-        """Remove the directory of this start, which no journal follows."""
+        """Remove the start directory of a launch that will not keep a journal."""
         shutil.rmtree(self.start, ignore_errors=True)
         self.remove_empty()
 
     @property
     def has_journals(self) -> bool:
-        """Whether a job of this script has left one."""
+        """Whether any job of this script has left a journal."""
         return bool(self._all_journals())
 
     @property
     def is_writable(self) -> bool:
-        """Whether this user may make journals here."""
+        """Whether this user may create journals here."""
         return os.access(next(one for one in (self.directory, *self.directory.parents) if os.path.exists(one)), os.W_OK)
 
     def _all_journals(self) -> list[str]:
@@ -105,13 +111,13 @@ class JournalPlaces:
         return []
 
     def is_relaunch(self) -> bool:
-        """Return whether this command has left a job unfinished, and is going to resume it."""
+        """Return whether this launch is going to resume a job that the same command left unfinished."""
         if self._attempt is not None and (self._attempt.has_state or self._attempt.number):
             return True
         return from_environment("resume", self._environ) != "never" and bool(self._unfinished())
 
     def _unfinished(self) -> list[Path]:
-        """Return the journals that this launch may continue, before it knows its job."""
+        """Return the journals that this launch might continue, judging without the name of its job."""
         passing = f"{PASSING}{self._attempt and self._attempt.supervisor_id}."
         same = (
             self.directory / name
@@ -121,14 +127,14 @@ class JournalPlaces:
         return [one for one in same if os.access(one, os.W_OK) and not (one / "finished").exists()]
 
     def made_by_job(self) -> set[str]:
-        """Return the paths that earlier launches of this job have made. There are none while one of them runs."""
+        """Return the paths that earlier launches of this job created or changed, ignoring a launch that still runs."""
         has_ended = self.resumes or (self._attempt is not None and self._attempt.number > 0)
         journals = self.journals() if self._job else self._unfinished()
         known = (_known_paths(one) for one in journals if has_ended or not is_locked(one / "lock"))
         return {os.path.join(self._root, path) for paths in known for path in paths}
 
     def is_first_at(self, path: str) -> bool:
-        """Return True in the first process of this launch that asks about a path."""
+        """Return True only in the first process of this launch that calls this method with `path`."""
         try:
             (self.start / f"held.{_digest(path)}").touch(exist_ok=False)
         except OSError:
@@ -136,7 +142,7 @@ class JournalPlaces:
         return True
 
     def adopt(self, name: str) -> None:
-        """Take over the journal that has a name from another script, since the job's script was renamed."""
+        """Move the journal `name` here if it is in the directory of another script, as after the script was renamed."""
         for other in [] if (self.directory / name).exists() else matching(self.directory.parent, "of-*"):
             with suppress(OSError):
                 (other / name).lstat()
@@ -145,33 +151,44 @@ class JournalPlaces:
                 other.rmdir()
 
     def oldest_birth(self) -> int:
-        """Return when the first of the jobs began that this launch may turn out to be. 0: that is not known."""
+        """Return the earliest start time of any job that this launch might turn out to resume, or 0 if unknown."""
         return min(map(born_of, self._all_journals()), default=time.time_ns())
 
     def name_job(self, config: Config) -> None:
-        """Say which job this is. Without checkpoints a job lasts as long as its ``taskgraph run``."""
+        """Set the name that identifies this job's journal.
+
+        A job with checkpoints is identified by its name and its store. A job without checkpoints ends with its
+        ``taskgraph run``, so the supervisor's id takes the place of the store.
+        """
         attempt = SupervisedAttempt.of(config.supervised)
         store = None if config.checkpoint is None else config.checkpoint.removeprefix(f"{self._root}/")
         self._job = f"{config.name}.{_digest(store) if store else f'{PASSING}{attempt and attempt.supervisor_id}'}"
         self.name_start()
 
     def name_start(self) -> None:
-        """Say whose the start is. If this launch is refused, a later one with other arguments finds its records."""
+        """Label the start directory with the job's name.
+
+        If this launch is not allowed to resume, a later launch can then find its records, even with other arguments.
+        """
         if self.directory.exists():
             with suppress(OSError):
                 self.start.mkdir(0o700, exist_ok=True)
                 (self.start / self._job).touch()
 
     def new_name(self, launch: int, command: int, born: int) -> str:
-        """Return the name for a journal of this job. One listing then tells a start what it has to know of all."""
+        """Return the name for a new journal of this job.
+
+        The name contains the `command` hash and the start time `born`, so that a later launch learns what it needs
+        about all journals from a single directory listing.
+        """
         return f"{self._job}.{launch:x}-{command:x}-{born:x}"
 
     def journals(self) -> list[Path]:
-        """Return the journals that this job has. That is at most one, once its loop has begun."""
+        """Return the journals of this job. Once its loop has begun, there is at most one."""
         return [self.directory / name for name in self._all_journals() if name.rpartition(".")[0] == self._job]
 
     def starts(self) -> list[Path]:
-        """Return those of the launches of this job that have not reached their loop, the first one first."""
+        """Return the start directories of this job's launches that have not reached their loop, oldest first."""
         found = []
         for start in matching(self.directory, "start-*"):
             with suppress(OSError):
@@ -180,6 +197,7 @@ class JournalPlaces:
         return [start for _, start in sorted(found)]
 
     def _is_own(self, start: Path) -> bool:
+        """Return whether the start directory `start` belongs to a launch of this job."""
         jobs = [name for name in os.listdir(start) if not name.startswith(("0.", "held.", "incomplete"))]
         if jobs:
             return self._job in jobs
@@ -188,12 +206,16 @@ class JournalPlaces:
             return True
         if host == os.uname().nodename and os.path.exists(f"/proc/{pid}"):
             return False
-        if self.resumes and not self.journals():  # then nothing says which files are ours
+        # Without a journal we cannot tell which files are ours, so compare the hashes of the commands.
+        if self.resumes and not self.journals():
             return start.name.split("-")[1] == self.start.name.split("-")[1]
         return self._has_changed_only_ours(start)
 
     def _has_changed_only_ours(self, start: Path) -> bool:
-        """Return whether a launch that ended before it had a name has changed our files, and destroyed no others."""
+        """Return whether the launch of `start` changed some of this job's files, and destroyed no other files.
+
+        This test identifies a launch that ended before it could label its start directory with a job name.
+        """
         records = ChangeLogs(start).read_start()
         ours = {path for journal in self.journals() for path in _known_paths(journal)}
         destroyed = {one.path for one in records if one.kind in WITH_COPY and one.other and one.size}
@@ -202,7 +224,11 @@ class JournalPlaces:
         return any(path in ours for one in records for path in one.paths)
 
     def clear(self, but: str = "") -> None:
-        """Remove what earlier runs of this job have left. Without checkpoints, those that failed long ago."""
+        """Remove the journals and start directories of this job, except the one named `but`.
+
+        Also remove abandoned directories that hold no copies: any start directory, and the journals of jobs that have
+        the same name and no checkpoints.
+        """
         name = self._job.rpartition(".")[0]
         failed = [self.directory / one for one in self._all_journals() if one.startswith(f"{name}.{PASSING}")]
         for directory in (*failed, *matching(self.directory, "start-*")):
@@ -215,7 +241,7 @@ class JournalPlaces:
                 shutil.rmtree(directory, ignore_errors=True)
 
     def remove_empty(self) -> None:
-        """Remove the directories around the journals if nothing is in them."""
+        """Remove the notes of ended jobs that nobody needs any more, and then the empty directories in `HOME`."""
         home = self.directory.parent
         for note in unneeded_words(home):
             with suppress(OSError):
@@ -235,19 +261,20 @@ def remove_if_empty(home: Path) -> None:
 
 
 def starts_of_supervisor(directory: Path, supervisor_id: str) -> list[Path]:
-    """Return the starts that one ``taskgraph run`` has left among the journals of a script, the first one first."""
+    """Return the start directories that one ``taskgraph run`` has left in `directory`, oldest first."""
     links = (one for one in matching(directory, f"start-*/{_LAUNCH}") if os.readlink(one).split()[0] == supervisor_id)
     return sorted((one.parent for one in links), key=_began)
 
 
 def _known_paths(journal: Path) -> set[str]:
-    from taskgraph.loops.outputs.journal import FileJournal  # every program imports this module, and few need that one
+    # Imported late, because every program imports `places`, and few programs need `journal`.
+    from taskgraph.loops.outputs.journal import FileJournal
 
     return FileJournal(journal).known_paths()
 
 
 def _began(start: Path) -> int:
-    """Return the time of the first process that has recorded in a directory: its name is its time."""
+    """Return roughly when the first process that logged to `start` began. Process ids in records are start times."""
     names = []
     for log in start.glob("*.log"):
         with log.open("rb") as file:

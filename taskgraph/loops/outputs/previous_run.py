@@ -1,6 +1,7 @@
-"""Keep the files of a finished run that the same job overwrites when it starts afresh.
+"""Keep the files of a finished run when the same job starts afresh and overwrites them.
 
-The journal has copied them anyway, in order to undo the change. They only get their names before it lets go of them.
+The journal saves the old content anyway, so that it can undo the change. Before it discards those copies, this module
+stores them under their original names in a directory where the user can find them.
 """
 
 from __future__ import annotations
@@ -17,26 +18,36 @@ from taskgraph.loops.outputs.stash import Stash, copy_bytes
 
 
 class PreviousRun:
-    """A directory that mirrors the working directory. Nothing is kept unless it exists."""
+    """A directory with the same layout as the working directory. Files are kept only if this directory exists."""
 
     def __init__(self, directory: Path, root: Path) -> None:
         self.directory, self._root, self._mirror = directory, root, Stash(directory, root).mirror
 
     def begin(self) -> None:
-        """Make room for the files of the run that has just finished, in place of those of the one before."""
+        """Create an empty directory for the files of the last finished run, discarding those of any earlier run."""
         self.drop()
         self.directory.mkdir(0o700, parents=True)
 
     def drop(self) -> None:
-        """Give the room back."""
+        """Remove the directory to free its disk space."""
         shutil.rmtree(self.directory, ignore_errors=True)
 
     def size(self) -> int:
-        """Return the bytes that are kept."""
+        """Return the total size of the kept files in bytes."""
         return sum(path.lstat().st_size for path in self._files())
 
     def keep(self, records: Iterable[Change], journals: Path, born: int, room: int) -> None:
-        """Keep the files from before the time `born` that some records destroy, as long as they fit into some bytes."""
+        """Keep the files of the previous run that `records` remove or overwrite completely.
+
+        Parameters
+        ----------
+        journals
+            The directory to which the names of the journal's copies are relative.
+        born
+            When the current job started. Files with an older mtime belong to the previous run.
+        room
+            The limit on the total size of the kept files, in bytes.
+        """
         if not self.directory.exists():
             return
         room -= self.size()
@@ -66,7 +77,7 @@ class PreviousRun:
                 place.unlink()
 
     def clear_out(self) -> bool:
-        """Remove the files that the new run has written just the same. Return whether others remain."""
+        """Remove the kept files that the new run has reproduced exactly. Return whether any files remain."""
         for path in self._files():
             with suppress(OSError):
                 if filecmp.cmp(path, self._root / path.relative_to(self.directory), shallow=False):

@@ -1,9 +1,12 @@
-"""Put back the complete files that an undo has taken away, if the steps that run again do not make them.
+"""Restore the complete files that a rollback removed, if the repeated steps do not create them again.
 
-A file counts for the step in which it is made. But a thread may write the frame of an earlier step, and a step may
-save only when some time has passed. Nobody can tell at the undo. It shows when the job is past the failure again.
+The journal attributes a file to the step during which it was created, and assumes that repeating the step recreates the
+file. That can be wrong: a background thread may write the frame of an earlier step, or a step may save only when enough
+time has passed. The rollback cannot know this. So it notes the files that it moves to the stash, and we check them once
+the job has passed the point of failure again.
 
-But the parts of a data set may get random names. Then the steps have made others in their place.
+There is one exception. If files get random names, as the parts of a data set may, the repeated steps create *stand-ins*
+under other names. Restoring the originals would then duplicate their data.
 """
 
 from __future__ import annotations
@@ -23,10 +26,26 @@ from taskgraph.loops.outputs.records import MAKES, Change, Progress, is_within, 
 
 _NUMBER = re.compile(r"\d[\d_:.T-]*")
 _LEAST_RANDOM, _LEAST_STAMP = 5, 10
-"""Random names differ in at least so many letters. A number with so many digits is a time, and counts no steps."""
+"""Thresholds for `differ_at_random`.
+
+Random names differ in at least `_LEAST_RANDOM` characters. A number with at least `_LEAST_STAMP` digits is taken for a
+timestamp, not for a step number.
+"""
 
 
 class _Taken(NamedTuple):
+    """A removed file.
+
+    Attributes
+    ----------
+    path, place
+        The file's own path, and its path in the stash.
+    segment
+        The segment that begins at the boundary to which the job rolled back.
+    due
+        The progress at which the step that created the file has been repeated.
+    """
+
     path: str
     place: str
     segment: int
@@ -34,13 +53,13 @@ class _Taken(NamedTuple):
 
 
 class TakenFiles:
-    """The complete files that undos have moved to the stash. The list outlasts another failure."""
+    """The complete files that rollbacks have moved to the stash. The list is on disk, to survive another failure."""
 
     def __init__(self, logs: ChangeLogs, root: Path) -> None:
         self._logs, self._root, self._file = logs, root, logs.directory / "taken"
 
     def note(self, segment: int, step: Change, place: Path) -> None:
-        """Note that the undo to a boundary is about to take a file away."""
+        """Note that the rollback to `segment` is about to undo the record `step` by moving its file to `place`."""
         taken = _Taken(step.other, os.path.relpath(place, self._root), segment, (step.size, step.time))
         with self._file.open("a") as file:
             file.write(f"\n{json.dumps(taken)}")
@@ -49,13 +68,13 @@ class TakenFiles:
         found = []
         with suppress(OSError):
             for line in self._file.read_text().splitlines():
-                with suppress(ValueError):  # a kill has torn it
+                with suppress(ValueError):  # a kill has left the line incomplete
                     path, place, segment, due = json.loads(line)
                     found.append(_Taken(path, place, segment, tuple(due)))
         return found
 
     def due(self) -> Progress | None:
-        """Return by when the job has run again all the steps in which they were made. None: there are none."""
+        """Return the progress at which all steps that created the files have been repeated, or None without files."""
         return max((one.due for one in self._read()), default=None)
 
     def first_segment(self) -> int | None:
@@ -63,12 +82,14 @@ class TakenFiles:
         return min((one.segment for one in self._read()), default=None)
 
     def put_back(self) -> tuple[list[str], list[str]]:
-        """Put back those that the job has not touched since, and that are still absent.
+        """Restore the listed files that are still absent, unless the job has touched their paths since the rollback.
 
         Returns
         -------
-        back, replaced
-            Their paths, and the paths of those that stay because a file with another name stands for them.
+        back
+            The paths of the restored files.
+        replaced
+            The paths of the files that stay in the stash because they have a stand-in.
         """
         taken, back, replaced = self._read(), [], []
         first = min((one.segment for one in taken), default=0)
@@ -83,7 +104,7 @@ class TakenFiles:
             path, place = self._root / one.path, self._root / one.place
             if one.path in touched or _is_within_any(one.path, directories) or os.path.lexists(path):
                 continue
-            with suppress(OSError):  # the user has taken it out of the stash
+            with suppress(OSError):  # the user may have removed the file from the stash
                 place.lstat()
                 if stand_ins.take(one.path, place):
                     replaced.append(one.path)
@@ -95,12 +116,12 @@ class TakenFiles:
         return back, replaced
 
     def forget(self) -> None:
-        """Leave them in the stash."""
+        """Delete the list, so that the files stay in the stash."""
         self._file.unlink(missing_ok=True)
 
 
 class _StandIns:
-    """The files that the repeated steps have made under names that the first run did not use."""
+    """Candidates for stand-ins: files that the repeated steps created under names that the first run did not use."""
 
     def __init__(self, root: Path, made: set[str], taken: set[str]) -> None:
         self._root = root
@@ -111,10 +132,12 @@ class _StandIns:
                 self._by_shape.setdefault(_shape(path), []).append(path)
 
     def take(self, path: str, place: Path) -> bool:
-        """Return whether one of them stands for a file that lies at a place in the stash. None does so twice."""
+        """Return whether a candidate replaces the file `path`, now at `place` in the stash. Each is used only once."""
         shape = _shape(path)
         for other in (others := self._by_shape.get(shape, [])):
-            # Of names that differ in a short number, as a pid, only the content tells. But frames may be equal too.
+            # If the names differ only in a short number, such as a pid, we have to compare the content. But the frames
+            # of different steps can be equal too, so skip that test if names of this shape were created again
+            # unchanged, which shows that they are not random.
             may_be_equal = shape not in self._repeating and place.is_file() and place.stat().st_size > 0
             if differ_at_random(path, other) or (may_be_equal and filecmp.cmp(place, self._root / other, False)):
                 others.remove(other)
@@ -123,11 +146,12 @@ class _StandIns:
 
 
 def _shape(path: str) -> object:
+    """Return what a path has in common with its stand-in: the length, the suffix, and the positions of the slashes."""
     return len(path), os.path.splitext(path)[1], tuple(at for at, letter in enumerate(path) if letter == "/")
 
 
 def differ_at_random(path: str, other: str) -> bool:
-    """Return whether two paths of equal length differ in a random text or a time, and not in the number of a step."""
+    """Return whether two paths of equal length differ in random text or a timestamp, rather than in a step number."""
     places = [at for at, (left, right) in enumerate(zip(path, other, strict=True)) if left != right]
     if not all(path[at].isdigit() and other[at].isdigit() for at in places):
         return len(places) >= _LEAST_RANDOM

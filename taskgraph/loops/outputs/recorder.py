@@ -1,7 +1,8 @@
-"""Tell the compiled library of this process which files to follow, and where to record their changes.
+"""Control the C library that records file changes: which paths it tracks, and where it writes its records.
 
-``taskgraph run`` preloads the library, which then sees the calls of all code. Otherwise it is loaded here, and Python's
-audit events stand for the calls.
+``taskgraph run`` preloads the library (`taskgraph/_native/journal/`), which then intercepts the libc calls of all code
+in the process. Without preloading, this module loads the library and forwards Python's audit events to it. Changes that
+compiled code makes are then not seen.
 """
 
 from __future__ import annotations
@@ -32,30 +33,34 @@ _FOR_CHILDREN = "TG_JOURNAL"
 
 
 class _Settings(ctypes.Structure):
-    """What a rank tells its library and those of its children. ``Settings`` in ``journal.h`` has the same fields.
+    """Memory that a rank shares with the library, in its own process and in its children.
+
+    The layout must match ``Settings`` in ``journal.h``.
 
     Attributes
     ----------
     token
-        Shows a child that it has found the right memory.
+        A random number by which a child process verifies that it has mapped the right memory.
     segment, phase, directory
-        Where the records go.
+        The current segment, the current phase (0 turns recording off), and the directory for the logs.
     budget
-        The bytes that a process may keep in a segment.
+        How many bytes of old content each process may copy per segment.
     spent_ns, failures, has_maps
-        The library tells the time that copies took, the records that it lost, and whether a file was mapped.
+        Set by the library: the time spent on copies, the number of records that it could not write, and whether a
+        tracked file was mapped into memory.
     rank_process
-        The process of the rank, for the names of the logs.
+        The library's id for the rank's own process, which is part of the names of the logs.
     clock_ns
-        What to add to the clock of this host.
+        An offset that is added to this host's clock, so that the records of different hosts can be ordered.
     born_ns
-        When the job began. A file that nobody has touched since is not the job's.
+        When the job began. A file that has not changed since then does not belong to the job.
     is_relaunch
-        Whether the code before the loop finds the work of an unfinished job.
+        Whether the setup code runs among the results of an unfinished job.
     loop, step
-        The `Progress` by which the current steps are over. In the code between loops of a relaunch, `step` is 1.
+        The `Progress` at which the steps now running are certain to be over. While a relaunch runs the code between
+        loops, `step` is 1, which distinguishes that code's records from those of the code before the first loop.
     root, previous, scope
-        The working directory, the directory of a `PreviousRun`, and the rules of `scope.py`.
+        The working directory, the directory of a `PreviousRun`, and the rules from `scope.py`.
     """
 
     _fields_ = (
@@ -68,14 +73,14 @@ class _Settings(ctypes.Structure):
 
 
 class FileRecorder:
-    """The library in this process. It records nothing until it is told where.
+    """The recording library in this process. It records nothing until `record_start` or `record_loop` is called.
 
     Attributes
     ----------
     is_preloaded
-        Whether it sees the calls of compiled code.
+        Whether the library was preloaded, and therefore sees the calls of compiled code.
     settings
-        The memory that it shares with this object, and with child processes.
+        The memory that this object shares with the library and with child processes.
 
     Raises
     ------
@@ -97,27 +102,27 @@ class FileRecorder:
         self._open: Counter[bytes] = Counter()
 
     def follow(self, rules: bytes) -> None:
-        """Follow the paths of a `scope`."""
+        """Set the paths to track. `rules` is the result of `taskgraph.loops.outputs.scope.scope`."""
         if len(rules) > len(self.settings.scope):
             raise UsageError("outputs= has too many paths: list their directories instead")
         ctypes.memmove(self.settings.scope, rules, len(rules))
 
     def follow_children(self) -> None:
-        """Let the programs that this process starts record too."""
+        """Make the programs that this process starts record their changes too, if the library is preloaded."""
         if self.is_preloaded:
             os.environ[_FOR_CHILDREN] = self.address
 
     @property
     def address(self) -> str:
-        """What the library of a child process needs to record by these settings."""
+        """The token and the path by which the library in a child process attaches to `settings`."""
         return f"{self.settings.token}{_name_of(self._memory)}"
 
     def follows(self, path: str) -> bool:
-        """Return whether a real path may be an output."""
+        """Return whether changes to `path` are tracked. The path must have its symbolic links resolved."""
         return bool(self._library.tg_journal_is_followed(os.fsencode(path)))
 
     def record_start(self, directory: Path | None) -> None:
-        """Record the code before the loop. Without a directory nothing is kept, and the records stay in memory."""
+        """Begin recording the setup code. If `directory` is None, records stay in memory and no copies are made."""
         self._library.tg_journal_forget()
         if self._notes >= 0:
             os.close(self._notes)
@@ -127,11 +132,11 @@ class FileRecorder:
 
     @property
     def keeps_start(self) -> bool:
-        """Whether the code before the loop has been recorded with copies."""
+        """Whether the setup code was recorded on disk, with copies of the content that it destroyed."""
         return self._notes < 0
 
     def records_of_start(self) -> list[Change]:
-        """Return what this process and its children have recorded of the code before the loop."""
+        """Return the records that this process and its children wrote during the setup code."""
         if self._notes >= 0:
             return decode(Path(_name_of(self._notes)).read_bytes(), is_strict=False)
         logs, own = ChangeLogs(Path(os.fsdecode(self.settings.directory))), f".{self.settings.rank_process:x}."
@@ -140,34 +145,34 @@ class FileRecorder:
         return logs.read(spans, is_strict=False)
 
     def record_loop(self, directory: Path, segment: int, budget: int) -> None:
-        """Record the steps, and keep at most `budget` bytes in each segment."""
+        """Begin recording the steps in `directory`, and copy at most `budget` bytes of old content per segment."""
         self.stop()
         self._library.tg_journal_forget()
         self.settings.directory, self.settings.segment, self.settings.budget = os.fsencode(directory), segment, budget
         self.settings.phase = ord(LOOP)
 
     def stop(self) -> None:
-        """Record nothing more."""
+        """Stop recording."""
         self.settings.phase = 0
         self._open.clear()
         self._library.tg_journal_end_segment()
 
     def begin_segment(self, segment: int) -> None:
-        """Record into the next segment."""
+        """End the current segment, and write further records to `segment`."""
         self.settings.segment = segment
         self._library.tg_journal_end_segment()
 
     def note(self, kind: str, path: str) -> None:
-        """Add a record that says no more than its kind."""
+        """Add a record that has only a `kind` and a `path`."""
         self._library.tg_journal_note(kind.encode(), os.fsencode(path))
 
     def disown(self, path: str) -> None:
-        """Keep no bytes of a file that is not the job's."""
+        """Tell the library that the job does not own `path`, so that its old content is not copied."""
         self._library.tg_journal_disown(os.fsencode(path))
 
     @contextmanager
     def phase(self, phase: str) -> Iterator[None]:
-        """Let the changes of this thread belong to another phase."""
+        """Record the calling thread's changes under `phase` within this context."""
         old = self._library.tg_journal_set_thread_phase(ord(phase))
         try:
             yield
@@ -175,24 +180,39 @@ class FileRecorder:
             self._library.tg_journal_set_thread_phase(old)
 
     def flush(self, fd: int) -> int:
-        """Flush a stream of C++. Return 1 if the descriptor has a stream, 0 if not, and -1 if that is not found."""
+        """Flush the C++ stream that writes to `fd`.
+
+        Return 1 if the descriptor has a stream, 0 if it has none, and -1 if it has one that cannot be found.
+        """
         return int(self._library.tg_journal_flush(fd))
 
     def hold(self, path: str, fd: int, unseen: int | None) -> None:
-        """Record that a file is open at a boundary, and keep its bytes from `unseen` on. With fd -1 it is mapped."""
+        """Record that a file is open at a boundary.
+
+        Parameters
+        ----------
+        fd
+            The file's descriptor, or -1 if the file is mapped into memory.
+        unseen
+            The offset from which writes may overwrite the file without passing through the library. The content from
+            there on is copied now. None: copy nothing.
+        """
         if not self.is_preloaded and os.fsencode(path) not in self._open:
             self._opening(path, os.O_WRONLY | os.O_APPEND)
         offset = ctypes.c_int64(sys.maxsize if unseen is None else unseen)
         self._library.tg_journal_hold(os.fsencode(path), fd, offset, self.is_preloaded)
 
     def settle(self, but: Collection[str]) -> None:
-        """Record how the program has left the files that it has closed. No audit event tells that."""
+        """Record as closed all files that audit events reported as opened, except the paths in `but`.
+
+        Python has no audit event for closing a file, so the caller passes the files that are still open.
+        """
         for path in [one for one in list(self._open) if os.fsdecode(one) not in but]:
             for _ in range(self._open.pop(path)):
                 self._library.tg_journal_closed(path)
 
     def settle_all(self) -> None:
-        """Do the same for those that are open, since the process may end without closing them."""
+        """Record the size and mtime of the files that are still open, since the process may never close them."""
         self._library.tg_journal_settle()
 
     def hear(self, event: str, arguments: tuple[Any, ...]) -> None:
@@ -224,7 +244,10 @@ class FileRecorder:
 
 
 def is_child_of_rank() -> bool:
-    """Return whether the library of this process records for a rank that has started it. Ask before `FileRecorder`."""
+    """Return whether a rank has started this process and records its changes.
+
+    Call this before `FileRecorder.follow_children`, which sets the same environment variable in the rank itself.
+    """
     return _FOR_CHILDREN in os.environ
 
 

@@ -1,4 +1,8 @@
-"""Let a run name its own files after it was copied or moved, or has got another temporary directory."""
+"""Update the paths in a saved state after the run's directory was copied or moved, or its temporary directory changed.
+
+Variables may hold absolute paths. Restored unchanged, they would make the resumed job use the files in the old
+directory, which may be gone or may belong to the original run.
+"""
 
 from __future__ import annotations
 
@@ -21,12 +25,12 @@ from taskgraph.state.snapshot import LoopState
 
 
 class Relocation(NamedTuple):
-    """The change of the working directory of a run, or of the temporary directory of its batch job.
+    """A change of a run's working directory, or of a temporary directory, from `old` to `new`.
 
     Attributes
     ----------
     fixed
-        The paths that the program itself has opened in this run. They stay, wherever they lie.
+        The paths that the program itself has opened in this launch. They are never changed, even if they are in `old`.
     """
 
     old: str
@@ -34,11 +38,15 @@ class Relocation(NamedTuple):
     fixed: Container[str] = ()
 
     def path(self, path: str) -> str:
-        """Return what a saved path is now."""
+        """Return the current equivalent of a saved `path`."""
         return path if path in self.fixed else rebased(path, self.old, self.new)
 
     def start(self, saved: bytes, state: LoopState) -> bytes:
-        """Return how a loop would have begun in the new directory. So a path that has only moved is no edit."""
+        """Update the encoded `Start` in `saved`, as if the loop had begun in the new directory.
+
+        A resume compares the loop's initial values with the saved ones to detect edits. Where a value in `state`
+        differs only by the relocation, the result has the current value, so that it does not count as an edit.
+        """
         start, back = Start.decode(saved), Relocation(self.new, self.old)
         values = dict(start.values or {})
         for path, one in state.entries().items():
@@ -51,13 +59,13 @@ class Relocation(NamedTuple):
         return start._replace(values=values).encode()
 
     def variables(self, state: LoopState) -> None:
-        """Move the paths among the values of a state, also within its containers."""
+        """Relocate the paths among the values of `state`, including those inside containers."""
         for slot in (one.slot for one in state.entries().values()):
             if (moved := self._moved(slot.value)) is not slot.value:
                 state.assign(slot, moved)
 
     def copy(self, value: Any) -> Any:
-        """Return a value with its paths moved, and leave the original as it is."""
+        """Return `value` with its paths relocated, without modifying the original."""
         return self._moved(copy.copy(value) if type(value) in (dict, list, deque, set) else value)
 
     def _moved(self, value: Any) -> Any:
@@ -86,7 +94,10 @@ class Relocation(NamedTuple):
 
 @contextmanager
 def moved_back(state: LoopState, moves: Mapping[str, str]) -> Iterator[None]:
-    """Give a state its saved paths within this context, so that it can be compared with that of the earlier launch."""
+    """Give `state` its old paths within this context, so that it can be compared with the earlier launch's state.
+
+    `moves` maps each old directory to its new one.
+    """
     for old, new in moves.items():
         Relocation(new, old).variables(state)
     try:
@@ -97,7 +108,7 @@ def moved_back(state: LoopState, moves: Mapping[str, str]) -> Iterator[None]:
 
 
 def with_moved_files(state: TaskState, temporaries: Mapping[str, str] = {}) -> TaskState:
-    """Return a state whose open files lie in the temporary directories of this launch and this batch job."""
+    """Return `state` with the paths of its files changed to the temporary directories of this launch and batch job."""
     for old, new in {**temporaries, **moves_since(state.origin.get("temporary", {}), os.environ)}.items():
         move = Relocation(old, new)
         state = state._replace(

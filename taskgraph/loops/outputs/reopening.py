@@ -1,4 +1,8 @@
-"""Connect the streams that a resume has restored to their files, once these have gone back."""
+"""Connect the file objects that a resume has restored to their files, after those files have been rolled back.
+
+Variables are restored before files are, so a restored stream is not connected to any file at first. Until then it waits
+in `taskgraph.state.reopened.waiting`.
+"""
 
 from __future__ import annotations
 
@@ -9,17 +13,17 @@ from taskgraph.state.reopened import waiting
 
 
 def connect_restored(moved: Callable[[str], str]) -> dict[str, bool]:
-    """Let each stream go on where it was, or at the end of a file that has another size now.
+    """Reopen the file of each waiting stream at the saved offset, or at its end if the file's size has changed.
 
     Parameters
     ----------
     moved
-        Returns the path that a file has now, given that in the snapshot.
+        Maps a path in the snapshot to the file's current path.
 
     Returns
     -------
     dict
-        Whether each file has the size that it had at the boundary, by path.
+        For each path, whether the file has the size that it had at the boundary.
     """
     found = {}
     while waiting:

@@ -1,4 +1,8 @@
-"""Tell the user what an undo has done, and which files may differ from those of an undisturbed run."""
+"""Tell the user what a rollback has done, and which files may differ from those of a run without failures.
+
+Each such file gets a warning with its reason. A warning is easily missed in a long log, so the job lists the files
+again when it ends.
+"""
 
 from __future__ import annotations
 
@@ -23,10 +27,12 @@ log = shared_logger(__name__)
 
 
 class FileReport:
-    """The files that may differ. The journal has those of all ranks and launches, for the last line of the job.
+    """Collects the files that may differ from those of a run without failures.
 
-    Warnings wait for `flush`. The program may send them to a log of its own, and they must not get into that while it
-    is being undone, or while the journal does not count this thread's writes.
+    The files are also noted in the journal, so that the job's final summary covers all ranks and launches.
+
+    Warnings are buffered until `flush`, because the program may direct them to its own log file. That file must not be
+    written while it is being rolled back, or while the journal is not counting this thread's writes.
     """
 
     def __init__(self) -> None:
@@ -34,17 +40,17 @@ class FileReport:
         self._warnings: list[str] = []
 
     def warn(self, text: str) -> None:
-        """Add a warning."""
+        """Buffer a warning."""
         self._warnings.append(text)
 
     def flush(self) -> None:
-        """Log the warnings."""
+        """Log the buffered warnings."""
         warnings, self._warnings = self._warnings, []
         for text in warnings:
             log.warning("%s", text)
 
     def name(self, files: Mapping[str, str], journal: FileJournal | None) -> None:
-        """Warn of some files, given with their reasons."""
+        """Warn about `files`, a mapping of paths to reasons, and note them for the final summary."""
         files = {shown(path): why for path, why in files.items() if why}
         for why in dict.fromkeys(files.values()):
             paths = listed(path for path in files if files[path] == why)
@@ -57,13 +63,13 @@ class FileReport:
             self._unsaid |= files
 
     def collect(self, journal: FileJournal) -> None:
-        """Take over the files that all ranks have named. One rank does this."""
+        """Read the files that all ranks have noted in `journal`, for the final summary. Only one rank calls this."""
         for note in journal.directory.glob("differ.*"):
             with suppress(OSError, ValueError):
                 self._unsaid |= json.loads(note.read_text())
 
     def sum_up(self) -> None:
-        """Print the last line."""
+        """Print the final summary, if any files may differ."""
         files, self._unsaid = self._unsaid, {}
         parts = (
             f"{listed(path for path in files if files[path] == why)} ({why.partition(':')[0].partition(';')[0]})"
@@ -83,12 +89,12 @@ def _is_stored(files: Mapping[str, str], directory: Path) -> bool:
 
 
 def describe_undo(plan: UndoPlan, journal: FileJournal) -> Iterator[str]:
-    """Name the files that have gone back, and those that the code before the loop has only written anew."""
+    """Yield messages about the files that were rolled back, and about those that the setup code has replaced."""
     steps = (one for one in plan.steps if one.kind not in ("mkdir", "rmdir") and one.offset >= 0)
-    named = [one for one in steps if not plan.left.get(one.paths[-1])]  # the others get a warning
+    named = [one for one in steps if not plan.left.get(one.paths[-1])]  # files with a reason get a warning instead
     newest = {one.paths[-1]: one.kind for one in reversed(plan.steps)}
     gone = {path for path in newest if not os.path.lexists(journal.root / path)}
-    passing = {path for path in gone if newest[path] == "removed"}  # such as the lock files of MPI-IO
+    passing = {path for path in gone if newest[path] == "removed"}  # short-lived, such as MPI-IO's lock files
     if undone := {one.paths[-1] for one in named if one.kind != "new" or one.path in gone} - passing:
         stash = journal.stash.directory
         kept = f"; the removed content is in {shown(stash)}" if stash.exists() else ""
@@ -100,20 +106,20 @@ def describe_undo(plan: UndoPlan, journal: FileJournal) -> Iterator[str]:
 
 
 def describe_salvage(paths: Collection[str], journal: FileJournal) -> Iterator[str]:
-    """Say where the old content of some files is, which the job does not need."""
+    """Yield a message that says where to find the old content of `paths`, which the repeated setup code replaced."""
     if paths:
         stash = shown(journal.stash.directory)
         yield f"the setup code was repeated, and replaced or removed {listed(paths)}; the old content is in {stash}"
 
 
 def listed(paths: Iterable[str]) -> str:
-    """Return the first few of some paths, for a message."""
+    """Format `paths` for a message: the first few names, and the number of the others."""
     names = sorted({shown(path) for path in paths})
     return ", ".join(names[:_SHOWN]) + (f" and {len(names) - _SHOWN} more" if len(names) > _SHOWN else "")
 
 
 def shown(path: str | Path) -> str:
-    """Return a path as the user would write it."""
+    """Format `path` for a message, relative to the current directory if it lies below it."""
     try:
         return str(path).removeprefix(f"{os.getcwd()}/")
     except FileNotFoundError:

@@ -1,4 +1,8 @@
-"""Help code that cannot run twice: let it make its directories again, and explain its other errors."""
+"""Handle setup code that fails when it runs a second time, because it finds the files of its first run.
+
+The most common case, an `os.mkdir` of a directory that now exists, is patched to succeed. For other errors of this
+kind, `why_not_twice` explains the cause and the remedy.
+"""
 
 from __future__ import annotations
 
@@ -20,14 +24,15 @@ _TAKES_AWAY = re.compile(r"\b(remove|unlink|rmdir|rmtree|rename|replace|move)\("
 
 
 def allow_second_mkdir(is_first: Callable[[str], bool], made_by_job: Callable[[], Container[str]]) -> None:
-    """Let `os.mkdir` succeed once for a directory that an earlier launch has made, as it did in that launch.
+    """Patch `os.mkdir` to succeed once for each directory that an earlier launch created, as it did in that launch.
 
     Parameters
     ----------
     is_first
-        Returns True for the first of all ranks that asks about a path. Ranks may use a directory as a lock.
+        Returns True only for the first rank that asks about a path. The other ranks must still get `FileExistsError`,
+        because a program may use a directory as a lock.
     made_by_job
-        Returns the real paths that the job has made. It is called only if it has to be.
+        Returns the real paths that the job has created. It reads the journal, so it is called only when needed.
     """
     made = functools.cache(made_by_job)
 
@@ -41,7 +46,8 @@ def allow_second_mkdir(is_first: Callable[[str], bool], made_by_job: Callable[[]
             try:
                 return original(path, *arguments, **keywords)
             except FileExistsError:
-                # `os.makedirs` and `Path.mkdir` may not mind, and then no rank has to read the journal.
+                # `os.makedirs` and `Path.mkdir` ignore the error if `exist_ok` is set. In that case, raise it without
+                # reading the journal.
                 if not is_excused or sys._getframe(1).f_locals.get("exist_ok") or real not in made():
                     raise
             return None
@@ -52,12 +58,15 @@ def allow_second_mkdir(is_first: Callable[[str], bool], made_by_job: Callable[[]
 
 
 def end_second_mkdir() -> None:
-    """Give `os.mkdir` back."""
+    """Restore the original `os.mkdir`."""
     patches.undo(patches.When.RESTART)
 
 
 def why_not_twice(error: BaseException, *, is_before_loop: bool) -> str:
-    """Return the line and the remedy for an error of code that has met its own earlier work. Empty: it is another."""
+    """Return a message with the line and a remedy, if `error` seems to come from code that found its earlier files.
+
+    Return an empty string for any other error.
+    """
     place = _line_of(error)
     code = (place and place.line) or ""
     if isinstance(error, FileNotFoundError) and _TAKES_AWAY.search(code):
@@ -75,7 +84,11 @@ def why_not_twice(error: BaseException, *, is_before_loop: bool) -> str:
 
 
 def _line_of(error: BaseException) -> traceback.FrameSummary | None:
-    """Return the last line of the program that an error has passed. Of an exit only the message is left to go by."""
+    """Return the innermost line of the user's program in the traceback of `error`.
+
+    A `SystemExit` may come without such a traceback. We then search the script for an ``exit`` call whose message
+    complains about existing files.
+    """
     frames = traceback.walk_tb(error.__traceback__)
     if own := [(frame, line) for frame, line in frames if is_of_program(frame.f_globals.get("__name__"))]:
         return traceback.StackSummary.extract(iter(own[-1:]))[0]

@@ -1,4 +1,8 @@
-"""Keep the old bytes that the repeated code has destroyed, and that an undo does not put back."""
+"""Keep the old content that repeated setup code has destroyed, where the rollback does not restore it.
+
+Some changes of the repeated code stay (`repeated.py`). The journal's copies are then the only place where the old
+content exists, and the rollback is about to delete them. So they are moved to the stash, where the user can find them.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +17,13 @@ from taskgraph.loops.outputs.stash import Stash, copy_bytes
 
 
 class Salvage:
-    """Moves such bytes to the stash. Its list of them, in the directory of a journal, outlasts a kill."""
+    """Moves old content to the stash. It lists what it has moved in the journal's directory, to survive a kill."""
 
     def __init__(self, journal: Path, stash: Stash, root: Path) -> None:
         self._list, self._journals, self._stash, self._root = journal / "salvaged", journal.parent, stash, root
 
     def keep_copy(self, record: Change) -> None:
-        """Keep the old content of a record that is not undone, before its copy is cleared away."""
+        """Save the old content for a `record` that is not undone, before the journal deletes the record's copy."""
         copy = self._journals / record.other
         if record.kind == "removed" and os.path.lexists(copy):
             self.keep_file(copy, self._root / record.path)
@@ -28,7 +32,7 @@ class Salvage:
                 copy_bytes(old, record.at, part, 0, record.size)
 
     def keep_file(self, file: Path, path: Path) -> None:
-        """Keep a file that cannot have its old name."""
+        """Move `file` to the stash, because it cannot be restored to its old `path`."""
         shutil.move(file, self._place(path, 0))
 
     def _place(self, path: Path, offset: int) -> Path:
@@ -42,11 +46,11 @@ class Salvage:
         return str(path).removeprefix(f"{self._root}/")
 
     def settle(self) -> set[str]:
-        """Remove what is equal to the bytes that are in its place now. Return the paths of the rest."""
+        """Delete the salvaged content that equals what its file contains now. Return the paths that still differ."""
         remaining = set()
         with suppress(FileNotFoundError):
             for line in self._list.read_text().splitlines():
-                with suppress(ValueError):  # a kill has torn it
+                with suppress(ValueError):  # a kill has left the line incomplete
                     path, offset, place = json.loads(line)
                     if self._stash.is_needed(self._root / place, self._root / path, offset):
                         remaining.add(path)

@@ -1,4 +1,9 @@
-"""Say which paths the journal follows."""
+"""Build the rules that tell the journal's C library which paths to track.
+
+Outputs can be almost anywhere, so every path is tracked by default. The exceptions are system and temporary
+directories, Python's installation, taskgraph's own files, and caches that other jobs share. A rule is a prefix
+character followed by a path, and applies to everything below that path.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +15,14 @@ from contextlib import suppress
 from taskgraph.loops.outputs.records import HOME, is_within
 
 _NEVER, _CACHE, _OF_RANKS, _OF_ALL, _NAMED = "-", "?", "+", "*", "!"
-"""The signs of the rules. The last two also apply to children and to older files, and the last one to caches."""
+"""The prefix characters of the rules.
+
+- `_NEVER`: not tracked.
+- `_CACHE`: a cache. Writes are noted for a warning, but are not undone.
+- `_OF_RANKS`: tracked, for rolling back the files that the ranks themselves have created or emptied.
+- `_OF_ALL`: like `_OF_RANKS`, but also for changes by child processes, and for files that are older than the job.
+- `_NAMED`: like `_OF_ALL`, but even inside a ``.cache`` directory.
+"""
 
 _SYSTEM = "/dev", "/proc", "/sys", "/run", "/etc", "/usr", "/var", "/tmp"
 _DOWNLOADS = "HF_HOME", "TORCH_HOME", "KERAS_HOME", "SCIKIT_LEARN_DATA", "NLTK_DATA", "TFDS_DATA_DIR"
@@ -19,14 +31,18 @@ _MOST_CACHES = 100
 
 
 def scope(root: str, named: Sequence[str], own: Sequence[str], *, follows_all: bool = False) -> bytes:
-    """Return the rules for the library. The longest one that matches takes precedence.
+    """Return the encoded rules, longest path first. The library applies the first rule that matches.
 
     Parameters
     ----------
-    named, own
-        The paths that `outputs=` names, and those that taskgraph itself writes.
+    root
+        The working directory.
+    named
+        The paths that ``outputs=`` names.
+    own
+        The paths that taskgraph itself writes.
     follows_all
-        Whether each change shall be undone, whoever makes it and whatever was there.
+        Whether every change is to be undone, including those of child processes and those to older files.
     """
     never = [*_SYSTEM, sys.prefix, sys.base_prefix, *filter(None, [os.environ.get("TMPDIR")]), *own]
     usual = _OF_ALL if follows_all else _OF_RANKS
@@ -42,7 +58,7 @@ def _sign_of(path: str, rules: Mapping[str, str]) -> str:
 
 
 def _caches(environ: Mapping[str, str]) -> Iterator[str]:
-    """Yield the directories in which libraries keep what all jobs of a user share."""
+    """Yield the directories in which libraries cache data that all jobs of a user share."""
     for name, value in environ.items():
         if (name in _DOWNLOADS or "CACHE" in name) and os.path.isabs(value) and value != "/":
             yield value

@@ -1,8 +1,8 @@
 """Record what a program does to its files between the import of taskgraph and its first loop.
 
-After a failure that code runs again, and may empty or remove the results of the job. So recording begins at the import,
-when it is not known yet whether the program has a loop over `taskgraph.steps`. Graphs and `taskgraph.run` pay for these
-imports too, which is why the journal and the code that undoes changes are not among them.
+After a failure, this setup code runs again, and may empty or remove the job's results. Recording must therefore begin
+at the import, before we know whether the program has a loop over `taskgraph.steps` at all. Graphs and `taskgraph.run`
+thus pay for importing this module too, so it does not import `journal.py` or the code that undoes changes.
 """
 
 from __future__ import annotations
@@ -29,20 +29,20 @@ from taskgraph.state.outlook import Outlook, is_worker, outlook
 
 
 class ProgramStart:
-    """Records the code before the first loop. `taskgraph.loops.outputs.files.OutputFiles` takes over from there.
+    """Records the setup code. At the first loop, `taskgraph.loops.outputs.files.OutputFiles` takes over.
 
     Attributes
     ----------
     root
-        The working directory at the import of taskgraph.
+        The working directory when taskgraph was imported.
     written, temporaries
-        The files that snapshots contain.
+        The small files and the temporary files whose content is stored in snapshots.
     on_write
-        Is told of each file that Python opens for writing, or renames another one to.
+        If set, it is called with each path that Python opens for writing or renames a file to.
     recorder
-        None if no changes are recorded.
+        The recording library, or None if no changes are recorded.
     why_not
-        Why there is no recorder, if that is a fault.
+        The error that prevented recording. Empty if there was none.
     """
 
     def __init__(self) -> None:
@@ -57,12 +57,12 @@ class ProgramStart:
         self._is_deferred = self._has_job = False
 
     def listen(self) -> None:
-        """Record the code before the loop. What it destroys is kept only if there is a run that it may resume."""
+        """Begin recording the setup code. Content that it destroys is copied only if this launch might resume a job."""
         outputs, is_child = from_environment("outputs", os.environ), is_child_of_rank()
         if outputs is False or self.places.directory.name.startswith("of-taskgraph"):
             return
-        # A worker that `multiprocessing` spawns imports the script again. Its files are those of a child, unless it
-        # turns out to have a loop of its own.
+        # A worker that `multiprocessing` spawns imports the script again. Its changes are recorded as those of the
+        # rank's child. If the worker turns out to have a loop of its own, `take_job` calls this method a second time.
         self._is_deferred = is_child and is_worker() and not self._is_deferred
         if self._is_deferred:
             return
@@ -71,7 +71,7 @@ class ProgramStart:
         except (OSError, AttributeError) as error:
             self.why_not = f"the library that records changes to files cannot be loaded: {error}"
             return
-        with suppress(UsageError):  # the job says so, if there is one
+        with suppress(UsageError):  # if the program starts a job, the job reports this error
             self.follow(outputs, [])
             self.recorder.follow_children()
             places, settings = self.places, self.recorder.settings
@@ -88,7 +88,7 @@ class ProgramStart:
             self.recorder.record_start(places.start)
 
     def begin_relaunch(self) -> None:
-        """Note that the code on the way to the loop finds the work of the job."""
+        """Note that the code on the way to the saved step will find the files of an earlier launch."""
         assert self.recorder is not None
         self.recorder.settings.is_relaunch = True
 
@@ -105,28 +105,28 @@ class ProgramStart:
 
     @property
     def is_relaunch(self) -> bool:
-        """Whether the program is on its way to a loop, and has come this way before."""
+        """Whether the program is repeating, on its way to a loop, code that an earlier launch has already run."""
         settings = None if self.recorder is None else self.recorder.settings
         return settings is not None and settings.phase == ord(START) and bool(settings.is_relaunch)
 
     def end(self) -> None:
-        """Stop recording the code before the loop."""
+        """Stop recording the setup code."""
         if self.recorder is not None:
             if self.is_relaunch:
                 run_twice.end_second_mkdir()
             self.recorder.stop()
 
     def hear(self, event: str, arguments: tuple[Any, ...]) -> None:
-        """Take in an audit event."""
+        """Handle an audit event."""
         self.written.hear(event, arguments)
         if self.recorder is not None:
-            if not self._has_job and is_job_running():  # that of `taskgraph.run`, or a graph
+            if not self._has_job and is_job_running():  # a graph or `taskgraph.run`, which have no journal
                 self.end()
             self.recorder.hear(event, arguments)
             if self.recorder.settings.phase:
                 self.temporaries.hear(event, arguments, is_setup=self.written.is_listening)
         if self.on_write is not None and (event == "os.rename" or (event == "open" and arguments[2] & os.O_ACCMODE)):
-            with suppress(TypeError):  # a descriptor
+            with suppress(TypeError):  # the argument is a descriptor, not a path
                 self.on_write(os.path.realpath(os.fsdecode(arguments[event == "os.rename"])))
 
     def take_job(self) -> None:
@@ -136,27 +136,27 @@ class ProgramStart:
         self._has_job = True
 
     def follow(self, outputs: object, own: list[str]) -> None:
-        """Follow the working directory and the paths of the option `outputs`, without the `own` paths of taskgraph."""
+        """Track the default paths and those in the option `outputs`, except taskgraph's `own` paths."""
         self._named = [os.path.realpath(one) for one in outputs] if isinstance(outputs, tuple) else []
         if self.recorder is not None:
             self.recorder.follow(scope(self.root, self._named, own))
 
     def follows(self, path: str) -> bool:
-        """Return whether changes to a real path are recorded."""
+        """Return whether changes to `path` are recorded. The path must have its symbolic links resolved."""
         return self.recorder is not None and self.recorder.follows(path)
 
     def is_named(self, path: str) -> bool:
-        """Return whether the option `outputs` names a path, or a directory above it."""
+        """Return whether the option `outputs` names `path` or one of its parent directories."""
         return any(is_within(os.path.join(self.root, path), one) for one in self._named)
 
     @contextmanager
     def unrecorded(self) -> Iterator[None]:
-        """Record nothing of what this thread does in this context."""
+        """Suspend recording for the calling thread within this context."""
         with own_work(), nullcontext() if self.recorder is None else self.recorder.phase(PAUSED):
             yield
 
     def leave_at_exit(self) -> None:
-        """Remove the directory of this start if the program has ended before its loop, and has changed nothing."""
+        """Remove this launch's start directory if the program exits before its loop without having changed any file."""
         if self.recorder is not None and not self._has_job and self.recorder.keeps_start:
             with self.unrecorded(), suppress(OSError):
                 if not (self.places.has_journals or ChangeLogs(self.places.start).spans()):

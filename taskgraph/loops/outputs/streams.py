@@ -1,4 +1,8 @@
-"""The files that this process holds open across steps: flush them, and let them go on in the old files."""
+"""Find the files that this process keeps open across steps, flush them, and reconnect them after a rollback.
+
+At a boundary, all buffered output must be in the files, including that of C and Fortran. After a resume, the
+descriptors that the setup code has opened must continue in the restored files, at the saved offsets.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from taskgraph.loops.outputs.locks import is_own, opened
 
 _GFORTRAN = re.compile(r"/libgfortran[^/]*\.so\.5")  # of GCC 8 and later
 _UNITS = (*range(-1010, -9), *range(1000))
-"""The numbers of Fortran's units that are looked for. Those of ``newunit=`` begin at -10; -1 has no file."""
+"""The Fortran unit numbers to probe. ``newunit=`` counts down from -10, and unit -1 never has a file."""
 
 _SIGNATURES = {b"\x89HDF": "HDF5", b"CDF": "netCDF", b"SQLi": "SQLite", b"\x1f\x8b\x08": "gzip"}
 
@@ -30,13 +34,13 @@ class Descriptor(NamedTuple):
 
     @property
     def offset(self) -> int:
-        """Where the next byte goes, unless it is appended."""
+        """The current file offset. A descriptor in append mode ignores it when writing."""
         with suppress(OSError):  # another thread may have closed it
             return os.lseek(self.fd, 0, os.SEEK_CUR)
         return 0
 
     def format(self) -> str | None:
-        """Return the format of the file, if its libraries are known to keep a part of a file in their memory."""
+        """Return the name of the file's format, if libraries for that format keep part of an open file in memory."""
         with suppress(OSError):
             with opened(self.path) as file:
                 head = file.read(4)
@@ -44,8 +48,9 @@ class Descriptor(NamedTuple):
         return None
 
     def connect(self, path: str, offset: int | None) -> None:
-        """Let it write to the file that has this path now, at an offset or at the end."""
-        if os.fstat(self.fd).st_ino != self.inode:  # another thread has closed it, and the number is in use again
+        """Make the descriptor write to the file that is now at `path`: at `offset`, or at the end if that is None."""
+        # Another thread may have closed the descriptor, and its number may have been reused for another file.
+        if os.fstat(self.fd).st_ino != self.inode:
             return
         if not os.path.samestat(os.fstat(self.fd), os.stat(path)):
             other = os.open(path, self.flags & (os.O_ACCMODE | os.O_APPEND))
@@ -55,7 +60,7 @@ class Descriptor(NamedTuple):
 
 
 def descriptors(follows: Callable[[str], bool]) -> list[Descriptor]:
-    """Return the descriptors that write to outputs, in the order of their numbers."""
+    """Return the descriptors that are open for writing to the regular files that `follows` accepts, by number."""
     found, standard = [], set()
     for fd in sorted(map(int, os.listdir("/proc/self/fd"))):
         with suppress(OSError):
@@ -77,19 +82,19 @@ def _mappings() -> Iterator[tuple[str, str]]:
 
 
 def mapped_files(follows: Callable[[str], bool]) -> list[str]:
-    """Return the outputs that this process writes through memory."""
+    """Return the files that `follows` accepts and that this process has mapped as shared, writable memory."""
     return sorted({path for access, path in _mappings() if access[1] + access[3] == "ws" and follows(path)})
 
 
 class Runtimes:
-    """The buffers of C, and of each copy of GNU Fortran's library that is loaded."""
+    """The I/O buffers of the C library, and of each loaded copy of the GNU Fortran runtime."""
 
     def __init__(self) -> None:
         self._libc = ctypes.CDLL(None)
         self._units: dict[int, tuple[ctypes.CDLL, ctypes.c_int]] = {}
 
     def find(self) -> None:
-        """Look for the units of Fortran, by their descriptors."""
+        """Find the open Fortran units, and index them by descriptor."""
         self._units.clear()
         for path in {path for _, path in _mappings() if _GFORTRAN.search(path)}:
             with suppress(OSError):
@@ -99,13 +104,16 @@ class Runtimes:
                         self._units[fd] = library, unit
 
     def flush(self) -> None:
-        """Write what their streams have buffered."""
+        """Flush all C streams and the known Fortran units."""
         self._libc.fflush(None)
         for library, unit in self._units.values():
             library._gfortran_flush_i4(ctypes.byref(unit))
 
     def seek(self, offsets: Mapping[int, int]) -> None:
-        """Tell Fortran where some descriptors are now. It counts the bytes itself, and cuts a file by that count."""
+        """Seek the Fortran units to `offsets`, which is keyed by descriptor.
+
+        Moving the descriptor is not enough: the runtime keeps its own position, and truncates the file there.
+        """
         for fd in offsets.keys() & self._units.keys():
             library, unit = self._units[fd]
             numbers = unit, ctypes.c_int64(offsets[fd]), ctypes.c_int(os.SEEK_SET), ctypes.c_int()
@@ -113,9 +121,11 @@ class Runtimes:
 
 
 def earlier_names(now: Sequence[str], then: Sequence[str]) -> dict[str, str]:
-    """Return for open files with new names those that they had in an earlier run, as with a time stamp in a path.
+    """Match the files that are open `now` with those that were open `then`, where their paths differ between launches.
 
-    Two names belong together if they are the only such ones that are equal but for the directory, or for numbers.
+    A path differs if it contains a timestamp, for example. Two paths match if they are equal apart from their
+    directories, their digits, or both, and if no other path matches in the same way. Return the old path for each new
+    path that has a match.
     """
     new = [path for path in dict.fromkeys(now) if path not in then]
     old = [path for path in dict.fromkeys(then) if path not in now]

@@ -1,4 +1,8 @@
-"""Sync the outputs and the journal to the disk, so that a checkpoint does not outlast the files that it counts on."""
+"""Sync the output files and the journal to disk before a checkpoint is written.
+
+A resume from a checkpoint needs everything that earlier steps wrote. Without a sync, a host that crashes could lose
+that data from its page cache, while the checkpoint survives.
+"""
 
 from __future__ import annotations
 
@@ -13,18 +17,21 @@ from taskgraph.loops.outputs.locks import opened
 from taskgraph.loops.outputs.logs import ChangeLogs
 
 LIMIT_S = 15.0
-"""A checkpoint waits so long for the disk."""
+"""How many seconds a checkpoint waits for the sync."""
 MANY_FILES = 200
-"""With more files it is faster to sync their file systems as a whole."""
+"""With more files than this, it is faster to sync their whole file systems."""
 
 
 class Syncer:
-    """Syncs what one rank and its children have changed.
+    """Syncs the files that one rank and its children have changed.
 
-    Its logs say what that is. Merged ones are two minutes old, and the kernel has written their files by then.
+    The rank's own logs list those files. Merged logs are ignored: they are at least two minutes old, and the kernel has
+    written their files back by then.
 
     Parameters
     ----------
+    process
+        The id of the rank's process in the names of the logs.
     unrecorded
         Returns a context in which the journal ignores the calling thread.
     """
@@ -35,11 +42,11 @@ class Syncer:
         self._thread: threading.Thread | None = None
 
     def sync(self, logs: ChangeLogs, root: Path, segment: int) -> list[Path]:
-        """Sync all that has changed, up to a segment that is still being written. Return what has failed."""
+        """Sync all changes up to and including the still open `segment`. Return the paths that were not synced."""
         with self._unrecorded():
             pending = self._changed(logs, root)
         if pending and not (self._thread is not None and self._thread.is_alive()):
-            # A file system that hangs cannot be interrupted, and must not keep the checkpoint from being written.
+            # Sync in a thread: a call to a hung file system cannot be interrupted, and must not block the checkpoint.
             self._thread = threading.Thread(target=self._sync, args=(pending,), name="taskgraph-sync", daemon=True)
             self._thread.start()
             self._thread.join(LIMIT_S)
@@ -62,7 +69,7 @@ class Syncer:
         return paths | {path.parent for path in paths}
 
     def _sync(self, pending: set[Path]) -> None:
-        """Sync some paths, and take each out of the set when it is done."""
+        """Sync the paths in `pending`, and remove each one from the set once it is synced."""
         with self._unrecorded():
             if len(pending) > MANY_FILES and _sync_file_systems({path.parent for path in pending}):
                 pending.clear()
@@ -73,13 +80,13 @@ class Syncer:
 
 
 def _sync_path(path: Path) -> None:
-    with suppress(FileNotFoundError, NotADirectoryError, PermissionError):  # it is gone, or not for us to read
+    with suppress(FileNotFoundError, NotADirectoryError, PermissionError):  # the file is gone or unreadable
         if path.is_file():
             with opened(path) as file:
                 os.fsync(file.fileno())
         elif path.is_dir():
             fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-            with suppress(OSError):  # not each file system can sync a directory
+            with suppress(OSError):  # some file systems cannot sync a directory
                 os.fsync(fd)
             os.close(fd)
 

@@ -1,11 +1,12 @@
-"""Roll back the files and directories that the program makes with `tempfile`, where the journal does not follow them.
+"""Roll back the files and directories that the program creates with `tempfile` outside the journal's tracked paths.
 
-The journal cannot: they are local to a host, and a stop removes them as it leaves their ``with`` block. So snapshots
-contain what steps have changed in them.
+The journal cannot protect these *temporaries*: they are local to a host, and a job that is stopped deletes them as it
+leaves their ``with`` block. Snapshots therefore contain whatever the steps have changed in them.
 
-After a failure the setup code makes them again under new names, which its libraries and its cleanup then use. So the
-job continues in the new ones, and paths among its variables move there. A link at the old name serves the paths that
-cannot be moved, such as one within a command line. What a step has made keeps its name.
+After a failure, the setup code creates its temporaries again under new names, and the program's libraries and cleanup
+code use the new names. So we restore each saved temporary into its new counterpart, its *successor*, and update the
+paths in the program's variables. A symbolic link at the old name serves the paths that we cannot update, such as one
+inside a command line. A temporary that a step created keeps its name.
 """
 
 from __future__ import annotations
@@ -32,16 +33,18 @@ _MOST_LINKS = 100
 
 
 class SavedTemporary(NamedTuple):
-    """A temporary file or directory at a boundary. Snapshots have it as a plain tuple.
+    """A temporary file or directory at a boundary. Snapshots store it as a plain tuple.
 
     Attributes
     ----------
-    path, name
-        Its real path, and the one that the program has got.
+    path
+        Its real path, with symbolic links resolved.
+    name
+        The path that `tempfile` returned to the program.
     origin, is_direct, earlier
         As in `_Temporary`.
     tree
-        A `FileTree` as a plain tuple. None: it has too many files.
+        Its content, a `FileTree` as a plain tuple. None if it has too many files.
     """
 
     path: str
@@ -58,14 +61,18 @@ class _Temporary:
 
     Attributes
     ----------
+    name
+        The path that `tempfile` returned to the program.
     origin
-        The line of the setup code that has made it, and how many that line had made before. None: a step has made it.
+        Identifies the temporary across launches: the line of setup code that created it, and the number of temporaries
+        that this line had created before. None if a step created it.
     is_direct
-        Whether the program itself has called `tempfile`. That of a library counts only if the state has its name.
+        Whether the program itself called `tempfile`. A library's temporary is saved only if its name occurs in the
+        saved state.
     earlier
         Its paths in earlier launches.
     first
-        What the setup code has put into it. None: too many files.
+        A listing of its files when the loop began, so of what the setup code put there. None if there are too many.
     """
 
     name: str
@@ -76,7 +83,7 @@ class _Temporary:
 
 
 class Temporaries:
-    """The temporary files and directories of this process, given whether the journal follows a path."""
+    """The temporaries of this process. Paths for which `follows` returns True are left to the journal."""
 
     def __init__(self, follows: Callable[[str], bool]) -> None:
         self._follows = follows
@@ -86,7 +93,7 @@ class Temporaries:
         self._pid, self._prunes_at = os.getpid(), 0
 
     def __contains__(self, path: str) -> bool:
-        """Return whether a real path is or lies in one that the program itself has made."""
+        """Return whether the real `path` is, or lies inside, a temporary that the program itself has created."""
         return bool(self._made) and any(one.is_direct for one in self._around(path))
 
     def _around(self, path: str) -> Iterable[_Temporary]:
@@ -96,7 +103,7 @@ class Temporaries:
             path = path.rpartition("/")[0]
 
     def hear(self, event: str, arguments: tuple[Any, ...], *, is_setup: bool) -> None:
-        """Note what `tempfile` is about to make, given an audit event."""
+        """Handle an audit event: if `tempfile` is about to create a file or directory, register it."""
         if not (event == "os.mkdir" or (event == "open" and arguments[2] & os.O_EXCL)):
             return
         if (caller := _caller_of_tempfile()) is None or (program := frame_of_program()) is None:
@@ -105,7 +112,7 @@ class Temporaries:
             self._prune()
         name = os.path.abspath(os.fsdecode(arguments[0]))
         path, origin = os.path.realpath(name), None
-        if is_setup:  # the text of a line outlasts an edit, unlike its number
+        if is_setup:  # use the line's text, because an edit can change its number
             line = linecache.getline(program.f_code.co_filename, program.f_lineno).strip()
             place = f"{event} by {caller.f_code.co_name} in {line}"
             origin, self._calls[place] = (place, self._calls[place]), self._calls[place] + 1
@@ -119,14 +126,22 @@ class Temporaries:
         self._prunes_at = 2 * len(self._made) + 100
 
     def begin_loop(self) -> None:
-        """Note what the setup code has put into the ones that it has just made."""
+        """List the files that the setup code has put into its new temporaries, so that snapshots can omit them."""
         self._prune()
         for path, one in list(self._made.items()):
             if one.origin is not None and one.first == {}:
                 one.first = scan(path, self._made)
 
     def take(self, is_in_state: Callable[[str], bool], mapped: Collection[str]) -> tuple[tuple[Any, ...], ...]:
-        """Return them for a snapshot, given whether its variables have a file name. It has `mapped` files as arrays."""
+        """Return the temporaries for a snapshot, each a `SavedTemporary` as a plain tuple.
+
+        Parameters
+        ----------
+        is_in_state
+            Returns whether a file name occurs in the snapshot's variables.
+        mapped
+            Memory-mapped files. The snapshot already has them as arrays, so it loses nothing if they do not fit here.
+        """
         self._prune()
         found, room = [], MOST_BYTES
         for path, one in list(self._made.items()):
@@ -150,13 +165,16 @@ class Temporaries:
         return {one.path: paths[one.origin] for one in saved if one.tree and one.origin and one.origin in paths}
 
     def moves(self, saved: Collection[SavedTemporary]) -> dict[str, str]:
-        """Return the paths that the setup code has so far made in place of saved ones, the innermost first."""
+        """Map the paths of `saved` temporaries to the successors that exist so far, innermost paths first."""
         paths = self._successors(saved)
         names = {one.name: self._made[paths[one.path]].name for one in saved if one.path in paths}
         return dict(sorted((paths | names).items(), reverse=True))
 
     def fill(self, saved: Collection[SavedTemporary], busy: Collection[str]) -> None:
-        """Restore those paths early, for the code on the way to the saved step. `busy` files have to wait."""
+        """Restore the successors early, since the code on the way to the saved step may read them.
+
+        The `busy` files, which are open or mapped, are left for `restore`.
+        """
         paths = self._successors(saved)
         for one in saved:
             if one.path in paths:
@@ -171,16 +189,18 @@ class Temporaries:
         *,
         is_copy: bool,
     ) -> dict[str, str]:
-        """Restore all of them, and return the files that may differ, with the reasons.
+        """Restore all `saved` temporaries. Return the files that may differ from the boundary, with the reasons.
 
         Parameters
         ----------
-        mapped, committed
-            The files that are restored as arrays, and those that calls of `taskgraph.on_commit` have written.
+        mapped
+            Memory-mapped files, which are skipped because they are restored as arrays.
+        committed
+            The files that callbacks of `taskgraph.on_commit` have written, which are not rolled back.
         moved
-            Returns what a path is in the temporary directory of this batch job.
+            Maps a saved path to its equivalent in the temporary directory of this batch job.
         is_copy
-            Whether the run was copied. The original may then still use the saved paths.
+            Whether the run's directory was copied. The original run may then still be using the saved paths.
         """
         successors, differing = self._successors(saved), {}
         targets = {one.path: successors.get(one.path) or moved(one.path) for one in saved}
@@ -203,7 +223,7 @@ class Temporaries:
     def _restore(self, one: SavedTemporary, target: str, but: set[str], committed: Collection[str]) -> dict[str, str]:
         if one.tree is None:
             return {one.path: reasons.LARGE_TEMPORARY}
-        # The old path is a link if a launch has failed before its first snapshot.
+        # If an earlier resume failed before its first snapshot, the saved path is already a link to that launch's copy.
         source = os.devnull if _is_of_other_user(one.path) else os.path.realpath(one.path)
         tree = FileTree(*one.tree)
         kept = {path.removeprefix(source) for path in committed if is_within(path, source)}
@@ -214,33 +234,33 @@ class Temporaries:
         return differing | {target + name: reasons.COMMITTED for name in kept}
 
     def _retire(self, one: SavedTemporary, successor: str) -> None:
-        """Replace the copies of earlier launches by links to the new one."""
+        """Delete the old copy of a temporary, and make its paths from earlier launches links to `successor`."""
         earlier = self._made[successor].earlier = (*one.earlier, one.path)[:_MOST_LINKS]
         if not _is_of_other_user(one.path):
             remove(os.path.realpath(one.path))
         for path in earlier:
-            with suppress(OSError):  # its directory may have ended with its batch job
+            with suppress(OSError):  # the parent directory may have been deleted when its batch job ended
                 if os.path.islink(path):
                     os.unlink(path)
                 os.symlink(successor, path)
                 self._links.append(path)
 
     def remove_links(self) -> None:
-        """Remove these links, since the process ends."""
+        """Remove the links that `_retire` has created. Call this when the process exits."""
         while self._links and os.getpid() == self._pid:
             with suppress(OSError):
                 os.unlink(self._links.pop())
 
 
 def _note_unsaved(paths: Collection[str]) -> None:
-    """Let the job count as not protected if a snapshot lacks any paths, since a stop may remove their only copy."""
+    """Report the job as not protected if a snapshot lacks `paths`, since a stop may delete their only copy."""
     if paths:
         why = f"too large for a snapshot, so a resume cannot restore {listed(paths)}"
         note_gap(Gap("temporary data", why, "Put it into the working directory, by passing dir='.' to tempfile"))
 
 
 def _caller_of_tempfile() -> types.FrameType | None:
-    """Return the frame that has called `tempfile`, if that has caused the current audit event."""
+    """Return the frame that called `tempfile`, or None if `tempfile` did not cause the current audit event."""
     frame: types.FrameType | None = sys._getframe()
     while frame is not None and str(frame.f_globals.get("__name__")).startswith("taskgraph."):
         frame = frame.f_back
@@ -252,7 +272,7 @@ def _caller_of_tempfile() -> types.FrameType | None:
 
 
 def _is_of_other_user(path: str) -> bool:
-    """Return whether somebody else has taken a name, which anybody can in a shared temporary directory."""
+    """Return whether `path` belongs to another user. In a shared temporary directory, anybody can take a free name."""
     try:
         return os.lstat(path).st_uid != os.geteuid()
     except OSError:

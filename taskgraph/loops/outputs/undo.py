@@ -1,4 +1,9 @@
-"""Carry out the steps of a plan. Each may be repeated after a kill, and keeps the bytes that it takes away."""
+"""Execute the undo operations that `plan.py` has chosen.
+
+In this module, a *step* is one undo operation, not a step of the program's loop. The job may be killed during a
+rollback, so each step is safe to repeat. A step saves the bytes that it removes in the stash, unless they are only what
+the setup code of this launch has just written.
+"""
 
 from __future__ import annotations
 
@@ -20,28 +25,31 @@ _FINGERPRINT = 256
 
 
 class StepRefused(Exception):
-    """A file is not as a step expects it, and stays. The argument is the reason."""
+    """A file is not in the state that an undo step expects, so it is left alone. The argument is the reason."""
 
 
 class Undoer(NamedTuple):
-    """Undoes changes.
+    """Undoes recorded changes, one at a time.
 
     Attributes
     ----------
-    root, journals
-        The directories to which the paths of the program and the names of copies are relative.
+    root
+        The directory to which the program's paths are relative.
+    journals
+        The directory to which the names of the journal's copies are relative.
     salvage
-        Takes the files that cannot get their old names.
+        Receives the files that cannot get their old names back.
     pinned
-        Files that a process has mapped, or cannot close. They get the old content, and keep their inode.
+        Files that a process has mapped or cannot close. Their old content is written in place, to keep the inode.
     on_complete
-        Is told of a complete file that is about to be taken away: the step, and its place in the stash.
+        Called before a complete file is moved to the stash, with the undo step and the file's path in the stash.
     as_found
-        Whether the job does not go on. Then no program writes again what the code before the loop has written, and the
-        files need their old times: the journal would take a later one for the sign of another writer.
+        Whether the job ends after this rollback instead of resuming. Nothing will then rewrite the output of the setup
+        code, so that output goes to the stash. The files also get their old mtimes back, because the next resume would
+        take a later mtime for a sign of another writer.
     keeps_all
-        Whether the code before the loop of an earlier launch is undone too. What that has written is older than this
-        resume, and somebody may have added to it since.
+        Whether the setup code of an earlier launch is undone too. Somebody may have added to that launch's files in the
+        meantime, so the output of the setup code goes to the stash.
     """
 
     root: Path
@@ -62,12 +70,14 @@ class Undoer(NamedTuple):
         """
         path, copy, is_precious = self.root / step.path, self.journals / step.other, self._is_precious(step)
         if step.kind == "bytes" and consistency.is_companion(step.path) and not os.path.lexists(path):
-            path.touch()  # SQLite has removed it unseen, as without the preloaded library. Then the copy has all of it
+            # SQLite has removed its journal or write-ahead log without a record, as happens when our library is not
+            # preloaded. In that case, our copy holds the whole file.
+            path.touch()
         match step.kind:
             case "open" | "size" | "rewrite" if step.offset >= 0 and _is_file(path):
                 self._cut(path, step)
                 if self.as_found:
-                    with suppress(PermissionError):  # only its owner may
+                    with suppress(PermissionError):  # only the file's owner may set its times
                         os.utime(path, ns=(path.stat().st_atime_ns, step.time))
             case "bytes" if _is_file(path):
                 if is_precious:
@@ -77,14 +87,15 @@ class Undoer(NamedTuple):
             case "new" | "made" if os.path.lexists(path) and path not in self.pinned:
                 if step.phase == START and not (is_precious and path.lstat().st_size):
                     path.unlink()
-                elif step.kind == "made" or step.offset or path.lstat().st_size:  # else `markers.py` lets it stay
+                # An empty file whose record has an `offset` of 0 is a marker that `markers.py` has decided to keep.
+                elif step.kind == "made" or step.offset or path.lstat().st_size:
                     self._take_away(path, step)
             case "removed" if step.other and os.path.lexists(copy):
                 self._put(copy, path, is_precious=is_precious)
             case "renamed" | "moved" if os.path.lexists(path):
                 self._merge(path, self.root / step.other, step)
             case "mkdir":
-                with suppress(OSError):  # something in it stays
+                with suppress(OSError):  # the directory still contains a file that is not rolled back
                     path.rmdir()
             case "rmdir":
                 path.mkdir(step.offset, parents=True, exist_ok=True)
@@ -96,7 +107,7 @@ class Undoer(NamedTuple):
                 _land(copy, path)
 
     def _is_precious(self, step: Change) -> bool:
-        """Return whether what a step takes away goes to the stash."""
+        """Return whether the content that `step` removes must be saved in the stash."""
         return step.phase != START or self.as_found or self.keeps_all
 
     def _cut(self, path: Path, step: Change) -> None:
@@ -106,7 +117,8 @@ class Undoer(NamedTuple):
         if size == step.size:
             return
         with opened(path, writes=True) as file:
-            # An edit that has moved the content would make us cut through what earlier steps have written.
+            # If somebody has inserted or deleted earlier bytes, truncating at the recorded size would cut into output
+            # from before the boundary. The checksum detects that.
             if step.kind == "size" and step.at and fingerprint(file, step.size) != step.at:
                 raise StepRefused(reasons.DISTURBED)
             if self._is_precious(step):
@@ -120,9 +132,9 @@ class Undoer(NamedTuple):
         shutil.move(path, place)
 
     def _put(self, source: Path, path: Path, *, is_precious: bool) -> None:
-        """Give a file a name, in place of the one that has it."""
+        """Move `source` to `path`, replacing any file there."""
         if os.path.lexists(path) and os.path.samestat(source.lstat(), path.lstat()):
-            source.unlink()  # the process died before it removed the file
+            source.unlink()  # the copy is a hard link: the process died before it removed the original
         elif path in self.pinned and _is_file(path):
             if is_precious:
                 self.stash.keep(path, 0, path.stat().st_size)
@@ -137,8 +149,8 @@ class Undoer(NamedTuple):
             shutil.move(source, path)
 
     def _merge(self, source: Path, target: Path, step: Change) -> None:
-        """Give a file or directory its old name. If a new directory has that, move what is missing there."""
-        # A later step has made it, and died before it wrote.
+        """Rename `source` back to `target`. If both are directories, move the entries that `target` lacks."""
+        # An empty file at the old name may be replaced: a later step of the loop created it, and died before writing.
         is_marker = step.phase != START and _is_file(target) and not target.stat().st_size
         if not os.path.lexists(target) or target in self.pinned or is_marker:
             self._put(source, target, is_precious=self._is_precious(step))
@@ -147,12 +159,12 @@ class Undoer(NamedTuple):
                 self._merge(one, target / one.name, step)
             with suppress(OSError):
                 source.rmdir()
-        elif step.phase == START and step.kind == "moved":  # the code has just made a file of this name
+        elif step.phase == START and step.kind == "moved":  # the setup code has just created a file at `target`
             self.salvage.keep_file(source, target)
 
 
 def fingerprint(file: BinaryIO, size: int) -> int:
-    """Return a checksum of the bytes before a size, as the library does."""
+    """Return a checksum of the last bytes before position `size`. It must match ``fingerprint`` in ``copies.c``."""
     file.seek(max(size - _FINGERPRINT, 0))
     return zlib.adler32(file.read(min(size, _FINGERPRINT))) + 1
 
@@ -162,7 +174,7 @@ def _is_file(path: Path) -> bool:
 
 
 def _land(end: Path, path: Path) -> None:
-    """Append a file to another. A note of the place comes first, so that a second try writes to the same one."""
+    """Append the file `end` to `path`. The offset is stored first, so that a retry after a kill writes there again."""
     note = end.with_name(f"{end.name}.at")
     path.touch()
     if not note.is_symlink():

@@ -1,4 +1,8 @@
-"""Find the files that may have changed behind the back of the journal, where its library is not preloaded."""
+"""Find the files that may have changed without a record in the journal, so that a resume can warn about them.
+
+If the journal's C library is not preloaded, the writes of compiled code and child processes are not recorded and cannot
+be undone. These functions guess the affected files from their timestamps and sizes.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +15,13 @@ from contextlib import suppress
 from taskgraph.loops.outputs.locks import opened
 
 MOST_ENTRIES = 20_000
-"""The search ends after so many, since the working directory may hold a data set."""
-_TICK_NS = 10_000_000  # the kernel gives a file the time of its last tick
+"""The search stops after this many directory entries, because the working directory may hold a large data set."""
+_TICK_NS = 10_000_000  # an mtime is the time of the kernel's last tick, so it can be this much too early
 _AT_FDCWD, _STATX_BTIME, _BTIME_AT, _STATX_SIZE = -100, 0x800, 80, 256
 
 
 def changed_since(root: str, time_ns: int, follows: Callable[[str], bool]) -> list[str]:
-    """Return the files below a directory that were written after a time."""
+    """Return the non-empty files below `root` that `follows` accepts and that were modified after `time_ns`."""
     found, directories, seen = [], [root], 0
     time_ns -= _TICK_NS
     while directories and seen < MOST_ENTRIES:
@@ -37,10 +41,18 @@ def changed_since(root: str, time_ns: int, follows: Callable[[str], bool]) -> li
 
 
 def seems_updated(path: str, times: tuple[int, int], has_children: bool) -> bool:
-    """Return whether undone steps may have added to a file unseen, given the times of a boundary and of this launch.
+    """Return whether the rolled-back steps have probably updated an existing file without a record.
 
-    A file that they have made is simply made again. Others in the directory change files too, so without child
-    processes only the formats count that compiled libraries update in place.
+    A file that those steps created does not count, because the repeated steps simply create it again. Unrelated
+    programs also change files in the directory. So unless the job ran child processes, only HDF5 and netCDF files
+    count, which compiled libraries update in place.
+
+    Parameters
+    ----------
+    times
+        The time of the boundary, and the time at which this launch began, in nanoseconds.
+    has_children
+        Whether the job has run child processes.
     """
     with suppress(OSError):
         if path.endswith(".py") or os.stat(path).st_mtime_ns > times[1] or _birth_ns(path) > times[0]:
@@ -51,7 +63,7 @@ def seems_updated(path: str, times: tuple[int, int], has_children: bool) -> bool
 
 
 def _birth_ns(path: str) -> int:
-    """Return when a file was made, or 0 if that is not known: https://man7.org/linux/man-pages/man2/statx.2.html."""
+    """Return a file's creation time, or 0 if it is unknown: https://man7.org/linux/man-pages/man2/statx.2.html."""
     statx, answer = getattr(ctypes.CDLL(None), "statx", None), ctypes.create_string_buffer(_STATX_SIZE)
     if statx is None or statx(_AT_FDCWD, os.fsencode(path), 0, _STATX_BTIME, answer):
         return 0
@@ -60,5 +72,5 @@ def _birth_ns(path: str) -> int:
 
 
 def cut_short(streams: Iterable[tuple[str, int]]) -> list[str]:
-    """Return the files that end before the offsets at which they were being written."""
+    """Return the files that are shorter than their saved write offsets. `streams` has pairs of a path and an offset."""
     return [path for path, offset in streams if os.path.isfile(path) and os.path.getsize(path) < offset]

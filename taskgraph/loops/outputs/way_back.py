@@ -1,4 +1,8 @@
-"""Let one rank take the files of a journal back to a boundary, and tell the others what has come of it."""
+"""Coordinate a rollback of the output files: one rank executes it, and publishes the outcome for the others.
+
+There are three occasions. `go_back` serves a normal resume. `go_back_early` runs during the setup code, when the
+program calls `taskgraph.resuming`. `undo_refused` cleans up after a launch that is not allowed to resume.
+"""
 
 from __future__ import annotations
 
@@ -20,26 +24,32 @@ from taskgraph.loops.outputs.report import describe_undo, shown
 from taskgraph.notices import say
 
 EARLY_S = 600.0
-"""The other ranks wait so long for the one that undoes for `taskgraph.resuming`."""
+"""How many seconds the other ranks wait for the rank that rolls back in `go_back_early`."""
 _NAP_S = 0.02
-_RUNS, _UNDOES = 0, 1  # the bytes of the lock file
+# Offsets of two byte-range locks in the journal's lock file: "the job is running" and "an early rollback is running".
+_RUNS, _UNDOES = 0, 1
 
 
 class UndoOutcome(NamedTuple):
-    """What an undo has done, by absolute paths.
+    """The result of a rollback. All paths are absolute.
 
     Attributes
     ----------
     is_complete
-        Whether the journal was there, and could be used.
+        Whether the journal existed and was usable.
     left
-        The files that have not gone back, with the reasons. An empty reason says that nothing is amiss.
-    ours, undone
-        Those of the files that it has looked at which are the job's own, and those of them that have gone back.
+        The files that were not rolled back, with the reasons. An empty reason means that no warning is needed.
+    ours
+        The files that the rollback examined and that the job owns.
+    undone
+        The outputs among `ours` that were rolled back.
     of_threads
         As in `UndoPlan`.
     salvaged
-        The files of others, or of the steps, whose old bytes are only in the stash.
+        The files whose old content exists only in the stash, except those that only the setup code writes and those
+        that have a reason in `left`.
+    messages
+        Descriptions of the rollback, for the user.
     """
 
     is_complete: bool = False
@@ -59,12 +69,12 @@ def go_back(
     launch: int,
     warn: Callable[[str], None],
 ) -> UndoOutcome:
-    """Undo all since a boundary.
+    """Roll the files back to the boundary `to`.
 
     Raises
     ------
     UsageError
-        There is no room for that. The next launch goes on where this one has stopped.
+        The disk or the quota is full. The next launch continues the rollback where this one stopped.
     """
     is_complete = not journal.was_lost
     try:
@@ -75,7 +85,8 @@ def go_back(
                 f"the output files cannot be rolled back: {error.strerror} in {journal.root}. Nothing is lost. Free "
                 "some space there, and start the job again"
             ) from None
-        with suppress(OSError):  # they may have the only copy of what the setup code has removed
+        # Keep the unusable directories, which may hold the only copy of files that the setup code removed.
+        with suppress(OSError):
             for directory in (*places.starts(), journal.directory):
                 shutil.move(directory, journal.stash.place(journal.root / directory.name))
         warn(
@@ -83,7 +94,8 @@ def go_back(
             f"{shown(journal.stash.directory)}"
         )
         return UndoOutcome()
-    # A file that another writer has changed in an earlier launch must not seem to lack only its copy.
+    # If another writer changed a file during an earlier launch, give that as the reason. With a reason that blames only
+    # the journal, the caller would go on to restore the file from the snapshot.
     shared = {one.path for one in plan.facts if one.kind == "shared" and one.other != reasons.UNRECORDED}
     left = {
         str(journal.root / path): reasons.DISTURBED if path in shared and why in reasons.WITHOUT_WAY_BACK else why
@@ -100,12 +112,14 @@ def go_back(
 def go_back_early(
     journal: FileJournal, places: JournalPlaces, is_named: Callable[[str], bool], *, has_ended: bool
 ) -> None:
-    """Undo all since the newest boundary, unless the job still runs. One rank does this, and the others wait.
+    """Roll the files back to the newest boundary, unless another launch of the job is still running.
+
+    The first rank to arrive does the rollback, and the others wait for it.
 
     Parameters
     ----------
     has_ended
-        Whether the last launch of the job is known to have ended. Otherwise a lock has to tell.
+        Whether the previous launch is known to have ended. This decides on a file system without locks.
     """
     turn = journal.directory / f"early.{places.start.name}"
     try:
@@ -130,13 +144,13 @@ def go_back_early(
 def undo_refused(
     journal: FileJournal, places: JournalPlaces, is_named: Callable[[str], bool], launch: int, since: int
 ) -> dict[str, str]:
-    """Undo the setup code of a launch that is refused. Return the files that stay, with the reasons.
+    """Undo the setup code of a launch that may not resume. Return the files that stay changed, with the reasons.
 
-    One of the ranks that see the journal does this. If it fails, the next resume does.
+    One of the ranks that can see the journal does the rollback. If it fails, the next resume restores the files.
     """
     try:
         (journal.directory / f"leader.{launch:x}").mkdir()
-    except OSError:  # another rank does it, or the job has no journal on this disk
+    except OSError:  # another rank was first, or the job has no journal on this disk
         return {}
     try:
         plan = journal.undo_starts(places.starts(), is_named, since)
@@ -151,13 +165,16 @@ def undo_refused(
 
 
 def leave_to_resume(why: str) -> None:
-    """Say why a launch that is refused does not put the files back."""
+    """Tell the user `why` this launch leaves it to the next resume to restore the files."""
     say(f"{why}, so the output files stay as the setup code left them. The next resume will restore them")
 
 
 def _is_free(lock: BinaryIO, *, has_ended: bool) -> bool:
+    """Take the locks for an early rollback. Return False if another launch of the job may be running."""
     try:
-        fcntl.lockf(lock, fcntl.LOCK_EX, 1, _UNDOES)  # only ranks that know of no common launch meet here
+        # Ranks normally elect one of them through a directory named after their launch. Ranks without a common launch
+        # id all get here, and this lock makes them take turns.
+        fcntl.lockf(lock, fcntl.LOCK_EX, 1, _UNDOES)
         fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, _RUNS)
     except (BlockingIOError, PermissionError):
         return False
@@ -172,20 +189,20 @@ def _is_free(lock: BinaryIO, *, has_ended: bool) -> bool:
 
 
 def mark_as_running(journal: FileJournal) -> None:
-    """Keep a second start of the job from undoing early, as long as this process lives."""
+    """Hold a lock until this process exits, so that a second launch of the job does not roll back files in use."""
     with suppress(OSError):
         lock = os.open(journal.directory / "lock", os.O_WRONLY | os.O_CREAT, 0o600)
         fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, _RUNS)
 
 
 def publish(journal: FileJournal, launch: int, outcome: UndoOutcome) -> None:
-    """Store an outcome for the other ranks of a launch."""
+    """Store `outcome` in the journal, for the other ranks of `launch`."""
     with suppress(OSError):
         (journal.directory / f"leader.{launch:x}" / "outcome").write_text(json.dumps(outcome))
 
 
 def published(journal: FileJournal, launch: int) -> UndoOutcome:
-    """Return that outcome."""
+    """Return the outcome that `publish` has stored for `launch`, or an incomplete outcome if there is none."""
     try:
         is_complete, left, *paths = json.loads((journal.directory / f"leader.{launch:x}" / "outcome").read_text())
     except (OSError, ValueError):

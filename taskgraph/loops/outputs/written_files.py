@@ -1,6 +1,7 @@
-"""Keep in each snapshot the small files that Python has opened for writing before the loop.
+"""Store in each snapshot the small files that Python opened for writing before the loop.
 
-After a failure that code runs again, and empties them. A new pod or a local disk has no journal that could undo that.
+After a failure, the setup code runs again and may empty these files. The journal normally undoes that, but it is not
+available if the job resumes in a new pod or on another host's local disk.
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ from taskgraph.loops.outputs.stash import Stash
 from taskgraph.state.adapter import instances_of, mark_as_scratch
 
 MOST_BYTES = 16 << 20
-"""Of a larger file only the size is saved."""
+"""The size limit for storing a file's content. For a larger file, only the size is stored."""
 MOST_FILES = 1000
 
 Contents = Mapping[str, tuple[bytes | int, bool]]
-"""The content or the size of each file, and whether the loop has changed it, by path."""
+"""For each path: the file's content (or its size, if it is too large), and whether the loop has changed the file."""
 
 log = shared_logger(__name__)
 
@@ -37,24 +38,25 @@ _OPEN_FILES = io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom, io.FileIO
 
 
 class WrittenFiles:
-    """The files that Python has opened for writing outside of the loops, by their real paths.
+    """The files that Python has opened for writing outside the loops, by their real paths.
 
     Attributes
     ----------
     is_listening
-        Whether a file that is opened now belongs to them.
+        Whether newly opened files are added, which is the case outside the loops.
     emptied
-        Those that were open with ``"w"`` or ``"x"`` when a loop began.
+        The files that were open in mode ``"w"`` or ``"x"`` when a loop began.
     made
-        Those that did not exist when this process opened them, or that it has emptied then.
+        The files that this process created or truncated by opening them.
     """
 
     def __init__(self) -> None:
         self.is_listening = True
         self.emptied: set[str] = set()
         self.made: set[str] = set()
-        self._opened: dict[str, bool] = {}  # and whether that has made or emptied it
-        self._first: dict[str, tuple[int, int] | None] = {}  # size and time when the loop began; None: it has changed
+        self._opened: dict[str, bool] = {}  # for each path, whether opening it created or truncated the file
+        # Each file's size and mtime when the loop began, or None if the loop of an earlier launch changed the file.
+        self._first: dict[str, tuple[int, int] | None] = {}
         self._streams: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
         self._too_large: set[str] = set()
         self._has_looked = False
@@ -63,7 +65,7 @@ class WrittenFiles:
         return path in self._first
 
     def hear(self, event: str, arguments: tuple[Any, ...]) -> None:
-        """Note a file that the program opens for writing, given an audit event."""
+        """Handle an audit event: if the program opens a file for writing, note its path."""
         if event == "open" and self.is_listening and arguments[2] & (os.O_WRONLY | os.O_RDWR):
             is_path = isinstance(arguments[0], str | bytes | os.PathLike)
             if is_path and len(self._opened) < MOST_FILES and frame_of_program() is not None:
@@ -72,7 +74,10 @@ class WrittenFiles:
                 self._opened[path] = is_made or self._opened.get(path, False)
 
     def begin_loop(self, logs: Iterable[str]) -> None:
-        """Add some logs, and the files that were opened since the last loop. The first time, add all that are open."""
+        """Add the files that were opened since the last loop, and the log files `logs`.
+
+        The first call also adds every file that Python currently has open for writing.
+        """
         self.is_listening = False
         with own_work():
             paths = dict.fromkeys(map(os.path.realpath, [*self._opened, *logs]))
@@ -91,13 +96,16 @@ class WrittenFiles:
         self._has_looked = True
 
     def flush(self) -> None:
-        """Write what the program has left in buffers. What was printed so far is not printed again."""
+        """Flush the program's streams, and standard output and error, so that a failure loses no earlier output."""
         for stream in (*self._streams, sys.stdout, sys.stderr):
             with suppress(AttributeError, OSError, ValueError):
                 stream.flush()
 
     def take(self, is_wanted: Callable[[str], bool], has_journal: Callable[[str], bool]) -> Contents:
-        """Return what some of the files contain now."""
+        """Return the current contents of the files that `is_wanted` accepts.
+
+        Warn about a changed file that is too large to store, unless `has_journal` says that the journal tracks it.
+        """
         found: dict[str, tuple[bytes | int, bool]] = {}
         for path, first in self._first.items():
             if not is_wanted(path) or (status := _status(path)) is None:
@@ -127,12 +135,13 @@ class WrittenFiles:
             )
 
     def restore(self, path: str, content: bytes | int, stash: Stash) -> str:
-        """Give a file a content that `take` has returned. Return why it stays as it is, or an empty text.
+        """Restore a file to a `content` from `take`. Return why the file was left alone, or an empty string on success.
 
-        Only two things may be taken away: what follows that content, and what the code before the loop has just written
-        into a new file. Anything else may be the work of somebody else.
+        Only two things may be removed: bytes that follow the saved content, and what the setup code has just written to
+        a file that it created or emptied. Any other difference may be somebody else's work.
         """
-        file = Path(path := os.path.realpath(path))  # old snapshots have the path as the program gave it
+        # Snapshots of earlier releases have the path as the program gave it, with unresolved links.
+        file = Path(path := os.path.realpath(path))
         if not file.exists():
             file.parent.mkdir(parents=True, exist_ok=True)
             file.touch()
@@ -157,22 +166,31 @@ class WrittenFiles:
         return ""
 
     def go_on(self, changed: Iterable[str], offsets: Mapping[int, int]) -> None:
-        """Note that the loop of an earlier run has changed some files, and where some descriptors are now."""
+        """Continue after a resume: mark the files that an earlier launch `changed`, and reposition Python's streams.
+
+        A stream whose descriptor is in `offsets` moves to that offset. Any other stream of a changed file moves to the
+        end.
+        """
         self._first |= dict.fromkeys(changed)
         for stream in [one for one in self._streams if not one.closed and type(_raw(one)) is io.FileIO]:
-            with suppress(OSError):  # it may have no position, as a pipe
+            with suppress(OSError):  # the stream may not be seekable, such as a pipe
                 if stream.fileno() in offsets:
-                    stream.seek(0, os.SEEK_END)  # a seek within the buffer would trust what it has read
+                    # Seek to the end first to discard the buffer, whose content may be stale.
+                    stream.seek(0, os.SEEK_END)
                     stream.seek(offsets[stream.fileno()])
                 elif self._first.get(self._streams[stream], ()) is None:
                     stream.seek(0, os.SEEK_END)
 
     def rename(self, names: Mapping[str, str]) -> None:
-        """Tell the streams that continue in other files their names, since the program may ask them."""
+        """Update the `name` of streams that were reconnected to other files, since the program may read that attribute.
+
+        `names` maps the path that a stream was opened with to the path that it now writes.
+        """
         for stream, path in self._streams.items():
             if path in names and type(stream) is io.FileIO:
                 stream.name = names[path]
-        for closer in instances_of(vars(tempfile)["_TemporaryFileCloser"]) if names else ():  # removes it by its name
+        # A `NamedTemporaryFile` deletes its file by the name that its closer object holds, so update that name too.
+        for closer in instances_of(vars(tempfile)["_TemporaryFileCloser"]) if names else ():
             closer.name = names.get(os.path.realpath(closer.name), closer.name)
 
 
@@ -187,7 +205,7 @@ def _raw(stream: Any) -> Any:
 
 
 def _status(path: str) -> tuple[int, int] | None:
-    """Return the size and the time of an ordinary file."""
+    """Return the size and mtime of a regular file, or None if there is no regular file at `path`."""
     try:
         found = os.stat(path)
     except OSError:
@@ -196,7 +214,7 @@ def _status(path: str) -> tuple[int, int] | None:
 
 
 def _open_for_writing() -> Iterator[tuple[Any, str]]:
-    """Yield the files that are open for writing, each with its path. Those that wrap others come first."""
+    """Yield Python's file objects that are open for writing, with their paths. Wrappers precede what they wrap."""
     found = [one for one in gc.get_objects() if type(one) in _OPEN_FILES]
     for stream in sorted(found, key=lambda one: _OPEN_FILES.index(type(one))):
         with suppress(AttributeError, OSError, ValueError):
