@@ -1,11 +1,16 @@
-"""Find the holders that the user's objects and functions lead to, under the names that the user has for them.
+"""Find the mutable state that the user's objects and functions can reach, so that the trainer can detect changes.
 
-The search follows the program's own classes and functions with their global variables, and PyTorch's modules and data
-sets. In other objects, such as loggers and progress bars, it only looks for random number generators and for objects
-of the former kinds.
+The result is a list of *holders* (`taskgraph.training.holders`). A holder wraps one container of values, such as a
+dict, an object's attributes, a closure cell or an array. It remembers the current values, and has a path that names the
+container as the user would write it.
 
-`taskgraph.state.globals` says what code can reach. Checkpoints store paths that depend on the order of this search, so
-it first names the parts of functions that these paths use, and only then follows everything else.
+The search follows the program's own classes and functions, including their global variables, and PyTorch's modules and
+data sets. Inside other library objects, such as loggers and progress bars, it creates no holders, and only looks for
+random number generators and for objects of the kinds above. `taskgraph.state.globals` determines what code can reach.
+
+An object is named after the first path by which the search reaches it. Checkpoints store these paths, so the order of
+the search must not change. It therefore has two passes. The first follows the references that the stored paths use. The
+second follows all other references, such as keyword defaults and property setters.
 """
 
 from __future__ import annotations
@@ -35,10 +40,14 @@ from taskgraph.training.holders import PLAIN, ChangedValue, Holder
 GENERATORS = *random_state.GENERATOR_TYPES, torch.Generator
 
 _MOST_OBJECTS, _MOST_ITEMS, _LONGEST_CONTAINER = 50_000, 256, 100_000
-"""The search ends after this many objects, follows this many items of a container, and watches no longer one."""
+"""Limits of the search.
+
+It ends after `_MOST_OBJECTS` objects, and follows the first `_MOST_ITEMS` items of each container. A container with
+more than `_LONGEST_CONTAINER` items gets no holder.
+"""
 _DEEPEST_IN_LIBRARY = 5
 _LARGEST_COPY, _ALL_COPIES = 1 << 20, 16 << 20
-"""Arrays are copied up to these sizes in bytes, and sampled beyond."""
+"""Limits in bytes for copying one array, and all arrays together. Arrays beyond these limits are only sampled."""
 
 _OF_TORCH = torch.utils.data.Dataset, torch.optim.lr_scheduler.LRScheduler
 _HOOKS = "_forward_hooks", "_forward_pre_hooks", "_optimizer_step_pre_hooks", "_optimizer_step_post_hooks"
@@ -47,6 +56,18 @@ _OF_OPTIMIZERS = frozenset({"state", "defaults", "_opt_called", "_warned_captura
 
 
 class _Visit(NamedTuple):
+    """An object that the search has yet to examine.
+
+    Attributes
+    ----------
+    is_saved
+        Whether snapshots contain the object.
+    is_stateful
+        Whether the object is, or belongs to, an object with a ``state_dict``.
+    depth_in_library
+        How many nested library objects the search has entered to get here. Holders are created only at depth 0.
+    """
+
     path: str
     value: Any
     is_saved: bool = False
@@ -55,25 +76,27 @@ class _Visit(NamedTuple):
 
 
 class Scan:
-    """The holders that some objects lead to, with their values at this moment.
+    """The holders that can be reached from some root objects, with their values at the time of the scan.
 
     Parameters
     ----------
-    saved, others
-        The objects by name that snapshots contain, with all they hold, and those that they do not.
+    saved
+        The roots that snapshots contain, together with everything that they hold, by name.
+    others
+        The roots that snapshots do not contain, by name.
     known
         The ids of objects at which the search stops.
 
     Attributes
     ----------
     digested
-        The holders that count in the digests of checkpoints: those that the first part of the search has found.
+        The holders that the first pass found. Only these contribute to the digests in checkpoints.
     functions
-        The user's functions that the search has found, including the methods of classes.
+        The user's functions that the search found, including methods.
     saved_objects
-        What `saved` leads to without passing a global variable, by id.
+        The objects that can be reached from `saved` without going through a global variable, by id.
     reaches_known
-        Whether the search has met one of `known`.
+        Whether the search reached any object in `known`.
     """
 
     def __init__(self, saved: Mapping[str, object], others: Mapping[str, object], known: Collection[int] = ()) -> None:
@@ -82,7 +105,7 @@ class Scan:
         self.saved_objects: dict[int, object] = {}
         self.reaches_known = False
         self._known, self._room = known, _ALL_COPIES
-        self._seen: dict[object, object] = {}  # keeps the objects alive, so that no id is used twice
+        self._seen: dict[object, object] = {}  # keeps the objects alive, so that their ids are not reused
         self._saved = deque(_Visit(name, value, is_saved=True) for name, value in saved.items())
         self._others = deque(_Visit(name, value) for name, value in others.items())
         self._distant = deque[Callable[[], None]]()
@@ -102,7 +125,7 @@ class Scan:
         """Return what has changed since the scan."""
         changes: list[ChangedValue] = []
         for holder in self.holders:
-            with suppress(Exception):  # as from a file that has been closed
+            with suppress(Exception):  # reading may fail, for example if a file has been closed
                 changes += holder.changes()
         return changes
 
@@ -174,7 +197,7 @@ class Scan:
             for cls in (cls for cls in value.__mro__ if _is_users(cls.__module__)):
                 self._open(holders.ClassAttributes(cls.__name__, cls), _Visit(path, cls))
                 methods = (getattr(one, "fget", getattr(one, "__func__", one)) for one in vars(cls).values())
-                # What only the constructor uses has no part in a step.
+                # Skip `__init__`: variables that only the constructor uses cannot affect a training step.
                 used = (one for one in methods if isinstance(one, FunctionType) and one.__name__ != "__init__")
                 self._follow(((one.__qualname__, one) for one in used), _Visit(path, cls))
         elif _is_users(value.__globals__.get("__name__")):
@@ -184,7 +207,10 @@ class Scan:
             self._closure_of_library(_Visit(path, value, depth_in_library=visit.depth_in_library + 1))
 
     def _other_parts(self, visit: _Visit) -> None:
-        """Follow what `_code` has not, such as keyword defaults, setters and the functions within a library's."""
+        """Follow, in the second pass, the references that `_code` skips.
+
+        Examples are keyword defaults, property setters, and the functions that a library's function wraps.
+        """
         value = visit.value
         if isinstance(value, type):
             members = (one for cls in value.__mro__ if _is_users(cls.__module__) for one in vars(cls).values())
@@ -196,7 +222,7 @@ class Scan:
         self._follow(((visit.path, part) for part in parts), _Visit(visit.path, value))
 
     def _closure_of_library(self, visit: _Visit) -> None:
-        """Follow what a library's function has captured, such as the average that its hook updates."""
+        """Follow the objects with a ``state_dict`` in a library function's closure, such as a hook's moving average."""
         for cell in visit.value.__closure__ or ():
             if hasattr(cls := type(cell.cell_contents), "state_dict"):
                 self._follow([(f"the {cls.__name__} object", cell.cell_contents)], visit)
@@ -243,7 +269,8 @@ class Scan:
             self._open(attributes, visit)
         for name in vars(value).keys() & _HOOKS:
             self._hold(holders.HookTable(f"{path}.{name}", vars(value)[name]), visit)
-            if isinstance(value, torch.nn.Module):  # those of an optimizer belong to the update
+            # An optimizer's hooks are not followed, because they run as part of the optimizer's update.
+            if isinstance(value, torch.nn.Module):
                 self._follow(((f"a hook of {path}", hook) for hook in vars(value)[name].values()), visit)
 
     def _module(self, visit: _Visit) -> None:
@@ -251,7 +278,7 @@ class Scan:
         if "_orig_mod" in module._modules:
             self._visit(visit._replace(value=module._orig_mod))
             return
-        # Each task has its own copy of the persistent buffers.
+        # Skip the persistent buffers of a saved module: each task keeps its own copy of them, so they may change.
         of_tasks = set(module._buffers.keys()) - module._non_persistent_buffers_set if visit.is_saved else set()
         of_tasks = {key for key in of_tasks if module._buffers[key] is not None}
         for table in module._modules, module._parameters, module._buffers:

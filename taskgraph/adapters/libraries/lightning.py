@@ -1,7 +1,11 @@
-"""`taskgraph.protect` for the `Trainer` of Lightning, tested with 2.6. A step is one batch of `fit`.
+"""Support `taskgraph.protect` for Lightning's `Trainer`, tested with 2.6. A step is one batch of `fit`.
 
-Counters drive its loops. So it sets itself up, and these are restored in place with the rest before its first batch.
-Its own resume would begin the loader anew, and lose the metrics of the epoch.
+Lightning's own resume would restart the data loader and lose the metrics of the current epoch, so we do not use it.
+Instead, `fit` sets itself up as for a fresh run. Just before the first batch, we restore the model, the optimizers and
+the trainer's progress counters in place. Lightning's loops are driven by those counters, so they continue at the saved
+batch.
+
+In this module, an *epoch* is a pass over the training data.
 """
 
 from __future__ import annotations
@@ -19,7 +23,7 @@ _TESTED = "Lightning 2.6"
 
 
 class _Rest:
-    """The numbers that the trainer and its loops hold by themselves."""
+    """Saves the remaining state: plain attributes of the trainer and its loops, outside their progress objects."""
 
     def __init__(self, trainer: Any) -> None:
         self.places = [
@@ -34,12 +38,16 @@ class _Rest:
         return [getattr(*place) for place in self.places]
 
     def restore(self, values: list[Any]) -> None:
-        for (owner, name), value in zip(self.places, values, strict=False):  # an earlier release has saved fewer
+        for (owner, name), value in zip(self.places, values, strict=False):  # older checkpoints have fewer values
             setattr(owner, name, value)
 
 
 class _Versions:
-    """The directories of the loggers. A relaunch begins the next version of each, and then goes on in the first."""
+    """Removes the unused log directories that a relaunch creates.
+
+    On a relaunch, each logger creates the next ``version_N`` directory. Once restored, the logger continues in the
+    directory of the first run, so the new directory is not needed.
+    """
 
     def __init__(self, trainer: Any) -> None:
         self._loggers = trainer.loggers if trainer.is_global_zero else []
@@ -51,7 +59,8 @@ class _Versions:
     def restore(self, saved: list[str]) -> None:
         for new, old in zip(map(Path, self._fresh), map(Path, saved), strict=False):
             if new != old and new.parent == old.parent and new.name.removeprefix("version_").isdigit():
-                with suppress(OSError):  # it has a file of events, which goes away with it when the files go back
+                # `rmdir` fails if the directory has an event file. The rollback of output files then removes both.
+                with suppress(OSError):
                     for name in "hparams.yaml", "config.yaml":
                         if (old / name).exists():
                             (new / name).unlink(missing_ok=True)
@@ -59,9 +68,11 @@ class _Versions:
 
 
 class _Stream:
-    """The iterator of an iterable data set of the program. It may have read what steps have changed since.
+    """Saves the iterator of an iterable data set that the program defines.
 
-    So it is saved with its variables, if it can be. Otherwise its batches are drawn again, like those of any loader.
+    Such an iterator may have read values that later steps have changed, so drawing its batches again could give other
+    data. We therefore save the iterator with its variables, if possible. Otherwise its batches are drawn again, as for
+    any other loader.
     """
 
     def __init__(self, batches: Any, epoch: Any) -> None:
@@ -70,6 +81,7 @@ class _Stream:
         self.note()
 
     def _places(self) -> list[tuple[object, str]]:
+        """Return the attributes that hold the iterator's state, as (object, name). Empty for other kinds of loader."""
         mode = getattr(self._batches.iterator, "_iterator", None)
         iterators = getattr(mode, "iterators", [])
         fetcher: Any = getattr(iterators[0], "_dataset_fetcher", None) if len(iterators) == 1 else None
@@ -81,11 +93,11 @@ class _Stream:
         return [*of_loader, (mode, "_idx"), *((self._batches, name) for name in ("batches", "fetched", "done"))]
 
     def note(self) -> None:
-        """Let the state show where the iterator is now."""
+        """Put the iterator and its current position into `state`, for the next snapshot."""
         self.state.items[:] = [(self._epoch.number, self._epoch.fetches), *(getattr(*one) for one in self._places())]
 
     def go_on(self) -> bool:
-        """Put the restored iterator into its place. Return False if there is none."""
+        """Install the restored iterator in Lightning's loader. Return False if none was saved for the current batch."""
         at, *values = self.state.items
         places = self._places()
         if not places or len(values) != len(places) or at != (self._epoch.number, self._epoch.fetches):
@@ -121,7 +133,7 @@ def _state_of(trainer: Any) -> dict[str, Any]:
 
 
 class _Fit:
-    """One call of `Trainer.fit`. Its methods wrap those of the loops."""
+    """One call of `Trainer.fit`. Its methods wrap methods of Lightning's loops, and receive the original as `plain`."""
 
     def __init__(self, trainer: Any, steps: Callable[..., Marker], ending: ExitStack) -> None:
         self._trainer, self._steps, self._ending = trainer, steps, ending
@@ -148,7 +160,11 @@ class _Fit:
         plain(self._noted(batches))
 
     def _noted(self, batches: Any) -> Any:
-        """Return what stands for the fetcher. The loop tells by its class if the module draws the batches itself."""
+        """Wrap Lightning's data fetcher `batches`, so that a checksum of each batch is noted.
+
+        If the `LightningModule` draws the batches itself, the fetcher is returned unwrapped, because Lightning's loop
+        detects that mode by the fetcher's class.
+        """
         return self._epoch.noted(batches) if hasattr(batches, "batches") else batches
 
     def _restore(self, batches: Any) -> None:
@@ -209,7 +225,11 @@ def _protect(trainer: Any, steps: Callable[..., Marker]) -> None:
 
 
 def _layout(trainer: Any) -> Iterator[tuple[Any, Any]]:
-    """Yield what another number of ranks gets of a trainer. Each rank has metrics of its own for the epoch so far."""
+    """Declare how the trainer's state is distributed when the job resumes on another number of ranks.
+
+    The progress counters are the same on all ranks. Each rank has its own metrics for the epoch so far, and its own
+    loader position, loggers and library callbacks.
+    """
     yield "progress", "same"
     yield from ((name, "own") for name in ("epoch", "results", "metrics", "loggers"))
     yield from ((one, "own") for one in trainer.callbacks if not is_of_program(type(one).__module__))

@@ -1,4 +1,9 @@
-"""The `Framework` of a task: its id, and the state that survives failures."""
+"""The `Framework` object, through which a task learns its id and declares the state that must survive failures.
+
+The module also defines the interfaces between the engine and protected state that is more than a plain array. Higher
+layers implement `SavedObjects` and `ReplicatedState` for graphs, and fill in `SavedParts` for loops. A snapshot is a
+sequence of byte buffers, called its *parts*.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +27,7 @@ from taskgraph.errors import UsageError
 from taskgraph.ids import ReplicatedId, TaskId
 
 Stored: TypeAlias = "bytes | bytearray | memoryview"
-"""A part of a snapshot that is being restored. A view is valid only until the task has reached its next boundary."""
+"""A part of a snapshot that is being restored. A memoryview is valid only until the task reaches its next boundary."""
 
 _Object = TypeVar("_Object")
 
@@ -33,17 +38,18 @@ def size_of_part(part: Stored | NDArray[Any] | DeviceMemory) -> int:
 
 
 class ObjectParts(NamedTuple):
-    """The state of some objects, as parts of a snapshot.
+    """The saved state of a group of objects, as parts of a snapshot.
 
     Attributes
     ----------
     parts
-        A pickle, and then the large values, which are not copied.
+        A pickle, followed by the large values. These refer to the objects' own memory, and are not copies.
     numbers
-        The position among these of each value that the table of paths refers to, and last that of the table itself.
-        Empty: there is no table.
+        Indices into `parts` for the table that lists the saved values by path (`taskgraph.core.checkpoints.values`):
+        first the index of each large value that the table refers to, and last the index of the table itself. Empty if
+        there is no table.
     shared
-        The positions of the parts that are expected to be the same in all tasks.
+        The indices of the parts that are expected to be identical in all tasks.
     """
 
     parts: Sequence[NDArray[Any] | bytes | DeviceMemory]
@@ -52,36 +58,39 @@ class ObjectParts(NamedTuple):
 
 
 class SavedObjects(ABC):
-    """Objects that are saved together. `taskgraph.graph.objects` implements this."""
+    """A group of Python objects that are saved and restored together. `taskgraph.graph.objects` implements this."""
 
     @property
     @abstractmethod
     def can_roll_back(self) -> bool:
-        """Whether `load` can still restore them. If not, the task is built anew."""
+        """Whether `load` can still restore the objects in place. If not, a rollback builds the task again."""
 
     def restored_in_place(self) -> Iterable[object]:
-        """Return the objects whose references `load` restores."""
+        """Return the objects, such as dicts and lists, whose items or attributes `load` resets to the saved ones."""
         return ()
 
     @abstractmethod
     def save(self) -> ObjectParts:
-        """Return their state."""
+        """Return the current state of the objects."""
 
     @abstractmethod
     def load(self, parts: Sequence[Stored]) -> None:
-        """Restore them in place."""
+        """Restore the objects in place from the `parts` of a snapshot."""
 
     @abstractmethod
     def sizes(self) -> dict[str, int]:
-        """Return the number of bytes that each object had when they were last saved, by name. Any thread may ask."""
+        """Return the size of each object in bytes at the last `save`, by name. Any thread may call this."""
 
     @abstractmethod
     def digests(self) -> dict[str, int]:
-        """Return a checksum of each value, by path. Equal states have equal checksums, but not equal bytes."""
+        """Return a checksum of each value, by path. Equal states have equal checksums, even if their pickles differ."""
 
 
 class ReplicatedState(SavedObjects):
-    """An object that the tasks of a group have in common. `taskgraph.graph.replicated` implements this."""
+    """An object that a group of tasks shares, with one copy per process.
+
+    `taskgraph.graph.replicated` implements this.
+    """
 
     id: ReplicatedId
     value: Any
@@ -91,54 +100,64 @@ class ReplicatedState(SavedObjects):
         """See `taskgraph.core.tasks.replicated.Updatable`."""
 
     def parts(self) -> dict[str, object]:
-        """Return the objects within it that a task's own protected objects may refer to, by path."""
+        """Return the objects inside `value` that a task's own protected objects may refer to, by path."""
         return {}
 
     @abstractmethod
     def adopt(self, kept: Collection[TaskId]) -> None:
-        """Enter a generation in which only some of the tasks that refer to it go on. The next `load` restores it."""
+        """Enter a new generation, in which only the tasks in `kept` still use this process's copy of the object.
+
+        The next call of `load` restores the object.
+        """
 
     @abstractmethod
     def discard(self) -> None:
-        """Give the object up. A task that needs it later builds it again."""
+        """Release the object. If a task needs it later, it is built again."""
 
 
 FindReplicated: TypeAlias = Callable[[ReplicatedId, Callable[[], object]], ReplicatedState]
-"""Returns the replicated state of this process. It calls the function if the object has to be built."""
+"""Returns this process's replicated state with a given id. If none exists, it calls the given function to build one."""
 
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """Protected state that is not an array: functions that turn it into bytes, and back."""
+    """State that was protected with ``save=`` and ``load=``: functions that convert it to bytes and back."""
 
     save: Callable[[], bytes]
     load: Callable[[bytes], None]
 
 
 class SnapshotMemory(Protocol):
-    """The memory for the snapshots of a task. A loop with a large state asks it before each boundary.
+    """The shared memory for a task's snapshots. A loop with a large state consults it before each boundary.
 
-    Its methods raise `UsageError` if the host has too little.
+    The methods raise `UsageError` if the host has too little memory.
     """
 
     @property
     def is_coming(self) -> bool:
-        """Whether the memory that `is_ready` has asked for is still on its way."""
+        """Whether the allocation that `is_ready` started is still running in the background."""
 
     def claim(self, nbytes: int, copies: int, *, is_certain: bool) -> None:
-        """Make sure that the host has room for so many snapshots of this size, beside those of its other tasks."""
+        """Check that the host has memory for `copies` snapshots of `nbytes` each, besides its other tasks' claims.
+
+        If `is_certain` is false, `nbytes` is an estimate of future growth. Such claims are summed separately, so that
+        they take no memory away from the certain ones.
+        """
 
     def claim_to_resume(self, nbytes: int, *, has_variables: bool) -> None:
-        """Make sure that the host has room to resume from so many bytes, and for the variables if they are to come."""
+        """Check that the host has memory to resume from a checkpoint of `nbytes`.
+
+        Unless the program has already allocated its variables (`has_variables`), they need another `nbytes`.
+        """
 
     def is_ready(self, nbytes: int) -> bool:
-        """Return True if a snapshot of this size would find its memory. If not, begin to get that."""
+        """Return True if a snapshot of `nbytes` need not wait for an allocation. Else start one in the background."""
 
     def copy(self, arrays: Sequence[NDArray[Any]]) -> list[NDArray[Any]] | None:
-        """Return copies of contiguous arrays in memory that no snapshot needs now, or None if there is none."""
+        """Copy contiguous `arrays` into snapshot memory that is currently unused. Return None if there is none."""
 
     def saved(self, arrays: Sequence[NDArray[Any]]) -> list[NDArray[Any]] | None:
-        """Return the copies that the last snapshot has made of these very arrays, or None. They stay as they are."""
+        """Return the last snapshot's copies of these same array objects, or None. Later snapshots leave them intact."""
 
 
 class NoSnapshotMemory:
@@ -157,42 +176,52 @@ class NoSnapshotMemory:
         return True
 
     def copy(self, arrays: Sequence[NDArray[Any]]) -> None:
-        """Leave the copies to the caller."""
+        """Return None, so that the caller makes its own copies."""
 
     saved = copy
 
 
 class SharedSnapshotMemory(Protocol):
-    """The same as `SnapshotMemory` for the state that all tasks share, of which the host keeps one copy."""
+    """Like `SnapshotMemory`, but for state that is identical in all tasks, which each host stores only once."""
 
     @property
     def is_coming(self) -> bool:
-        """Whether the memory that `is_ready` has asked for is still on its way."""
+        """Whether the allocation that `is_ready` started is still running in the background."""
 
     def claim(self, nbytes: int, copies: int) -> None:
-        """Make sure that the host has room for so many copies of this size, beside the snapshots of its tasks."""
+        """Check that the host has memory for `copies` copies of `nbytes` each, besides the snapshots of its tasks."""
 
     def claim_to_resume(self, nbytes: int) -> None:
-        """Make sure that the host has room to resume from so many bytes."""
+        """Check that the host has memory to resume from `nbytes` of shared state."""
 
     def is_ready(self, nbytes: int) -> bool:
-        """Return True if a copy of this size would find its memory. If not, begin to get that."""
+        """Return True if a copy of `nbytes` need not wait for an allocation. If not, start one in the background."""
 
     def copy(self, arrays: Sequence[NDArray[Any]], *, is_saved: bool) -> list[NDArray[Any]] | None:
-        """Return copies of contiguous arrays, or None. `is_saved`: they have not changed since the last snapshot."""
+        """Return copies of contiguous `arrays` in the host's shared memory, or None if that is not possible.
+
+        `is_saved` says that the arrays have not changed since the last snapshot.
+        """
 
 
 @dataclass(slots=True)
 class SavedParts:
-    """Protected state that consists of any number of buffers: functions that return them, and that restore the state.
+    """The protected state of a loop: any number of buffers, with the functions that produce and restore them.
 
-    Their number and sizes may differ from one boundary to the next. Each buffer is compared with the one that `save`
-    returned at the same position before, and only the blocks that differ are stored and sent.
-
-    The second argument of `load` is True if they come from a checkpoint, which an earlier version of the program may
-    have written. Before these are read, `expect` gets their size, apart from the shared ones. `shared` returns the
-    positions of those buffers of the last `save` that are expected to be the same in all tasks. The engine sets
-    `memory`, and `shared_memory` unless the job has one process.
+    Attributes
+    ----------
+    save
+        Returns the buffers. Their number and sizes may change from one boundary to the next. Each buffer is compared
+        with the one at the same index in the previous snapshot, and only the blocks that differ are stored and sent.
+    load
+        Restores the state from the buffers. Its second argument is True if they come from a checkpoint, which an
+        earlier version of the program may have written.
+    expect
+        Called before a checkpoint is read, with the total size of its buffers, not counting the shared ones.
+    shared
+        Returns the indices of the buffers from the last `save` that are expected to be identical in all tasks.
+    memory, shared_memory
+        Set by the engine. `shared_memory` stays None in a job with one process.
     """
 
     save: Callable[[], Sequence[NDArray[Any] | bytes | DeviceMemory]]
@@ -255,8 +284,8 @@ class Framework:
         self._given: dict[str, ArrayLike] = {}
         self._objects: dict[str, object] = {}
         self.shared: set[str] = set()  # the names that were protected with ``shared=True``
-        self.parts: SavedParts | None = None  # for programs that run a loop
-        self.outside_epoch = OutsideEpoch(task_id, num_tasks, shutdown)  # what `Task.ctx` is then
+        self.parts: SavedParts | None = None  # set by `tg.steps` and `tg.run`
+        self.outside_epoch = OutsideEpoch(task_id, num_tasks, shutdown)  # `Task.ctx` between epochs
 
     @property
     def device(self) -> Any:
@@ -354,7 +383,8 @@ class Framework:
         """Return protected state that all tasks have in common, and of which each process holds one copy.
 
         Tasks only read the object, and `Context.update` changes it. Call this in `init`, and keep the result in an
-        attribute. Do not copy from it there: in a process that takes a task over, it has been updated already.
+        attribute. Do not copy values out of the object in `init`: when a process takes over a task after a failure,
+        `init` runs there with an object that earlier epochs have already updated.
 
         Parameters
         ----------
@@ -401,35 +431,37 @@ class Framework:
             raise UsageError(f"{call}({name!r}) was called twice by task {self.task_id}: use another name")
 
     def take_objects(self) -> dict[str, object]:
-        """Return the protected objects that are no arrays, by name, and forget them. For the framework."""
+        """Return the protected objects other than arrays, by name, and drop the references to them. Internal."""
         objects, self._objects = self._objects, {}
         return objects
 
     def close_init(self) -> dict[str, NDArray[Any] | Saved]:
-        """End `init`. Return the protected state in the order declared, each array as a view. For the framework.
+        """End `init`, and return the protected state in the order of declaration, each array as a view. Internal.
 
-        The framework keeps only views, so the reference count of an array shows whether the task still uses it.
+        The engine keeps only the views, so the reference count of an array shows whether the task still uses it.
         """
         self._open = False
         state, self._state = self._state, {}
         return {name: value if isinstance(value, Saved) else value.view() for name, value in state.items()}
 
     def forget_given(self) -> dict[str, ArrayLike]:
-        """Return the original arguments of `protect` by name, and drop the references to them. For the framework."""
+        """Return the values that `protect` has copied into arrays, by name, and forget them. Internal."""
         given, self._given = self._given, {}
         return given
 
 
 def _as_plain_array(value: Any) -> NDArray[Any] | None:
-    """Return a value as an array, or None if that would not hold all of its state."""
+    """Return `value` as an array, or None if an array would not capture all of its state."""
     if isinstance(value, np.ndarray):
         is_plain = type(value) in (np.ndarray, np.memmap, np.recarray) and not value.dtype.hasobject
         return np.asarray(value) if is_plain else None
     try:
         array = np.asarray(value)
-    except Exception:  # the items differ in shape, or a library refuses, with an error of any type
+    # The items differ in shape, or a library refuses the conversion, which it may do with any type of exception.
+    except Exception:
         return None
-    # An empty queue is there to be filled. But an empty list may be the numbers of a task that has got no rows.
+    # An empty container such as a deque is meant to be filled later, so it is protected as an object. An empty list
+    # still becomes an array, because it may be the numeric data of a task that was assigned no rows.
     is_of_numbers = hasattr(value, "dtype") or isinstance(value, list | tuple | range)
     is_empty_container = array.shape == (0,) and not is_of_numbers
     if array.dtype.hasobject or is_empty_container or _is_more_than_items(value, is_text=array.dtype.kind in "SU"):
@@ -438,7 +470,11 @@ def _as_plain_array(value: Any) -> NDArray[Any] | None:
 
 
 def _is_more_than_items(value: object, *, is_text: bool) -> bool:
-    """Return whether NumPy has kept only the keys of a mapping or the parameters of a model, here or in a sequence."""
+    """Return whether converting `value` to an array loses state, in `value` itself or in a nested item.
+
+    NumPy converts anything that looks like a sequence, but keeps only the keys of a mapping, or only the parameters of
+    a model. `is_text` says that the resulting array holds strings.
+    """
     if isinstance(value, str | bytes | complex | float | int | range | np.generic | np.ndarray):
         return False
     if isinstance(value, list | tuple | deque):

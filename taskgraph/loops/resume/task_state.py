@@ -1,4 +1,8 @@
-"""The snapshot of a loop task, and its parts: the summary, the pickle, and the large values."""
+"""Define what a snapshot of a `taskgraph.steps` or `taskgraph.run` task contains, and convert it to and from buffers.
+
+The buffers, or *parts*, are a JSON summary, a pickle of the `TaskState`, and the large values, which stay outside the
+pickle. The summary lets a resume inspect a checkpoint without unpickling it.
+"""
 
 from __future__ import annotations
 
@@ -23,58 +27,67 @@ _NO_SUMMARY = b"{}"
 class TaskState(NamedTuple):
     """The snapshot of a task.
 
+    "The function" is the function that `taskgraph.run` executes. A `Mark` is the saved state of one loop.
+
     Attributes
     ----------
     first_random
-        The states of the generators of random numbers that the function starts with.
+        The states of the random number generators when the function first started.
     has_returned, result
         Whether the function has returned, and its result.
     mailbox
-        What the mailbox contained: values that no receive has asked for, and open receives.
+        The content of the task's mailbox: values that have arrived but were not received yet, and pending receives.
     received, marks
-        The `Trail` to the current loop.
+        The replay log (`Trail`) that leads a restarted function to the current loop: the values that the function
+        received on the way, and a mark for each loop on the way.
     next_step
-        The next step of the current loop.
+        The mark of the current loop, with the state before its next step.
     position
-        The next step, the number of steps, and the name of the loop, for people.
+        For messages: the number of the next step, the total number of steps, and the name of the loop.
     logs
-        The files that the program writes by ``comm.open``, each with its size at the boundary.
+        The files that the program writes through ``comm.open``, each with its size at the boundary.
     directory
         The working directory of the task, if the program has changed it.
     steps
-        Number of steps that the task has begun (`Mailbox.steps`), and how many of them before its loop.
+        The number of steps that the task has begun (`Mailbox.steps`), and how many of them preceded the current loop.
     earlier_steps
-        Number of steps of the loops that have ended, without loops within others.
+        The total number of steps in the outermost loops that have ended.
     modules
-        The modules of the program that its function was the first to import.
+        The modules of the program that were first imported inside the function.
     imported
-        Those of `modules` that this task has imported. None: the checkpoint that the job comes from does not say.
+        The subset of `modules` that this task has imported. None if the job resumed from a checkpoint without this
+        field.
     libraries
-        The libraries with variables of the task that were loaded since the job began.
+        The libraries that were loaded after the job began, and in which the task has variables of its own.
     answers
-        What the function has found in files outside of its loops (`Recording`).
+        The results of the function's file accesses outside its loops, which a restart replays (`Recording`).
     loggers
-        The names of the loggers that exist since the job began.
+        The names of the loggers that were created after the job began.
     time
         When all tasks had stopped for the boundary, in nanoseconds.
     is_from_file
-        Whether an earlier run has written the state, and the function has not started again since.
+        Whether the state comes from an earlier run's checkpoint, and the function has not been restarted since.
     edit
-        How this run differs from that one, or None.
+        How this run differs from the run that wrote the checkpoint, or None.
     balance
-        The `Mailbox.balance`.
+        The number of values that the task has sent, minus the number that have arrived for it (`Mailbox.balance`).
     origin
-        What the first loop was started from (`taskgraph.loops.resume.provenance`), if the job has checkpoints.
+        The provenance of the first loop, such as its source and inputs (`taskgraph.loops.resume.provenance`). Empty if
+        the job has no checkpoints.
     at_end
-        If the function has returned and the job has checkpoints: the state at the end of its last loop, or None.
+        The state at the end of the last loop, if the function has returned and the job has checkpoints. Otherwise None.
     files
-        The files that a program with `taskgraph.steps` has opened for writing before its loop.
+        For `taskgraph.steps`: the contents of the small files that the program opened for writing before its loop.
     outputs
-        Where its other files are (`taskgraph.loops.outputs.files.OutputMark`).
-    gaps, lost
-        The subjects of what such a program does not save, and of what an earlier resume has gone without.
+        For `taskgraph.steps`: the position in the journal of output files, and the offsets of the open files
+        (`taskgraph.loops.outputs.files.OutputMark`).
+    gaps
+        For `taskgraph.steps`: the names of the unprotected state, which this snapshot lacks.
+    lost
+        For `taskgraph.steps`: the names of the state that an earlier resume could not restore.
     evidence
-        What earlier resumes of such a program have shown (`taskgraph.core.protocol.verdict.ResumeEvidence.encode`).
+        For `taskgraph.steps`: what the checks after earlier resumes have shown
+        (`taskgraph.core.protocol.verdict.ResumeEvidence.encode`).
     """
 
     first_random: random_state.States
@@ -108,26 +121,29 @@ class TaskState(NamedTuple):
 
     @property
     def nbytes(self) -> int:
-        """The size of the states of its loops."""
+        """The total size of the saved states of the task's loops, in bytes."""
         return sum(mark.state.nbytes for mark in (*self.marks, self.next_step) if mark is not None)
 
     @property
     def shared_bytes(self) -> int:
-        """How much of that is expected to be the same in all tasks."""
+        """How many of `nbytes` are expected to be identical in all tasks."""
         return sum(mark.state.shared_bytes for mark in (*self.marks, self.next_step) if mark is not None)
 
     def mentions(self, name: str) -> bool:
-        """Return whether a file name occurs in the state of one of its loops."""
+        """Return whether the file name `name` occurs in the saved state of any loop."""
         return any(mark.mentions(name) for mark in (*self.marks, self.next_step) if mark is not None)
 
     def shared_among(self, parts: Sequence[Large]) -> list[int]:
-        """Return the positions of the shared values in the parts that `to_snapshot` has made of this state."""
+        """Return the indices of the `parts`, as `to_snapshot` returned them, that should be identical in all tasks."""
         marks = (mark for one in (self, self.at_end) if one is not None for mark in (*one.marks, one.next_step))
         shared = {id(mark.state.large[at]) for mark in marks if mark is not None for at in mark.state.shared}
         return [at for at, part in enumerate(parts) if id(part) in shared] if shared else []
 
     def for_new_rank(self) -> TaskState:
-        """Return this for a rank that the job did not have. The files and the directories are those of another."""
+        """Return a copy of this state for an additional rank, when the job resumes on more ranks.
+
+        The copy omits the files and working directories, which belong to the rank that saved the state.
+        """
 
         def own(mark: Any) -> Any:
             return mark and mark._replace(directories=None)
@@ -140,12 +156,12 @@ class TaskState(NamedTuple):
         )
 
     def emptied(self) -> TaskState:
-        """Return this without the states of its loops, so that their memory is freed."""
+        """Return a copy without the saved states of the loops, so that their memory can be freed."""
         return self._replace(marks=(), next_step=self.next_step and self.next_step._replace(state=Packed()))
 
 
 def to_snapshot(state: TaskState, places: Places) -> list[Large]:
-    """Return the parts of a snapshot. A job without checkpoints needs no summary."""
+    """Return `state` as the parts of a snapshot. In a job without checkpoints, the summary is empty."""
     packed = pack(_to_be_viewed(state))
     if not state.origin:
         return [_NO_SUMMARY, *places.parts(packed)]
@@ -153,7 +169,9 @@ def to_snapshot(state: TaskState, places: Places) -> list[Large]:
     values = Packed() if in_loop.next_step is None else in_loop.next_step.state
     named = (values.table, *values.large) if values.table else ()
     stored = {id(one) for one in packed.large}
-    more = {id(one): one for one in named if id(one) not in stored}  # short ones lie within the pickle too
+    # The summary must refer to the table of values and to each large value as a part. Short ones were pickled inline,
+    # so store them a second time as parts of their own.
+    more = {id(one): one for one in named if id(one) not in stored}
     parts = places.parts(packed._replace(large=(*packed.large, *more.values())))
     numbers = {id(one): 1 + at for at, one in enumerate(parts)}
     summary = Summary(
@@ -170,7 +188,10 @@ def to_snapshot(state: TaskState, places: Places) -> list[Large]:
 
 
 def _to_be_viewed(state: TaskState) -> TaskState:
-    """Let the arrays of the next step be read as views. They are needed only until the loop has been restored."""
+    """Mark the arrays of `state.next_step` to be unpickled as views of the snapshot, instead of as copies.
+
+    Views are safe here, because the arrays are needed only until the loop's variables have been restored.
+    """
     if (mark := state.next_step) is None:
         return state
     large: Any = tuple(one if isinstance(one, bytes) else ArrayContent(one) for one in mark.state.large)
@@ -190,6 +211,6 @@ def read_state(store: CheckpointStore, manifest: Manifest, task: TaskId) -> Task
 
 
 def from_snapshot(parts: Sequence[Stored]) -> TaskState:
-    """Return the state in the parts of a snapshot, or of a checkpoint of any format."""
+    """Return the state stored in `parts`, which come from a snapshot or from a checkpoint with or without a summary."""
     state: TaskState = unpack(parts[1:] if Summary.is_in(parts[0]) else parts)
     return state

@@ -1,8 +1,9 @@
-"""Stop a program that handles SIGTERM or SIGUSR1 by itself.
+"""Stop a `taskgraph.steps` job cleanly when the program has its own handler for SIGTERM or SIGUSR1.
 
-Its handler mostly sets a flag that ends the loop, and a state with that flag would end the next run too. So the handler
-waits for one more boundary, and no other one follows. If the program then leaves its loop, the job is stopped, not
-finished. If it goes on, so do the boundaries, after a while.
+Such a handler usually sets a flag that ends the loop. If a snapshot contained that flag, the resumed run would end at
+once too. So we delay the handler until the job has taken one more snapshot, then call it, and suspend further
+snapshots. If the program then leaves its loop, the job counts as stopped, not as finished. If the program continues,
+snapshots resume after a while.
 """
 
 from __future__ import annotations
@@ -19,21 +20,21 @@ from taskgraph.core.checkpoints.stop_signals import SUBPROCESSES, StopSignals
 from taskgraph.loops.steps.steps_actions import Heard
 
 PATIENCE_S = 2.0
-"""A handler waits at most so long for the end of a step."""
+"""The longest time, in seconds, for which a handler is delayed while the current step finishes."""
 
 
 class OwnHandlers:
-    """Stands between the signals and the handlers of the program.
+    """Intercepts SIGTERM and SIGUSR1, and decides when the program's own handlers for them run.
 
     Parameters
     ----------
     pause_s
-        For how long no boundary is taken after a signal.
+        For how many seconds snapshots are suspended after a handler has run.
 
     Attributes
     ----------
     why
-        Which signal came last.
+        The reason for stopping, for messages. It names the latest signal.
     """
 
     def __init__(self, pause_s: float) -> None:
@@ -45,18 +46,23 @@ class OwnHandlers:
         self._heard, self.why = Heard.NOTHING, "the program has handled a signal"
 
     def install(self) -> None:
-        """Wrap the handlers that the program has set since the last call."""
+        """Wrap the handlers that the program has installed since the last call."""
         for number in (signal.SIGUSR1, signal.SIGTERM):
             handler = signal.getsignal(number)
             if callable(handler) and not isinstance(handler, StopSignals | _Wrapped):
                 signal.signal(number, _Wrapped(self._on_signal, handler))
 
     def _on_signal(self, number: int, call: Callable[[], object]) -> None:
-        if os.getpid() != self._pid:  # a forked worker
+        """Delay `call`, the program's handler, if possible. Otherwise run the handler now.
+
+        A timer sends the signal again after `PATIENCE_S`. That signal, or any other second one, ends the delay.
+        """
+        if os.getpid() != self._pid:  # a forked child inherits the wrapper, but takes no snapshots
             call()
             return
         self.why = f"the program has handled {signal.Signals(number).name}"
-        # A step whose subprocesses the signal may have hit must not reach a boundary, so its handler does not wait.
+        # If the signal may also have killed a subprocess, the current step's results may be incomplete and must not be
+        # saved. There is then no snapshot to wait for, so the handler runs at once.
         if self._timer is None and not self.is_paused and not SUBPROCESSES.may_be_hit(number):
             self._waiting, self._heard = [call], Heard.WAITING
             self._timer = threading.Timer(PATIENCE_S, signal.pthread_kill, [threading.get_ident(), number])
@@ -67,17 +73,17 @@ class OwnHandlers:
         self.deliver()
 
     def take_heard(self) -> Heard:
-        """Return what has happened since the last call."""
+        """Return whether a handler was delayed or had to run at once since the last call, and reset that status."""
         heard, self._heard = self._heard, Heard.NOTHING
         return heard
 
     @property
     def is_paused(self) -> bool:
-        """Whether a boundary might save what a handler has done."""
+        """Whether snapshots are suspended, because they might capture the effects of a handler."""
         return self._has_left or time.monotonic() < self._paused_until
 
     def deliver(self) -> None:
-        """Call the handler that waits, if there is one, and pause the boundaries."""
+        """Suspend snapshots, and call the delayed handler if there is one."""
         self._paused_until = time.monotonic() + self._pause_s
         if self._timer is not None:
             self._timer.cancel()
@@ -86,7 +92,7 @@ class OwnHandlers:
             call()
 
     def leave_loop(self) -> None:
-        """Note that the program has left a loop before its end."""
+        """Note that the program has left a loop early. If snapshots are suspended, we attribute that to the signal."""
         self._has_left = self.is_paused
 
     @property
