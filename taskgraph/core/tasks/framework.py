@@ -464,12 +464,12 @@ def _as_plain_array(value: Any) -> NDArray[Any] | None:
     # still becomes an array, because it may be the numeric data of a task that was assigned no rows.
     is_of_numbers = hasattr(value, "dtype") or isinstance(value, list | tuple | range)
     is_empty_container = array.shape == (0,) and not is_of_numbers
-    if array.dtype.hasobject or is_empty_container or _is_more_than_items(value, is_text=array.dtype.kind in "SU"):
+    if array.dtype.hasobject or is_empty_container or _array_loses_state(value, is_text=array.dtype.kind in "SU"):
         return None
     return array
 
 
-def _is_more_than_items(value: object, *, is_text: bool) -> bool:
+def _array_loses_state(value: object, *, is_text: bool) -> bool:
     """Return whether converting `value` to an array loses state, in `value` itself or in a nested item.
 
     NumPy converts anything that looks like a sequence, but keeps only the keys of a mapping, or only the parameters of
@@ -478,5 +478,5 @@ def _is_more_than_items(value: object, *, is_text: bool) -> bool:
     if isinstance(value, str | bytes | complex | float | int | range | np.generic | np.ndarray):
         return False
     if isinstance(value, list | tuple | deque):
-        return any(_is_more_than_items(item, is_text=is_text) for item in value)
+        return any(_array_loses_state(item, is_text=is_text) for item in value)
     return is_text or isinstance(value, Mapping) or hasattr(type(value), "state_dict")

@@ -57,11 +57,11 @@ def with_markers_judged(
     earlier = (path for path, one in before.items() if one.is_ours and one.is_changed and one.sizes == (0,))
     series: dict[str, set[str]] = {}
     for path in (*earlier, *(markers - last)) if markers else ():
-        for form in _forms(path):
+        for form in _series_patterns(path):
             series.setdefault(form, set()).add(path)
     stay, doubtful = set[str](), set[str]()
     for path in markers:
-        is_single = all(series.get(form, set()) <= {path} for form in _forms(path))
+        is_single = all(series.get(form, set()) <= {path} for form in _series_patterns(path))
         if is_single and path in last:
             stay.add(path)
         elif (is_single or path in last) and was_taken(path):
@@ -96,7 +96,7 @@ def _last_made(steps: Sequence[Change]) -> set[str]:
     return {*last.values(), *(one.path for one in work[-1:])}
 
 
-def _forms(path: str) -> list[str]:
+def _series_patterns(path: str) -> list[str]:
     """Return two patterns for `path`. Markers that share a pattern belong to one series.
 
     The first pattern masks the numbers, as in ``#.done``. The second keeps only the directory and the suffix, as in

@@ -236,7 +236,7 @@ class Ownership:
         old = self.of(source)
         takes_lost_name = record.kind in ("renamed", "made") and self.of(path).exists
         if record.kind in ("removed", "rmdir", "renamed", "moved", "gone"):
-            self._take_away(record)
+            self._remove_or_rename(record)
             return Observation(old, why, takes_lost_name)
         if record.kind in ("unrecorded", "exchanged") and path:
             for one in [one for one in self.files if any(is_within(one, name) for name in record.paths)]:
@@ -263,7 +263,7 @@ class Ownership:
             return old.disturbance(record.size, time, is_running=is_running)
         return ""
 
-    def _take_away(self, record: Change) -> None:
+    def _remove_or_rename(self, record: Change) -> None:
         """Apply a record that removes or renames a file or a directory."""
         source, in_loop = record.paths[-1], record.phase != START
         for path in [one for one in self.files if is_within(one, source)] if record.kind == "moved" else [source]:

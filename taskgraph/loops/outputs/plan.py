@@ -45,7 +45,7 @@ from taskgraph.loops.outputs.records import (
 from taskgraph.loops.outputs.repeated import Entries, RepeatedCode
 
 _PASSIVE = ("emptied", "boundary", "disturbed", *NOTES, *FACTS)
-_OF_NAMES = ("removed", "rmdir", "renamed", "moved")
+_NAME_CHANGES = ("removed", "rmdir", "renamed", "moved")
 
 
 class Surroundings(NamedTuple):
@@ -165,7 +165,7 @@ def plan_undo(
     # Ignore claims to files that do not exist: restoring a file that the setup code removed harms nobody.
     found |= {path: why for path, why in claims.items() if path in found or now.exists(path)}
 
-    stay = dict.fromkeys(paths, refusal) if refusal else _without_way_back(condensed(history.steps), now)
+    stay = dict.fromkeys(paths, refusal) if refusal else _irreversible_paths(condensed(history.steps), now)
     walk, plan = _walk_back(
         history, found, dict.fromkeys(history.reoccupied, reasons.DISTURBED) | {**claims, **stay}, now
     )
@@ -217,7 +217,7 @@ class _History:
         is_whole: bool,
     ) -> None:
         self.before, self.after, self._now = before, before.copy(), now
-        self.steps = _carried_out(steps, now)
+        self.steps = _effective_records(steps, now)
         self.judged = [(one, self.after.take(one)) for one in self.steps]
         self.outputs = self.after.outputs(now.is_named) | before.outputs(now.is_named)
         of_start = {one.path for one in self.steps if one.kind in FACTS and one.phase == START}
@@ -225,7 +225,7 @@ class _History:
         for one, seen in self.judged:
             if seen.standing.is_ours and one.phase != START:
                 self.outputs.update(one.paths)
-        starts = [_carried_out(one, now) for one in starts]
+        starts = [_effective_records(one, now) for one in starts]
         start = [record for one in starts for record in one]
         half_undone = set(now.half_undone)
         reoccupied = consistency.reoccupied(self.steps, start, now.status) if is_whole else ()
@@ -426,7 +426,7 @@ class _Walk:
         source, standing = record.paths[-1], seen.standing
         if standing.is_ours or self._now.is_named(source) or record.kind in ("unrecorded", "rmdir"):
             return ""
-        if record.kind in _OF_NAMES and record.phase == LOOP:
+        if record.kind in _NAME_CHANGES and record.phase == LOOP:
             return ""
         if standing.is_shared:
             return standing.why_shared or reasons.DISTURBED
@@ -440,7 +440,7 @@ class _Walk:
         return later is None or later[0] != record.size or (later[1] != record.time and not self._now.is_copy)
 
 
-def _carried_out(records: Sequence[Change], now: Surroundings) -> list[Change]:
+def _effective_records(records: Sequence[Change], now: Surroundings) -> list[Change]:
     """Return `records` without writes to caches, and without renames that a process announced but died before doing."""
     last = {one.process: one for one in records}
     renames = (one for one in last.values() if one.kind == "renamed")
@@ -493,7 +493,7 @@ def _why_lost(record: Change, now: Surroundings) -> str:
     return reasons.LOST
 
 
-def _without_way_back(records: Iterable[Change], now: Surroundings) -> dict[str, str]:
+def _irreversible_paths(records: Iterable[Change], now: Surroundings) -> dict[str, str]:
     """Return the paths that cannot be rolled back completely, with the reasons.
 
     These files are left alone, because a partial rollback would produce content that never existed.

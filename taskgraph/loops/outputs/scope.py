@@ -48,12 +48,12 @@ def scope(root: str, named: Sequence[str], own: Sequence[str], *, follows_all: b
     usual = _OF_ALL if follows_all else _OF_RANKS
     caches = [path for path in map(os.path.realpath, _caches(os.environ)) if not is_within(root, path)]
     rules = {"/": usual} | dict.fromkeys(map(os.path.realpath, never), _NEVER) | {root: usual}
-    followed = (path for path in caches[:_MOST_CACHES] if _sign_of(path, rules) != _NEVER)
+    followed = (path for path in caches[:_MOST_CACHES] if _prefix_of(path, rules) != _NEVER)
     rules |= dict.fromkeys(followed, _CACHE) | dict.fromkeys(named, _NAMED) | {os.path.join(root, HOME): _NEVER}
     return b"".join(os.fsencode(f"{rules[path]}{path}\0") for path in sorted(rules, key=len, reverse=True)) + b"\0"
 
 
-def _sign_of(path: str, rules: Mapping[str, str]) -> str:
+def _prefix_of(path: str, rules: Mapping[str, str]) -> str:
     return rules[max((one for one in rules if one == "/" or is_within(path, one)), key=len)]
 
 

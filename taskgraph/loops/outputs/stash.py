@@ -52,7 +52,7 @@ class Stash:
 
     def is_needed(self, place: Path, path: Path, offset: int) -> bool:
         """Delete the part at `place` if `path` has the same bytes at `offset`. Return whether the part still exists."""
-        if _has(path, str(offset), place):
+        if _contains_part(path, str(offset), place):
             place.unlink()
             with suppress(OSError):
                 while (place := place.parent).is_relative_to(self.directory):
@@ -68,7 +68,7 @@ class Stash:
             origin = Path("/", *inner.parts[1:]) if inner.parts[:1] == (_OUTSIDE,) else self._root / inner
             for name in names:
                 original, _, offset = name.rstrip("~").rpartition("@")
-                if _has(origin / original, offset, Path(folder, name)):
+                if _contains_part(origin / original, offset, Path(folder, name)):
                     Path(folder, name).unlink(missing_ok=True)
                 else:
                     remaining.add(origin / original)
@@ -77,7 +77,7 @@ class Stash:
         return remaining
 
 
-def _has(path: Path, offset: str, part: Path) -> bool:
+def _contains_part(path: Path, offset: str, part: Path) -> bool:
     """Return whether the file `path` contains the bytes of `part` at `offset`."""
     try:
         if part.is_symlink():

@@ -29,7 +29,7 @@ WORK_PER_COST = 200
 """The pause after a trim, as a multiple of the CPU time that the trim took."""
 LONGEST_S = 20.0
 """The longest time between two trims, in seconds."""
-_PATIENCE_S = 30.0
+_JOIN_TIMEOUT_S = 30.0
 
 log = logging.getLogger(__name__)
 
@@ -66,7 +66,7 @@ class Trimmer:
     def join(self) -> None:
         """Wait for a running trim to finish, with a timeout."""
         if self._thread is not None:
-            self._thread.join(_PATIENCE_S)
+            self._thread.join(_JOIN_TIMEOUT_S)
 
     def _trim(self, recent: int) -> None:
         try:

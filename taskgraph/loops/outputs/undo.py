@@ -68,7 +68,7 @@ class Undoer(NamedTuple):
         ------
         StepRefused, OSError
         """
-        path, copy, is_precious = self.root / step.path, self.journals / step.other, self._is_precious(step)
+        path, copy, needs_stash = self.root / step.path, self.journals / step.other, self._needs_stash(step)
         if step.kind == "bytes" and consistency.is_companion(step.path) and not os.path.lexists(path):
             # SQLite has removed its journal or write-ahead log without a record, as happens when our library is not
             # preloaded. In that case, our copy holds the whole file.
@@ -80,18 +80,18 @@ class Undoer(NamedTuple):
                     with suppress(PermissionError):  # only the file's owner may set its times
                         os.utime(path, ns=(path.stat().st_atime_ns, step.time))
             case "bytes" if _is_file(path):
-                if is_precious:
+                if needs_stash:
                     self.stash.keep(path, step.offset, step.size)
                 with copy.open("rb") as old, opened(path, writes=True) as file:
                     copy_bytes(old, step.at, file, step.offset, step.size)
             case "new" | "made" if os.path.lexists(path) and path not in self.pinned:
-                if step.phase == START and not (is_precious and path.lstat().st_size):
+                if step.phase == START and not (needs_stash and path.lstat().st_size):
                     path.unlink()
                 # An empty file whose record has an `offset` of 0 is a marker that `markers.py` has decided to keep.
                 elif step.kind == "made" or step.offset or path.lstat().st_size:
                     self._take_away(path, step)
             case "removed" if step.other and os.path.lexists(copy):
-                self._put(copy, path, is_precious=is_precious)
+                self._put(copy, path, needs_stash=needs_stash)
             case "renamed" | "moved" if os.path.lexists(path):
                 self._merge(path, self.root / step.other, step)
             case "mkdir":
@@ -106,7 +106,7 @@ class Undoer(NamedTuple):
             case "land":
                 _land(copy, path)
 
-    def _is_precious(self, step: Change) -> bool:
+    def _needs_stash(self, step: Change) -> bool:
         """Return whether the content that `step` removes must be saved in the stash."""
         return step.phase != START or self.as_found or self.keeps_all
 
@@ -121,7 +121,7 @@ class Undoer(NamedTuple):
             # from before the boundary. The checksum detects that.
             if step.kind == "size" and step.at and fingerprint(file, step.size) != step.at:
                 raise StepRefused(reasons.DISTURBED)
-            if self._is_precious(step):
+            if self._needs_stash(step):
                 self.stash.keep(path, step.size, size)
             file.truncate(step.size)
 
@@ -131,12 +131,12 @@ class Undoer(NamedTuple):
             self.on_complete(step, place)
         shutil.move(path, place)
 
-    def _put(self, source: Path, path: Path, *, is_precious: bool) -> None:
+    def _put(self, source: Path, path: Path, *, needs_stash: bool) -> None:
         """Move `source` to `path`, replacing any file there."""
         if os.path.lexists(path) and os.path.samestat(source.lstat(), path.lstat()):
             source.unlink()  # the copy is a hard link: the process died before it removed the original
         elif path in self.pinned and _is_file(path):
-            if is_precious:
+            if needs_stash:
                 self.stash.keep(path, 0, path.stat().st_size)
             with source.open("rb") as old, opened(path, writes=True) as file:
                 shutil.copyfileobj(old, file, CHUNK)
@@ -153,7 +153,7 @@ class Undoer(NamedTuple):
         # An empty file at the old name may be replaced: a later step of the loop created it, and died before writing.
         is_marker = step.phase != START and _is_file(target) and not target.stat().st_size
         if not os.path.lexists(target) or target in self.pinned or is_marker:
-            self._put(source, target, is_precious=self._is_precious(step))
+            self._put(source, target, needs_stash=self._needs_stash(step))
         elif source.is_dir() and target.is_dir() and not source.is_symlink():
             for one in list(source.iterdir()):
                 self._merge(one, target / one.name, step)

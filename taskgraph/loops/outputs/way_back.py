@@ -25,7 +25,7 @@ from taskgraph.notices import say
 
 EARLY_S = 600.0
 """How many seconds the other ranks wait for the rank that rolls back in `go_back_early`."""
-_NAP_S = 0.02
+_POLL_INTERVAL_S = 0.02
 # Offsets of two byte-range locks in the journal's lock file: "the job is running" and "an early rollback is running".
 _RUNS, _UNDOES = 0, 1
 
@@ -127,11 +127,11 @@ def go_back_early(
     except OSError:
         until = time.monotonic() + EARLY_S
         while turn.exists() and not (turn / "done").exists() and time.monotonic() < until:
-            time.sleep(_NAP_S)
+            time.sleep(_POLL_INTERVAL_S)
         return
     try:
         with suppress(DamagedJournal, OSError), (journal.directory / "lock").open("ab") as lock:
-            if _is_free(lock, has_ended=has_ended) and (segment := journal.newest()) is not None:
+            if _lock_unless_running(lock, has_ended=has_ended) and (segment := journal.newest()) is not None:
                 plan = journal.go_back(Destination(segment), places.starts(), is_named, launch=None)
                 say(*describe_undo(plan, journal))
     finally:
@@ -169,7 +169,7 @@ def leave_to_resume(why: str) -> None:
     say(f"{why}, so the output files stay as the setup code left them. The next resume will restore them")
 
 
-def _is_free(lock: BinaryIO, *, has_ended: bool) -> bool:
+def _lock_unless_running(lock: BinaryIO, *, has_ended: bool) -> bool:
     """Take the locks for an early rollback. Return False if another launch of the job may be running."""
     try:
         # Ranks normally elect one of them through a directory named after their launch. Ranks without a common launch

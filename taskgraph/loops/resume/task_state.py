@@ -162,7 +162,7 @@ class TaskState(NamedTuple):
 
 def to_snapshot(state: TaskState, places: Places) -> list[Large]:
     """Return `state` as the parts of a snapshot. In a job without checkpoints, the summary is empty."""
-    packed = pack(_to_be_viewed(state))
+    packed = pack(_with_arrays_as_views(state))
     if not state.origin:
         return [_NO_SUMMARY, *places.parts(packed)]
     in_loop = state.at_end or state
@@ -187,7 +187,7 @@ def to_snapshot(state: TaskState, places: Places) -> list[Large]:
     return [summary.encode(), *parts]
 
 
-def _to_be_viewed(state: TaskState) -> TaskState:
+def _with_arrays_as_views(state: TaskState) -> TaskState:
     """Mark the arrays of `state.next_step` to be unpickled as views of the snapshot, instead of as copies.
 
     Views are safe here, because the arrays are needed only until the loop's variables have been restored.
