@@ -1,4 +1,5 @@
-"""How a rank starts, joins the parts of the engine, and ends.
+"""How a rank starts, connects the parts of the engine, and exits.
 
-The three kinds of program start their jobs here. It may import `watch`, and all layers below. Read `rank.py` first.
+Graphs, `taskgraph.run` and `taskgraph.steps` all start their jobs here. This package may import `taskgraph.core.watch`
+and all layers below that. Read `rank.py` first.
 """

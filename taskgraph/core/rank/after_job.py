@@ -1,4 +1,10 @@
-"""What a rank does when its program ends: close the program's series, and advise on results that would go unused."""
+"""Do the bookkeeping that has to wait until the whole program ends, after its last job.
+
+A *series* consists of the runs of one command, up to the first run that ends normally. A marker file in the checkpoint
+store shows that the series is unfinished (see `taskgraph.core.checkpoints.series`), and the normal end of the program
+removes that file. This module also advises the user if the results of a finished job would go unused, because the
+program failed afterwards or never read them.
+"""
 
 from __future__ import annotations
 
@@ -24,20 +30,22 @@ from taskgraph.notices import say
 
 
 class ProgramEnd:
-    """What the jobs of this process leave for the end of the program.
+    """The information that this process's jobs leave for the end of the program.
 
     Attributes
     ----------
     finished
         The options of the last job, if it has finished and has checkpoints.
     unread
-        Whether results have come to this process in place of rank 0, and the program has not asked for them.
-    last_job, record_program
-        The last job with checkpoints, and what stores the program's note beside it, if ``taskgraph run`` needs that.
+        Whether this process received the results because rank 0 died, and the program has not read them yet.
+    last_job
+        The last job with checkpoints.
+    record_program
+        Stores the program's `JobNote` beside that job. None unless ``taskgraph run`` needs the note.
     has_found_checkpoint
-        Whether some job of a script has started from a checkpoint.
+        Whether any job of this script has started from a checkpoint.
     vouched
-        The changes that ``code_version=`` has covered, and that have been named.
+        The changes that ``code_version=`` has allowed, and that have already been reported to the user.
     """
 
     def __init__(self) -> None:
@@ -55,18 +63,26 @@ class ProgramEnd:
         self.finished, self._has_results, self._pid = None, True, os.getpid()
 
     def add_series(self, mark: StoreMark) -> bool:
-        """Note a series that the end of the program closes. Return whether it is new."""
+        """Register the marker file of a series, to be removed when the program ends. Return whether it is new."""
         is_new = mark not in self._series
         self._series.add(mark)
         return is_new
 
     def end_job(self, ending: Ending, *, is_main: bool) -> None:
-        """Note how a job has ended. After a failure any rank may be the last to exit, so each closes the series."""
+        """Record how a job has ended.
+
+        After a success, only the main rank may close the series. After a failure every rank may, because any of them
+        can be the last to exit.
+        """
         self._is_interrupted |= ending.is_cut_short or ending.status == STOPPED_EARLY
         self._has_results = is_main or bool(ending.message)
 
     def close(self, status: int) -> None:
-        """Act on the end of the program. It has not ended in order until the process with the results has."""
+        """Close the series and print any advice, because the program ends with `status`.
+
+        The program has ended normally only once the process with the results has ended. Other processes therefore leave
+        the series open, unless they have an uncaught exception. An interrupted program always leaves it open.
+        """
         if os.getpid() != self._pid:  # a forked child, or a second call
             return
         error = None if hasattr(sys, "ps1") else getattr(sys, "last_value", None)
@@ -95,12 +111,17 @@ class ProgramEnd:
 
 
 def _advice(config: Config) -> Iterator[str]:
-    """Tell how to get the results of a finished job after an error, since the same command would start it afresh."""
+    """Explain how to get a finished job's results after the program has failed.
+
+    Without this advice the user would repeat the same command, which would compute the job again from the beginning.
+    """
     assert config.checkpoint is not None
     store, needs = CheckpointStore(config.checkpoint, config.name, patience_s=0), config.needs
     for newest in in_order(ask(store, store.survey).complete, frozenset())[:1]:
         if not (needs.returns_from_exit or needs.saves_process) and config.resume != "never":
-            store.forget(newest.origin)  # a pool tells by itself which of its results still apply
+            # This is a pool, which decides by itself which of its results are still valid. Mark it as unfinished, so
+            # that the next run resumes it.
+            store.forget(newest.origin)
             way = "fix the program, and run it again"
         elif not can_reopen(store, newest, config):
             way = f"read its state with tg.load_checkpoint({without_login(config.checkpoint)!r}, job={config.name!r})"

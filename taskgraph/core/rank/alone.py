@@ -1,4 +1,8 @@
-"""Runs a job of one rank in this process, without MPI, etcd and threads. Meant for debugging."""
+"""Run a whole job in this process, as a single rank without MPI, etcd or a sidecar.
+
+This is how a job runs when no launcher has started it. It is meant for debugging: exceptions from user code reach the
+caller unchanged.
+"""
 
 from __future__ import annotations
 
@@ -38,12 +42,13 @@ log = logging.getLogger(__name__)
 
 
 class Alone(Control):
-    """Reports the progress of the only rank to the observer, and ends a job that has stopped early.
+    """The `Control` of a job in one process. It reports progress, and asks for a boundary when the job is stopping.
 
     Attributes
     ----------
     rehearse
-        Called between two epochs; None: not asked for.
+        Called between epochs to rebuild the tasks from their protected state, as a failure would. None unless the
+        ``rehearse`` option is set.
     """
 
     def __init__(self, observer: Observer, checkpoints: SingleProcessCheckpoints | None) -> None:
@@ -61,7 +66,7 @@ class Alone(Control):
         return True
 
     def needs_boundary(self) -> bool:
-        """Return True if the next boundary shall come soon, for a checkpoint or the end of the job."""
+        """Return True if a boundary is needed soon, for a checkpoint or for the end of the job."""
         return self._checkpoints is not None and self._checkpoints.is_stopping
 
     def finishing(self) -> None:
@@ -86,7 +91,8 @@ def _start(definition: JobDefinition, observer: Observer, threads: JobThreads, s
     if stored is not None:
         stored.describe(partial(conclude, None))
     definition.agree(None)
-    # Fewer snapshots would save nothing here. With one per epoch, functions that wait for a commit are called at once.
+    # In one process, taking fewer snapshots would save no time. With one snapshot per epoch, functions that wait for a
+    # commit are called without delay.
     config = definition.config = replace(definition.config, protect_every=1)
     refuse_in_one_process(config.faults)
     if config.record is not None:
@@ -117,7 +123,7 @@ def _run(
     control = Alone(observer, checkpoints)
     worker = Worker(definition, 0, HERE, resume_point.decision, None, checkpoints or NoSnapshots(), control)
     observer.follow(partial(worker.log.curves, only_newest=True))
-    if config.rehearse and definition.user_tasks is not None:  # a loop rehearses by itself
+    if config.rehearse and definition.user_tasks is not None:  # loops implement rehearsals themselves
         control.rehearse = worker.rehearse
     finished = False
     try:

@@ -1,14 +1,14 @@
-"""How a process of the job exits.
+"""Exit a rank's process without hanging in MPI_Finalize, and report its status to the supervisor.
 
-MPI_Finalize waits for all ranks in a barrier of the launcher that does not tolerate failures, so it can wait forever
-for a dead one:
+MPI_Finalize waits for all ranks in a barrier that the launcher implements. That barrier does not tolerate failures, so
+it can wait forever for a dead rank:
 https://github.com/open-mpi/ompi/blob/v5.0.10/ompi/runtime/ompi_mpi_finalize.c#L284
 
-mpi4py calls it at the very end of the interpreter's shutdown, after all handlers of `atexit`:
+mpi4py calls MPI_Finalize at the very end of the interpreter's shutdown, after all `atexit` handlers:
 https://github.com/mpi4py/mpi4py/blob/4.1.0/src/mpi4py/MPI.src/atimport.pxi#L281
 
-After a loss we therefore let the program run to its end, and then leave through `os._exit` from an exit handler. That
-skips Python's flushing of files and MPI's removal of its shared memory, so this module does both.
+After a rank has been lost, we therefore let the program run to its end, and then call `os._exit` from an exit handler.
+That skips Python's flushing of files and MPI's removal of its shared memory, so this module does both itself.
 """
 
 from __future__ import annotations
@@ -56,21 +56,29 @@ FINALIZE_S = 5
 """How long MPI_Finalize may take after another rank of the host, or the launcher, has ended, in seconds."""
 
 READ_S = 0.02
-"""How long a process that exits without MPI waits after its last output, in seconds. Open MPI's launcher lost the last
-line of processes that exited at once in 7 of 37 runs, and in none of 56 runs in which they waited 2 ms."""
+"""How long a process that exits without MPI_Finalize waits for the launcher to read its output, in seconds.
+
+Open MPI's launcher lost the last line in 7 of 37 runs in which processes exited at once, and in none of 56 runs in
+which they waited 2 ms.
+"""
 
 _ALL_KNOW_S = 0.2
-"""How long it may take until all ranks know of a relaunch, in seconds. Without ULFM, MPI aborts a rank that is still
-communicating when its peer exits."""
+"""How long a rank waits before it exits for a relaunch, so that all ranks learn of the relaunch, in seconds.
+
+Without ULFM, MPI aborts a rank that is still communicating when its peer exits.
+"""
 
 _ALL_FAIL_S = 1.0
-"""How long a rank that has failed outside a job lets the others run, in seconds. One of them may print the reason."""
+"""How long a rank that has failed outside a job waits before it ends the launch, in seconds.
+
+The delay gives another rank time to print the reason.
+"""
 
 _MAIN_S = 5.0
-"""How long it lets them run if the main rank is among them, which may be storing the results, in seconds."""
+"""The same delay if another rank is the main rank of a finished job, and may be storing the results, in seconds."""
 
 BARRIER_S = 60.0
-"""How long the ranks wait for each other at the end of the job, in seconds: one may still write a last file."""
+"""How long the ranks wait for each other at the end of the job, in seconds. A rank may still be writing a file."""
 
 
 def exit_now(status: int) -> NoReturn:
@@ -89,7 +97,7 @@ def exit_for_relaunch() -> NoReturn:
 
 
 def end_all_ranks(communicator: Intracomm, status: int) -> None:
-    """End all ranks of the job, which may wait for this one. ``mpirun`` returns the status."""
+    """End all ranks of the job, since they may be waiting for this one. ``mpirun`` then returns `status`."""
     if communicator.size == 1:  # Open MPI's launcher returns 0 if its only rank calls MPI_Abort
         remove_own_segments(os.environ)
         exit_now(status)
@@ -99,12 +107,12 @@ def end_all_ranks(communicator: Intracomm, status: int) -> None:
 def exit_forked_child(error: BaseException) -> NoReturn:
     """End a process that user code has forked, with the output and status that Python would give it.
 
-    Such a child is not a rank, so its exception must not end the job. It also lacks taskgraph's threads, so it cannot
-    take the regular way out, which waits for them.
+    Such a child is not a rank, so its exception must not end the job. It cannot go through a rank's normal shutdown
+    either, because that waits for taskgraph's threads, which do not exist in the child.
     """
     if isinstance(error, SystemExit):
         if error.code is not None and not isinstance(error.code, int):
-            print(f"{error.code}\n", end="", file=sys.stderr)  # one write, because other ranks exit too
+            print(f"{error.code}\n", end="", file=sys.stderr)  # one write, so as not to interleave with other ranks
             exit_now(1)
         exit_now(error.code or 0)
     traceback.print_exception(error)
@@ -124,7 +132,7 @@ def flush_files() -> None:
 
 
 class _Finished(NamedTuple):
-    """A graph or a call of `taskgraph.run` that has finished, after which the program goes on."""
+    """A graph or a `taskgraph.run` job that has finished, while the program around it continues."""
 
     status: int
     communicator: Intracomm
@@ -132,11 +140,11 @@ class _Finished(NamedTuple):
 
 
 class _AfterExitHandlers:
-    """Calls a function when Python has run all exit handlers, also those from before the import of taskgraph.
+    """Calls `function` after all exit handlers, including those registered before taskgraph was imported.
 
-    Handlers run in reverse order of registration, so calling `os._exit` from ours would skip the earlier ones, such as
-    that of `logging`. But CPython releases the arguments of all handlers only after the last one has returned. This
-    object is such an argument, so its finalizer runs at the right moment:
+    Handlers run in reverse order of registration, so calling `os._exit` from our handler would skip the ones registered
+    earlier, such as the handler of `logging`. But CPython releases the arguments of all handlers only after the last
+    handler has returned. This object is such an argument, so its finalizer runs at the right moment:
     https://github.com/python/cpython/blob/002b033792a4fc5a74d44eb7d873d6758faaa033/Modules/atexitmodule.c
     """
 
@@ -148,25 +156,26 @@ class _AfterExitHandlers:
 
 
 class _Exit:
-    """How this process exits when its program ends.
+    """Decides how this process exits when its program ends.
 
-    Python does not tell exit handlers the status that the process is about to exit with. So in a process that a
-    launcher has started, we record the argument of each `SystemExit`.
+    Python does not tell exit handlers with which status the process is about to exit. So in a process that a launcher
+    has started, we record the argument of each `SystemExit`.
 
     Attributes
     ----------
     status
         The status of the last job.
     attempt
-        The attempt whose supervisor wants to know how the program ends.
+        The attempt to which the program's exit status is reported, once a job has ended under a supervisor.
     without_mpi
         Whether the process must exit without MPI_Finalize.
     has_job
-        Whether it has begun a job together with the other ranks.
+        Whether this process has started a job together with the other ranks.
     finished
-        The last job, if it has a main rank.
+        The last job, if it has finished and chosen a main rank.
     when_done
-        Called once the program is done with that job, with the time that the main rank may wait, in seconds.
+        Called once the program exits or starts another job after `finished`. The argument is the timeout, in seconds,
+        for the main rank's message to its witness (see `taskgraph.core.rank.main_rank`).
     """
 
     def __init__(self) -> None:
@@ -177,23 +186,24 @@ class _Exit:
         self.when_done: Callable[[float], None] | None = None
         self._pid = os.getpid()
         if detect(os.environ) is not None:
-            note_exit_status()  # now: `sys.exit(main())` reads the name before it calls `main`
+            # Replace `sys.exit` early, because `sys.exit(main())` looks the function up before it calls `main`.
+            note_exit_status()
             os._exit = _exit_told
             print_refusals_once()
             self._note_driver(None)
 
-            # The supervisor starts the launcher with these signals blocked, so that it survives a signal to all
-            # processes. MPICH's launcher passes that mask on, and the ranks would never see a request to stop.
+            # The supervisor starts the launcher with these signals blocked, so that the launcher survives a signal sent
+            # to all processes. Under MPICH the ranks inherit that mask, and would never see a request to stop.
             if from_environment("supervised", os.environ):
                 signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM, signal.SIGINT])
 
     @property
     def _is_rank(self) -> bool:
-        """False in a forked child, which inherits this object and the exit handler but must not speak for the rank."""
+        """False in a forked child, which inherits this object and the exit handler but must not act as the rank."""
         return os.getpid() == self._pid
 
     def tell(self, status: int) -> None:
-        """Tell the supervisor, if there is one, with which status the program ends."""
+        """Report the program's exit status to the supervisor, if there is one."""
         if not self._is_rank:
             return
         if self.attempt is not None:
@@ -202,12 +212,14 @@ class _Exit:
             self._note_driver(status)
 
     def _note_driver(self, status: int | None) -> None:
-        """Let the supervisor see a death before any job, which a launcher with ULFM takes for a success.
+        """Record this rank's state for the supervisor, while no job has started. `status` is None if it still runs.
 
-        Intel's launcher has one status for a death and for its own errors. With other launchers only a failure is
-        noted, since Hydra reports ``sys.exit(9)`` as it reports SIGKILL.
+        A launcher with ULFM reports success when a rank dies, and Intel's launcher uses the same status for a death and
+        for its own errors. Under these launchers the rank always registers itself, so that the supervisor can detect
+        its death. Under other launchers it records only a nonzero status, which is needed because Hydra reports
+        ``sys.exit(9)`` in the same way as SIGKILL.
         """
-        with suppress(UsageError):  # the job says what is wrong with the option
+        with suppress(UsageError):  # an invalid option is reported when the job starts
             attempt, rank = SupervisedAttempt.of(from_environment("supervised", os.environ)), rank_in(os.environ)
             hides_deaths = has_ulfm(os.environ) or "I_MPI_MPIRUN" in os.environ
             if attempt is not None and rank is not None and (status or hides_deaths):
@@ -220,7 +232,7 @@ class _Exit:
             when_done(patience_s)
 
     def _has_failed(self, status: int) -> bool:
-        """Return whether the program has failed outside a job. To exit with the status of the job is no failure."""
+        """Return whether the program has failed outside a job. Exiting with the job's own status does not count."""
         if self.finished is None:
             return bool(status) and not self.has_job
         return status not in (0, self.finished.status) or _last_error() is not None
@@ -240,7 +252,7 @@ class _Exit:
             return
 
         flush_files()
-        if job is not None and job.is_main:  # release its witness (`main_rank`), which would report a death
+        if job is not None and job.is_main:  # release the witness (see `main_rank`), or it would report a death
             self.done_with_job(0.0)
         time.sleep(_ALL_FAIL_S if job is None or job.is_main else _MAIN_S)
 
@@ -254,7 +266,7 @@ class _Exit:
         fail_launch(status)
 
     def leave(self, afterwards: _AfterExitHandlers) -> None:
-        """Tell the supervisor the status. Exit, if this process must not call MPI_Finalize."""
+        """Report the exit status to the supervisor, and exit if this process must not call MPI_Finalize."""
         status = status_of_program()
         if self._is_rank and self._has_failed(status):
             self._end_others(status, afterwards)
@@ -265,7 +277,7 @@ class _Exit:
 
         if not self.without_mpi:
             finalize_if_asked()
-        elif self.finished is None:  # the job has failed, and a further handler might wait for a rank that is gone
+        elif self.finished is None:  # the job failed, so the remaining handlers might wait for a dead rank
             self._exit_without_mpi(status)
         else:
             afterwards.function = lambda: self._exit_without_mpi(status)
@@ -276,7 +288,7 @@ class _Exit:
         flush_files()
         time.sleep(READ_S)
         is_supervised = bool(from_environment("supervised", os.environ))
-        if self.status:  # the supervisor has been told
+        if self.status:  # the supervisor already knows this status
             _exit_at_once(status_for_launcher(self.status, is_supervised=is_supervised))
         exit_now(status)
 
@@ -288,14 +300,14 @@ def _end_before_mpi(status: int) -> None:
 
 
 def fail_launch(status: int) -> NoReturn:
-    """Exit outside a job, so that the other ranks end too, and the launcher returns a failure.
+    """Exit after a failure outside a job, in such a way that all ranks end and the launcher returns a failure.
 
-    A launcher with ULFM ends no other rank, and does not tell them of an exit. ``MPI_Abort`` is no help: in a
-    recoverable job PRRTE only notifies the other ranks, and returns 0 if the caller was the last rank.
+    When a rank exits, a launcher with ULFM neither ends the other ranks nor notifies them. ``MPI_Abort`` does not help:
+    in a recoverable job PRRTE only notifies the other ranks, and returns 0 if the caller was the last rank.
     https://github.com/openpmix/prrte/blob/v3.0.14/src/mca/errmgr/dvm/errmgr_dvm.c#L501
 
-    So this rank revokes the communicator of the last job, which keeps the others from starting another (`note_job`).
-    Then it announces its own death, which makes their pending MPI calls fail.
+    So this rank revokes the communicator of the last job, which keeps the other ranks from starting another job (see
+    `note_job`). Then it announces its own death, which makes their pending MPI calls fail.
     """
     remove_own_segments(os.environ)
     flush_files()
@@ -310,7 +322,7 @@ def fail_launch(status: int) -> NoReturn:
 
 
 def note_job() -> None:
-    """Note that all ranks have begun a job. Exit if one of them has called `fail_launch` since the last one."""
+    """Record that all ranks have started a job. Exit if any rank has called `fail_launch` since the previous job."""
     if _exit.finished is not None and has_ulfm(os.environ) and _exit.finished.communicator.Is_revoked():
         fail_launch(1)
     _exit.has_job, _exit.finished = True, None
@@ -318,23 +330,26 @@ def note_job() -> None:
 
 
 def note_finished(status: int, communicator: Intracomm, *, is_main: bool) -> None:
-    """Note that a job with a main rank has finished. From now on, an error of the program ends all ranks."""
+    """Record that a job with a main rank has finished. From then on, an error in the program ends all ranks."""
     _exit.finished = _Finished(status, communicator, is_main)
     waiter.expect_status(status, is_main=is_main)
 
 
 def when_done_with_job(function: Callable[[float], None]) -> None:
-    """Call a function when the program ends or starts its next job, with the time that the main rank may wait."""
+    """Register `function` to be called when the program ends or starts its next job.
+
+    It receives the timeout, in seconds, for the main rank's message to its witness.
+    """
     _exit.when_done = function
 
 
 def done_with_job() -> None:
-    """Note that the program is about to start another job."""
+    """Call the function given to `when_done_with_job`, because the program is about to start another job."""
     _exit.done_with_job()
 
 
 def note_exit_status() -> None:
-    """Note from now on with which status the program exits, for `status_of_program`."""
+    """Start recording the status with which the program exits, for `status_of_program`."""
     note_exits()
     sys.exit = _exit_noted
 
@@ -350,25 +365,26 @@ def status_of_program() -> int:
 
 
 def _last_error() -> BaseException | None:
-    """Return the exception that has ended the program, whose traceback Python has printed."""
+    """Return the uncaught exception that has ended the program, or None. Python has already printed its traceback."""
     return getattr(sys, "last_value", None)
 
 
 def _exit_noted(status: Any = None, /) -> NoReturn:
-    """Replace `sys.exit`, which may set the exception without creating the `SystemExit` object that we watch for."""
+    """Stand in for `sys.exit`, which may raise without creating the `SystemExit` object that `note_exits` sees."""
     raise SystemExit(status)
 
 
 _exit_at_once = os._exit
 
 before_os_exit: list[Callable[[int], None]] = []
-"""Called with the status if the program calls `os._exit` after a job has finished."""
+"""Functions to call with the status if the main rank's program calls `os._exit` after a job has finished."""
 
 
 def _exit_told(status: int) -> NoReturn:
-    """Replace `os._exit`, and report the status first.
+    """Stand in for `os._exit`, and report the status to the supervisor before exiting.
 
-    `os._exit` runs no exit handlers, so the supervisor would hear nothing and conclude that the process was killed.
+    `os._exit` runs no exit handlers, so the supervisor would receive no status, and conclude that the process was
+    killed.
     """
     if _exit.finished is not None and _exit.finished.is_main:
         for function in before_os_exit:
@@ -382,14 +398,14 @@ _exit = _Exit()
 
 
 def leave_at_exit() -> None:
-    """Register the exit handler that leaves MPI. The handlers that the program registers from now on run before it."""
+    """Register the exit handler that shuts down MPI. Handlers that the program registers later run before it."""
     atexit.register(_exit.leave, _AfterExitHandlers())
 
 
 def tell_at_exit(attempt: SupervisedAttempt, *, survived: bool, has_result: bool) -> None:
-    """Tell the supervisor that the program continues after the job, and how it ends.
+    """Tell the supervisor that the program continues after the job, and arrange to report its exit status later.
 
-    The parameters are those of `SupervisedAttempt.program_continues`.
+    `survived` and `has_result` are passed to `SupervisedAttempt.program_continues`.
     """
     attempt.program_continues(survived=survived, has_result=has_result)
     forget_exit()  # the program is still running, so it has caught any earlier `SystemExit`
@@ -397,9 +413,10 @@ def tell_at_exit(attempt: SupervisedAttempt, *, survived: bool, has_result: bool
 
 
 def exit_without_mpi(status: int) -> int:
-    """Make this process exit without MPI when its program ends. Return the status of the job.
+    """Make this process skip MPI_Finalize when its program ends. Return `status`, the status of the job.
 
-    This also removes the files of MPI in shared memory, including those of dead ranks, as MPI would have done.
+    At that exit, the process removes MPI's files from shared memory, including the files of dead ranks, as MPI_Finalize
+    would have done.
     """
     forget_exit()
     never_finalize()
@@ -409,14 +426,14 @@ def exit_without_mpi(status: int) -> int:
 
 
 def final_barrier(survivors: Survivors) -> bool:
-    """Wait at the end of the job until the ranks of all hosts have arrived. Return False if a rank has died instead.
+    """Wait for all ranks at the end of the job. Return False if a rank has died or the wait has timed out.
 
-    This is only for launchers under which one death does not end the other ranks. Here MPI or a waiter reports a
-    death, while MPI_Finalize would wait forever.
+    This is needed only under launchers that keep the other ranks running after a death. In this barrier MPI or a waiter
+    reports the death, whereas MPI_Finalize would wait forever.
     """
     from mpi4py import MPI
 
-    # The barrier is nonblocking so that it can have a time limit: MPI reports no failure for a host that is silent.
+    # The barrier is nonblocking so that it can time out: MPI reports no failure for a host that stops responding.
     until = time.monotonic() + BARRIER_S
     try:
         met = survivors.communicator.Ibarrier()
@@ -431,17 +448,17 @@ def final_barrier(survivors: Survivors) -> bool:
 
 
 def exit_through_mpi(status: int, directory: HostDir) -> int:
-    """Make this process exit through MPI_Finalize when its program ends. Return the status.
+    """Make this process call MPI_Finalize when its program ends. Return `status`.
 
-    Another rank may exit without MPI_Finalize: it may know of a death that this rank does not know of, or die only now.
-    So a guard limits the time that MPI_Finalize may take.
+    Another rank may exit without MPI_Finalize, because it knows of a death that this rank has missed, or because it
+    dies after this point. A guard therefore limits the time that MPI_Finalize may take.
     """
     me = Process.current()
     ranks_here = {entry.process for entry in read_roster(directory)}
     others = (ranks_here - {me}) | set(launchers(me))
 
-    # A plain timeout would be wrong, because another rank may rightly run its program for hours after the job. The
-    # guard's clock starts only when one of these processes has ended, which a pidfd shows without polling.
+    # A plain timeout would be wrong, because another rank may legitimately run its program for hours after the job. The
+    # guard's clock starts only when one of `others` has ended, which a pidfd shows without polling.
     # https://man7.org/linux/man-pages/man2/pidfd_open.2.html
     descriptors = [open_pidfd(process) for process in others]
     exit_guard.limit(

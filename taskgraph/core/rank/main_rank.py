@@ -1,12 +1,14 @@
-"""Choose the *main rank* of a finished job, whose program gets the results, and fail the launch if it then dies.
+"""Choose the *main rank* of a finished job, and fail the launch if that rank dies afterwards.
 
-The choice is the last step of a job, after its final checkpoint. Nobody writes tombstones any more by then, so the
-ranks rely on MPI to report deaths, or over UCX on the waiters. Each rank in the line of succession waits for a message
-from those before it. If they have all died, it is its own turn.
+The main rank is the one on which the program receives the job's results. It is chosen at the very end of a job, after
+the final checkpoint. No tombstones are written by then, so the ranks rely on MPI to report deaths, or on the waiters
+when running over UCX. The candidates form a *line of succession*. Each candidate waits for a message from the
+candidates before it, and becomes the main rank if all of them have died.
 
-A rank stops hiding its death from the launcher before it tells the others that it is the main one. So whenever it dies,
-either the next rank takes over, or the launch fails. Where nothing would notice that death, as under
-``mpirun --with-ft ulfm``, another rank stays as a *witness* until the program of the main rank has ended.
+A rank stops hiding its death from the launcher before it announces that it is the main rank. So whenever it dies,
+either the next rank takes over, or the launch fails. Under some launchers, such as ``mpirun --with-ft ulfm``, nothing
+would notice that death. There, another rank acts as a *witness*: it waits until the main rank's program has ended, and
+fails the launch if the main rank dies first.
 """
 
 from __future__ import annotations
@@ -35,12 +37,12 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_CHOSEN, _DONE = range(2)  # tags
-_NO_WITNESS, _NO_RESULTS = -1, -2  # in place of the witness
+_CHOSEN, _DONE = range(2)  # message tags
+_NO_WITNESS, _NO_RESULTS = -1, -2  # sent in place of the witness's rank
 
 
 class Peers(Protocol):
-    """What is known of the other ranks, apart from the errors of MPI."""
+    """Information about the other ranks that does not come from MPI's errors."""
 
     def has_died(self, rank: Rank) -> bool:
         """Return whether a rank is known to be dead."""
@@ -50,18 +52,19 @@ class Peers(Protocol):
 
 
 class MainRank:
-    """The part of one rank in the choice. All ranks create it together, at the start of the job.
+    """One rank's part in choosing the main rank. All ranks create this object together, when the job starts.
 
     Attributes
     ----------
     is_main
         Whether this rank was chosen.
     is_lost
-        Whether the results have died with the ranks that had them.
+        Whether the results are lost, because all ranks that had them have died.
     has_moved
-        Whether the first rank in line has died.
+        Whether this rank has found that the first rank in the line of succession is dead.
     answers_for_results
-        Whether the program of this rank ends normally only if that of the main rank does.
+        Whether this is the main rank or its witness. If the program ends normally on such a rank, it has also ended
+        normally on the main rank.
     """
 
     def __init__(self, communicator: Intracomm, site: Site) -> None:
@@ -71,12 +74,14 @@ class MainRank:
         self.is_main = self.is_lost = self.has_moved = self.answers_for_results = False
 
     def choose(self, decision: Decision, peers: Peers, *, has_results: bool) -> None:
-        """Wait until it is clear whether this is the main rank, given the last decision of the job."""
+        """Wait until it is known whether this rank is the main rank. `decision` is the last decision of the job."""
         me = self._site.rank
         line = line_of_succession(decision, self._is_watched)
         if me not in line:
             return
-        if me == line[-1] and len(decision.live) > LONGEST_LINE:  # the other ranks would not notice that all are dead
+        # Ranks outside the line would not notice if all candidates died. So the last candidate stops hiding its death
+        # from the launcher at once.
+        if me == line[-1] and len(decision.live) > LONGEST_LINE:
             waiter.leave_job()
         before, after = line[: line.index(me)], line[line.index(me) + 1 :]
         for rank in before:
@@ -89,7 +94,7 @@ class MainRank:
             log.warning("rank %d died at the end of the job, so rank %d is now the main rank", before[0], me)
 
     def _is_watched(self, rank: Rank) -> bool:
-        """Return whether the death of a rank after the job fails the launch, or lets the supervisor repeat it."""
+        """Return whether a death of `rank` after the job would be noticed, and fail the launch or cause a relaunch."""
         if self._site.attempt is not None:
             return self._site.machines[rank] == self._site.home
         return waiter.is_in_charge() or not survives(os.environ)
@@ -104,22 +109,28 @@ class MainRank:
         return False
 
     def _follow(self, main: Rank) -> None:
+        """Act on the message in which `main` has announced itself. It may appoint this rank as the witness."""
         self.is_lost = self._message[0] == _NO_RESULTS
         if self._message[0] == self._site.rank:
             self.answers_for_results = True
             _call_when_done(lambda patience_s: self._witness(main))
 
     def _lead(self, others: Sequence[Rank], peers: Peers, *, has_results: bool) -> None:
+        """Announce to `others` that this rank is the main rank, or that the results are lost.
+
+        If this rank's death would go unnoticed, the first rank that receives the message becomes the witness.
+        """
         from mpi4py import MPI
 
         waiter.leave_job()
         self.is_main = self.answers_for_results = has_results
         self.is_lost = not has_results
         witness = _NO_RESULTS if self.is_lost else _NO_WITNESS
-        for rank in others:  # those that the supervisor watches come first
+        for rank in others:  # ranks that the supervisor watches come first, so they are preferred as the witness
             wants_witness = witness == _NO_WITNESS and not self._is_watched(self._site.rank)
             self._message[0] = rank if wants_witness else witness
-            # Synchronous, or a rank that comes late would take the regular exit of this one for its death.
+            # The send is synchronous. Otherwise this rank could exit normally before a slow rank has received the
+            # message, and the slow rank would mistake that exit for a death.
             with suppress(MPI.Exception):
                 if _waited(self.communicator.Issend(self._message, rank, _CHOSEN), rank, peers):
                     witness = self._message[0]
@@ -127,6 +138,7 @@ class MainRank:
             _call_when_done(lambda patience_s: self._release(witness, patience_s))
 
     def _release(self, witness: Rank, patience_s: float) -> None:
+        """Tell the witness that the main rank's program is done, and wait up to `patience_s` for it to receive that."""
         from mpi4py import MPI
 
         until = time.monotonic() + patience_s
@@ -136,7 +148,7 @@ class MainRank:
                 time.sleep(NAP_S)
 
     def _witness(self, main: Rank) -> None:
-        """Wait for the main rank, however long its program takes, as ``MPI_Finalize`` would."""
+        """Wait until the program on `main` is done, without a timeout, like ``MPI_Finalize``. Fail if `main` dies."""
         from mpi4py import MPI
 
         try:
@@ -149,9 +161,11 @@ class MainRank:
 
 
 def _waited(request: Request, rank: Rank, peers: Peers) -> bool:
-    """Wait for a message to or from a rank, which may still write a long checkpoint. Return False if it is gone.
+    """Wait for `request`, a message to or from `rank`. Return False if that rank is gone.
 
-    MPI raises an error for a rank that has died, but not for one whose host is silent.
+    MPI raises an error for a rank that has died, but not for a rank on a host that has stopped responding, so a timeout
+    is needed. The timeout runs only while the host's lease cannot be confirmed, because a live rank may still be
+    writing a long checkpoint.
     """
     from mpi4py import MPI
 
@@ -163,7 +177,7 @@ def _waited(request: Request, rank: Rank, peers: Peers) -> bool:
             request.Cancel()
             return False
         time.sleep(NAP_S)
-    return not status.Is_cancelled()  # by UCX
+    return not status.Is_cancelled()  # UCX cancels the requests of a failed peer
 
 
 def _call_when_done(function: Callable[[float], None]) -> None:
@@ -177,5 +191,5 @@ def _call_when_done(function: Callable[[float], None]) -> None:
             pending.pop()(patience_s)
 
     when_done_with_job(call)
-    # The standard lets MPI_Finalize begin by deleting the attributes of COMM_SELF, while MPI still works.
+    # The MPI standard has MPI_Finalize delete the attributes of COMM_SELF first, while MPI calls still work.
     MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=lambda *_: call(BARRIER_S)), None)

@@ -1,8 +1,8 @@
-"""The phases in which a rank starts its job. `taskgraph.core.rank.rank.run_rank` lists them.
+"""The phases in which a rank starts its job. `taskgraph.core.rank.rank.run_rank` calls them in order.
 
-They are a sequence of collectives, and nothing recovers from a failure until they are over. A rank that raised an error
-on its own would leave the others waiting in the next collective. So the steps that can fail run inside `together`,
-which raises `StartFailed` on all ranks if they fail on any.
+The phases are a sequence of MPI collectives, and no failure can be recovered from until they are complete. A rank that
+raised an error on its own would leave the others waiting in the next collective. So every operation that can fail runs
+inside `together`, which raises `StartFailed` on all ranks if the operation fails on any.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ log = logging.getLogger(__name__)
 
 
 class RankStart:
-    """What a rank learns while it starts. Each phase adds attributes for the later ones, and for the running job."""
+    """A rank's startup state. Each phase is a method that adds attributes for later phases and for the running job."""
 
     def __init__(
         self, definition: JobDefinition, observer: Observer, stored: StoredRun | None, survivors: Survivors
@@ -67,14 +67,16 @@ class RankStart:
         self.communicator = survivors.communicator
 
     def meet_ranks(self, attempt: SupervisedAttempt | None, job: int) -> None:
-        """Find out where the ranks are, and warn of what this launch cannot survive."""
+        """Find out on which hosts the ranks run, and warn about failures that this launch cannot survive."""
         communicator, config = self.communicator, self.definition.config
         needs_threads = self.definition.calls_mpi == "from their own threads"
         site = self.site = meet(communicator, config, attempt, job)
         obstacle = waiter.agree(from_all(communicator, waiter.report()))
         if site.rank == ROOT:
             warn_of_mortality(communicator.size, os.environ, sys.orig_argv, config.needs, obstacle)
-            if config.needs.recovers_in_place and not job:  # the others have just been sent to `taskgraph run`
+            # Programs that do not recover in place need no second warning: they have just been told to use `taskgraph
+            # run`.
+            if config.needs.recovers_in_place and not job:
                 has_option = not waiter.is_plain_launch()
                 warn_of_lost_daemons(
                     communicator.size, site.machine_count, os.environ, sys.orig_argv, has_ft_option=has_option
@@ -84,7 +86,7 @@ class RankStart:
             together(communicator, require_threads)
 
     def agree_on_job(self, until_end: ExitStack) -> None:
-        """Tell the supervisor what runs, and settle the job's threads and which stored job it is."""
+        """Describe the job to the supervisor, and agree on the thread count and on which stored job this one is."""
         definition, site = self.definition, self.site
         if site.attempt is not None and site.rank == site.machines.index(site.home):
             site.attempt.defined(definition.identity())
@@ -98,13 +100,14 @@ class RankStart:
 
     @contextmanager
     def enter_host(self, until_keeper: ExitStack) -> Iterator[None]:
-        """Join the directory of the host, with its keeper and the snapshots of an earlier attempt."""
+        """Join the host's directory, which comes with a keeper and with any snapshots of an earlier attempt."""
         config, site = self.definition.config, self.site
         series = None if self.stored is None else self.stored.evidence.mark
         launch_id = SWEEPERS.agree(self.communicator, config, site, series)
         self.directory, self._inherited = prepare_host(self.communicator, config, site, launch_id)
-        until_keeper.close()  # from now on the keeper cleans up
-        if site.job:  # while the keeper starts. Even a small job leaves descriptors in reference cycles
+        until_keeper.close()  # from here on, the keeper cleans up after this rank
+        # Even a small earlier job leaves file descriptors in reference cycles. Free them while the keeper is starting.
+        if site.job:
             gc.collect()
         try:
             yield
@@ -115,7 +118,7 @@ class RankStart:
             leave(self.directory, site.index)
 
     def prepare_for_failures(self) -> None:
-        """Install injected faults, and do what cannot wait until the end of the job."""
+        """Install injected faults, and make the preparations for the end of the job that cannot be left until then."""
         config = self.definition.config
         if config.faults or config.proof is not None:
             from taskgraph.core.rank.probes.install import probe
@@ -123,15 +126,16 @@ class RankStart:
             together(self.communicator, partial(probe, config, self.site, self.directory))
         if config.record is not None:  # report a bad path now, not when the job has finished
             together(self.communicator, partial(RecordPlace.at, config.record, config.name))
-        # This duplicates the communicator. That is a collective, so it has to happen while all ranks are still alive.
+        # `MainRank` duplicates the communicator. That is a collective, so it must happen while all ranks are alive.
         self.main = MainRank(self.communicator, self.site) if config.needs.recovers_in_place else None
         if self.main is not None and is_over_ucx(os.environ):
             ucx.exempt(self.communicator, self.main.communicator)
 
     def claim_name(self, on_host: ExitStack) -> None:
-        """Keep other runs of this name out, before any checkpoint is read.
+        """Claim the job's name before any checkpoint is read, so that no other run with this name can use it.
 
-        Another run may have its own etcd, so a job with checkpoints also has a heartbeat file in their store.
+        A claim in etcd is not enough, because the other run may have its own etcd. A job with checkpoints therefore
+        also keeps a heartbeat file in the checkpoint store.
         """
         communicator, config, site = self.communicator, self.definition.config, self.site
         access = find_etcd(communicator, config, site, self.directory)
@@ -159,12 +163,15 @@ class RankStart:
                 self.observer.resumes(name, point.where(config), is_over=point.is_over)
 
     def publish_first_decision(self) -> None:
-        """Write the first decision to etcd. Every failover starts from one, so no sidecar acts on an earlier death."""
+        """Write the first decision to etcd, which makes recovery possible.
+
+        Every failover starts from an existing decision, so no sidecar acts on a death before this point.
+        """
         communicator, config, site, directory = self.communicator, self.definition.config, self.site, self.directory
-        # No rank builds a task before the collectives that follow, so all measure the same room.
+        # Tasks are built only after the collectives below, so all ranks of a host measure the same free memory here.
         self.room = room_of_host(directory.slots, len(site.local), site.ranks_here)
 
-        # After a relaunch, a task may be placed on another host than the one that holds its snapshot.
+        # After a relaunch, a task may be placed on a host that does not hold its snapshot.
         first, self.handed_over = hand_over(communicator, self.resume_point.decision, directory)
         first = replace(first, weights=self._placed.weights) if self._placed.weights else first
 
@@ -175,12 +182,12 @@ class RankStart:
         self.decision = begin(communicator, config, site, directory, self.coordinator, first, self.resume_point.newest)
         attempt = site.attempt if site.rank == ROOT else None
         was_interrupted = attempt is not None and attempt.number and (not site.job or attempt.has_begun_before())
-        # The supervisor has announced the relaunch after a pause, which repeats nothing.
+        # A relaunch after a pause is not reported: it repeats no work, and the supervisor has already announced it.
         if attempt is not None and was_interrupted and not replace(attempt, number=attempt.number - 1).is_paused:
             self.observer.relaunched(attempt.number, self.decision)
 
     def arrange_rescue(self) -> None:
-        """Let sweepers or keepers save the snapshots if the launch ends early, and explain an earlier requeue."""
+        """Prepare sweepers or keepers to save the snapshots if the launch ends early, and report an earlier requeue."""
         config, site, earlier = self.definition.config, self.site, RescueOrder.found_in(self.directory)
         self.has_lost_host = earlier is not None and len(self._inherited) < earlier.hosts
         SWEEPERS.start()
@@ -192,7 +199,7 @@ class RankStart:
 
 def _join(config: Config, site: Site, access: EtcdAccess) -> EtcdCoordinator:
     """Claim the name of the job in etcd, and return the client for this rank's sidecar."""
-    # The claim has a client of its own, with the user's time limit. A sidecar gives a call up sooner, and retries.
+    # The claim uses a separate client with the user's timeout. A sidecar's client times out sooner, and retries.
     if site.rank == ROOT:
         with closing(EtcdCoordinator(access, config.name)) as patient:
             patient.claim(site.attempt_id)
@@ -200,7 +207,7 @@ def _join(config: Config, site: Site, access: EtcdAccess) -> EtcdCoordinator:
 
 
 def _warn_of_network(site: Site) -> None:
-    """Warn if ULFM runs on a transport that does not survive a death, or if it costs a fast network."""
+    """Warn if ULFM runs on a transport that cannot survive a death, or if ULFM replaces a fast network with TCP."""
     if not has_ulfm(os.environ) or site.machine_count == 1:
         return
     if may_use_uct():
@@ -208,7 +215,7 @@ def _warn_of_network(site: Site) -> None:
             "Open MPI's settings select btl/uct, with which the other ranks abort some seconds after one has died. "
             "Use 'taskgraph run --no-ulfm', which keeps the fast network, or '--mca btl ^uct' for TCP"
         )
-    elif site.attempt is None and (device := lost_to_ulfm()) is not None:  # else the user has asked for it
+    elif site.attempt is None and (device := lost_to_ulfm()) is not None:  # under a supervisor, the user chose ULFM
         log.warning(
             "with --with-ft ulfm messages take TCP in place of %s. 'taskgraph run' keeps that network, and relaunches "
             "the job if a rank dies",

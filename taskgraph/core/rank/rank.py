@@ -1,4 +1,8 @@
-"""Run one rank of a job under MPI: the phases of its start, and what happens if they fail."""
+"""Run one rank of a job under MPI: go through the startup phases, and handle their failures.
+
+Recovery is not possible until startup is complete. A failure during startup therefore has to end all ranks, without
+leaving any of them waiting in a collective, and one rank has to print the reason before the launcher kills it.
+"""
 
 from __future__ import annotations
 
@@ -39,20 +43,20 @@ if TYPE_CHECKING:
 
 
 _TELL_S = 10.0
-"""How long the other ranks wait at most for the one that prints why the job cannot start, in seconds."""
+"""The longest time that the other ranks wait for the rank that prints why the job cannot start, in seconds."""
 
 _jobs = itertools.count()
 """The number of the next job that this process starts."""
 
 _last_ranks: list[Survivors] = []
-"""The ranks of the last job, once there is one."""
+"""The ranks that ran this process's previous job, as a list of one item. Empty before the first job."""
 
 
 def run_rank(definition: JobDefinition, observer: Observer, stored: StoredRun | None) -> int:
     """Run this process's rank, and return the status of the job.
 
-    An exception in user code ends the job on every rank. The rank whose ending was the first reports it to the
-    observer.
+    An exception in user code ends the job on every rank. If several ranks fail, only the rank whose `Ending` was
+    recorded first reports its failure to `observer`.
     """
     job = next(_jobs)
     attempt = _prepare_process(definition.config, job)
@@ -89,7 +93,7 @@ def run_rank(definition: JobDefinition, observer: Observer, stored: StoredRun | 
 
 
 def _prepare_process(config: Config, job: int) -> SupervisedAttempt | None:
-    """Do what has to precede the start of MPI. Return the attempt, if there is a supervisor."""
+    """Do the work that must precede MPI's initialization. Return the current attempt, or None without a supervisor."""
     exit_on_demand()
     done_with_job()
     waiter.prepare_for(config)
@@ -111,31 +115,32 @@ def _start_mpi(definition: JobDefinition) -> Survivors:
 
 def _report_failed_start(error: StartFailed, start: RankStart, attempt: SupervisedAttempt | None) -> int:
     ending = Ending(status=1, message=f"the job could not start: {error}", rank=error.rank)
-    # A rank that has outlived a failed launch starts alone, and the next launch has the same number.
+    # A rank that is left over from a failed relaunch initializes MPI on its own, cut off from the other ranks. It must
+    # not mark the attempt as ended, because the supervisor reuses the attempt's number for the next launch.
     if attempt is not None and not (attempt.number and is_cut_off()):
         attempt.ended(ending)
     if start.communicator.rank == error.rank:
         start.observer.failed(ending)
 
-    # Under the launcher of another MPI, every process believes that it is the only rank. That launcher may kill them
-    # all when the first one exits, before they have cleaned up.
+    # Under a launcher that belongs to a different MPI library, every process believes that it is the only rank. That
+    # launcher may kill all processes as soon as the first one exits, so remove MPI's shared memory right away.
     if start.communicator.size == 1:
         remove_own_segments(os.environ)
     return ending.status
 
 
 def _report_lost_ranks(lost: Collection[int], start: RankStart) -> int:
-    remove_own_segments(os.environ)  # now: the launcher may kill all ranks as soon as one exits
+    remove_own_segments(os.environ)  # do not wait for the exit: the launcher may kill all ranks when one exits
     first_survivor = min(set(range(start.communicator.size)) - set(lost))
     why = f"the job could not start: MPI reports the loss of rank {', '.join(map(str, lost))}"
     return _give_up(Ending(status=1, message=why), start.observer, is_speaker=start.communicator.rank == first_survivor)
 
 
 def _refusal_of_transport() -> Ending | None:
-    """Return the ending of a job that has ULFM together with a transport that cannot have it, or None.
+    """Return an `Ending` if ULFM is enabled together with a transport that does not support it, else None.
 
-    With ULFM over UCX, Open MPI may crash as early as ``MPI_Comm_dup`` and leave the other ranks waiting. So this has
-    to precede the first MPI call. https://github.com/open-mpi/ompi/blob/v5.0.10/docs/features/ulfm.rst
+    With ULFM over UCX, Open MPI may crash as early as ``MPI_Comm_dup`` and leave the other ranks waiting. This check
+    therefore has to precede the first MPI call. https://github.com/open-mpi/ompi/blob/v5.0.10/docs/features/ulfm.rst
     """
     forced = forced_in_rank(os.environ) if has_ulfm(os.environ) else None
     setting = forced and forced.setting
@@ -147,9 +152,10 @@ def _refusal_of_transport() -> Ending | None:
 
 
 def _give_up(ending: Ending, observer: Observer, *, is_speaker: bool) -> int:
-    """End a job whose ranks cannot communicate. One says why, and the others wait until the launcher ends.
+    """End a job in which the ranks cannot communicate, and return its status.
 
-    It may kill all ranks as soon as one exits. If another exited first, the reason might never be printed.
+    One rank (`is_speaker`) prints the reason, and the others wait for the launcher to end, up to a timeout. They wait
+    because the launcher may kill all ranks as soon as one exits, possibly before the reason has been printed.
     """
     if is_speaker:
         observer.failed(ending)
@@ -162,10 +168,11 @@ def _give_up(ending: Ending, observer: Observer, *, is_speaker: bool) -> int:
 
 @contextmanager
 def _abort_all_on_error(observer: Observer, attempt: SupervisedAttempt | None) -> Iterator[list[Intracomm]]:
-    """End the other ranks if this one exits because of an interrupt or a bug in taskgraph: they would wait for it.
+    """Abort all ranks if this one fails with an interrupt or a bug in taskgraph, since they would wait for it forever.
 
-    The caller appends the communicator to the yielded list once there is one. The loss of another rank during the
-    start is not handled here: it does not end a job that is launched again.
+    Once the communicator exists, the caller appends it to the yielded list. The loss of another rank during startup
+    must not reach this handler: the handler marks the job as ended, which would keep the supervisor from relaunching
+    it.
     """
     waiting: list[Intracomm] = []
     try:

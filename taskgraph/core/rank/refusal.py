@@ -1,4 +1,8 @@
-"""Print a refusal once for a host, although each of its ranks ends with it."""
+"""Print an uncaught `UsageError` once per host.
+
+Every rank runs the same script, so when taskgraph refuses an invalid call with a `UsageError` (a *refusal*), all ranks
+end with the same error. Python would print it once for each rank.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +16,13 @@ from taskgraph.notices import notice, write_lines
 
 
 def print_refusals_once() -> None:
-    """Take the place of Python's hook for an exception that ends the program, unless the program has its own."""
+    """Install a `sys.excepthook` that prints each refusal once per host, unless the program has its own hook."""
     if sys.excepthook is sys.__excepthook__:
         sys.excepthook = _print
 
 
 def is_first_to_print(error: BaseException) -> bool:
-    """Return False for a refusal that another rank of this host prints."""
+    """Return False if `error` is a refusal that another rank on this host prints."""
     return not isinstance(error, UsageError) or is_first_on_host(str(error))
 
 
@@ -26,6 +30,8 @@ def _print(kind: type[BaseException], error: BaseException, frames: TracebackTyp
     if not isinstance(error, UsageError):
         sys.__excepthook__(kind, error, frames)
         return
-    text = users_traceback(error) or notice(f"{error}\n")  # first: the launcher may kill all once the others exit
+    # Format the text before claiming it. Once the claim is made, the other ranks exit, and the launcher may kill this
+    # one.
+    text = users_traceback(error) or notice(f"{error}\n")
     if is_first_to_print(error):
         write_lines(sys.stderr, [text.removesuffix("\n")])

@@ -1,4 +1,8 @@
-"""Connect the parts of the engine on a rank that has started, run its job, and leave it."""
+"""Run a job on a rank that has completed its startup.
+
+This module connects the parts of the engine (checkpointing, the background threads and the worker), runs the worker
+until the job ends, and then decides how the process will exit.
+"""
 
 from __future__ import annotations
 
@@ -55,8 +59,8 @@ def run_job(start: RankStart) -> int:
         if start.site.rank == ROOT and start.has_lost_host:
             checkpointing.save_soon()
 
-    # The background threads stay up until `_leave` has returned, because choosing the main rank relies on what the
-    # sidecar knows of deaths and leases.
+    # The background threads keep running until `_leave` has returned, because choosing the main rank relies on the
+    # sidecar's knowledge of deaths and leases.
     background = BackgroundThreads(start, shared, gate, checkpointing)
     with background, closing(start.board):
         worker, control = _worker(start, background, shared, files, gate)
@@ -80,7 +84,7 @@ def _checkpointing(start: RankStart, shared: Shared, gate: Gate) -> tuple[TaskFi
         from taskgraph.core.checkpoints.writer import CheckpointThread
 
     config, store = definition.config, heartbeat.store
-    shared.slots.room += 1  # for the snapshot that is held back while a checkpoint is written from it
+    shared.slots.room += 1  # one more slot, for the snapshot that is retained while a checkpoint is written from it
     files = TaskFiles(store, shared.slots, config.num_tasks, accepts_edits=config.resume == "changed")
     progress = partial(shared.rank_status.progress, site.index)
     catalog = CheckpointCatalog(store, config, site.attempt_id, start.resume_point)
@@ -120,9 +124,10 @@ def _worker(
             site.attempt.uses_devices()
 
     def can_be_replaced() -> bool:
-        """Return whether the others should take over if the device of this rank fails.
+        """Return whether the other ranks should take over this rank's tasks if its device fails.
 
-        If it has never worked in this attempt, each replacement would fail too. The supervisor has to know of that.
+        If this rank has made no progress in this attempt, the device has never worked, and every replacement would
+        probably fail too. Under a supervisor, such a failure ends the attempt, so that the supervisor learns of it.
         """
         has_worked = shared.rank_status.progress(site.index) > decision.boundary
         has_others = any(rank != site.rank and not background.has_died(rank) for rank in background.decision.live)
@@ -171,7 +176,8 @@ def _work(worker: Worker, control: RankControl, background: BackgroundThreads, d
     """Run the worker, write the last checkpoint and the record, and return how the job has ended."""
     needs = definition.config.needs
 
-    # Not earlier: nothing recovers from a death during the start, so the launcher has to see it and end the job.
+    # From here on, the waiter hides this rank's death from the launcher. It must not do so earlier: a death during
+    # startup cannot be recovered from, so the launcher has to see it and end the job.
     if needs.recovers_in_place:
         waiter.enter_job()
     try:
@@ -179,11 +185,12 @@ def _work(worker: Worker, control: RankControl, background: BackgroundThreads, d
             ending = Ending(status=worker.run())
     except JobEnded as ended:
         ending = ended.ending
-    control.end_requests.cancel_deadline()  # its timer would keep the job's state alive for minutes
+    control.end_requests.cancel_deadline()  # a pending timer would keep the job's state in memory for minutes
 
     has_one_result = definition.user_tasks is None and needs.recovers_in_place and not ending.status
     if has_one_result and background.has_died(background.decision.layout.primary(0)):
-        ending = background.lose_result()  # now, so that the checkpoints remain those of an unfinished job
+        # Detect this before the checkpoints are closed below, so that the job is not stored as finished.
+        ending = background.lose_result()
 
     if ending.hosts_needed:
         background.lacks_room(ending)
@@ -195,15 +202,18 @@ def _work(worker: Worker, control: RankControl, background: BackgroundThreads, d
 
 
 def _leave(start: RankStart, ending: Ending, worker: Worker, background: BackgroundThreads) -> int:
-    """Choose the main rank, and return the status. After a loss or a failure, the process exits without MPI."""
+    """Choose the main rank, and return the job's status.
+
+    After a death or a failure, the process will exit without calling MPI_Finalize.
+    """
     main, site, directory, communicator = start.main, start.site, start.directory, start.communicator
     survived = background.has_lost
     worker.close(has_failed=bool(ending.message) or survived)
     if survived:
         start.survivors.note_deaths(background.dead - {site.rank})
     if not ending.message and not survived:
-        # A rank may have died so late that no tombstone was written. The launcher lets the others run on, and they
-        # would hang in MPI_Finalize. The barrier fails instead.
+        # A rank may have died so late that no tombstone was written. If the launcher lets the other ranks continue,
+        # they would hang in MPI_Finalize. The barrier fails instead, which reveals the death.
         survived = survives(os.environ) and not exit.final_barrier(start.survivors)
 
     if main is not None and not ending.message:
@@ -221,10 +231,11 @@ def _leave(start: RankStart, ending: Ending, worker: Worker, background: Backgro
     trace.reached("end", ending)
     waiter.leave_job()
     if not ending.message and not survived and (is_over_ucx(os.environ) or may_use_ucx()):
-        # Once all ranks have come here, no waiter hides a death. So either all of them call MPI_Finalize, or none.
+        # Every rank that passes this barrier has called `waiter.leave_job`, so no waiter hides a death afterwards. As a
+        # result, either all ranks call MPI_Finalize, or none does.
         survived = not exit.final_barrier(start.survivors) and is_over_ucx(os.environ)
         discard_late_messages(communicator)
-    if site.attempt is not None and not ending.lost:  # the job must not be launched again
+    if site.attempt is not None and not ending.lost:  # tell the supervisor not to relaunch the job
         exit.tell_at_exit(site.attempt, survived=survived, has_result=main is not None and main.answers_for_results)
         site.attempt.ended(ending)
     if not ending.is_cut_short:
