@@ -1,4 +1,10 @@
-"""Keep the ledger of a run on this rank, and tell the supervisor how the job is."""
+"""Track what failures cost a run, and send heartbeats to the supervisor.
+
+The *ledger* (`Ledger`) counts a run's failures and estimates the time that they have cost, from the rate at which
+epochs or loop steps finish. Every rank keeps one, because any rank may be the survivor that prints the summary. One
+rank on the supervisor's machine also sends the ledger and the job's position to the supervisor in a periodic heartbeat
+(`Pulse`). The next attempt continues with the ledger from the last heartbeat.
+"""
 
 from __future__ import annotations
 
@@ -24,19 +30,27 @@ if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
 PULSE_S = 0.25
+"""The interval between heartbeats to the supervisor, in seconds."""
 _END_S = 10.0
 """How long a launcher without ULFM may take to end a job after a death, in seconds."""
 
 
 def load_in(decision: Decision, config: Config) -> int:
-    """Return the number of tasks on the busiest rank. Tasks with weights count as equal ones that are spread evenly."""
+    """Return the number of tasks on the busiest rank.
+
+    If the tasks have weights, their actual numbers say nothing about the work, so this assumes equal tasks that are
+    spread evenly.
+    """
     if not decision.weights:
         return decision.layout.load
     return -(-config.num_tasks // workers_among(len(decision.live), config.backups, config.placement))
 
 
 def open_ledger(communicator: Intracomm, config: Config, site: Site, decision: Decision) -> tuple[Ledger, int]:
-    """Return the ledger that earlier attempts have left, and how many ranks share a slot. All ranks call this."""
+    """Return the ledger from earlier attempts, or a new one, and the crowding. All ranks call this together.
+
+    The crowding is the largest number of ranks that share one launcher slot.
+    """
     attempt = site.attempt
     is_beside = attempt is not None and site.index == 0 and attempt.supervisor() is not None
     own = (attempt.ledger_so_far(), attempt.crowding) if attempt is not None and is_beside else None
@@ -49,14 +63,14 @@ def open_ledger(communicator: Intracomm, config: Config, site: Site, decision: D
 
 
 class Account:
-    """The periodic task of a rank that notes the steps of the job. Each rank does, since any may be left at the end.
+    """The sidecar's periodic task that records the job's progress in the ledger, and sends the heartbeats.
 
     Parameters
     ----------
     crowding
-        How many ranks share a slot.
+        The largest number of ranks that share one launcher slot.
     position
-        Returns how far the tasks of this rank are.
+        Returns the current position of this rank's tasks.
     own_progress
         `Observer.own_progress`.
     """
@@ -91,7 +105,7 @@ class Account:
         self._has_copies = self._tells and all(len(decision.hosts_of(tasks[0])) > 1 for tasks, _ in layout.runs)
 
     def resumed(self, decision: Decision, since: float) -> None:
-        """Record a recovery or a move. `since` is when the epoch began that it has ended."""
+        """Record a recovery or a move. `since` is the time at which the interrupted epoch began."""
         with self._lock:
             if decision.is_move:
                 self._adopt(decision)
@@ -101,7 +115,7 @@ class Account:
             self.ledger.lost_ranks += [rank for rank in self._decision.live if rank not in decision.host_of]
             self.ledger.interrupt(time.time(), load_in(decision, self._config) * self._crowding, since)
             self._adopt(decision)
-            if self._tells:  # at once: the job is slower until the supervisor knows
+            if self._tells:  # report at once: the job runs more slowly until the supervisor replaces the ranks
                 self._tell(self._last_seen)
 
     def beat(self) -> None:
@@ -109,12 +123,12 @@ class Account:
         self._beats += 1
 
     def paused(self, seconds: float) -> None:
-        """Record how long the job has stood still for that recovery."""
+        """Record that the latest recovery has stopped the job for `seconds`."""
         with self._lock:
             self.ledger.pause(seconds)
 
     def run(self, coordinator: Coordinator, now: float) -> float:
-        """Note the steps, and give a pulse."""
+        """Record the progress, and send a heartbeat if this rank is the sender. Return the time until the next call."""
         with self._lock:
             position = self._position()
             if position.is_in_loop:
@@ -125,7 +139,11 @@ class Account:
         return PULSE_S if self._tells or self._decision.layout.primary(0) == self._site.rank else TICK_S
 
     def close(self, position: JobPosition) -> Ledger:
-        """Return the ledger. Other code has followed the last steps, so they count only right after a failure."""
+        """Return the ledger at the end of the job, which has reached `position`.
+
+        The timing of the final steps includes the code after the loop. They are therefore recorded only if no progress
+        has been recorded since the last recovery.
+        """
         with self._lock:
             if position.done and self.ledger.interrupted_at is not None:
                 self.ledger.note(time.time(), position.earlier + position.done, self.ledger.loop)

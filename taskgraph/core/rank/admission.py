@@ -1,4 +1,9 @@
-"""When the next epoch may begin: a stop, a checkpoint, a relaunch or the pause before a retry may hold it back."""
+"""Decide when a rank's next epoch may begin.
+
+An epoch is held back if the job has to stop at a boundary (for a checkpoint, an early stop or a relaunch), or during
+the delay before a retry. The `Gate` handles the stops at a boundary. This module adds the delay, and ends the attempt
+once the job has reached the boundary at which it pauses for a relaunch.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +19,12 @@ from taskgraph.ids import Epoch, Generation, Rank
 
 
 class Admission:
-    """Admits the epochs of one rank.
+    """Decides for one rank whether its next epoch may begin.
 
     Attributes
     ----------
     decision
-        That of the generation in which the rank has last restored its tasks.
+        The decision of the generation in which the rank last restored its tasks.
     """
 
     def __init__(self, rank: Rank, decision: Decision, gate: Gate, background: BackgroundThreads) -> None:
@@ -32,12 +37,12 @@ class Admission:
         self._paused: Generation | None = None
 
     def hold(self, seconds: float) -> None:
-        """Let no epoch begin for some time. The rank goes on answering messages, stops and failures."""
+        """Keep new epochs from beginning for `seconds`. The rank still responds to messages, stops and failures."""
         self._held_until = time.monotonic() + seconds
 
     def begins(self, epoch: Epoch, committed: Epoch) -> bool:
         """See `Control.begins`."""
-        # A job that records has shut the gate for its last checkpoint.
+        # A generation that records a replay ignores the gate, which is still shut from the job's last checkpoint.
         is_open = self.gate.may_begin(epoch, committed) or self.decision.recording is not None
         if is_open and not (self._held_until and self._is_held()):
             if self._timeline.is_behind:
@@ -62,5 +67,5 @@ class Admission:
         if time.monotonic() >= self._held_until or self.decision.recording is not None:
             self._held_until = 0.0
             return False
-        self._background.account.beat()  # or the supervisor would take the wait for a hang
+        self._background.account.beat()  # otherwise the supervisor would mistake the wait for a hang
         return True

@@ -1,4 +1,9 @@
-"""The background threads of a rank: its sidecar, the watch on another rank's process, and its sampler."""
+"""Create and connect the background threads of a rank.
+
+The main thread may be busy in user code for a long time, so other threads do the work that cannot wait. The sidecar
+talks to etcd and runs the periodic checks, the peer watch detects the death of another rank on the host, the sampler
+observes the main thread, and the checkpoint thread writes checkpoints.
+"""
 
 from __future__ import annotations
 
@@ -60,9 +65,9 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _PRINTING_RANKS = 16
-"""How many ranks compete to print an ending that no rank has printed."""
+"""How many ranks compete to print the reason for the job's end, if no particular rank is responsible for it."""
 _SNAPSHOT_S = 4.0
-"""How long a rank waits at a pause for its main thread to write the snapshots of the boundary, in seconds."""
+"""When the attempt pauses, how long a rank waits for its main thread to write the last snapshots, in seconds."""
 _REPORT_S = 2.0
 """How long a process that is about to exit waits until etcd has received the reason, in seconds."""
 
@@ -85,14 +90,14 @@ class Shared(NamedTuple):
 
 
 class BackgroundThreads:
-    """The background threads of one rank. As a context manager it starts and ends them.
+    """The background threads of one rank. Entering the context starts them, and leaving it stops them.
 
     Parameters
     ----------
     gate
         Stops this rank at a boundary if it is the root.
     checkpointing
-        The thread that writes this rank's checkpoints. None: the job writes none.
+        The thread that writes this rank's checkpoints, or None if the job has no checkpoints.
     """
 
     def __init__(self, start: RankStart, shared: Shared, gate: Gate, checkpointing: CheckpointThread | None) -> None:
@@ -171,12 +176,12 @@ class BackgroundThreads:
             position=self._position,
             reached=self.reached,
             ledger=ledger,
-            plan=lambda: gate.plan(),  # the worker sets it later
+            plan=lambda: gate.plan(),  # looked up on each call: `gate.plan` is set once the worker exists
         )
         self.watching = Watching(definition, sources, decision, observer)
 
     def __enter__(self) -> BackgroundThreads:
-        with ExitStack() as undo:  # a thread may fail to start when others run
+        with ExitStack() as undo:  # if one thread fails to start, stop those that are already running
             undo.enter_context(stacks_on_demand(self._directory, self._site.index))
             self.sidecar.start()
             undo.callback(self.sidecar.close)
@@ -197,7 +202,7 @@ class BackgroundThreads:
 
     @property
     def has_lost(self) -> bool:
-        """Whether any rank is known to be dead. MPI_Finalize would wait for it."""
+        """Whether any rank is known to be dead, in which case MPI_Finalize would wait forever."""
         gone = self.decision.gone
         return bool(gone or self._failover.tombstones) or self._recovery.has_reported
 
@@ -218,7 +223,7 @@ class BackgroundThreads:
         return sum(machines[rank] == machines[self._site.rank] for rank in self.decision.live) or 1
 
     def reached(self) -> tuple[Epoch, float] | None:
-        """Return the epoch that this rank entered last, and when."""
+        """Return the last epoch that this rank has entered, and the time when it did. None before the first epoch."""
         return self._rank_status.reached(self._site.index)
 
     def has_died(self, rank: Rank) -> bool:
@@ -230,13 +235,13 @@ class BackgroundThreads:
         return self.sidecar.has_etcd and self._site.hosts[rank] in (self.sidecar.hosts or ())
 
     def lose_result(self) -> Ending:
-        """Return the ending of a job whose result has died with the rank of task 0. Print it once in the job."""
+        """Return the `Ending` for a job that lost its result when the rank of task 0 died. One rank prints it."""
         ending = without_result(self.decision.layout.primary(0))
         self._print_once(ending)
         return ending
 
     def must_write(self, generation: Generation) -> bool:
-        """Return True if no rank may exit before etcd has the end of the job in this generation; from any thread."""
+        """Return True if etcd must record the job's end in `generation` before any rank exits. Thread-safe."""
         return self._recovery.must_write(generation)
 
     def adopted(self, decision: Decision) -> None:
@@ -279,7 +284,7 @@ class BackgroundThreads:
             self._coordinator.write(write.entries, absent=write.absent)
 
     def announce_disk(self, text: str) -> None:
-        """Tell the user why the job keeps its snapshots on disk, unless an earlier attempt has."""
+        """Tell the user why the job keeps its snapshots on disk, unless an earlier attempt has already done so."""
         if self._site.attempt is None or self._site.attempt.goes_on_disk():
             say(text)
 
@@ -291,7 +296,7 @@ class BackgroundThreads:
 
     @property
     def live_writer(self) -> LiveWriter | None:
-        """What writes the snapshots of this rank to disk, if the job has a place for them."""
+        """The object that writes this rank's snapshots to disk, or None if the job has no checkpoint store."""
         return None if self._checkpointing is None else self._checkpointing.live
 
     def unwritten_checkpoint(self) -> Epoch | None:
@@ -299,11 +304,11 @@ class BackgroundThreads:
         return None if self._checkpointing is None else self._checkpointing.unwritten()
 
     def save_before_error(self, ending: Ending, generation: Generation) -> str:
-        """Write a checkpoint, if the job has any, before an error ends it. Return what the user has to know of it."""
+        """Write a checkpoint before an error ends the job. Return a message about it for the user, or "" if none."""
         if self._checkpointing is None or not self.sidecar.has_etcd:
             return ""
         if ending.lost and not (ending.is_of_device and self._recovers_in_place):
-            return ""  # the supervisor writes the snapshots, should it give up
+            return ""  # if the supervisor gives up, it saves the snapshots itself
         listener = self.listener
         return self._checkpointing.save_before_error(lambda: listener.ending_or_decision(generation, 0.0) is None) or ""
 
@@ -342,13 +347,15 @@ class BackgroundThreads:
         self._gate.is_paused = self._is_root
 
     def _make_way(self, ending: Ending) -> None:
-        """Exit for the next attempt. The program does not go on, since its job is not over."""
+        """Exit so that the next attempt can take over. The program does not continue, since its job is unfinished."""
         if (boundary := ending.epoch) is not None:
             tasks = () if self._gate.plan().slots == ON_DISK else self.decision.layout.primaries_of(self._site.rank)
             deadline = time.monotonic() + _SNAPSHOT_S
             while not all(self._slots.find(task, boundary) for task in tasks) and time.monotonic() < deadline:
                 time.sleep(0.001)
-            if self._is_root:  # it has not entered that epoch, which would show that the one before is committed
+            # Entering an epoch is the evidence that an earlier one was committed. The root has stopped before it
+            # entered the epoch at this boundary, so record that evidence explicitly.
+            if self._is_root:
                 self._rank_status.enter(self._site.index, boundary + self.decision.lookahead)
             if self._site.attempt is not None:
                 self._site.attempt.paused()
@@ -366,14 +373,15 @@ class BackgroundThreads:
 
     def _on_tombstone(self, tombstone: Tombstone) -> None:
         self.timeline.on_tombstone(tombstone, time.time())
-        if self.links is not None:  # now: a library may be waiting for one of these ranks in a call of its own
+        # Pass the deaths on at once, because a library may be blocked in its own MPI call to one of these ranks.
+        if self.links is not None:
             self._survivors.note_deaths(tombstone.ranks)
         for rank in tombstone.ranks:
             if rank in self._site.local:
                 self._peer_watch.pass_over(self._site.local.index(rank))
 
     def _print_once(self, ending: Ending) -> None:
-        """Print an ending that no rank has printed: once in the job, or without etcd once per host."""
+        """Print an `Ending` that no particular rank is responsible for: once per job, or without etcd once per host."""
         if self.sidecar.has_etcd:
             with suppress(CoordinatorError):
                 if self._is_chosen_to_print():
@@ -395,7 +403,7 @@ class BackgroundThreads:
         """
         dead = self._failover.tombstones
         live = self.decision.live
-        candidates = [rank for rank in live if rank not in dead] or live  # all may be declared dead, but one alive
+        candidates = [rank for rank in live if rank not in dead] or live  # a rank that was declared dead may still run
         if self._site.rank not in candidates[:_PRINTING_RANKS]:
             return False
         return self._coordinator.write({PRINTED_BY: str(self._site.rank).encode()}, absent=(PRINTED_BY,))

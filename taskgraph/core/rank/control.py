@@ -1,4 +1,9 @@
-"""Connects the main thread of a rank with its sidecar: decisions and endings one way, errors and progress the other."""
+"""Connect a rank's main thread with its sidecar.
+
+The worker knows nothing about etcd, and only calls the `Control` interface. `RankControl` implements that interface
+under MPI. It passes decisions and the end of the job to the worker, and passes the worker's errors and progress to the
+sidecar and the observer.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +35,10 @@ from taskgraph.ids import Epoch, Generation, Rank, TaskId
 log = logging.getLogger(__name__)
 
 SERVE_EVERY_S = 0.002
-"""How often a rank receives messages while it waits for a decision, in seconds. The others may need its processor."""
+"""How often an idle rank polls for messages while it waits for a decision, in seconds.
+
+It sleeps in between, because other ranks may need its CPU.
+"""
 
 
 class RankControl(Control):
@@ -65,7 +73,7 @@ class RankControl(Control):
         self._interrupted_at: JobPosition | None = None
         self.discards_epoch = False
 
-        # These are called in each epoch, where a further call would count.
+        # These methods are called in every epoch. Binding them directly saves the cost of a forwarding call.
         self.begins = admission.begins  # type: ignore[method-assign]
         self.needs_boundary = admission.needs_boundary  # type: ignore[method-assign]
         self.unwritten_checkpoint = background.unwritten_checkpoint  # type: ignore[method-assign]
@@ -73,7 +81,11 @@ class RankControl(Control):
 
     @property
     def _speaks(self) -> bool:
-        """Whether this rank tells the user of the job. It runs task 0: the root may be a spare, which knows no step."""
+        """Whether this rank reports the job's progress to the user.
+
+        The rank of task 0 does so. The root is unsuitable, because it may be a spare rank that runs no task, and so
+        does not know the current step.
+        """
         return self._admission.decision.layout.primary(0) == self._rank
 
     @counts_as("recovering")
@@ -97,14 +109,16 @@ class RankControl(Control):
 
     def restoring(self, decision: Decision) -> None:
         """Record that this rank begins to build the tasks that it takes over."""
-        if decision.recording is None:  # a death or another move may have come before this rank's request
+        # This rank may have requested a replay recording and set a deadline for it. If a death or another move was
+        # decided instead, that deadline no longer applies.
+        if decision.recording is None:
             self.end_requests.cancel_deadline()
         elif decision.layout.primary(decision.recording.task) == self._rank:
             self._limit(decision.recording)
         self._background.restoring(decision)
 
     def resumed(self, decision: Decision) -> None:
-        """Record that this rank has restored its state. One rank shows what was lost and where the job goes on."""
+        """Record that this rank has restored its state. One rank prints what was lost and where the job resumes."""
         self._admission.decision = decision
         self._background.adopted(decision)
         self._on_resumed(decision)
@@ -119,18 +133,19 @@ class RankControl(Control):
 
     @property
     def has_etcd(self) -> bool:
-        """Whether a request for a new generation can be answered."""
+        """Whether etcd is reachable, so that a request for a new generation can be answered."""
         return self._background.sidecar.has_etcd
 
     def ending_of(self, error: BaseException, task: TaskId | None, epoch: Epoch | None) -> Ending | None:
-        """Return how an error would end the job, or None if it does not count."""
+        """Return the `Ending` with which `error` would end the job, or None if the error is to be ignored."""
         ending = self._triage.ending_of(error, task, epoch)
-        if ending is not None and ending.task is not None and isinstance(error, GraphError):  # it may name any task
+        # A `GraphError` may name a task on another rank. Attribute the error to the rank that runs that task.
+        if ending is not None and ending.task is not None and isinstance(error, GraphError):
             return replace(ending, rank=self._admission.decision.layout.primary(ending.task))
         return ending
 
     def carry_out(self, verdict: Verdict, generation: Generation) -> None:
-        """Act on the verdict on an error."""
+        """Carry out the verdict on an error: roll back, record a replay, or end the job."""
         match verdict:
             case GoBack(reason):
                 self.ask_move(generation, reason)
@@ -143,6 +158,7 @@ class RankControl(Control):
                 self.end_requests.fail(ending.with_note(saved), generation)
 
     def _limit(self, recording: ReplayRun) -> None:
+        """Set a deadline that ends the job with the original error if recording the replay takes too long."""
         timeout_s = self._config.replay_timeout_s
         late = first_error(recording, f"the replay was not finished within replay_timeout_s={timeout_s:g}")
         self.end_requests.set_deadline(timeout_s, late)
@@ -152,7 +168,7 @@ class RankControl(Control):
         self.discards_epoch = True
 
     def hold_epochs(self, seconds: float) -> None:
-        """Let no epoch begin for some time."""
+        """Keep new epochs from beginning for `seconds`."""
         self._admission.hold(seconds)
 
     def conclude(self, generation: Generation, status: int) -> None:
@@ -161,29 +177,32 @@ class RankControl(Control):
 
     @property
     def _epochs(self) -> Epoch:
-        """The number of epochs that the job has finished, once this rank has finished the last."""
+        """The number of epochs that the job has finished. Valid once this rank has finished the last epoch."""
         reached = self._background.reached()
         return 0 if reached is None else reached[0] + 1
 
     @property
     def last_position(self) -> JobPosition:
-        """How far the job has come, once this rank has finished the last epoch."""
+        """The final position of the job. Valid once this rank has finished the last epoch."""
         return self._observer.position(self._epochs)
 
     def ask_move(self, generation: Generation, reason: Reason) -> None:
-        """Ask for a move that ends a generation."""
+        """Request a move, which replaces `generation` with a new generation although no rank has died."""
         self._background.sidecar.ask_move(generation, reason)
 
     def free_memory(self, *, is_shared: bool) -> int:
-        """Return how many more bytes this rank may use. `is_shared`: all ranks of its machine need as many."""
+        """Return how many more bytes this rank may use.
+
+        If `is_shared` is true, all ranks of the machine need the same amount, so the free memory is divided among them.
+        """
         return super().free_memory(is_shared=is_shared) // (self._background.ranks_here if is_shared else 1)
 
     def publish(self, footprint: Footprint, generation: Generation) -> None:
-        """Tell those who decide the next generation what fits where."""
+        """Publish the sizes of the tasks and the memory of the hosts, for the sidecar that decides the next layout."""
         self._background.publish(footprint, generation)
 
     def announce_disk(self, text: str) -> None:
-        """Tell the user why the job keeps its snapshots on disk, unless an earlier attempt has."""
+        """Tell the user why the job keeps its snapshots on disk, unless an earlier attempt has already done so."""
         self._background.announce_disk(text)
 
     def beat(self) -> None:
@@ -191,7 +210,7 @@ class RankControl(Control):
         self._background.account.beat()
 
     def writing(self) -> None:
-        """Keep a long write from being taken for a hang."""
+        """Report activity during a long write of a snapshot to disk, so that it is not mistaken for a hang."""
         self._background.account.beat()
         self._background.stall.excuse()
 
@@ -207,7 +226,10 @@ class RankControl(Control):
         self._background.finishing()
 
     def fenced(self, by: Rank) -> None:
-        """Exit at once. If etcd is away, this message is how a rank learns that it was declared dead."""
+        """Exit at once, because rank `by` has rejected a message: its newer generation excludes this rank.
+
+        While etcd is unreachable, such a rejection is how a rank learns that it was declared dead.
+        """
         log.warning("this rank is exiting: rank %d reports that the job has moved on without it", by)
         exit_now(0)
 
@@ -219,5 +241,5 @@ class RankControl(Control):
                 self._observer.survived(ledger, position)
 
     def lost(self, rank: Rank) -> None:
-        """Report a rank as dead, because MPI says so."""
+        """Report `rank` as dead, because MPI has detected its failure."""
         self._background.sidecar.report_dead([rank], Evidence.PEER)

@@ -1,4 +1,8 @@
-"""Notice that the files of the job on this host were removed, as systemd does in ``/dev/shm`` at a logout."""
+"""Detect that the job's files on this host have been removed.
+
+systemd may clear a user's files from ``/dev/shm`` when the user logs out. The running job would not notice, but a
+recovery could no longer find any snapshot, so the attempt has to end.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ from taskgraph.core.system.host_directory import HostDir
 
 
 class DirectoryWatch:
-    """The periodic task that ends the attempt if the directory of the host is gone: no snapshot could be found again.
+    """The sidecar's periodic task that ends the attempt if the host's directory is gone.
 
     Parameters
     ----------
@@ -29,7 +33,7 @@ class DirectoryWatch:
         self._slots = os.fspath(directory.slots)
 
     def ending(self) -> Ending | None:
-        """Return the ending of the attempt, or None if the directory is there."""
+        """Return the `Ending` for the attempt if the directory is gone, else None."""
         if os.access(self._slots, os.F_OK):
             return None
         message = (
@@ -39,7 +43,7 @@ class DirectoryWatch:
         return Ending(status=1, message=message, lost=True, rank=self._site.rank)
 
     def run(self, coordinator: Coordinator, now: float) -> float:
-        """Look for the directory."""
+        """End the attempt if the directory is gone. Return the time until the next check."""
         if (ending := self.ending()) is None:
             return self.EVERY_S
         self._ask_end(ending)

@@ -1,4 +1,9 @@
-"""Write the end of the job to etcd, for the main thread of a rank."""
+"""End the job on behalf of a rank's main thread.
+
+The first `Ending` that is written to etcd ends the job on every rank. Several ranks may try at once, and only the
+winner prints its reason. The main thread asks its sidecar to do the write, and this module handles the outcomes: the
+request wins, it loses, or etcd does not respond.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +24,7 @@ from taskgraph.ids import Generation, Rank
 log = shared_logger(__name__, among_hosts=False)
 
 END_KNOWN_S = 5.0
-"""How long to wait until etcd accepts the end of the job, or until the reason of an end is known, in seconds."""
+"""How long to wait for etcd to record the end of the job, in seconds."""
 
 
 class EndRequests:
@@ -30,7 +35,7 @@ class EndRequests:
     abort
         Ends the job through MPI, if the end can never be written to etcd.
     must_write
-        Returns True if no rank may exit before etcd has the end of the job in this generation.
+        Returns True if etcd must record the job's end in the given generation before any rank exits.
     """
 
     def __init__(
@@ -52,12 +57,16 @@ class EndRequests:
         self._deadline: threading.Timer | None = None
 
     def fail(self, ending: Ending, generation: Generation) -> None:
-        """End the job, and print why if no other failure was first. Raises JobEnded unless the request is refused."""
+        """End the job with `ending`, and print it unless another failure was recorded first.
+
+        This raises `JobEnded` once the job has ended. It returns if the request is rejected because this rank or
+        `generation` is out of date, or if etcd does not respond in time.
+        """
         accepted = self._sidecar.ask_end(ending, etcd_keys.must_be_current(self._rank, generation))
         try:
             if accepted.result(END_KNOWN_S):
                 self._observer.failed(ending)
-        except TimeoutError:  # perhaps only this rank has lost etcd, and the others go on without it
+        except TimeoutError:  # perhaps only this rank has lost etcd, and the other ranks continue without this one
             log.warning("etcd is not responding; the job will end as soon as it responds: %s", ending.describe())
             accepted.add_done_callback(partial(report_if_first, self._observer, ending))
             return
@@ -76,7 +85,10 @@ class EndRequests:
         return JobEnded(ending, everywhere=self._sidecar.has_etcd)
 
     def conclude(self, generation: Generation, status: int) -> None:
-        """Write the status of a finished job."""
+        """Write the status of a finished job to etcd.
+
+        This raises `EpochAborted` if the write is rejected, or if it times out although other ranks depend on it.
+        """
         if not self._sidecar.has_etcd and (not self._must_write(generation) or self._sidecar.wiped):
             log.warning("etcd is not responding, and has no record that the job has ended; no result is lost")
             return
@@ -88,7 +100,10 @@ class EndRequests:
             raise EpochAborted
 
     def set_deadline(self, seconds: float, ending: Ending) -> None:
-        """End the job after some time, even if the main thread is blocked then. An earlier deadline stays."""
+        """End the job with `ending` after `seconds`, even if the main thread is blocked by then.
+
+        If a deadline is already set, this call does nothing.
+        """
 
         def give_up() -> None:
             self._sidecar.ask_end(ending).add_done_callback(partial(report_if_first, self._observer, ending))
@@ -106,7 +121,7 @@ class EndRequests:
 
 
 def report_if_first(observer: Observer, ending: Ending, done: Future[bool]) -> None:
-    """Show an ending if the request for it was the first."""
+    """Show `ending` to the user if the request `done` was the first to end the job."""
     if won(done):
         observer.failed(ending)
 

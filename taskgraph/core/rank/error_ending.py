@@ -1,4 +1,8 @@
-"""Turns an exception that reached the worker into the ending of the job, with the user's part of the traceback."""
+"""Convert an exception that has reached the worker into the job's `Ending`.
+
+The `Ending` holds the message, the exit status, and the place where the error occurred. Its traceback shows only the
+user's frames, since taskgraph's own frames would not help the user to find the mistake.
+"""
 
 from __future__ import annotations
 
@@ -26,12 +30,12 @@ _OURS = str(Path(__file__).parents[2])
 
 
 def ending_of_error(error: BaseException, rank: Rank, task: TaskId | None, epoch: Epoch | None) -> Ending:
-    """Return the ending of a job in which `error` was raised by user code or by the check of a graph.
+    """Return the `Ending` of a job in which `error` was raised by user code or by the validation of a graph.
 
     Parameters
     ----------
     task, epoch
-        The task whose code ran, and its epoch. Values in the error itself take precedence.
+        The task that was running, and its epoch. Values in the error itself take precedence.
     """
     details = users_traceback(error)
     with suppress(Exception):  # the message of an error may be unreadable
@@ -44,7 +48,7 @@ def ending_of_error(error: BaseException, rank: Rank, task: TaskId | None, epoch
         task = error.task if error.task is not None else task
         epoch = error.epoch if error.epoch is not None else epoch
         channel = str(error.channel) if error.channel is not None else None
-    if isinstance(error, ProtocolFault):  # whichever task was running has nothing to do with it
+    if isinstance(error, ProtocolFault):  # the task that happened to be running is not to blame
         return Ending(status=status, message=str(error), lost=True, rank=rank)
     if isinstance(error, SystemExit):
         code = error.code
@@ -54,7 +58,7 @@ def ending_of_error(error: BaseException, rank: Rank, task: TaskId | None, epoch
         status=status,
         message=message,
         details=details,
-        lost=isinstance(error, CheckpointError | TransportError | Interrupted),  # the next attempt starts these anew
+        lost=isinstance(error, CheckpointError | TransportError | Interrupted),  # a relaunch may cure these errors
         is_of_device=isinstance(error, DeviceFailed),
         rank=rank,
         task=task,
@@ -64,7 +68,7 @@ def ending_of_error(error: BaseException, rank: Rank, task: TaskId | None, epoch
 
 
 def describe_error(error: BaseException) -> str:
-    """Return the message of an error. Never raises, although user code may have written its `__str__`."""
+    """Return the message of `error`. This never raises, even if the user's `__str__` does."""
     name = type(error).__name__
     try:
         text = str(error)
@@ -119,4 +123,4 @@ def _without_ours(shown: traceback.TracebackException) -> bool:
 
 
 def _is_ours(frame: traceback.FrameSummary) -> bool:
-    return frame.filename.startswith((_OURS, "taskgraph/_native/"))  # the second is for compiled code
+    return frame.filename.startswith((_OURS, "taskgraph/_native/"))  # the second prefix matches compiled code

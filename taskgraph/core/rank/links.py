@@ -1,7 +1,8 @@
-"""The connections between ranks that survive over UCX, where MPI tells neither who has died nor who can be reached.
+"""Check the connections between surviving ranks over UCX.
 
-Only the sidecars decide that a rank is dead. If a connection fails between two that are alive, the launch ends in the
-same way as without ``ucx_recovery``: its work is saved, and ``taskgraph run`` starts another.
+Over UCX, MPI reports neither which ranks have died nor which can still be reached. Only the sidecars decide that a rank
+is dead, so after a failed message a rank waits for their verdict. If a connection fails between two ranks that are both
+alive, the launch ends as it would without ``ucx_recovery``: its work is saved, and ``taskgraph run`` relaunches it.
 """
 
 from __future__ import annotations
@@ -23,13 +24,14 @@ if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
 _LOOK_S = 0.5
+"""The interval between checks, in seconds."""
 _GREETING_S = 5.0
 """How long a message may take between two ranks of one machine while both poll, in seconds."""
 _FIRST_TAG = 1000
 
 
 class UcxLinks:
-    """The links of one rank. It is a periodic task of the sidecar.
+    """Monitors the UCX connections of one rank. It is a periodic task of the sidecar.
 
     Parameters
     ----------
@@ -38,12 +40,12 @@ class UcxLinks:
     has_died
         Returns whether the sidecars have declared a rank dead.
     end_job
-        Asks for the end of the job, from any thread.
+        Requests the end of the job. It may be called from any thread.
 
     Attributes
     ----------
     transport
-        The caller sets it, once there is one.
+        The rank's transport, which the caller sets after creating it.
     """
 
     needs_etcd = True
@@ -61,14 +63,14 @@ class UcxLinks:
         self._communicator, self._site, self._board = communicator, site, board
         self._has_died, self._end_job = has_died, end_job
         self._patience_s = 2 * lease_s + _GREETING_S
-        self._waited_s: dict[Rank, float] = {}  # for the death of each rank that cannot be reached
+        self._waited_s: dict[Rank, float] = {}  # for each unreachable rank, the time spent waiting for its tombstone
 
     def broken(self, rank: Rank, error: str) -> None:
         """Note that a message to or from a rank has failed. The sidecar has yet to confirm its death."""
-        self._waited_s[rank] = 0.0  # the error says no more than that, and UCX prints the cause
+        self._waited_s[rank] = 0.0  # `error` is not kept: it has no details, and UCX prints the cause itself
 
     def run(self, coordinator: Coordinator, now: float) -> float:
-        """End the job if a rank that cannot be reached stays alive. The time without etcd does not count."""
+        """End the job if an unreachable rank is not declared dead in time. Time without etcd does not count."""
         for rank in list(self._waited_s):
             waited_s = self._waited_s.pop(rank) + _LOOK_S
             if self._has_died(rank):
@@ -83,7 +85,10 @@ class UcxLinks:
         """Do nothing."""
 
     def adopt(self, decision: Decision, is_outdated: Callable[[], bool]) -> None:
-        """Drop the links to dead ranks. Return once the others are known to work, or `is_outdated` returns True."""
+        """Drop the connections to dead ranks, and test those between the survivors on a machine that has lost a rank.
+
+        This returns when the test has succeeded, or when `is_outdated` returns True.
+        """
         machines, me = self._site.machines, self._site.rank
         here = [rank for rank in range(len(machines)) if machines[rank] == machines[me]]
         for rank in set(range(len(machines))).difference(decision.live):
@@ -94,13 +99,15 @@ class UcxLinks:
             self._greet(living[at - 1], living[(at + 1) % len(living)], decision, is_outdated)
 
     def _greet(self, before: Rank, after: Rank, decision: Decision, is_outdated: Callable[[], bool]) -> None:
-        """Pass a message around the survivors of this machine.
+        """Test shared memory by receiving a message from `before` and sending one to `after`, in a ring of survivors.
 
-        In UCX's shared memory each rank has one queue for all senders. A sender claims a place, fills it, and marks it
-        as complete. If it dies in between, the receiver never gets past that place, and no error shows it.
+        In UCX's shared memory, each rank has one queue for all senders. A sender claims an entry, fills it, and marks
+        it as complete. If the sender dies in between, the receiver never gets past that entry, and no error is
+        reported.
         https://github.com/openucx/ucx/blob/v1.20.1/src/uct/sm/mm/base/mm_ep.c#L318
 
-        A rank may come late by any time, so one that has to wait says in etcd that it has sent its message.
+        A missing message does not prove that the queue is stuck, because the sender may be arbitrarily late. So a rank
+        that has to wait records in etcd that it has sent its message, and the receiver's timeout starts only then.
         """
         from mpi4py import MPI
 

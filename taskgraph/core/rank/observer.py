@@ -1,4 +1,7 @@
-"""The interface to the code that shows a person how the job runs. Higher layers implement it."""
+"""The interface through which a rank reports to the user.
+
+The engine calls an `Observer` with progress, recoveries and failures, and does not depend on how they are displayed.
+"""
 
 from __future__ import annotations
 
@@ -16,55 +19,58 @@ from taskgraph.ids import Epoch
 
 
 class Observer(Protocol):
-    """Receives the progress of the job from the rank of task 0, and its failure from one rank.
+    """Receives the job's progress on the rank of task 0, and the job's failure on exactly one rank.
 
-    No method may raise an exception: the threads that keep the job alive call them.
+    No method may raise an exception, because the callers include threads that the job depends on.
     """
 
     def position(self, epochs: Epoch) -> JobPosition:
-        """Return how far the job is, if so many epochs are finished. Called on each rank, by any thread."""
+        """Return the job's position after `epochs` finished epochs. Called on each rank, from any thread."""
 
     def own_progress(self, epochs: Epoch) -> OwnProgress | None:
-        """Return the same by the job's own count, or None if it has none."""
+        """Return the progress after `epochs` in the job's own unit, such as a pool's calls. None if it has none."""
 
     def progress(self, epochs: Epoch) -> None:
-        """Show that so many epochs are finished. Called now and then, by any thread."""
+        """Show that `epochs` epochs are finished. Called periodically, from any thread."""
 
     def follow_gaps(self, gaps: Callable[[], Sequence[str]], doubts: Callable[[], Sequence[str]]) -> None:
-        """Qualify the summary of survived failures if these return state that is not protected, or possibly not."""
+        """Register two functions that add caveats to the summary of survived failures.
+
+        `gaps` returns the state that is not protected, and `doubts` returns the state that is possibly not protected.
+        """
 
     def follow(self, curves: Callable[[], Iterable[Curve]]) -> None:
-        """Show the newest values of these curves with the progress."""
+        """Register a function that returns the logged curves. Their newest values are shown with the progress."""
 
     def resumes(self, checkpoint: Name, where: str, *, is_over: bool) -> None:
-        """Show that the job resumes from a checkpoint of an earlier run, or only returns its results."""
+        """Show that the job resumes from an earlier run's checkpoint, or, if `is_over`, only returns its results."""
 
     def relaunched(self, number: int, decision: Decision) -> None:
         """Show that the job was launched again, for the `number`th time, and where it resumes."""
 
     def recovered(self, recovered: Recovered) -> None:
-        """Show that ranks were lost and that the job goes on, or that tasks have moved."""
+        """Show that ranks were lost and that the job continues, or that tasks have moved."""
 
     def event_of(self, recovered: Recovered) -> Event | None:
-        """Return a recovery or a move as the record has it. None: it has only prepared a move."""
+        """Return the record's event for a recovery or a move, or None for a generation that only prepares a move."""
 
     def advise(self, text: str) -> None:
         """Show how the job could be faster."""
 
     def noticed(self, event: Event, record: Record) -> None:
-        """Show a long boundary."""
+        """Warn that a boundary, described by `event`, has taken a long time."""
 
     def sums_up(self, record: Record) -> bool:
-        """Return True if the last record of a job will be shown or kept."""
+        """Return True if the job's final record will be printed or stored."""
 
     def closed(self, record: Record, kept_at: str | None) -> None:
-        """Show where the time of the job went, and where its record is kept."""
+        """Show how the job has spent its time, and where its record is stored."""
 
     def survived(self, ledger: Ledger, position: JobPosition) -> None:
         """Show, at the end of a job that has had failures, a summary of them."""
 
     def failed(self, ending: Ending) -> None:
-        """Show that the job has failed. Called once in the job."""
+        """Show that the job has failed. Called only once, on one rank."""
 
     def close(self) -> None:
         """Release the terminal: the job is over on this rank."""

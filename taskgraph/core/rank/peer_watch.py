@@ -1,8 +1,9 @@
-"""A thread of each rank that watches the process of one other rank on its host.
+"""Detect the death of a rank even if the host's keeper dies at the same time.
 
-The ranks of a host form a ring, and each watches the next one that is alive. The keeper watches all of them; but if it
-dies together with a rank, another rank still detects this death, and then watches the next one. So each rank waits for
-one process only, and a death wakes only one rank. The thread waits in the kernel without the GIL and costs nothing.
+The keeper watches all ranks of its host. As a fallback, the ranks form a ring, in which a thread of each rank watches
+the next live rank. When that rank dies, the thread reports the death and moves on to the following rank. So each rank
+waits for only one process, and a death wakes only one rank. The thread blocks in the kernel without the GIL, and uses
+no CPU time.
 """
 
 from __future__ import annotations
@@ -31,11 +32,11 @@ class PeerProcessWatch:
     Parameters
     ----------
     directory
-        The directory of the host, whose roster is complete.
+        The directory of the host. All ranks of the host must already be in its roster.
     index
         The index of this rank on its host.
     report_dead
-        Called in the thread of this object.
+        Reports a death. It is called in the watching thread.
     """
 
     def __init__(self, directory: HostDir, index: int, report_dead: ReportDead) -> None:
@@ -55,7 +56,7 @@ class PeerProcessWatch:
         self._thread.start()
 
     def pass_over(self, index: int) -> None:
-        """Stop watching a rank that is known to be dead, although its process may still exist. From any thread."""
+        """Stop watching a rank that was declared dead, although its process may still exist. Thread-safe."""
         self._passed_over.add(index)
         self._watch.wake()
 
@@ -77,7 +78,7 @@ class PeerProcessWatch:
             self._watch.close()
 
     def _watch_peer(self, peer: RosterEntry) -> None:
-        """Wait until a rank's process ends. Report it as dead unless it has left the job in order."""
+        """Wait until a rank's process ends. Report the rank as dead unless it has left the job normally."""
         handle = ProcessHandle(peer.process)
         self._watch.add(peer.process)
         ended = False

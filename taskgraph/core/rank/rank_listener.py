@@ -1,4 +1,8 @@
-"""What a rank does about the events of its sidecar: it stores most of them until the main thread reads them."""
+"""Receive the events of a rank's sidecar.
+
+Events arrive in the sidecar's thread, while the main thread may be busy. Decisions and the end of the job are therefore
+stored until the main thread reads them. Other events are forwarded to callbacks at once.
+"""
 
 from __future__ import annotations
 
@@ -19,20 +23,20 @@ log = logging.getLogger(__name__)
 
 
 class RankListener:
-    """Stores decisions and the end of the job for the main thread. It is the `RecoveryListener` of the rank's recovery.
+    """The `RecoveryListener` of a rank. It stores decisions and the end of the job for the main thread.
 
     Parameters
     ----------
     on_tombstone
         Called with each tombstone.
     print_ending
-        Prints an ending that no rank has printed.
+        Prints an `Ending` that no particular rank is responsible for printing.
     on_checkpoint
         Called with each record about checkpoints.
     on_pause
-        Called if the job shall end this attempt at its next boundary.
+        Called when the job is asked to end this attempt at its next boundary.
     make_way
-        Called with an ending that the supervisor has asked for. It does not return.
+        Exits the process for a relaunch. Called with an `Ending` that the supervisor has requested.
     on_save
         Called if the user asks for a checkpoint.
     """
@@ -59,7 +63,9 @@ class RankListener:
     def on_end(self, ending: Ending) -> None:
         """Store the end of the job. Print it if no rank has done so, for example if etcd has lost its data."""
         if ending.is_asked_for:
-            with self._changed:  # the main thread waits for this, and so calls MPI no more while other ranks exit
+            # Hold the lock until the process exits. The main thread blocks on it, and so makes no more MPI calls while
+            # the other ranks exit.
+            with self._changed:
                 self._make_way(ending)
         if ending.message and ending.rank is None:
             self._print(ending)
@@ -87,14 +93,14 @@ class RankListener:
         self._on_checkpoint(record)
 
     def on_request(self, request: JobRequest) -> None:
-        """Forward a request for a pause or a checkpoint. The keeper answers that for stacks."""
+        """Forward a request for a pause or a checkpoint. Requests for stack traces are answered by the keeper."""
         if request is JobRequest.PAUSE:
             self._on_pause()
         elif request is JobRequest.SAVE:
             self._on_save()
 
     def ending(self, timeout_s: float = 0.0) -> Ending | None:
-        """Return the end of the job, or None if it is not known in time."""
+        """Return the job's `Ending`, or None if none arrives within `timeout_s`."""
         with self._changed:
             self._changed.wait_for(lambda: self._ending is not None, timeout_s)
             return self._ending
@@ -105,6 +111,6 @@ class RankListener:
         return decided if decided is not None and decided[0].generation > after else None
 
     def ending_or_decision(self, after: Generation, timeout_s: float) -> Ending | tuple[Decision, History] | None:
-        """Wait for the end of the job, or for a decision of a generation above `after`. None: not in time."""
+        """Wait for the end of the job, or for a decision of a generation above `after`. Return None on timeout."""
         with self._changed:
             return self._changed.wait_for(lambda: self._ending or self.decision(after), timeout_s)

@@ -1,4 +1,9 @@
-"""Tell the errors of a program from those that only show that its process, device or host is in trouble."""
+"""Distinguish errors in the program from errors that are only symptoms of a failing process, device or host.
+
+An exception in user code normally ends the job or causes a retry. But the exception may also come from a forked child,
+from a launcher that has ended, from the removal of the host's files, or from a broken device. Each of these causes
+needs a different response.
+"""
 
 from __future__ import annotations
 
@@ -18,18 +23,18 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Triage:
-    """The first look at an exception on one rank.
+    """Classifies an exception on one rank, before the job decides what to do about it.
 
     Attributes
     ----------
     pid
-        The process of the rank. A child that user code has forked may raise too.
+        The pid of the rank, to recognize exceptions in a child process that user code has forked.
     launcher_gone
         Returns True if the launcher of this rank has ended.
     loss_of_files
-        Returns the ending of the job if the directory of this host is gone. An error then only follows from that.
+        Returns the job's `Ending` if this host's directory is gone. Any error is then only a consequence of that.
     can_be_replaced
-        Returns True if the other ranks should go on without this one, when its device has failed.
+        Returns True if the other ranks should take over this rank's tasks when its device has failed.
     """
 
     rank: Rank
@@ -39,7 +44,10 @@ class Triage:
     can_be_replaced: Callable[[], bool]
 
     def ending_of(self, error: BaseException, task: TaskId | None, epoch: Epoch | None) -> Ending | None:
-        """Return how an error would end the job, or None if it does not count. Exit if it ends only this process."""
+        """Return the `Ending` with which `error` would end the job, or None if the error is to be ignored.
+
+        If the error should end only this process, the process exits, and this method does not return.
+        """
         if os.getpid() != self.pid:
             exit_forked_child(error)
         ending = self.loss_of_files() or ending_of_error(error, self.rank, task, epoch)
@@ -51,5 +59,5 @@ class Triage:
             return None
         if ending.is_of_device and self.can_be_replaced():
             log.warning("the device of rank %d failed with %s; the rank is exiting", self.rank, ending.message)
-            os.kill(self.pid, signal.SIGKILL)  # its library may hang in any cleanup
+            os.kill(self.pid, signal.SIGKILL)  # the device's library might hang in any kind of cleanup
         return ending

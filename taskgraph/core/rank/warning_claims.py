@@ -1,4 +1,8 @@
-"""Decide in etcd which host logs a warning that several have. `taskgraph.core.system.once` asks this."""
+"""Log a warning on only one host, even if several hosts have the same warning.
+
+Before it logs, a rank claims the warning's subject by creating a key in etcd, and only the first claim succeeds.
+`taskgraph.core.system.once` chooses one rank within each host, and then calls this module to choose among the hosts.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from taskgraph.errors import TaskgraphError
 from taskgraph.ids import Rank
 
 _MOST_CLAIMS = 64
-"""Each claim is a key that stays until the job ends. Further warnings may be repeated by other hosts."""
+"""The limit per rank, since each claim is a key that stays until the job ends. Further warnings may be repeated."""
 
 
 class WarningClaims:
@@ -22,7 +26,7 @@ class WarningClaims:
         self._remaining = _MOST_CLAIMS
 
     def claim(self, subject: str) -> bool:
-        """Return False if another rank has claimed a subject before."""
+        """Claim `subject`, and return False if another rank has claimed it first. When in doubt, return True."""
         if self._remaining <= 0 or os.getpid() != self._pid:  # gRPC does not survive a fork
             return True
         self._remaining -= 1
@@ -30,5 +34,5 @@ class WarningClaims:
         try:
             return self._coordinator.write({key: str(self._rank).encode()}, absent=[key])
         except TaskgraphError:
-            self._remaining = 0  # the caller waits for the answer, so an outage may delay it only once
+            self._remaining = 0  # stop trying: each call blocks its caller, so an outage should delay it only once
             return True

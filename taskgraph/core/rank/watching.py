@@ -1,4 +1,8 @@
-"""The part of a rank in watching the job: its sampler, and the recorder if it is the rank that keeps the record."""
+"""Run a rank's share of the job's monitoring.
+
+Every rank runs a *sampler*, a thread that samples the rank's stack and publishes its status. One rank also runs the
+*recorder*, which collects these statuses into the job's record. If that rank dies, another rank takes over.
+"""
 
 from __future__ import annotations
 
@@ -27,23 +31,25 @@ from taskgraph.errors import TaskgraphError
 from taskgraph.ids import Rank
 
 _CLOSE_S = 3.0
+"""How long the other ranks of a stopped job wait for the final record, in seconds."""
 _READS_PER_S = 4000
+"""The highest rate at which all waiting ranks together poll etcd for the final record."""
 
 
 def recording_rank(site: Site, decision: Decision) -> Rank:
-    """Return the rank to keep the record: one with tasks, and if possible on the machine where the job was started."""
+    """Return the rank that runs the recorder: one with tasks, if possible on the machine where the job was started."""
     first = decision.layout.primary(0)
     at_home = (rank for rank in (first, *decision.live) if site.machines[rank] == site.home)
     return next(filter(decision.layout.primaries_of, at_home), first)
 
 
 class Watching:
-    """Connects the sampler and the recorder with the rest of the rank. With the option ``watch`` off it does nothing.
+    """Connects the sampler and the recorder with the rest of the rank. Neither runs if the ``watch`` option is off.
 
     Parameters
     ----------
     decision
-        The first one of the attempt.
+        The first decision of the attempt.
     """
 
     def __init__(self, definition: JobDefinition, sources: Sources, decision: Decision, observer: Observer) -> None:
@@ -58,7 +64,7 @@ class Watching:
         self._over_at = math.inf
 
     def start(self, worker: Worker) -> None:
-        """Begin to watch."""
+        """Start the sampler, and start the recorder if this rank keeps the record."""
         self._observer.follow(partial(self._curves, worker))
         self._observer.follow_gaps(partial(self._gaps, worker), partial(self._doubts, worker))
         if self._sources.config.watch:
@@ -67,14 +73,14 @@ class Watching:
             self._record_if_chosen(self._decision, self._begun)
 
     def _curves(self, worker: Worker) -> tuple[Curve, ...]:
-        """Return what all ranks have logged as far as this one knows, and its own values, which may be newer."""
+        """Return the logged curves of all ranks, if this rank records them, and its own values, which may be newer."""
         recorder = self._recorder
         return (() if recorder is None else recorder.record.curves) + worker.log.curves(only_newest=True)
 
     def _gaps(self, worker: Worker) -> tuple[str, ...]:
         """Return why the job is not protected, as far as this rank knows."""
         recorder = self._recorder
-        recorded = () if recorder is None else recorder.record.gaps  # of all ranks, but as old as their last samples
+        recorded = () if recorder is None else recorder.record.gaps  # from all ranks, as of their last statuses
         return *recorded, *worker.why_unprotected, *getattr(self._definition.watched, "gaps", list)()
 
     def _doubts(self, worker: Worker) -> list[str]:
@@ -87,7 +93,7 @@ class Watching:
             self._recorder = Recorder(self._sources, self._sampler, decision, begun, self._observer.noticed)
 
     def recovered(self, recovered: Recovered) -> None:
-        """Note a recovery or a move. If the rank with the record was lost, another one goes on with it."""
+        """Record a recovery or a move. If the rank that kept the record was lost, another rank continues the record."""
         decision = recovered.decision
         self._sampler.generation = decision.generation
         if self._recording not in decision.host_of:
@@ -112,23 +118,26 @@ class Watching:
             recorder.hurry()
 
     def checkpoint_failed(self, why: str) -> None:
-        """Note that this rank has given a checkpoint up."""
+        """Note that this rank has abandoned a checkpoint."""
         self._sampler.note_checkpoint(Event(kind="checkpoint", at=time.time(), step=0, text=why), has_failed=True)
 
     def finishing(self) -> None:
-        """Tell the status of this rank, whose last step is done, before any rank can leave."""
+        """Publish this rank's status after its last step, before any rank can leave the job."""
         self._over_at = time.time()
         self._sampler.tell()
 
     def on_end(self, ending: Ending) -> None:
-        """Write an early end to the record at once, in any thread: the main one may be ended before it knows of it."""
+        """Write a failure or a stop to the record at once.
+
+        This may be called from any thread, because the process may be killed before the main thread learns of the end.
+        """
         if ending.message and (recorder := self._recorder) is not None:
             self._over_at = time.time()
             self._sampler.tell()
             recorder.end(self._for_good(ending), self._sources.position())
 
     def close(self, ending: Ending | None = None, position: JobPosition | None = None) -> None:
-        """Write the last record, and show where the time went. Idempotent."""
+        """Write the final record, and show how the job has spent its time. Idempotent."""
         self._sampler.close()
         recorder, self._recorder = self._recorder, None
         if recorder is not None:
@@ -142,7 +151,7 @@ class Watching:
                 self._leave_together(has_record=recorder is not None)
 
     def _leave_together(self, *, has_record: bool) -> None:
-        """Wait for the last record of a job that was stopped: the launcher kills all ranks when the first one exits."""
+        """Wait until a stopped job's final record is written, since the launcher kills all ranks when one exits."""
         coordinator, has_etcd, until = self._sources.coordinator, self._sources.has_etcd, time.monotonic() + _CLOSE_S
         if has_record and has_etcd():
             coordinator.write({CLOSED: b""})
@@ -150,12 +159,15 @@ class Watching:
             time.sleep(0.05 + len(self._decision.live) / _READS_PER_S)
 
     def _for_good(self, ending: Ending) -> Ending | None:
-        """Return an ending, unless the job is launched again after it."""
+        """Return `ending` if it ends the run, or None if the supervisor will relaunch the job."""
         return None if ending.lost and self._sources.site.attempt is not None else ending
 
 
 def _how_it_begins(sources: Sources, decision: Decision) -> Event | None:
-    """Return the relaunch or the resume with which an attempt begins, with the time and the step where the job was."""
+    """Return the record's event for the relaunch or resume that begins this attempt, or None for a fresh start.
+
+    The event carries the time at which the job was last seen running, and the step that it had reached.
+    """
     attempt, ledger = sources.site.attempt, sources.ledger
     details = ("boundary", str(decision.boundary)), ("why", decision.why)
     event = Event(kind="resume", at=ledger.alive_at or time.time(), step=ledger.steps or 0, details=details)
