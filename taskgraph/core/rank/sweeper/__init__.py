@@ -1,4 +1,4 @@
 """A Slurm step that outlives a job's launcher and batch script, to save the snapshots and to clean up.
 
-Read `sweeper.py` first.
+The step runs one process, a *sweeper*, on each host. Read `sweeper.py` first.
 """

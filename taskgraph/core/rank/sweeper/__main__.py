@@ -1,6 +1,7 @@
-"""Run a sweeper, or the process that starts its step: ``python -P .../core/rank/sweeper/__main__.py ROLE SPEC``.
+"""Run a sweeper, or the process that starts the sweepers' Slurm step.
 
-Like a keeper, this does not import the package's own ``__init__``, because the ranks are starting on the same cores.
+The command is ``python -P .../core/rank/sweeper/__main__.py ROLE SPEC``. Like a keeper, this program avoids importing
+``taskgraph/__init__.py``, because that import would take CPU time from the ranks that are starting on the same cores.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from types import ModuleType
 
 
 def main(role: str, spec: str) -> None:
-    """Run the step's ``srun`` if `role` is ``"start"``, and otherwise one of its tasks."""
+    """Start the Slurm step with ``srun`` if `role` is ``"start"``. Otherwise, run one of the step's sweepers."""
     for ignored in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU):
         signal.signal(ignored, signal.SIG_IGN)
     package = ModuleType("taskgraph")

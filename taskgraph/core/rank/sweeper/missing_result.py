@@ -1,4 +1,9 @@
-"""What one sweeper does when a batch job ends without its program's result: requeue the job, or say so."""
+"""Handle a batch job that ends before its program has produced its result.
+
+The ranks and the batch script are gone by then, so one sweeper acts for them. It collects evidence from Slurm and from
+the job's output files, requeues the job if a lost host was the cause, and appends a message to the output. Without that
+message, the output could simply stop with no explanation.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +27,18 @@ if TYPE_CHECKING:
     from taskgraph.core.protocol.checkpoints import Manifest
 
 _NOTICE_S = 0.5
-"""Slurm signals the steps one by one. Its notice of a cancellation may follow our SIGTERM by so many seconds."""
+"""How long after our SIGTERM Slurm may write its cancellation notice, in seconds. It signals the steps one by one."""
 _ANSWER_S = 3.0
+"""How long a host may take to respond before it counts as lost, in seconds."""
 _TAIL = 16 << 20
 """How many bytes at the end of an output file are searched."""
 
 
 class _Output:
-    """The part of a file that is written from now on. The earlier part may be that of another run."""
+    """An output file of the batch job, without the lines that it already contained when this object was created.
+
+    Those lines may come from an earlier run. If `is_whole` is true, they are included.
+    """
 
     def __init__(self, path: str, *, is_whole: bool = False) -> None:
         self.path, self.is_whole = path, is_whole
@@ -55,14 +64,16 @@ class _Output:
 
 
 class MissingResult:
-    """Collects evidence on one host. The sweeper of the first host acts on it, or the next one if that host is lost.
+    """Collects evidence about the end of the batch job on one host.
+
+    The sweeper on the first host acts on its evidence. If that host is lost, the sweeper on the second host does.
 
     Attributes
     ----------
     problem
         Why the rescue has failed on this host, if it has.
     has_lost_first_host
-        Whether this sweeper stands in for that of the first host.
+        Whether this sweeper stands in for the sweeper on the first host, because that host is lost.
     """
 
     def __init__(self, spec: SweeperSpec, environ: Mapping[str, str]) -> None:
@@ -75,43 +86,43 @@ class MissingResult:
         self.has_lost_first_host = False
 
     def begin(self) -> None:
-        """Note how long the output files are."""
+        """Record the current length of the output files, so that only later output is searched."""
         if self.is_leader:
             self._outputs = [_Output(self._spec.script_output), _Output(self._spec.launcher_output)]
 
     @property
     def is_leader(self) -> bool:
-        """Whether this is one of the two sweepers that talk to Slurm. Sites limit the rate of a user's requests."""
+        """Whether this is one of the two sweepers that query Slurm. The others do not, since sites rate-limit users."""
         return self._position <= 1
 
     def look_for_lost_hosts(self) -> None:
-        """Begin to ask which hosts are gone. A silent one takes seconds, which a rescue cannot spare."""
+        """Start checking for lost hosts in the background. An unresponsive host takes seconds, which a rescue needs."""
         if self._lost is None and self.is_leader and self._is_batch_job:
             limit_s = min(_ANSWER_S, 0.3 * self._spec.kill_wait_s)
             self._lost = ThreadPoolExecutor(1).submit(slurm.lost_hosts, self._spec.hosts, self._environ, limit_s)
 
     def has_lost_program(self) -> bool:
-        """Return whether the launch has ended before its program, although no job may have been running."""
+        """Return whether the launch was cut short before its program ended, even if no job was running at the time."""
         if not (self.is_leader and self._is_batch_job and self._spec.launchers):
             return False
         return bool(self._lost_daemon() if self._spec.series is None else self._spec.series.read())
 
     def is_responsible(self) -> bool:
-        """Return whether this sweeper has to stay until the batch job ends."""
+        """Return whether this is the sweeper that must stay until the batch job ends, and report the outcome."""
         self.look_for_lost_hosts()
         if self._lost is not None and self._position == 1:
             self.has_lost_first_host = self._spec.hosts[0] in self._lost.result()
         return self._lost is not None and (self._position == 0 or self.has_lost_first_host)
 
     def report(self, name: str | None, rescue: Rescue | None, ended_at: float) -> None:
-        """Requeue the job if that is right, and end its output with what has become of it.
+        """Requeue the batch job if appropriate, and append a message about the missing result to its output.
 
         Parameters
         ----------
         name
-            The name of the job that was cut short. None: the program was between its jobs, or after them.
+            The name of the job that was cut short, or None if the program was between jobs or after its last job.
         ended_at
-            When this step got SIGTERM, by `time.monotonic`.
+            When this Slurm step received SIGTERM, according to `time.monotonic`.
         """
         saved = ""
         if rescue is not None and name is not None:
@@ -127,10 +138,13 @@ class MissingResult:
         time.sleep(max(ended_at + _NOTICE_S - time.monotonic(), 0.0))
         loss, number = self._lost_hosts(), slurm.job_id(self._environ)
         try:
-            left_s = ended_at + 0.5 * self._spec.kill_wait_s - time.monotonic()  # Slurm may drain a slow node
+            # Limit the time for the query, because Slurm may drain a node on which a step is slow to exit.
+            left_s = ended_at + 0.5 * self._spec.kill_wait_s - time.monotonic()
             state = slurm.requeue_state(self._environ, max(left_s, 3))
             was_cut_off = self._was_cut_off(state.error_file)
-            loss = loss or ("" if was_cut_off or state.is_queued else self._lost_daemon())  # SIGTERM kills daemons too
+            # When Slurm ends or requeues a job, its SIGTERM also kills mpirun's daemons. A lost daemon is then no
+            # evidence of a failure.
+            loss = loss or ("" if was_cut_off or state.is_queued else self._lost_daemon())
             sequel = self._requeue(loss, state, was_cut_off, rescue)
         except TaskgraphError as error:
             sequel = f"taskgraph has not requeued job {number}: {error}. If Slurm does not either, submit it again"
@@ -139,7 +153,7 @@ class MissingResult:
         any(output.append(message) for output in self._outputs)
 
     def _requeue(self, loss: str, state: slurm.RequeueState, was_cut_off: bool | None, rescue: Rescue | None) -> str:
-        """Requeue the job if that is right. Return what happens next, or what the user has to do."""
+        """Requeue the batch job if appropriate. Return a sentence on what happens next, or on what the user must do."""
         number, again = slurm.job_id(self._environ), "Submit it again"
         job = requeue.EndedBatchJob(
             loss=loss,
@@ -157,7 +171,11 @@ class MissingResult:
         return f"Slurm job {number} was not requeued, because {why_not}. {again}" if why_not else again
 
     def _was_cut_off(self, pattern: str) -> bool | None:
-        """Look for Slurm's notice in its error file. That is the script's too, unless the script has redirected it."""
+        """Return whether Slurm has cancelled the batch script, or None if that cannot be determined.
+
+        Slurm writes a notice of the cancellation to the job's error file, which matches the glob `pattern`. That file
+        is also the script's standard error, unless the script has redirected its output.
+        """
         paths = [os.path.realpath(path) for path in glob.glob(pattern)]
         if self._outputs[0].path not in paths:
             if len(paths) != 1:

@@ -1,4 +1,8 @@
-"""Give a launch without a supervisor its sweepers, when its first job that needs them starts."""
+"""Start the sweepers for a launch that has no supervisor.
+
+``taskgraph run`` starts its own sweepers. Under plain ``mpirun`` or ``srun``, the root rank starts them instead, with
+the first job that needs them: one that has checkpoints, or runs on several machines.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ log = logging.getLogger(__name__)
 
 
 class LaunchSweepers:
-    """The sweepers of this process's launch. All its jobs share them, since sites limit the number of steps."""
+    """The sweepers of this process's launch. All jobs share them, because sites limit the number of Slurm steps."""
 
     def __init__(self) -> None:
         self._launch_id = ""
@@ -51,7 +55,7 @@ class LaunchSweepers:
         return self._launch_id
 
     def start(self) -> None:
-        """Start the sweepers if this rank has to. Call it when the job has begun, so that its start does not wait."""
+        """Start the sweepers if this rank is responsible. Call this last, so that startup is not delayed."""
         spec, self._spec = self._spec, None
         if spec is not None and shutil.which("srun") is None:
             log.warning("%s", without_sweepers("srun is not on PATH"))
@@ -70,7 +74,8 @@ def _spec(launch_id: str, machines: list[tuple[str, str, Process]], series: Stor
     used = [host for host, names in same_hosts(allocated, [name for _, name, _ in machines]).items() if names]
     return SweeperSpec(
         launch_id=launch_id,
-        hosts=tuple(used if len(used) == len(machines) else allocated),  # Slurm may have other names for them
+        # Slurm's node names may differ from the host names. If some machine cannot be matched, use all nodes.
+        hosts=tuple(used if len(used) == len(machines) else allocated),
         starter=Process.current(),
         launchers={machine: launcher for machine, _, launcher in machines},
         series=series,

@@ -1,4 +1,9 @@
-"""Start the Slurm step of the sweepers, for a supervisor or for the ranks of any other launcher."""
+"""Start the Slurm step that runs one sweeper on each host.
+
+The sweepers have to outlive the launcher, so they run in a separate Slurm step, which a detached helper process starts
+with ``srun``. A supervisor starts one such step for all of its attempts (`sweeping`). Without a supervisor, a rank
+starts it (`start_sweepers`).
+"""
 
 from __future__ import annotations
 
@@ -24,12 +29,20 @@ READY = "taskgraph's sweeper runs"
 """What each sweeper prints when it has started."""
 _PROGRAM = str(Path(__file__).resolve().with_name("__main__.py"))
 _END_S = 5.0
+"""How long to wait for the helper process to exit, in seconds."""
 _WORD = 100_000
-"""Linux refuses an argument of more than 128 KiB, which the launchers of 1,500 hosts would fill."""
+"""The most characters per command-line argument.
+
+Linux refuses an argument of more than 128 KiB. The encoded `SweeperSpec` reaches that size at about 1,500 hosts, so it
+is split into several arguments.
+"""
 _NOT_FOR_SWEEPERS = re.compile(
     r"(SLURM|SRUN)_(?!JOB_ID$|CONF|ARRAY_|RESTART_COUNT$|CLUSTER_NAME$|JWT$)\w+|LD_PRELOAD|TASKGRAPH_SUPERVISED"
 )
-"""srun would take most of Slurm's variables for options, and they describe the step of the ranks."""
+"""Environment variables that are not passed to the sweepers.
+
+Most of Slurm's variables describe the step of the ranks, and srun would read them as options for the new step.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,17 +52,18 @@ class SweeperSpec:
     Attributes
     ----------
     launch_id
-        The `KeeperSpec.launch_id` of the directories that they look after.
+        The `KeeperSpec.launch_id` of the host directories that the sweepers are responsible for.
     hosts
-        Where they run, by the names that Slurm has for them.
+        The hosts on which the sweepers run, by their Slurm node names.
     starter
-        The process that has asked for them.
+        The rank or supervisor that has started the sweepers.
     launchers
-        The launcher's process on each machine. Empty: the starter is a supervisor, whose end closes standard input.
+        The launcher's process on each machine. Empty if `starter` is a supervisor, in which case the sweepers detect
+        its exit when their standard input closes.
     launcher_output, script_output
         The files to which the launcher and the batch script write their errors, if they are known.
     series
-        The file that exists until the program has ended in order, if it has one.
+        The marker file that exists until the program has ended normally, or None if the program has no such file.
     kill_wait_s
         The time between SIGTERM and SIGKILL when Slurm ends the batch job.
     """
@@ -74,8 +88,9 @@ class SweeperSpec:
 
 
 def start_sweepers(spec: SweeperSpec, environ: Mapping[str, str]) -> None:
-    """Start the sweepers of a launch in the background. They end by themselves."""
-    command = ["/bin/sh", "-c", '"$@" &', "sh", *_command("start", spec)]  # so that no child is left to a rank
+    """Start the sweepers of a launch in the background. They exit on their own."""
+    # The shell starts the helper in the background and exits, so that the rank is not left with a child process.
+    command = ["/bin/sh", "-c", '"$@" &', "sh", *_command("start", spec)]
     with CHILD_USAGE.own_child(), suppress(subprocess.TimeoutExpired):
         _spawn(command, environ, subprocess.DEVNULL).wait(_END_S)
 
@@ -87,7 +102,8 @@ def sweeping(spec: SweeperSpec, environ: Mapping[str, str]) -> Iterator[None]:
     try:
         yield
     finally:
-        # srun waits for a lost host, and a rescue may take long. The sweepers go on without it.
+        # Do not wait long: srun would wait for a lost host, and a rescue may be slow. The sweepers continue without
+        # srun.
         with suppress(subprocess.TimeoutExpired):
             step.communicate(b"over\n", _END_S)
         for srun in children(step.pid):
@@ -113,7 +129,7 @@ def _command(role: str, spec: SweeperSpec) -> list[str]:
 
 
 def error_file_of(processes: Sequence[Process]) -> str:
-    """Return the standard error of the last of some processes that lets us see it, or an empty text."""
+    """Return the path of the standard error of the last of `processes` for which it can be read, or "" if none."""
     for process in reversed(processes):
         with suppress(OSError):
             return os.readlink(f"/proc/{process.pid}/fd/2")
@@ -121,13 +137,13 @@ def error_file_of(processes: Sequence[Process]) -> str:
 
 
 def run_step(spec: SweeperSpec) -> None:
-    """Run the step until it ends. Tell the user if it cannot start."""
+    """Run the sweepers' Slurm step until it ends. Tell the user if it cannot start."""
     hosts = len(spec.hosts)
     options = [f"--nodelist={','.join(spec.hosts)}", f"--nodes={hosts}", f"--ntasks={hosts}", "--ntasks-per-node=1"]
-    options += ["--overlap", "--mem=0", "--gres=none", "--cpu-bind=none"]  # it takes nothing from the user's steps
+    options += ["--overlap", "--mem=0", "--gres=none", "--cpu-bind=none"]  # leave all resources to the user's steps
     options += ["--no-kill", "--kill-on-bad-exit=0", "--wait=0", "--mpi=none", "--export=ALL", "--chdir=/"]
     if "SLINGSHOT_VNIS" in os.environ or "hpe_slingshot" in slurm.configuration(os.environ):
-        options.append("--network=no_vni")  # a node has network slots for only three steps
+        options.append("--network=no_vni")  # Slingshot has network resources for only three steps per node
     output = error_file_of([shell] if (shell := slurm.batch_shell(os.environ)) else [])
     sweeper = _command("sweep", replace(spec, script_output=output, kill_wait_s=slurm.kill_wait_s(os.environ)))
     command = ["srun", "--quiet", "--unbuffered", "--job-name=taskgraph-sweeper", *options, *sweeper]
@@ -144,14 +160,17 @@ def run_step(spec: SweeperSpec) -> None:
 
 
 def _detach(srun: Process) -> None:
-    """Kill an srun without ending its step. It has forked a child whose only purpose is to end the step then."""
+    """Kill `srun` without ending its step.
+
+    srun has forked a child that cancels the step when srun dies, so that child is killed first.
+    """
     for shepherd in children(srun.pid):
         kill(shepherd)
     kill(srun, signal.SIGKILL)
 
 
 def without_sweepers(why: str) -> str:
-    """Return the warning of a job in which the step cannot start."""
+    """Return the warning for a job in which the sweepers cannot start, for the reason `why`."""
     return (
         f"taskgraph cannot start its own Slurm step ({why}). If Slurm ends this job, it resumes from its last "
         "checkpoint and may leave snapshots in shared memory, and taskgraph does not requeue it after a lost host"

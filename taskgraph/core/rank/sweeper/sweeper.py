@@ -1,9 +1,10 @@
-"""The sweeper of a host: it rescues and removes the snapshots that a job leaves there.
+"""The sweeper of a host, which rescues and removes the snapshots that a job leaves there.
 
-Slurm kills a keeper as soon as the batch script or the launcher's daemon has exited, whereas a step of its own gets
-SIGTERM when the batch job ends, and SIGKILL only `KillWait` seconds later. So a sweeper claims the directories of its
-launch, and their keepers leave an unfinished job to it. It acts as soon as the launch has ended, because the script may
-go on for hours.
+Under Slurm the keeper cannot be relied on for this, because Slurm kills it as soon as the batch script or the
+launcher's daemon has exited. A separate Slurm step fares better: it receives SIGTERM when the batch job ends, and
+SIGKILL only `KillWait` seconds later. So a sweeper claims the host directories of its launch, and their keepers leave
+an unfinished job to the sweeper. The sweeper acts as soon as the launch has ended, because the batch script may
+continue for hours.
 """
 
 from __future__ import annotations
@@ -39,22 +40,25 @@ if TYPE_CHECKING:
     from taskgraph.core.engine.host.rescue import Rescue
 
 _LOOK_S = 0.2
+"""The basic polling interval, in seconds."""
 _IDLE_S = 1.0
-"""How often it looks while ranks compute on the same cores, in seconds. The end of the launch wakes it at once."""
+"""The polling interval while ranks compute on the same cores, in seconds. The end of the launch cuts the wait short."""
 _LEAVE_S = 5.0
-"""How long the processes of a job that has ended in order may take to clean up, in seconds."""
+"""How long the processes of a job that has ended normally may take to clean up, in seconds."""
 _HOLD_S = 3600.0
+"""How long to keep checking whether the batch job has lost the host of its script, and needs a requeue, in seconds."""
 _ASK_S = 5.0
+"""The interval between those checks, in seconds."""
 
 
 class Sweeper:
-    """The task of the step on one host."""
+    """The sweeper process of one host."""
 
     def __init__(self, spec: SweeperSpec) -> None:
         self._spec = spec
         self._launcher = spec.launchers.get(machine())
         self._watch, self._signals = Watch(), SimpleQueue[float]()
-        self._signalled_at = -math.inf  # of a SIGTERM whose meaning is not known to be a mere warning
+        self._signalled_at = -math.inf  # time of the last SIGTERM, unless it proved to be only a warning
         self._ended_at = self._deadline = math.inf  # finite once Slurm is ending the batch job
         self._supervisor_has_left = self._is_told_over = False
         self._rescues: dict[tuple[HostDir, RescueOrder], Rescue] = {}
@@ -63,7 +67,7 @@ class Sweeper:
         self._missing = MissingResult(spec, os.environ)
 
     def run(self) -> None:
-        """Wait for the end of the launch, deal with what it leaves, and then with the end of the batch job."""
+        """Wait for the launch to end, rescue and remove its snapshots, and report a missing result if necessary."""
         signal.signal(signal.SIGTERM, lambda number, frame: self._on_sigterm())
         print(READY, flush=True)
         if self._spec.launchers and self._launcher is None:  # no rank runs on this host
@@ -78,10 +82,11 @@ class Sweeper:
         self._wait_for_end_of_launch()
         self._sweep(self._own_directories())
         with suppress(OSError):
-            remove_stale_runs(shared_memory())  # what a keeper was removing when it was killed
+            remove_stale_runs(shared_memory())  # finish any removal during which a keeper was killed
         for of_user in shared_memory().glob(f"taskgraph-{os.geteuid()}*"):
             remove_if_empty(of_user)
-        # Ranks that Slurm has stopped may have saved their state, but their output may have died with the script.
+        # If Slurm is ending the batch job, treat a job with checkpoints as unfinished. Its ranks may have saved their
+        # state, but their message about it may have been lost when the batch script was killed.
         self._is_unfinished |= self._may_be_ending() and bool(self._rescues)
         is_missing = self._is_unfinished or self._missing.has_lost_program()
         if is_missing and not self._is_explained() and self._missing.is_responsible():
@@ -98,7 +103,10 @@ class Sweeper:
             self._find_out(self._signals.get())
 
     def _find_out(self, signalled_at: float) -> None:
-        """Find out whether Slurm is ending the batch job. SIGTERM may also be a warning, or begin a grace time."""
+        """Find out whether the SIGTERM received at `signalled_at` means that Slurm is ending the batch job.
+
+        SIGTERM may also be an advance warning, or the beginning of a grace period.
+        """
         directories = self._own_directories()
         for directory in directories:
             with suppress(OSError):
@@ -110,7 +118,7 @@ class Sweeper:
             time.sleep(_LOOK_S if is_ending is None else 0)
         if is_ending and not self._batch_job_ends():
             self._ended_at = signalled_at
-            self._deadline = signalled_at + 0.8 * self._spec.kill_wait_s  # the rest is for the requeue
+            self._deadline = signalled_at + 0.8 * self._spec.kill_wait_s  # the remaining time is for the requeue
             for rescue in list(self._rescues.values()):
                 rescue.deadline = self._deadline
             self._watch.wake()
@@ -121,16 +129,21 @@ class Sweeper:
             self._signalled_at = -math.inf
 
     def _ask(self, directories: list[HostDir]) -> bool | None:
-        """Ask Slurm, or else the store for what the leaders have heard. None: there is no answer yet."""
+        """Return whether Slurm is ending the batch job, or None if that is not known yet.
+
+        Only the leaders (`MissingResult.is_leader`) ask Slurm. The other sweepers read the leaders' answer from the
+        checkpoint store.
+        """
         if self._missing.is_leader:
             return slurm.is_ending(os.environ)
         return any(rescue.is_end_announced() for rescue in filter(None, map(self._rescue_of, directories))) or None
 
     def _may_be_ending(self) -> bool:
-        """Return whether SIGKILL may be on its way. A rescue does not wait for Slurm to confirm that."""
+        """Return whether Slurm may be about to send SIGKILL. A rescue starts without waiting for confirmation."""
         return self._batch_job_ends() or time.monotonic() < self._signalled_at + self._spec.kill_wait_s
 
     def _listen(self) -> None:
+        """Wait for the supervisor to finish. It sends a line if it ends normally, and otherwise the pipe closes."""
         self._is_told_over = bool(sys.stdin.readline())
         self._supervisor_has_left = True
         self._watch.wake()
@@ -150,7 +163,8 @@ class Sweeper:
                 with suppress(TaskgraphError, OSError):
                     for directory in directories:
                         self._rescue_of(directory)
-            # A launcher may hang after the loss of a host. A supervisor's directories wait for its next attempt.
+            # A launcher may hang after a host is lost, so sweep a directory as soon as its keeper has left. Under a
+            # supervisor, the directories are kept for the next attempt instead.
             if self._launcher is not None:
                 self._sweep([directory for directory in directories if _is_handed_over(directory)])
             self._watch.wait(_IDLE_S)
@@ -169,9 +183,10 @@ class Sweeper:
 
     def _sweep(self, directories: list[HostDir]) -> None:
         if directories:
-            with ThreadPoolExecutor(len(directories)) as pool:  # the hosts of a machine wait for each other
+            # Several hosts may share this machine. Their rescues wait for each other, so they must run concurrently.
+            with ThreadPoolExecutor(len(directories)) as pool:
                 sweeps = [pool.submit(self._sweep_one, directory) for directory in directories]
-                while not all(sweep.done() for sweep in sweeps):  # the signal handler needs this thread
+                while not all(sweep.done() for sweep in sweeps):  # poll, since signal handlers run only in this thread
                     self._watch.wait(_LOOK_S / 4)
             for sweep in sweeps:
                 sweep.result()
@@ -182,7 +197,8 @@ class Sweeper:
                 self._save(directory, rescue)
         except (TaskgraphError, OSError) as error:
             self._missing.problem = str(error)
-        # Ranks may use Slurm's grace time for a handler of their own. A keeper needs only a moment after them.
+        # Ranks may spend Slurm's grace period in their own signal handlers, so keep waiting while they are alive. Once
+        # they are gone, the keeper needs only a moment.
         until = time.monotonic() + _LEAVE_S
         while _has_processes(directory) and not self._is_told_over and time.monotonic() < min(until, self._deadline):
             if self._may_be_ending() and _has_ranks(directory):
@@ -194,7 +210,10 @@ class Sweeper:
             inheritance.remove(directory)
 
     def _rescue_of(self, directory: HostDir) -> Rescue | None:
-        """Return the rescue of a directory, if its job has checkpoints. The first call imports all that it needs."""
+        """Return the `Rescue` for `directory`, or None if its job has no checkpoints.
+
+        The first call imports the code that a rescue needs.
+        """
         if (order := RescueOrder.found_in(directory)) is None:
             return None
         if (directory, order) not in self._rescues:
@@ -208,7 +227,8 @@ class Sweeper:
             is_last_attempt = self._is_told_over or self._may_be_ending()
             return is_last_attempt and not _has_ranks(directory)
 
-        # Ranks that have got SIGTERM write a checkpoint by themselves. They cannot if their heartbeat has stopped.
+        # Ranks that have received SIGTERM write a checkpoint themselves, so wait for them. But if their heartbeat stops
+        # for this many seconds, assume that they cannot.
         def silent_s() -> float | None:
             return min(SILENT_S, 0.3 * self._spec.kill_wait_s) if self._may_be_ending() else None
 
@@ -220,14 +240,22 @@ class Sweeper:
     # ---- the end of the batch job ----
 
     def _is_explained(self) -> bool:
-        """Return whether a supervisor ends in order, and so says by itself what has happened. It may need a moment."""
+        """Return whether a supervisor has ended normally, in which case it reports the outcome itself.
+
+        This waits briefly for a supervisor that is still running.
+        """
         until = min(time.monotonic() + 0.2 * self._spec.kill_wait_s, self._deadline)
         while not self._spec.launchers and not self._supervisor_has_left and time.monotonic() < until:
             self._watch.wait(_LOOK_S / 4)
         return self._is_told_over
 
     def _see_batch_job_out(self, job: KeeperSpec | None) -> None:
-        """Wait until the script has ended, and then requeue the job or say that its result is missing."""
+        """Wait until the batch script has ended, then requeue the job or report that its result is missing.
+
+        `job` is the unfinished job, or None if the program was cut short outside a job.
+        """
+        # A batch job is *deserted* if it has lost the host of its script. Slurm keeps it running, but it can never
+        # finish, so it has to be requeued from here.
         may_be_deserted = self._missing.has_lost_first_host or self._launcher is None
         ask_at, ask_until = 0.0, time.monotonic() + _HOLD_S * may_be_deserted
         while not self._batch_job_ends():
@@ -253,17 +281,20 @@ def _repeats(job: KeeperSpec, other: KeeperSpec) -> bool:
 
 
 def _has_ranks(directory: HostDir) -> bool:
-    with suppress(OSError):  # the keeper has closed the roster, after it had killed the ranks
+    with suppress(OSError):  # the roster is gone if the keeper has killed the ranks and closed it
         return any(not entry.left and alive(entry.process) for entry in read_roster(directory))
     return False
 
 
 def _is_handed_over(directory: HostDir) -> bool:
-    """Return whether the keeper has closed the roster and left. A directory that is being set up has no keeper yet."""
+    """Return whether the keeper has closed the roster and exited, leaving the directory to the sweeper.
+
+    A missing keeper alone is not enough, because a directory that is still being set up has no keeper yet.
+    """
     return not directory.ranks.exists() and not _has_processes(directory)
 
 
 def _has_processes(directory: HostDir) -> bool:
-    if (keeper := read_process(directory.keeper)) is None:  # it is starting, or was killed while it did
+    if (keeper := read_process(directory.keeper)) is None:  # the keeper is starting, or was killed while starting
         return bool(find_keepers(directory)) or _has_ranks(directory)
     return alive(keeper) or _has_ranks(directory)
