@@ -1,4 +1,4 @@
-"""Injected failures, and proofs of the results of a run.
+"""Instrumentation for testing a job: injected faults, and *proofs*, which record a run's results for comparison.
 
-A job that asks for neither runs without them. Read `install.py` first.
+A job that uses neither runs without these hooks. Read `install.py` first.
 """

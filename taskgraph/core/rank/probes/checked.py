@@ -1,4 +1,8 @@
-"""A job in one process under ``taskgraph check`` (`taskgraph.core.checkpoints.check`)."""
+"""Support ``taskgraph check`` for a job that runs in one process.
+
+A check writes one checkpoint and records the tasks' state in the following epochs, so that a run which resumes from
+that checkpoint can be compared with the original. See `taskgraph.core.checkpoints.check`.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from taskgraph.core.snapshots.samples import samples_of
 
 
 class CheckedCheckpoints(SingleProcessCheckpoints):
-    """Writes the one checkpoint of a check, and records the epochs of a graph program."""
+    """Writes the single checkpoint of a check, and records the state of a graph's tasks at each boundary."""
 
     def __init__(self, recorder: CheckRecorder, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -23,7 +27,7 @@ class CheckedCheckpoints(SingleProcessCheckpoints):
 
     @property
     def is_stopping(self) -> bool:
-        """Whether the next boundary shall come soon."""
+        """Whether a boundary is needed soon, because the check is waiting for its checkpoint."""
         return self._recorder.wants_checkpoint
 
     def take(self, order: do.TakeSnapshot, replicas: Replicas) -> None:

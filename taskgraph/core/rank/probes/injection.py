@@ -1,7 +1,7 @@
-"""Inject failures: the hook of `taskgraph.trace` in the ranks of a job with faults.
+"""Inject the faults of the ``faults`` option, through the hook of `taskgraph.trace`.
 
-Before a fault hits, a file in the directory of its host records it. So it hits only once, however often its epoch runs.
-A fault belongs to one host, so no other host needs this record.
+Before a fault is injected, a marker file is created in the host's directory. The fault therefore occurs only once, even
+if its epoch is repeated after a rollback. Each fault belongs to one host, so no other host needs the marker.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from taskgraph.ids import Epoch
 log = logging.getLogger(__name__)
 
 Report = Callable[[Fault, str, Epoch], None]
-"""Called with the fault, the point and the epoch immediately before a fault hits."""
+"""Called with the fault, the trace point and the epoch, immediately before a fault is injected."""
 
 EXIT_STATUS = 3
 
@@ -60,7 +60,7 @@ class Injector:
         """Trigger the faults that are due at a point. Called each time this rank reaches one."""
         match point, subject:
             case "step", (int(step), int(before)):
-                if not self._has_steps:  # what was reached before the first step does not count
+                if not self._has_steps:  # points reached before a loop's first step do not count
                     self._has_steps, self._seen = True, dict.fromkeys(self._faults, 0)
                 self._epoch, self._steps_before = step, before
             case "epoch", int(epoch) if not self._has_steps:
@@ -81,15 +81,20 @@ class Injector:
                 self._seen[number] = 0
 
     def _is_met(self, number: int, fault: Fault, point: str, subject: object) -> bool:
-        """Return whether a fault counts this point. In a loop program, a later loop has later steps."""
+        """Return whether reaching `point` counts as an occurrence for `fault`, which triggers at its `nth` one.
+
+        A program may have several loops, each of which numbers its steps from the beginning. Conditions of the form
+        "this step or later" therefore also consider the total number of steps in all loops so far.
+        """
         is_later = self._has_steps and (fault.or_later or point.startswith("recovery"))
         if not fault.meets(point, max(self._epoch, self._steps_before) if is_later else self._epoch):
             return False
         if not self._has_steps or not point.startswith("compute") or fault.phase == "compute.end":
             return True
-        if subject != "step":  # the epochs of a loop program begin and end at any step
+        if subject != "step":  # a loop's epochs begin and end at arbitrary steps, so only steps count
             return False
-        step = number, self._steps_before  # a step that runs again, or as another task of the rank, counts once
+        # A step counts only once, even if it is repeated or if several tasks of this rank run it.
+        step = number, self._steps_before
         is_new = step not in self._counted
         self._counted.add(step)
         return is_new
@@ -106,13 +111,16 @@ class Injector:
         return str(fault).replace(" epoch=", " step=") if self._has_steps else str(fault)
 
     def _report_missed(self) -> None:
-        """Name the faults that this rank alone could have triggered, and has not."""
+        """Warn about the faults that name this rank and were never triggered, in this attempt or an earlier one."""
         for number, fault in self._faults.items():
             if fault.rank is not None and number not in self._earlier:
                 log.warning("fault not injected: %s: the rank never reached this point", self._described(fault))
 
     def _clear_running_task(self) -> None:
-        """Record that no task runs here, so that none is blamed for this death: the third one would end the job."""
+        """Record that no task is running, so that no task is blamed for the injected death.
+
+        A task that is blamed for three deaths ends the job.
+        """
         rank_status = RankStatusTable.open(self._directory.rank_status)
         rank_status.clear_working(self._index)
         rank_status.close()
@@ -159,9 +167,9 @@ def _others(directory: HostDir, me: Process) -> list[Process]:
 
 
 def _kill_all(processes: list[Process]) -> None:
-    """Kill processes at the same time: stop all of them first, so that none sees another die.
+    """Kill `processes` as if simultaneously, by stopping them first, so that none of them sees another die.
 
-    The last one may be the calling process.
+    The last one is not stopped, because it may be the calling process.
     """
     for process in processes[:-1]:
         kill(process, signal.SIGSTOP)

@@ -1,4 +1,8 @@
-"""Install the trace hook of a job with faults or with a proof. Other jobs run without a hook."""
+"""Install the hook of `taskgraph.trace` for a job with the ``faults`` or ``proof`` option.
+
+The engine calls this hook at named points, such as the beginning of an epoch. The hook injects the faults that are due
+there, and records events in the proof. Other jobs run without a hook.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +44,10 @@ def probe(config: Config, site: Site, directory: HostDir) -> None:
 
 
 def _warn_of_impossible(faults: Iterable[Fault], site: Site) -> None:
-    """Name the faults whose rank or host does not exist. A later job of a program may have fewer ranks."""
+    """Warn about faults that name a nonexistent rank or host.
+
+    This is not an error, because the same faults apply to every job of a program, and a later job may have fewer ranks.
+    """
     for fault in faults:
         for what, number, count in (("rank", fault.rank, len(site.hosts)), ("host", fault.host, len(set(site.hosts)))):
             if number is not None and number >= count:

@@ -1,7 +1,8 @@
-"""Write a record of a run, with which its results can be checked: final states, failures and recoveries.
+"""Write a *proof*: a log of a run's final states, failures and recoveries, for checking its results afterwards.
 
-Each process writes one file with one JSON object per line. Each line is a single write, so it survives the process. The
-line of a task's final state has digests, and names a file with the values, for the case that the digests differ.
+Each process writes one file, with one JSON object per line. Each line is a single unbuffered write, so it is not lost
+if the process is killed. The line for a task's final state contains digests. It also names a file with the full values,
+which are needed if the digests of two runs differ.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ class ProofWriter:
         self._has_steps = False
 
     def __call__(self, point: str, subject: object) -> None:
-        """Record the event of a point that this rank has reached."""
+        """Record the event for a trace point that this rank has reached."""
         match point, subject:
             case "step", (_, int(before)):
                 self._epoch, self._has_steps = before, True
@@ -77,7 +78,7 @@ class ProofWriter:
                 self.write("end", status=ending.status, message=ending.message, task=ending.task)
 
     def fault(self, fault: Fault, point: str, epoch: Epoch) -> None:
-        """Record that a fault is about to hit."""
+        """Record that a fault is about to be injected."""
         self.write("fault", fault=str(fault), point=point, epoch=epoch)
 
     def states(self, generation: int, replicas: Iterable[Replica]) -> None:

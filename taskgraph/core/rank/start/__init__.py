@@ -1,4 +1,4 @@
-"""The start of a job: from N processes to the first decision.
+"""The startup of a job: from N separate processes to the first decision in etcd.
 
-The ranks take each step together, so that one failure ends all. Read `prepare.py` first.
+All ranks go through each phase together, so that a failure on one rank ends all of them. Read `prepare.py` first.
 """

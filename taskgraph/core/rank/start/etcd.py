@@ -1,4 +1,8 @@
-"""Connect the ranks of a job to etcd: to the user's, or to the one that the job starts itself."""
+"""Tell every rank and keeper how to connect to etcd.
+
+A job uses either the user's etcd or its own, which the keeper on the root's host starts. Only the root knows the
+addresses and credentials of the job's own etcd at first, so it broadcasts them.
+"""
 
 from __future__ import annotations
 
@@ -25,9 +29,9 @@ _CONNECT_S = 3.0
 
 
 def find_etcd(communicator: Intracomm, config: Config, site: Site, directory: HostDir) -> EtcdAccess:
-    """Return how to connect to etcd: to the user's, or to the one that the root's keeper starts.
+    """Return the addresses and credentials of the user's etcd, or of the one that the root's keeper starts.
 
-    The ranks receive the credentials of the job's own etcd through MPI.
+    All ranks call this together, and receive the result through MPI.
 
     Raises
     ------
@@ -52,7 +56,7 @@ def find_etcd(communicator: Intracomm, config: Config, site: Site, directory: Ho
 
 
 def own_etcd(directory: HostDir, config: Config) -> EtcdAccess:
-    """Wait until the keeper of this host has started the job's etcd. The errors are those of `wait_for_etcd`."""
+    """Wait until this host's keeper has started the job's etcd. Raise the same errors as `wait_for_etcd`."""
     wait_while_keeper_starts(directory, directory.etcd_access)
     return wait_for_etcd(directory, config.etcd_timeout_s)
 

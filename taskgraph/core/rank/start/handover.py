@@ -1,4 +1,8 @@
-"""After a relaunch, send the snapshots of tasks to the hosts on which they run now."""
+"""After a relaunch, send each snapshot to the host that runs its task in the new attempt.
+
+A relaunch may place a task on a host that has no snapshot of it. A rank on a host that does have one then sends it over
+MPI, before the first epoch.
+"""
 
 from __future__ import annotations
 
@@ -23,14 +27,15 @@ if TYPE_CHECKING:
 def hand_over(
     communicator: Intracomm, decision: Decision, directory: HostDir
 ) -> tuple[Decision, dict[TaskId, HandedOver]]:
-    """Return the first decision of an attempt, and the snapshots that this rank has received. All ranks call this."""
+    """Exchange the snapshots, and return the updated decision and the snapshots received. All ranks call this."""
     decision, senders = handovers(decision)
     if not senders:
         return decision, {}
     from mpi4py.util import pkl5  # a snapshot may have more than 2 GB
 
     large, rank, slots = pkl5.Intracomm(communicator), communicator.rank, SlotDir.open(directory.slots)
-    # A rank that waited for its receiver would hold up its own sender, and so on through the whole job.
+    # The sends are nonblocking. A rank that waited for its receiver could not receive in the meantime, which would
+    # block its own sender, and so on through the whole job.
     own = [task for task, sender in senders.items() if sender == rank]
     kept, sends = kept_descriptions(slots.path) if own else {}, []
     for task in own:

@@ -1,8 +1,9 @@
 """Take over the snapshots that earlier attempts of a supervised job left on this host.
 
-Rule 1: kill all ranks and keepers of the earlier attempts on this host before reading their snapshots, so that no
-process writes to them any more. Rule 2: if this is interrupted at any point, the next attempt can do it again. So the
-snapshots are moved in one step, and the old directory is removed last.
+Two rules make this safe. First, all ranks and keepers of the earlier attempts on this host are killed before their
+snapshots are read, so that no process still writes to them. Second, if the takeover is interrupted at any point, the
+next attempt must be able to repeat it. The snapshots are therefore moved with one atomic rename, and the old directory
+is removed last.
 """
 
 from __future__ import annotations
@@ -35,7 +36,9 @@ from taskgraph.ids import Host
 log = logging.getLogger(__name__)
 
 _KILL_S = 10.0
+"""How long to wait for killed processes to end, in seconds."""
 _UNLOCK_S = 2.0
+"""How long to wait for a killed keeper's lock on etcd's data to be released, in seconds."""
 
 
 def all_directories(base: Path) -> Iterator[tuple[HostDir, KeeperSpec]]:
@@ -97,7 +100,7 @@ def _wait_for_end(processes: list[Process]) -> None:
 
 
 def remove(directory: HostDir) -> None:
-    """Remove a directory whose processes have all ended, and the data of its etcd."""
+    """Remove a host directory and its etcd data. All processes that used the directory must have ended."""
     data = directory.etcd_data()
     deadline = time.monotonic() + _UNLOCK_S
     EtcdKeeping(data).end()
@@ -108,7 +111,7 @@ def remove(directory: HostDir) -> None:
 
 
 def remove_cancelled(host: Host, attempt: SupervisedAttempt) -> None:
-    """Remove what a launch has left on this host that had the same number, and was given up before it began."""
+    """Remove this host's leftovers from a launch with the same attempt number that was cancelled before it began."""
     for directory, spec in directories(shared_memory(), attempt.supervisor_id):
         if spec.host == host and spec.attempt == attempt:
             end_all(directory)
@@ -116,7 +119,10 @@ def remove_cancelled(host: Host, attempt: SupervisedAttempt) -> None:
 
 
 def remove_of_other_ranks(host: Host, attempt: SupervisedAttempt, ranks: int) -> None:
-    """Remove the snapshots of a program with `taskgraph.steps` that had more ranks. They are in a checkpoint."""
+    """Remove the snapshots of `taskgraph.steps` attempts that had a different number of ranks than `ranks`.
+
+    Their state has been saved in a checkpoint.
+    """
     for directory, spec in directories(shared_memory(), attempt.supervisor_id):
         if spec.host == host and not spec.needs.recovers_in_place and spec.job_ranks != ranks:
             end_all(directory)
@@ -124,7 +130,7 @@ def remove_of_other_ranks(host: Host, attempt: SupervisedAttempt, ranks: int) ->
 
 
 def remove_of_job(host: Host, attempt: SupervisedAttempt) -> None:
-    """Remove the snapshots that earlier attempts have left under the number of this job. They are another job's."""
+    """Remove the snapshots that earlier attempts left under this job's number, because they belong to another job."""
     for directory, spec in directories(shared_memory(), attempt.supervisor_id):
         if (
             spec.host == host
@@ -142,7 +148,7 @@ def inherit(directory: HostDir, host: Host, attempt: SupervisedAttempt) -> Inher
     Parameters
     ----------
     directory
-        The directory of this attempt, still without slots. The slots found are moved there.
+        The directory of this attempt, which has no slots yet. The inherited slots are moved into it.
     """
     commit_point, entered, found = NO_COMMIT, -1, False
     others = [
@@ -152,10 +158,11 @@ def inherit(directory: HostDir, host: Host, attempt: SupervisedAttempt) -> Inher
         if old.path != directory.path
     ]
     for old in others:
-        with contextlib.suppress(OSError):  # without a live process it would be removed as stale
+        # Become the owner of the old directory. Without a live owner, it could be removed as stale.
+        with contextlib.suppress(OSError):
             write_process(old.owner, Process.current(), machine())
         end_all(old)
-    for old in reversed(others):  # the newest attempt has taken over the slots of the others
+    for old in reversed(others):  # newest first, since that attempt has inherited the slots of the older ones
         commit_point = max(commit_point, recorded_commit(old))
         entered = max(entered, newest_epoch(old))
         found = _move(old.slots, directory.slots) or found
@@ -168,7 +175,7 @@ def inherit(directory: HostDir, host: Host, attempt: SupervisedAttempt) -> Inher
 
 
 def held_here(attempt: SupervisedAttempt) -> list[tuple[HostDir, RescueOrder]]:
-    """Return the directories of this machine with snapshots that can be rescued. They are of the last job."""
+    """Return the directories on this machine from which the program's last job can be rescued, with their orders."""
     found = [one for one in directories(shared_memory(), attempt.supervisor_id) if one[0].slots.exists()]
     jobs = {spec.attempt_id: spec.attempt.job for _, spec in found if spec.attempt is not None}
     last = [directory for directory, spec in found if jobs[spec.attempt_id] == max(jobs.values())]

@@ -1,4 +1,8 @@
-"""Prepare a job for its first epoch: a layout, a directory and a keeper on each host, and the first decision."""
+"""Prepare a job for its first epoch.
+
+Before a job can survive a failure, it needs a layout of tasks on ranks, a directory and a keeper on each host, and a
+first decision in etcd. This module creates them. All ranks call the functions that take a communicator together.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,7 @@ log = logging.getLogger(__name__)
 
 
 def placed_by_user(communicator: Intracomm, definition: JobDefinition) -> Placed:
-    """Return where the user wants the tasks. The root decides: the weights may differ between ranks."""
+    """Return the user's placement of the tasks. Only the root computes it, since ranks may disagree on the weights."""
     config = definition.config
     workers = workers_among(communicator.size, config.backups, config.placement)
     own = together(communicator, lambda: definition.place(workers) if communicator.rank == ROOT else None)
@@ -81,8 +85,8 @@ def prepare_host(
 
     Returns
     -------
-    HostDir, mapping of Host to Inherited
-        The directory of this host, and the snapshots that each host holds of earlier attempts.
+    HostDir, mapping of Host to InheritedSnapshots
+        The directory of this host, and the snapshots that each host holds from earlier attempts.
 
     Raises
     ------
@@ -103,7 +107,7 @@ def prepare_host(
     path = from_all(communicator, together(communicator, make))[first]
 
     def wait_for_turn() -> None:
-        """Do what can be done while the attempt before this one still runs, and wait until it has paused."""
+        """Do the work that is possible while the previous attempt still runs, then wait until it has paused."""
         etcd_bridge.load()
         if site.attempt is not None and site.attempt.is_held:
             if site.rank == ROOT and not config.etcd:
@@ -112,6 +116,7 @@ def prepare_host(
                 site.attempt.wait_until_released()
 
     def fill() -> InheritedSnapshots | None:
+        """On the host's first rank, inherit or create the slots and commit records. Return what was inherited."""
         if site.rank != first:
             return None
         directory = HostDir.open(path)
@@ -146,7 +151,7 @@ def prepare_host(
 
 def _spec(config: Config, site: Site, launch_id: str) -> KeeperSpec:
     launched_by = launchers(Process.current())
-    is_unwatched = site.attempt is None and not is_plain_launch()  # by a supervisor, and by waiters
+    is_unwatched = site.attempt is None and not is_plain_launch()  # neither a supervisor nor waiters watch the ranks
     is_whole_job = len(site.local) == len(site.hosts)
     return KeeperSpec(
         job=config.name,
@@ -191,7 +196,8 @@ def begin(
 ) -> Decision:
     """Write the first decision to etcd once every host holds its lease. Return the decision.
 
-    Only the root reads the keys of the job. The watch of each rank and keeper goes on from there.
+    Only the root reads the job's keys from etcd. The watches of all ranks and keepers start from the root's view of
+    them.
 
     Parameters
     ----------
@@ -223,9 +229,9 @@ def begin(
 
 
 def _wait_for_hosts(coordinator: EtcdCoordinator, hosts: set[Host], timeout_s: float) -> View:
-    """Return the keys once every keeper holds its lease: a host without one counts as lost.
+    """Wait until every keeper holds its lease, and return the job's keys. A host without a lease would count as lost.
 
-    Each keeper gets `timeout_s` anew.
+    The timeout starts again whenever another keeper connects.
     """
     deadline, fewest = time.monotonic() + timeout_s, len(hosts)
     while missing := hosts.difference(map(host_of, (view := coordinator.view()).entries)):

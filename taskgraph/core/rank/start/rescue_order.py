@@ -1,4 +1,9 @@
-"""Prepare for a launch that ends before its job: let the hosts rescue their snapshots, and explain a requeue."""
+"""Prepare for a launch that ends before its job has finished.
+
+A keeper or sweeper then rescues the host's snapshots by writing them as a checkpoint. Those processes do not run the
+user's program, so the ranks leave them the necessary information in a `RescueOrder`. If Slurm requeues the job
+afterwards, this module also tells the user why.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +28,7 @@ log = logging.getLogger(__name__)
 def permit_rescue(
     config: Config, site: Site, directory: HostDir, heartbeat: HeartbeatWriter, resume_point: ResumePoint
 ) -> None:
-    """Leave the order for a rescue on this host, and announce in the heartbeat who may carry it out."""
+    """Write the `RescueOrder` for this host, and record in the heartbeat which processes may carry out the rescue."""
     assert config.checkpoint is not None
     has_others = site.machine_count > 1 or slurm.in_batch_job(os.environ)
     heartbeat.permit_rescue(read_process(directory.keeper), has_others=has_others)
@@ -42,12 +47,12 @@ def permit_rescue(
             lookahead=resume_point.decision.lookahead,
             saves_end=config.needs.returns_from_exit,
         )
-        with suppress(OSError):  # shared memory is full, which the first snapshot reports
+        with suppress(OSError):  # shared memory is full; the first snapshot will report that
             order.leave_in(directory)
 
 
 def explain_restart(config: Config) -> None:
-    """Say that Slurm has restarted the batch job, and why if that is known. The old output may have been replaced."""
+    """Log that Slurm has restarted the batch job, and why, since the earlier output may have been overwritten."""
     if not slurm.in_batch_job(os.environ) or not (restarts := slurm.restarts(os.environ)):
         return
     why = config.checkpoint and why_requeued(config.checkpoint)

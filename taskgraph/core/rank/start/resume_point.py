@@ -1,4 +1,9 @@
-"""Decide where an attempt resumes: from snapshots of an earlier one, from a checkpoint, or from scratch."""
+"""Decide where an attempt resumes: from an earlier attempt's snapshots, from a checkpoint, or from scratch.
+
+The root lists the candidate checkpoints, and each rank verifies the files of its own tasks. If a checkpoint is damaged,
+all ranks move on to the next older one. The snapshots that the hosts have inherited are considered together with each
+checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -55,8 +60,9 @@ def first_decision(
     had_begun
         True if an earlier attempt may have committed epochs.
     is_repeated
-        True if the store says that an earlier attempt has finished the job. It may have been killed before it told its
-        keepers and its supervisor. No state is lost then: a relaunch repeats the finished jobs of its program.
+        True if the checkpoint store shows that an earlier attempt has finished the job. That attempt may have been
+        killed before it could notify its keepers and its supervisor. Missing state is not an error in this case,
+        because a relaunch runs the program's finished jobs again.
 
     Raises
     ------
@@ -98,8 +104,8 @@ def find_resume_point(
     Parameters
     ----------
     heartbeat
-        The heartbeat of the run in the checkpoint store; None if the job has no checkpoints. The root writes the first
-        one, which fails if another run of the job is alive.
+        The writer of the run's heartbeat in the checkpoint store; None if the job has no checkpoints. The root writes
+        the first heartbeat here, which fails if another run of the job is alive.
 
     Raises
     ------
@@ -152,7 +158,7 @@ def find_resume_point(
             decision = replace(decision, committed_called=min(committed_called, decision.boundary))
         return begun(ResumePoint.after(manifest, decision, site.attempt_id, tuple(useless), found.verdict, config))
     decision = together(communicator, lambda: decide(None))
-    if store is not None and not decision.boundary:  # else it resumes from the snapshots of an earlier attempt
+    if store is not None and not decision.boundary:  # a later boundary comes from an earlier attempt's snapshots
         damaged, is_first = found.lost_with(useless), attempt == 0 and not PROGRAM_END.has_found_checkpoint
         together(communicator, lambda: allow_fresh_start(store, config, damaged, is_first=is_first))
         if site.rank == ROOT and attempt == 0:
@@ -191,6 +197,7 @@ def find_resume_point_alone(
 
 
 def _files_read(manifest: Manifest, tasks: Iterable[TaskId], config: Config) -> tuple[TaskId, ...]:
+    """Return the numbers of the files that `tasks` read from a checkpoint, which may have another number of tasks."""
     return tuple(file for task in tasks for file in share_of(task, manifest.num_tasks, config.num_tasks))
 
 
@@ -202,7 +209,7 @@ def _choices(config: Config, site: Site, store: CheckpointStore | None, stored: 
 
 
 def warn_if_not_shared(communicator: Intracomm, site: Site, store: CheckpointStore) -> None:
-    """Warn if some host cannot see what the root has written to the store: no checkpoint would ever be complete."""
+    """Warn if a host cannot see the root's heartbeat in the store, since no checkpoint could then be completed."""
 
     def sees() -> bool | None:
         try:

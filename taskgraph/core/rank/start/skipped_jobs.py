@@ -1,8 +1,9 @@
-"""Notice that a relaunched program has skipped jobs, as a sweep does with its finished trials.
+"""Detect that a relaunched program has skipped jobs, as a parameter sweep does with its finished trials.
 
-The supervisor numbers the jobs of a program in the order of their starts. After a skip the interrupted job has a lower
-number, and the job that now has its number must not take over its snapshots. So each graph leaves a note of
-how it began.
+The supervisor numbers a program's jobs in the order in which they start, and snapshots are inherited by job number. If
+the relaunched program skips a job, the interrupted job gets a lower number, and a different job gets the old number.
+The interrupted job is then *displaced*, and the other job must not inherit its snapshots. To recognize a job under a
+new number, each graph records digests of its tasks' initial state with the supervisor.
 """
 
 from __future__ import annotations
@@ -24,7 +25,10 @@ from taskgraph.ids import Rank
 
 
 def note_beginning(attempt: SupervisedAttempt, rank: Rank, config: Config, tasks: Iterable[Replica]) -> None:
-    """Leave a checksum of each of some tasks, as `init` has made it, with the supervisor."""
+    """Record with the supervisor how each of `tasks` began.
+
+    Each digest covers the job's name and inputs, and the task's state after `init`.
+    """
     job = re.sub(r"\.job\d+$", "", config.name), inputs_of(config)
     began = {one.id: ascii((job, sorted(identity(one.began).items()))) for one in tasks if one.began}
     digests = {task: xxhash.xxh3_64_intdigest(text.encode()) for task, text in began.items()}
@@ -33,10 +37,10 @@ def note_beginning(attempt: SupervisedAttempt, rank: Rank, config: Config, tasks
 
 
 def forget_if_displaced(attempt: SupervisedAttempt) -> bool:
-    """Return True if the interrupted job with this number has since started under a lower one. It then counts as over.
+    """Return True, and mark it as ended, if the interrupted job with this number has restarted under a lower one.
 
-    Only the machine of the supervisor can tell. A job that merely begins otherwise than before, as without a seed, is
-    the same job.
+    Only ranks on the supervisor's machine can detect this. A different initial state alone is not evidence: a job
+    without a fixed seed starts differently in each attempt, and is still the same job.
     """
     earlier = [replace(attempt, number=number) for number in range(attempt.number)]
     interrupted = next((one for one in reversed(earlier) if one.has_begun), None)

@@ -1,4 +1,5 @@
-"""The threads and kernels of numeric libraries, on which the last bits of a result depend.
+"""Control the thread counts of numeric libraries, and compare their CPU kernels.
 
-It may import what `rank` may. Read `agreement.py` first.
+Both affect rounding, and so the last bits of a result. This package may import the same layers as
+`taskgraph.core.rank`. Read `agreement.py` first.
 """

@@ -1,4 +1,10 @@
-"""Choose one number of threads for all ranks of a job, and warn of what could still change its bits."""
+"""Choose one thread count for all ranks of a job, and warn about other differences that may affect rounding.
+
+Numeric libraries round differently with different numbers of threads. For a task to give the same bits on any rank and
+after a resume, the count must be the same everywhere. It is the first of these that exists: the ``threads`` option, the
+count that the script has set, the count of the previous attempt or of the checkpoint, the count from the environment,
+or 1.
+"""
 
 from __future__ import annotations
 
@@ -30,14 +36,15 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _said: set[str] = set()
-"""The messages of the earlier jobs of this program."""
+"""The messages that earlier jobs of this program have printed, which are not repeated."""
 
 
 class JobThreads:
-    """Sets the number of threads until `close`. All ranks create it and call `settle` together.
+    """Applies the job's thread count until `close`. All ranks create this object and call `settle` together.
 
-    Tasks may be built before the checkpoint is known, so the number is provisional until `settle`. A program that calls
-    the engine owns its process, and keeps its threads unless it has the option.
+    Tasks may be built before the checkpoint is known, so the count is provisional until `settle`. A program that calls
+    the engine itself, as with `taskgraph.steps`, controls its own process. Its thread count is changed only if it sets
+    the ``threads`` option.
 
     Parameters
     ----------
@@ -57,7 +64,10 @@ class JobThreads:
         self._choose(self._of_last_launch)
 
     def settle(self, resume_point: ResumePoint, advise: Callable[[str], None]) -> ResumePoint:
-        """Set the final number, and compare the hosts. Return the resume point with what checkpoints shall store."""
+        """Set the final thread count, and warn if hosts differ in ways that affect rounding.
+
+        Return `resume_point` with the root's thread count and libraries, which checkpoints will store.
+        """
         stored = self._of_last_launch or resume_point.numerics
         self._choose(stored)
         count = self._count or max((pool.get_num_threads() for pool in loaded_pools().values()), default=1)
@@ -69,16 +79,16 @@ class JobThreads:
         if self._site is None or self._site.rank == ROOT:
             if not is_repeated:
                 _once(log.warning, warning)
-            if stored is None:  # another number would change the bits of a run that has begun
+            if stored is None:  # no advice for a resumed run, since another count would change its result
                 _once(advise, self._advice(count))
         return replace(resume_point, numerics=of_root)
 
     def close(self) -> None:
-        """Give the script its own numbers of threads back."""
+        """Restore the thread counts that the script had before the job."""
         self._limit.close()
 
     def _first(self, value: T | None) -> T | None:
-        """Return the value of the lowest rank that has one."""
+        """Return `value` from the lowest rank on which it is truthy, or None. All ranks call this together."""
         return conclude(self._communicator, value, lambda values: next(filter(None, values), None))
 
     def _choose(self, stored: Numerics | None) -> None:
@@ -89,7 +99,7 @@ class JobThreads:
             self._count = count
 
     def _warning(self, ranks: Sequence[Numerics], stored: Numerics | None) -> str:
-        """Describe how the hosts differ from each other or from the earlier part of the run. Empty: they do not."""
+        """Describe how the hosts differ from each other or from `stored`. Return "" if they do not differ."""
         of_hosts: dict[Host, Numerics] = {}
         for host, numerics in zip([HERE] if self._site is None else self._site.hosts, ranks, strict=True):
             of_hosts.setdefault(host, numerics)
@@ -100,13 +110,17 @@ class JobThreads:
         found = differences(places, thread_setting=self._setting)
         if stored is not None and (stored not in alike or not found):
             before = "in the previous launch" if self._of_last_launch else "in the checkpoint"
-            # A loop compares the versions of all its libraries with its checkpoint by itself.
+            # A loop does its own comparison of library versions with its checkpoint, so that difference is not reported
+            # twice.
             versions = bool(found or self._of_last_launch) or not self._needs.saves_process
             found = differences({before: stored, **places}, thread_setting=self._setting, with_versions=versions)
         return f"rounding may change the result: {'; '.join(found)}" if found else ""
 
     def _advice(self, count: int) -> str:
-        """Describe how the threads could fit the cores of this machine better. Empty: they fit, or were chosen so."""
+        """Suggest a thread count that suits this machine's cores better.
+
+        Return "" if `count` is suitable, or if it leaves cores idle because the user has chosen it.
+        """
         ranks, cpus = 1 if self._site is None else self._site.ranks_here, usable_cpus()
         cores = count_cores(cpus)
         fitting = f"{self._setting}={max(cores // ranks, 1)}"

@@ -1,4 +1,8 @@
-"""The numeric libraries of this process: their pools of threads, versions and kernels."""
+"""Inspect the numeric libraries of this process: their thread pools, versions and kernels.
+
+A library's *kernels* are the implementations that it selects for the instruction set of the CPU, such as AVX2 or
+AVX-512. Different kernels may round differently, so a job compares them among its hosts and with its checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +19,11 @@ from threadpoolctl import ThreadpoolController
 from taskgraph.core.protocol.numerics import Library
 
 MODULES_WITH_POOLS = ("torch",)
-"""Modules that are a `Pool` themselves. They override OpenMP, and link a BLAS that threadpoolctl cannot see."""
+"""Modules that implement `Pool` themselves. They override OpenMP, and link a BLAS that threadpoolctl cannot see."""
 
 _KERNEL_VARIABLES = {"openblas": "OPENBLAS_CORETYPE", "blis": "BLIS_ARCH_TYPE"}
 _ONEDNN_KERNELS = {"AVX512_SKX": "AVX512_CORE", "AVX2": "AVX2", "AVX": "AVX", "SSE41": "SSE41"}
-"""By NumPy's name of the CPU feature that they need, newest first."""
+"""The kernels of oneDNN, newest first. Each key is NumPy's name for the CPU feature that the kernels need."""
 
 _NEWEST_FIRST = (
     "sapphirerapids", "cooperlake", "skylakex", "skx", "avx512_core", "avx512",
@@ -30,13 +34,13 @@ _NEWEST_FIRST = (
 
 
 class Pool(Protocol):
-    """The threads of one library."""
+    """The thread pool of one library."""
 
     def get_num_threads(self) -> int:
-        """Return their number."""
+        """Return the number of threads."""
 
     def set_num_threads(self, count: int, /) -> object:
-        """Set their number."""
+        """Set the number of threads."""
 
 
 def loaded_pools() -> dict[str, Pool]:
@@ -47,7 +51,7 @@ def loaded_pools() -> dict[str, Pool]:
 
 
 def resize(pool: Pool, count: int) -> None:
-    """Set the number of threads of a pool, and leave every thread free to set another."""
+    """Set the size of `pool` to `count`, in such a way that any thread can change it again later."""
     # Recent versions of threadpoolctl let only the first thread that limits OpenBLAS change that limit.
     release = getattr(pool, "clear_controlling_thread", lambda force: None)
     release(force=True)
@@ -56,7 +60,7 @@ def resize(pool: Pool, count: int) -> None:
 
 
 def is_per_thread(pool: Pool) -> bool:
-    """Return whether a new thread does not inherit the size of a pool."""
+    """Return whether the size of `pool` is a per-thread setting, which a new thread does not inherit."""
     return getattr(pool, "internal_api", "") in ("openmp", "mkl")
 
 
@@ -74,12 +78,16 @@ def loaded_libraries() -> tuple[Library, ...]:
 
 
 def _within_torch(torch: Any, cpu: dict[str, bool]) -> list[Library]:
-    """Describe the libraries that PyTorch links on x86. They ignore its choice of kernels, and share its version."""
+    """Describe MKL and oneDNN, which PyTorch links on x86.
+
+    They select their kernels independently of PyTorch. Their versions are left empty, since PyTorch's version implies
+    them.
+    """
     found = []
     if torch.backends.mkl.is_available():
         kernels = _kernels_of_mkl(cpu)
         if not kernels.startswith("COMPATIBLE") and not _is_intel():
-            # MKL has other code for other vendors, and only this one setting makes it the same.
+            # MKL runs different code on non-Intel CPUs. Only MKL_CBWR=COMPATIBLE makes it the same for all vendors.
             found.append(_selecting("torch's mkl", "", f"{kernels} for CPUs of other vendors than Intel", ""))
         else:
             found.append(_selecting("torch's mkl", "", kernels, "MKL_CBWR"))
@@ -97,17 +105,18 @@ def _is_intel() -> bool:
 
 
 def _kernels_of_mkl(cpu: dict[str, bool]) -> str:
-    """Return the kernels that MKL chooses. It does not report them."""
+    """Infer which kernels MKL chooses from the CPU and the environment, because MKL does not report them."""
     newest = "AVX512" if cpu.get("AVX512F") else "AVX2" if cpu.get("AVX2") else "COMPATIBLE"
     return os.environ.get("MKL_CBWR") or _limited(newest, os.environ.get("MKL_ENABLE_INSTRUCTIONS", ""))
 
 
 def _limited(newest: str, limit: str) -> str:
-    """Return the kernels of a CPU under a variable that can only select older ones."""
+    """Return the older of `newest`, the CPU's best kernels, and `limit`, a cap from an environment variable."""
     return max(newest, limit.upper(), key=_age) if limit.lower() in _NEWEST_FIRST else newest
 
 
 def _age(kernel: str) -> int:
+    """Return the position of `kernel` in `_NEWEST_FIRST`. An unknown kernel counts as the oldest."""
     return (*_NEWEST_FIRST, kernel.lower()).index(kernel.lower())
 
 

@@ -1,4 +1,8 @@
-"""Give all libraries of this process the job's number of threads, also those that are loaded later."""
+"""Apply the job's thread count to all numeric libraries of this process.
+
+Libraries that are already loaded have their thread pools resized. Libraries that are loaded later read the count from
+environment variables. The previous settings are restored when the job ends.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +23,9 @@ class ThreadLimit:
     Attributes
     ----------
     count
-        That number. None: no job has set one.
+        The number of threads, or None while no job has set one.
     used
-        The numbers of all jobs so far. A library that a job has loaded keeps its number afterwards.
+        The counts of all jobs so far. A library that was loaded during a job keeps that job's count afterwards.
     """
 
     def __init__(self) -> None:
@@ -38,7 +42,9 @@ class ThreadLimit:
             self.used.add(count)
             if count > len(os.sched_getaffinity(0)):
                 undo.enter_context(_unbound())
-            if count > len(os.sched_getaffinity(0)):  # OpenBLAS limits what its variable says to the number of CPUs
+            # OpenBLAS caps the count from its environment variable at the number of CPUs. If there are still too few
+            # CPUs, libraries that are loaded later must be resized explicitly.
+            if count > len(os.sched_getaffinity(0)):
                 undo.enter_context(_after_each_extension(self.resize_new))
             sizes = [(pool, pool.get_num_threads()) for pool in self._pools.values()]
             undo.enter_context(_exported(count))
@@ -48,25 +54,25 @@ class ThreadLimit:
             yield
 
     def resize_new(self) -> None:
-        """Give the number to the pools that were loaded since the last look. The others may have a task's own."""
+        """Apply the count to newly loaded pools. Known pools are left alone, since a task may have resized them."""
         if self.count is not None:
             known, self._pools = self._pools, loaded_pools()
             for name in self._pools.keys() - known.keys():
                 resize(self._pools[name], self.count)
 
     def enter_thread(self) -> None:
-        """Give the number to a new thread, which calls this."""
+        """Apply the count in the calling thread. A new thread calls this, since some pool sizes are per thread."""
         if self.count is not None:
             for pool in filter(is_per_thread, self._pools.values()):
                 resize(pool, self.count)
 
     def own_size(self, pool: Pool) -> int:
-        """Return the size that a task has given to a pool, or 0 if it has that of the job."""
+        """Return the size that a task has set for `pool`, or 0 if the pool has the job's thread count."""
         size = pool.get_num_threads()
         return 0 if self.count in (None, size) else size
 
     def set_own_size(self, pool: Pool, size: int) -> None:
-        """Restore what `own_size` has returned."""
+        """Restore the size of `pool` from `size`, a result of `own_size`."""
         if count := size or self.count:
             resize(pool, count)
 
@@ -76,7 +82,7 @@ thread_limit = ThreadLimit()
 
 @contextmanager
 def _unbound() -> Iterator[None]:
-    """Lift the launcher's binding. The threads of a pool spin while they wait, and crawl if they share one core."""
+    """Temporarily lift the launcher's CPU binding. A pool's threads busy-wait, so they are very slow on one core."""
 
     def bind(cpus: set[int]) -> None:
         for thread in os.listdir("/proc/self/task"):
@@ -93,7 +99,10 @@ def _unbound() -> Iterator[None]:
 
 @contextmanager
 def _exported(count: int) -> Iterator[None]:
-    """Set the variables for compiled code only: a loop would save a change of `os.environ` as its state."""
+    """Temporarily set the environment variables for the thread count, so that only compiled code sees them.
+
+    `os.environ` is bypassed, because a loop would save a change to it as part of its state.
+    """
     names = [name for name in USUAL if name == OPENMP or name in os.environ]
     for name in names:
         os.putenv(name, str(count))
@@ -109,6 +118,7 @@ def _exported(count: int) -> Iterator[None]:
 
 @contextmanager
 def _after_each_extension(then: Callable[[], None]) -> Iterator[None]:
+    """Call `then` after each import of an extension module, within this context."""
     original = ExtensionFileLoader.exec_module
 
     def exec_module(self: ExtensionFileLoader, module: ModuleType) -> None:

@@ -1,7 +1,8 @@
-"""Notice the number of threads that a script sets before its job.
+"""Detect the thread count that a script sets before its job starts.
 
-The size of a pool cannot show a call that asks for the default, and the default depends on the launcher. So the usual
-functions are watched from the import of taskgraph on. Other calls count if they leave a size that no default explains.
+The size of a thread pool is not enough to tell. If the script asks for a count that equals the default, the pool looks
+untouched, and the default depends on the launcher. So the usual functions for setting the count are wrapped when
+taskgraph is imported. A count that was set in another way is detected only if it differs from every possible default.
 """
 
 from __future__ import annotations
@@ -20,10 +21,10 @@ from taskgraph.core.system.cores import count_cores
 from taskgraph.core.system.thread_variables import USUAL, count_in
 
 _LEAST_BUILT_IN_LIMIT = 32
-"""A pool of this size or more may have reached the limit with which its library was compiled."""
+"""Pool sizes from this value up are ignored, since they may just be the maximum that a library was compiled with."""
 
 _calls: dict[object, int] = {}
-"""The numbers that are in force, the newest last, by the module or the limiter that has set each."""
+"""The thread counts in effect, newest last, keyed by the module name or `threadpool_limits` object that set each."""
 
 
 def count_of_script() -> int | None:
@@ -42,7 +43,7 @@ def _defaults() -> set[int | None]:
 
 
 def _note(setter: object, count: Any) -> None:
-    if thread_limit.count is None:  # otherwise the call is a task's, or our own
+    if thread_limit.count is None:  # during a job, the call comes from a task or from taskgraph
         _calls.pop(setter, None)
         if hasattr(count, "__index__") and count > 0:
             _calls[setter] = int(count)
@@ -58,9 +59,9 @@ def _watch_module(name: str) -> None:
         original(count)
         _note(name, count)
 
-    set_num_threads.__module__ = name  # where pickle finds it
+    set_num_threads.__module__ = name  # so that pickle finds the wrapper in that module
     module.set_num_threads = set_num_threads
-    if thread_limit.count is not None:  # a task has imported it
+    if thread_limit.count is not None:  # a task has imported the module during a job
         resize(module, thread_limit.count)
 
 
