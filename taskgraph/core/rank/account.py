@@ -52,8 +52,8 @@ def open_ledger(communicator: Intracomm, config: Config, site: Site, decision: D
     The crowding is the largest number of ranks that share one launcher slot.
     """
     attempt = site.attempt
-    is_beside = attempt is not None and site.index == 0 and attempt.supervisor() is not None
-    own = (attempt.ledger_so_far(), attempt.crowding) if attempt is not None and is_beside else None
+    reads_supervisor_files = attempt is not None and site.index == 0 and attempt.supervisor() is not None
+    own = (attempt.ledger_so_far(), attempt.crowding) if attempt is not None and reads_supervisor_files else None
     ledger, crowding = next(filter(None, from_all(communicator, own)), (None, 1)) if attempt else (None, 1)
     load = load_in(decision, config) * crowding
     if ledger is None:
@@ -94,15 +94,17 @@ class Account:
         self._began_at: float | None = None
         self._recovered_at = -math.inf
         self._last_seen = JobPosition("step", 0, is_in_loop=False)
-        self._is_beside = site.attempt is not None and site.attempt.supervisor() is not None
+        self._supervisor_is_local = site.attempt is not None and site.attempt.supervisor() is not None
         self._beats = 0
         self._adopt(decision)
 
     def _adopt(self, decision: Decision) -> None:
         self._decision, layout, machines = decision, decision.layout, self._site.machines
         here = [rank for rank in decision.live if machines[rank] == machines[self._site.rank]]
-        self._tells = self._is_beside and self._site.rank == next(filter(layout.primaries_of, here), here[0])
-        self._has_copies = self._tells and all(len(decision.hosts_of(tasks[0])) > 1 for tasks, _ in layout.runs)
+        self._is_sender = self._supervisor_is_local and self._site.rank == next(
+            filter(layout.primaries_of, here), here[0]
+        )
+        self._has_copies = self._is_sender and all(len(decision.hosts_of(tasks[0])) > 1 for tasks, _ in layout.runs)
 
     def resumed(self, decision: Decision, since: float) -> None:
         """Record a recovery or a move. `since` is the time at which the interrupted epoch began."""
@@ -115,8 +117,8 @@ class Account:
             self.ledger.lost_ranks += [rank for rank in self._decision.live if rank not in decision.host_of]
             self.ledger.interrupt(time.time(), load_in(decision, self._config) * self._crowding, since)
             self._adopt(decision)
-            if self._tells:  # report at once: the job runs more slowly until the supervisor replaces the ranks
-                self._tell(self._last_seen)
+            if self._is_sender:  # report at once: the job runs more slowly until the supervisor replaces the ranks
+                self._send_heartbeat(self._last_seen)
 
     def beat(self) -> None:
         """Record progress that the position of this rank does not show."""
@@ -134,9 +136,9 @@ class Account:
             if position.is_in_loop:
                 self._note(position)
             self._last_seen = position
-            if self._tells:
-                self._tell(position)
-        return PULSE_S if self._tells or self._decision.layout.primary(0) == self._site.rank else TICK_S
+            if self._is_sender:
+                self._send_heartbeat(position)
+        return PULSE_S if self._is_sender or self._decision.layout.primary(0) == self._site.rank else TICK_S
 
     def close(self, position: JobPosition) -> Ledger:
         """Return the ledger at the end of the job, which has reached `position`.
@@ -157,7 +159,7 @@ class Account:
         self._began_at = self._began_at or now
         self.ledger.note(now, position.earlier + position.done, position.earlier)
 
-    def _tell(self, position: JobPosition) -> None:
+    def _send_heartbeat(self, position: JobPosition) -> None:
         config, decision, attempt = self._config, self._decision, self._site.attempt
         assert attempt is not None
         self.ledger.alive_at = time.time()

@@ -114,7 +114,7 @@ class BackgroundThreads:
         self._slots = shared.slots
         self._gate = gate
         self._is_root = site.rank == ROOT
-        self._speaks = decision.layout.primary(0) == site.rank
+        self._reports_to_user = decision.layout.primary(0) == site.rank
         self._is_pausing = False
         self._recovers_in_place = config.needs.recovers_in_place
         self.account = Account(config, site, decision, ledger, crowding, self._position, observer.own_progress)
@@ -247,7 +247,7 @@ class BackgroundThreads:
     def adopted(self, decision: Decision) -> None:
         """Record that this rank has restored its state in a generation."""
         self._is_root = decision.live[0] == self._site.rank
-        self._speaks = decision.layout.primary(0) == self._site.rank
+        self._reports_to_user = decision.layout.primary(0) == self._site.rank
         self._gate.is_paused = self._is_pausing and self._is_root
         if not decision.is_first:
             reached = self.reached()
@@ -320,7 +320,7 @@ class BackgroundThreads:
 
     def _progress(self) -> Epoch | None:
         """Return the current epoch if this rank shows the progress of the job, else None."""
-        if not self._speaks:
+        if not self._reports_to_user:
             return None
         reached = self.reached()
         return self._decision.boundary if reached is None else reached[0]

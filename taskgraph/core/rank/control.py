@@ -80,7 +80,7 @@ class RankControl(Control):
         self.wants_snapshot = admission.gate.wants  # type: ignore[method-assign]
 
     @property
-    def _speaks(self) -> bool:
+    def _reports_to_user(self) -> bool:
         """Whether this rank reports the job's progress to the user.
 
         The rank of task 0 does so. The root is unsuitable, because it may be a spare rank that runs no task, and so
@@ -114,7 +114,7 @@ class RankControl(Control):
         if decision.recording is None:
             self.end_requests.cancel_deadline()
         elif decision.layout.primary(decision.recording.task) == self._rank:
-            self._limit(decision.recording)
+            self._set_replay_deadline(decision.recording)
         self._background.restoring(decision)
 
     def resumed(self, decision: Decision) -> None:
@@ -127,7 +127,7 @@ class RankControl(Control):
             was, now = self._interrupted_at, self._observer.position(decision.boundary)
             repeated = 0 if was is None else was.earlier + was.done - now.earlier - now.done
             recovered, self._interrupted_at = replace(recovered, repeated=max(repeated, 0)), None
-            if self._speaks:
+            if self._reports_to_user:
                 self._observer.recovered(recovered)
             self._background.recovered(recovered)
 
@@ -152,12 +152,12 @@ class RankControl(Control):
             case SaveAndRecord():
                 recording = verdict.reason(self._background.save_before_error(verdict.ending, generation))
                 self.ask_move(generation, recording)
-                self._limit(recording)
+                self._set_replay_deadline(recording)
             case End(ending, saves):
                 saved = self._background.save_before_error(ending, generation) if saves else ""
                 self.end_requests.fail(ending.with_note(saved), generation)
 
-    def _limit(self, recording: ReplayRun) -> None:
+    def _set_replay_deadline(self, recording: ReplayRun) -> None:
         """Set a deadline that ends the job with the original error if recording the replay takes too long."""
         timeout_s = self._config.replay_timeout_s
         late = first_error(recording, f"the replay was not finished within replay_timeout_s={timeout_s:g}")
@@ -220,7 +220,7 @@ class RankControl(Control):
 
     def finishing(self) -> None:
         """Show the final progress and release the terminal, so that the tasks can use it."""
-        if self._speaks:
+        if self._reports_to_user:
             self._observer.progress(self._epochs)
         self._observer.close()
         self._background.finishing()
@@ -235,7 +235,7 @@ class RankControl(Control):
 
     def left(self) -> None:
         """Show, on one rank, a summary of the failures that the job has survived."""
-        if self._speaks:
+        if self._reports_to_user:
             position = self.last_position
             if (ledger := self._background.account.close(position)).failures:
                 self._observer.survived(ledger, position)

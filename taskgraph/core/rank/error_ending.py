@@ -76,7 +76,7 @@ def describe_error(error: BaseException) -> str:
         return f"{name}, whose message cannot be read: {type(unsaid).__name__} in __str__"
     if isinstance(error, TaskgraphError):
         return text
-    if _is_of_dead_rank(error):
+    if _is_dead_rank_error(error):
         return (
             f"{text}: a rank has died, and the program, or a library that it uses, has called MPI on a communicator "
             "that still contains this rank. Send data through channels, which survive a death, or continue with the "
@@ -85,7 +85,7 @@ def describe_error(error: BaseException) -> str:
     return f"{name}: {text}" if text else name
 
 
-def _is_of_dead_rank(error: BaseException) -> bool:
+def _is_dead_rank_error(error: BaseException) -> bool:
     """Return True if MPI refused a call of user code because a rank has died."""
     mpi: Any = sys.modules.get("mpi4py.MPI")  # if it is not imported, no code raises its errors
     if mpi is None or not isinstance(error, mpi.Exception):

@@ -62,19 +62,19 @@ Open MPI's launcher lost the last line in 7 of 37 runs in which processes exited
 which they waited 2 ms.
 """
 
-_ALL_KNOW_S = 0.2
+_RELAUNCH_DELAY_S = 0.2
 """How long a rank waits before it exits for a relaunch, so that all ranks learn of the relaunch, in seconds.
 
 Without ULFM, MPI aborts a rank that is still communicating when its peer exits.
 """
 
-_ALL_FAIL_S = 1.0
+_FAILURE_DELAY_S = 1.0
 """How long a rank that has failed outside a job waits before it ends the launch, in seconds.
 
 The delay gives another rank time to print the reason.
 """
 
-_MAIN_S = 5.0
+_MAIN_RANK_DELAY_S = 5.0
 """The same delay if another rank is the main rank of a finished job, and may be storing the results, in seconds."""
 
 BARRIER_S = 60.0
@@ -92,7 +92,7 @@ def exit_for_relaunch() -> NoReturn:
     flush_files()
     remove_own_segments(os.environ)
     waiter.leave_finalize_to_waiter()
-    time.sleep(READ_S if survives(os.environ) else _ALL_KNOW_S)
+    time.sleep(READ_S if survives(os.environ) else _RELAUNCH_DELAY_S)
     _exit_at_once(0)
 
 
@@ -225,11 +225,11 @@ class _Exit:
             if attempt is not None and rank is not None and (status or hides_deaths):
                 attempt.note_driver(rank, status)
 
-    def done_with_job(self, patience_s: float = BARRIER_S) -> None:
+    def done_with_job(self, timeout_s: float = BARRIER_S) -> None:
         """Call `when_done`, at most once."""
         when_done, self.when_done = self.when_done, None
         if when_done is not None and self._is_rank:
-            when_done(patience_s)
+            when_done(timeout_s)
 
     def _has_failed(self, status: int) -> bool:
         """Return whether the program has failed outside a job. Exiting with the job's own status does not count."""
@@ -254,7 +254,7 @@ class _Exit:
         flush_files()
         if job is not None and job.is_main:  # release the witness (see `main_rank`), or it would report a death
             self.done_with_job(0.0)
-        time.sleep(_ALL_FAIL_S if job is None or job.is_main else _MAIN_S)
+        time.sleep(_FAILURE_DELAY_S if job is None or job.is_main else _MAIN_RANK_DELAY_S)
 
         if (error := _last_error()) is not None and is_first_to_print(error):
             cause = (

@@ -23,7 +23,7 @@ from taskgraph.ids import Rank
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-_LOOK_S = 0.5
+_CHECK_EVERY_S = 0.5
 """The interval between checks, in seconds."""
 _GREETING_S = 5.0
 """How long a message may take between two ranks of one machine while both poll, in seconds."""
@@ -62,7 +62,7 @@ class UcxLinks:
     ) -> None:
         self._communicator, self._site, self._board = communicator, site, board
         self._has_died, self._end_job = has_died, end_job
-        self._patience_s = 2 * lease_s + _GREETING_S
+        self._timeout_s = 2 * lease_s + _GREETING_S
         self._waited_s: dict[Rank, float] = {}  # for each unreachable rank, the time spent waiting for its tombstone
 
     def broken(self, rank: Rank, error: str) -> None:
@@ -72,14 +72,14 @@ class UcxLinks:
     def run(self, coordinator: Coordinator, now: float) -> float:
         """End the job if an unreachable rank is not declared dead in time. Time without etcd does not count."""
         for rank in list(self._waited_s):
-            waited_s = self._waited_s.pop(rank) + _LOOK_S
+            waited_s = self._waited_s.pop(rank) + _CHECK_EVERY_S
             if self._has_died(rank):
                 continue
-            if waited_s > self._patience_s:
+            if waited_s > self._timeout_s:
                 self._give_up(f"rank {self._site.rank} has lost its connection to rank {rank}, which is alive")
             else:
                 self._waited_s[rank] = waited_s
-        return _LOOK_S
+        return _CHECK_EVERY_S
 
     def finish(self, coordinator: Coordinator) -> None:
         """Do nothing."""
@@ -96,9 +96,9 @@ class UcxLinks:
         living = [rank for rank in here if rank in decision.host_of]
         if 1 < len(living) < len(here) and me in living:
             at = living.index(me)
-            self._greet(living[at - 1], living[(at + 1) % len(living)], decision, is_outdated)
+            self._test_ring(living[at - 1], living[(at + 1) % len(living)], decision, is_outdated)
 
-    def _greet(self, before: Rank, after: Rank, decision: Decision, is_outdated: Callable[[], bool]) -> None:
+    def _test_ring(self, before: Rank, after: Rank, decision: Decision, is_outdated: Callable[[], bool]) -> None:
         """Test shared memory by receiving a message from `before` and sending one to `after`, in a ring of survivors.
 
         In UCX's shared memory, each rank has one queue for all senders. A sender claims an entry, fills it, and marks
@@ -117,7 +117,7 @@ class UcxLinks:
             heard = self._communicator.Irecv(bytearray(), before, tag)
             told = self._communicator.Issend(b"", after, tag)
             while not all([heard.Test(), told.Test()]) and not is_outdated():
-                if time.monotonic() < looked_at + _LOOK_S:
+                if time.monotonic() < looked_at + _CHECK_EVERY_S:
                     continue
                 looked_at = time.monotonic()
                 if not has_posted:
@@ -126,7 +126,7 @@ class UcxLinks:
                 if heard and not has_been_sent:
                     has_been_sent = bool(self._board.answers(f"{subject}.{before}"))
                     self._board.fetch([f"{subject}.{before}"])
-                elif heard and (waited_s := waited_s + _LOOK_S) == _GREETING_S:
+                elif heard and (waited_s := waited_s + _CHECK_EVERY_S) == _GREETING_S:
                     self._give_up(
                         f"rank {self._site.rank} receives nothing through UCX's shared memory, since a rank died while "
                         "writing to it. UCX_MM_ERROR_HANDLING=n avoids that, at the cost of slower short messages"

@@ -103,7 +103,7 @@ class MainRank:
         from mpi4py import MPI
 
         with suppress(MPI.Exception):
-            return not peers.has_died(rank) and _waited(
+            return not peers.has_died(rank) and _wait_for(
                 self.communicator.Irecv(self._message, rank, _CHOSEN), rank, peers
             )
         return False
@@ -113,7 +113,7 @@ class MainRank:
         self.is_lost = self._message[0] == _NO_RESULTS
         if self._message[0] == self._site.rank:
             self.answers_for_results = True
-            _call_when_done(lambda patience_s: self._witness(main))
+            _call_when_done(lambda timeout_s: self._witness(main))
 
     def _lead(self, others: Sequence[Rank], peers: Peers, *, has_results: bool) -> None:
         """Announce to `others` that this rank is the main rank, or that the results are lost.
@@ -132,16 +132,16 @@ class MainRank:
             # The send is synchronous. Otherwise this rank could exit normally before a slow rank has received the
             # message, and the slow rank would mistake that exit for a death.
             with suppress(MPI.Exception):
-                if _waited(self.communicator.Issend(self._message, rank, _CHOSEN), rank, peers):
+                if _wait_for(self.communicator.Issend(self._message, rank, _CHOSEN), rank, peers):
                     witness = self._message[0]
         if witness >= 0:
-            _call_when_done(lambda patience_s: self._release(witness, patience_s))
+            _call_when_done(lambda timeout_s: self._release(witness, timeout_s))
 
-    def _release(self, witness: Rank, patience_s: float) -> None:
-        """Tell the witness that the main rank's program is done, and wait up to `patience_s` for it to receive that."""
+    def _release(self, witness: Rank, timeout_s: float) -> None:
+        """Tell the witness that the main rank's program is done, and wait up to `timeout_s` for it to receive that."""
         from mpi4py import MPI
 
-        until = time.monotonic() + patience_s
+        until = time.monotonic() + timeout_s
         with suppress(MPI.Exception):  # the witness has died
             request = self.communicator.Issend(self._message, witness, _DONE)
             while not request.Test() and time.monotonic() < until:
@@ -160,7 +160,7 @@ class MainRank:
             fail_launch(128 + signal.SIGKILL)
 
 
-def _waited(request: Request, rank: Rank, peers: Peers) -> bool:
+def _wait_for(request: Request, rank: Rank, peers: Peers) -> bool:
     """Wait for `request`, a message to or from `rank`. Return False if that rank is gone.
 
     MPI raises an error for a rank that has died, but not for a rank on a host that has stopped responding, so a timeout
@@ -186,9 +186,9 @@ def _call_when_done(function: Callable[[float], None]) -> None:
 
     pending = [function]
 
-    def call(patience_s: float) -> None:
+    def call(timeout_s: float) -> None:
         if pending:
-            pending.pop()(patience_s)
+            pending.pop()(timeout_s)
 
     when_done_with_job(call)
     # The MPI standard has MPI_Finalize delete the attributes of COMM_SELF first, while MPI calls still work.

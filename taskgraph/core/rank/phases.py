@@ -201,8 +201,8 @@ def _join(config: Config, site: Site, access: EtcdAccess) -> EtcdCoordinator:
     """Claim the name of the job in etcd, and return the client for this rank's sidecar."""
     # The claim uses a separate client with the user's timeout. A sidecar's client times out sooner, and retries.
     if site.rank == ROOT:
-        with closing(EtcdCoordinator(access, config.name)) as patient:
-            patient.claim(site.attempt_id)
+        with closing(EtcdCoordinator(access, config.name)) as claim_client:
+            claim_client.claim(site.attempt_id)
     return EtcdCoordinator(access.for_sidecar(len(site.hosts), config.lease_s), config.name, site.attempt_id)
 
 

@@ -42,13 +42,13 @@ if TYPE_CHECKING:
     from taskgraph.core.rank.stored_run import StoredRun
 
 
-_TELL_S = 10.0
+_PRINT_TIMEOUT_S = 10.0
 """The longest time that the other ranks wait for the rank that prints why the job cannot start, in seconds."""
 
 _jobs = itertools.count()
 """The number of the next job that this process starts."""
 
-_last_ranks: list[Survivors] = []
+_previous_job_ranks: list[Survivors] = []
 """The ranks that ran this process's previous job, as a list of one item. Empty before the first job."""
 
 
@@ -106,11 +106,11 @@ def _prepare_process(config: Config, job: int) -> SupervisedAttempt | None:
 
 def _start_mpi(definition: JobDefinition) -> Survivors:
     needs_threads = definition.calls_mpi == "from their own threads"
-    among = _last_ranks.pop() if _last_ranks and survives(os.environ) else None
+    among = _previous_job_ranks.pop() if _previous_job_ranks and survives(os.environ) else None
     with definition.while_meeting():
-        _last_ranks[:] = [Survivors(open_communicator(among=among, needs_threads=needs_threads))]
+        _previous_job_ranks[:] = [Survivors(open_communicator(among=among, needs_threads=needs_threads))]
     note_job()
-    return _last_ranks[0]
+    return _previous_job_ranks[0]
 
 
 def _report_failed_start(error: StartFailed, start: RankStart, attempt: SupervisedAttempt | None) -> int:
@@ -160,7 +160,7 @@ def _give_up(ending: Ending, observer: Observer, *, is_speaker: bool) -> int:
     if is_speaker:
         observer.failed(ending)
     else:
-        launched_by, until = launchers(Process.current()), time.monotonic() + _TELL_S
+        launched_by, until = launchers(Process.current()), time.monotonic() + _PRINT_TIMEOUT_S
         while all(map(alive, launched_by)) and time.monotonic() < until:
             time.sleep(0.02)
     return exit_without_mpi(ending.status)

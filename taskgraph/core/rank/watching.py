@@ -134,7 +134,7 @@ class Watching:
         if ending.message and (recorder := self._recorder) is not None:
             self._over_at = time.time()
             self._sampler.tell()
-            recorder.end(self._for_good(ending), self._sources.position())
+            recorder.end(self._if_final(ending), self._sources.position())
 
     def close(self, ending: Ending | None = None, position: JobPosition | None = None) -> None:
         """Write the final record, and show how the job has spent its time. Idempotent."""
@@ -143,7 +143,7 @@ class Watching:
         if recorder is not None:
             is_read = self._over_at < math.inf and self._observer.sums_up(recorder.record)
             since = self._over_at - 1.2 * TELL_S if is_read else 0.0
-            recorder.end(ending and self._for_good(ending), position or self._sources.position(), since)
+            recorder.end(ending and self._if_final(ending), position or self._sources.position(), since)
             recorder.close()
             self._observer.closed(recorder.record, recorder.kept_at)
         if ending is not None and ending.status == STOPPED_EARLY and self._sources.config.watch:
@@ -158,7 +158,7 @@ class Watching:
         while not has_record and has_etcd() and time.monotonic() < until and not coordinator.read(CLOSED):
             time.sleep(0.05 + len(self._decision.live) / _READS_PER_S)
 
-    def _for_good(self, ending: Ending) -> Ending | None:
+    def _if_final(self, ending: Ending) -> Ending | None:
         """Return `ending` if it ends the run, or None if the supervisor will relaunch the job."""
         return None if ending.lost and self._sources.site.attempt is not None else ending
 

@@ -49,7 +49,7 @@ def find_etcd(communicator: Intracomm, config: Config, site: Site, directory: Ho
     found = together(communicator, find)
     access: EtcdAccess = communicator.bcast(found, root=ROOT)
     if not config.etcd and site.machine_count > 1:
-        access = _from_here(communicator, access, site)
+        access = _with_reachable_endpoints(communicator, access, site)
     if site.rank == site.local[0] and (config.etcd or site.host != site.hosts[ROOT]):
         share_etcd_access(directory, access)
     return access
@@ -61,7 +61,7 @@ def own_etcd(directory: HostDir, config: Config) -> EtcdAccess:
     return wait_for_etcd(directory, config.etcd_timeout_s)
 
 
-def _from_here(communicator: Intracomm, access: EtcdAccess, site: Site) -> EtcdAccess:
+def _with_reachable_endpoints(communicator: Intracomm, access: EtcdAccess, site: Site) -> EtcdAccess:
     """Select the addresses of the job's own etcd that this machine can reach. One rank of each machine tries them."""
     first = site.machines.index(site.machines[site.rank])
 

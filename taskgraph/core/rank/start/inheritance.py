@@ -48,7 +48,7 @@ def all_directories(base: Path) -> Iterator[tuple[HostDir, KeeperSpec]]:
             with contextlib.suppress(UsageError, OSError, ValueError, KeyError, TypeError):
                 directory = HostDir.open(path)
                 spec = KeeperSpec.decode(directory.spec.read_text(encoding="utf-8"))
-                if _is_of_here(directory):
+                if _was_made_here(directory):
                     yield directory, spec
 
 
@@ -63,7 +63,7 @@ def directories(base: Path, supervisor_id: str) -> Iterator[tuple[HostDir, Keepe
         yield directory, spec
 
 
-def _is_of_here(directory: HostDir) -> bool:
+def _was_made_here(directory: HostDir) -> bool:
     """Return True if a directory was made on this machine since its last boot: machines may share a filesystem."""
     return directory.owner.read_text(encoding="utf-8").split("\n", 1)[1] == machine()
 

@@ -116,9 +116,9 @@ def find_resume_point(
     store = None
     if heartbeat is not None:
         store = heartbeat.store
-        shows = together(communicator, lambda: site.rank == ROOT and heartbeat.enter())
-        shows, store.files.owner = communicator.bcast((shows, store.files.owner), root=ROOT)
-        if shows:
+        has_written = together(communicator, lambda: site.rank == ROOT and heartbeat.enter())
+        has_written, store.files.owner = communicator.bcast((has_written, store.files.owner), root=ROOT)
+        if has_written:
             warn_if_not_shared(communicator, site, store)
     choices = together(communicator, lambda: _choices(config, site, store, stored))
     attempt = 0 if site.attempt is None else site.attempt.number

@@ -30,7 +30,7 @@ READY = "taskgraph's sweeper runs"
 _PROGRAM = str(Path(__file__).resolve().with_name("__main__.py"))
 _END_S = 5.0
 """How long to wait for the helper process to exit, in seconds."""
-_WORD = 100_000
+_CHUNK = 100_000
 """The most characters per command-line argument.
 
 Linux refuses an argument of more than 128 KiB. The encoded `SweeperSpec` reaches that size at about 1,500 hosts, so it
@@ -125,7 +125,7 @@ def _spawn(command: list[str], environ: Mapping[str, str], stdin: int) -> subpro
 
 def _command(role: str, spec: SweeperSpec) -> list[str]:
     text = spec.encode()
-    return [sys.executable, "-P", _PROGRAM, role, *(text[at : at + _WORD] for at in range(0, len(text), _WORD))]
+    return [sys.executable, "-P", _PROGRAM, role, *(text[at : at + _CHUNK] for at in range(0, len(text), _CHUNK))]
 
 
 def error_file_of(processes: Sequence[Process]) -> str:

@@ -39,15 +39,15 @@ from taskgraph.errors import TaskgraphError
 if TYPE_CHECKING:
     from taskgraph.core.engine.host.rescue import Rescue
 
-_LOOK_S = 0.2
+_POLL_S = 0.2
 """The basic polling interval, in seconds."""
 _IDLE_S = 1.0
 """The polling interval while ranks compute on the same cores, in seconds. The end of the launch cuts the wait short."""
 _LEAVE_S = 5.0
 """How long the processes of a job that has ended normally may take to clean up, in seconds."""
-_HOLD_S = 3600.0
+_DESERTED_CHECKS_S = 3600.0
 """How long to keep checking whether the batch job has lost the host of its script, and needs a requeue, in seconds."""
-_ASK_S = 5.0
+_DESERTED_EVERY_S = 5.0
 """The interval between those checks, in seconds."""
 
 
@@ -60,7 +60,7 @@ class Sweeper:
         self._watch, self._signals = Watch(), SimpleQueue[float]()
         self._signalled_at = -math.inf  # time of the last SIGTERM, unless it proved to be only a warning
         self._ended_at = self._deadline = math.inf  # finite once Slurm is ending the batch job
-        self._supervisor_has_left = self._is_told_over = False
+        self._supervisor_has_left = self._run_is_over = False
         self._rescues: dict[tuple[HostDir, RescueOrder], Rescue] = {}
         self._job: KeeperSpec | None = None
         self._is_unfinished = False
@@ -89,8 +89,8 @@ class Sweeper:
         # state, but their message about it may have been lost when the batch script was killed.
         self._is_unfinished |= self._may_be_ending() and bool(self._rescues)
         is_missing = self._is_unfinished or self._missing.has_lost_program()
-        if is_missing and not self._is_explained() and self._missing.is_responsible():
-            self._see_batch_job_out(self._job if self._is_unfinished else None)
+        if is_missing and not self._supervisor_reports() and self._missing.is_responsible():
+            self._report_when_batch_job_ends(self._job if self._is_unfinished else None)
 
     # ---- waiting ----
 
@@ -100,9 +100,9 @@ class Sweeper:
 
     def _follow_signals(self) -> None:
         while True:
-            self._find_out(self._signals.get())
+            self._interpret_sigterm(self._signals.get())
 
-    def _find_out(self, signalled_at: float) -> None:
+    def _interpret_sigterm(self, signalled_at: float) -> None:
         """Find out whether the SIGTERM received at `signalled_at` means that Slurm is ending the batch job.
 
         SIGTERM may also be an advance warning, or the beginning of a grace period.
@@ -115,7 +115,7 @@ class Sweeper:
         while is_ending is None and self._signalled_at == signalled_at and self._may_be_ending():
             with suppress(TaskgraphError, OSError):
                 is_ending = self._ask(directories)
-            time.sleep(_LOOK_S if is_ending is None else 0)
+            time.sleep(_POLL_S if is_ending is None else 0)
         if is_ending and not self._batch_job_ends():
             self._ended_at = signalled_at
             self._deadline = signalled_at + 0.8 * self._spec.kill_wait_s  # the remaining time is for the requeue
@@ -144,7 +144,7 @@ class Sweeper:
 
     def _listen(self) -> None:
         """Wait for the supervisor to finish. It sends a line if it ends normally, and otherwise the pipe closes."""
-        self._is_told_over = bool(sys.stdin.readline())
+        self._run_is_over = bool(sys.stdin.readline())
         self._supervisor_has_left = True
         self._watch.wake()
 
@@ -187,7 +187,7 @@ class Sweeper:
             with ThreadPoolExecutor(len(directories)) as pool:
                 sweeps = [pool.submit(self._sweep_one, directory) for directory in directories]
                 while not all(sweep.done() for sweep in sweeps):  # poll, since signal handlers run only in this thread
-                    self._watch.wait(_LOOK_S / 4)
+                    self._watch.wait(_POLL_S / 4)
             for sweep in sweeps:
                 sweep.result()
 
@@ -200,10 +200,10 @@ class Sweeper:
         # Ranks may spend Slurm's grace period in their own signal handlers, so keep waiting while they are alive. Once
         # they are gone, the keeper needs only a moment.
         until = time.monotonic() + _LEAVE_S
-        while _has_processes(directory) and not self._is_told_over and time.monotonic() < min(until, self._deadline):
+        while _has_processes(directory) and not self._run_is_over and time.monotonic() < min(until, self._deadline):
             if self._may_be_ending() and _has_ranks(directory):
                 until = time.monotonic() + _LEAVE_S
-            time.sleep(_LOOK_S / 4)
+            time.sleep(_POLL_S / 4)
         self._is_unfinished |= directory.slots.exists() and not directory.over.exists()
         with suppress(TaskgraphError, OSError):
             inheritance.end_all(directory)
@@ -224,7 +224,7 @@ class Sweeper:
 
     def _save(self, directory: HostDir, rescue: Rescue) -> None:
         def is_over() -> bool:
-            is_last_attempt = self._is_told_over or self._may_be_ending()
+            is_last_attempt = self._run_is_over or self._may_be_ending()
             return is_last_attempt and not _has_ranks(directory)
 
         # Ranks that have received SIGTERM write a checkpoint themselves, so wait for them. But if their heartbeat stops
@@ -239,17 +239,17 @@ class Sweeper:
 
     # ---- the end of the batch job ----
 
-    def _is_explained(self) -> bool:
+    def _supervisor_reports(self) -> bool:
         """Return whether a supervisor has ended normally, in which case it reports the outcome itself.
 
         This waits briefly for a supervisor that is still running.
         """
         until = min(time.monotonic() + 0.2 * self._spec.kill_wait_s, self._deadline)
         while not self._spec.launchers and not self._supervisor_has_left and time.monotonic() < until:
-            self._watch.wait(_LOOK_S / 4)
-        return self._is_told_over
+            self._watch.wait(_POLL_S / 4)
+        return self._run_is_over
 
-    def _see_batch_job_out(self, job: KeeperSpec | None) -> None:
+    def _report_when_batch_job_ends(self, job: KeeperSpec | None) -> None:
         """Wait until the batch script has ended, then requeue the job or report that its result is missing.
 
         `job` is the unfinished job, or None if the program was cut short outside a job.
@@ -257,17 +257,17 @@ class Sweeper:
         # A batch job is *deserted* if it has lost the host of its script. Slurm keeps it running, but it can never
         # finish, so it has to be requeued from here.
         may_be_deserted = self._missing.has_lost_first_host or self._launcher is None
-        ask_at, ask_until = 0.0, time.monotonic() + _HOLD_S * may_be_deserted
+        ask_at, ask_until = 0.0, time.monotonic() + _DESERTED_CHECKS_S * may_be_deserted
         while not self._batch_job_ends():
             if self._may_be_ending() and time.monotonic() > self._signalled_at + 0.4 * self._spec.kill_wait_s:
                 break  # Slurm does not answer, but the result is missing in any case
             if job is not None and any(_repeats(job, spec) for _, spec in _all_directories()):
                 return  # the script runs the job again, and that launch has its own sweepers
             if ask_at <= (now := time.monotonic()) < ask_until and not self._may_be_ending():
-                ask_at = now + _ASK_S
+                ask_at = now + _DESERTED_EVERY_S
                 with suppress(TaskgraphError):
                     slurm.requeue_deserted(os.environ)
-            self._watch.wait(_LOOK_S / 2)
+            self._watch.wait(_POLL_S / 2)
         ended_at = self._ended_at if self._batch_job_ends() else self._signalled_at
         self._missing.report(None if job is None else job.job, next(reversed(self._rescues.values()), None), ended_at)
 

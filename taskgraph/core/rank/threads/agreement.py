@@ -57,9 +57,11 @@ class JobThreads:
         self._attempt = None if site is None else site.attempt
         self._sets_count = not self._needs.calls_engine or definition.config.threads is not None
         self._setting = "threads" if self._sets_count else OPENMP
-        self._asked = definition.config.threads or self._first(count_of_script())
-        self._of_last_launch = self._first(None if self._attempt is None else self._attempt.last_numerics())
-        self._of_environment = self._first(count_of_environment(os.environ, 1 if site is None else site.ranks_here))
+        self._asked = definition.config.threads or self._from_lowest_rank(count_of_script())
+        self._of_last_launch = self._from_lowest_rank(None if self._attempt is None else self._attempt.last_numerics())
+        self._of_environment = self._from_lowest_rank(
+            count_of_environment(os.environ, 1 if site is None else site.ranks_here)
+        )
         self._limit, self._count = ExitStack(), 0
         self._choose(self._of_last_launch)
 
@@ -73,7 +75,7 @@ class JobThreads:
         count = self._count or max((pool.get_num_threads() for pool in loaded_pools().values()), default=1)
         own = Numerics(count, loaded_libraries())
         of_root, warning = conclude(self._communicator, own, lambda ranks: (ranks[ROOT], self._warning(ranks, stored)))
-        is_repeated = self._first(self._attempt is not None and self._attempt.has_warned(warning))
+        is_repeated = self._from_lowest_rank(self._attempt is not None and self._attempt.has_warned(warning))
         if self._attempt is not None:
             self._attempt.computes_with(of_root, warning)
         if self._site is None or self._site.rank == ROOT:
@@ -87,7 +89,7 @@ class JobThreads:
         """Restore the thread counts that the script had before the job."""
         self._limit.close()
 
-    def _first(self, value: T | None) -> T | None:
+    def _from_lowest_rank(self, value: T | None) -> T | None:
         """Return `value` from the lowest rank on which it is truthy, or None. All ranks call this together."""
         return conclude(self._communicator, value, lambda values: next(filter(None, values), None))
 
