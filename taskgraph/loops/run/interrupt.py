@@ -1,8 +1,8 @@
-"""Ctrl-C in a job of one process: raise `KeyboardInterrupt` in the function of each task.
+"""Deliver Ctrl-C to the tasks of a single-process job, as a `KeyboardInterrupt` in each task's function.
 
-Python raises it only in the main thread, and the tasks have threads of their own. While they handle it, there is no
-boundary. When they have ended, the job counts as unfinished, so its next run resumes from before the interrupt. If they
-go on with their steps instead, so does the job.
+Python raises the exception only in the main thread, but each task runs in its own thread. No snapshot is taken while
+the tasks handle the interrupt. If they then end, the job counts as unfinished, so its next run resumes from before the
+interrupt. If they catch the exception and begin another step, the job continues.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from taskgraph.state.patches import When
 
 
 class InterruptHandled(KeyboardInterrupt):
-    """Ends a job whose tasks have all caught the interrupt, and have returned."""
+    """Raised to end a job whose tasks have all caught the interrupt and returned."""
 
 
 class Interrupt:
@@ -27,9 +27,9 @@ class Interrupt:
     Attributes
     ----------
     is_active
-        Whether the tasks handle an interrupt, or are about to.
+        Whether the tasks are handling an interrupt, or are about to.
     uncaught
-        The first interrupt that has ended a task.
+        The first `KeyboardInterrupt` that a task did not catch, or None.
     """
 
     def __init__(self) -> None:
@@ -37,7 +37,7 @@ class Interrupt:
         self.uncaught: KeyboardInterrupt | None = None
 
     def pass_to(self, threads: Callable[[], Iterable[TurnThread]]) -> None:
-        """Pass SIGINT on to these threads during the job, unless the program has a handler of its own."""
+        """Forward SIGINT to the result of `threads()` during the job, unless the program has its own handler."""
 
         def handle(number: int, frame: object) -> None:
             running = [thread for thread in threads() if thread.ident and not thread.is_done]

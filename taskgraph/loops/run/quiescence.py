@@ -1,23 +1,31 @@
-"""Detect quiescence: no task of the job can run, because each one waits before a step or for a value, or has returned.
+"""Detect quiescence: the moment when no task of the job can run.
 
-Then the job is at a boundary, at its end, or in a deadlock. The leader sends a probe down a tree of ranks, whose root
-it is. Each rank replies when none of its tasks can run. The reply contains the number of values that the rank has sent
-and received in this epoch.
+A task cannot run if it has *stopped* before a step to await a boundary, if it is *waiting* for a value, or if it has
+returned. When that holds for all tasks, the job is at a boundary, at its end, or in a deadlock. To find out, the
+*leader* (the rank of task 0) sends a probe down a tree of ranks. Each rank replies once none of its tasks can run, and
+includes how many values it has sent and received in this epoch. One probe with its replies is a *round*.
 
-Rule 1: one round is no proof, because a value may overtake the probe (Mattern 1987, "Algorithms for distributed
-termination detection"). No task can run if two successive rounds have the same counts, and as many values were received
-as sent.
-Rule 2: a task may wait in the middle of its step for a value of a task that has stopped before a step. In this case the
-stopped tasks with fewer steps than the waiting one go on, until they have as many. In a loop in which all tasks do the
-same steps, this one then has all its values.
-Rule 3: a task that waits for a value at the start of its step, such as a worker for its next job, need not stop before
-a step. After a restart it begins this step again, and sends nothing twice.
-Rule 4: the leader announces a step before which the tasks stop, one step ahead. So tasks that need each other in each
-step stop before the same one at once.
-Rule 5: tasks that do not need each other may be thousands of steps apart, and those that have stopped would wait for
-the others. So a task that is far behind stops where it is. If a task waits for it, the next probes let it go on.
-Rule 6: workers that have asked for a job wait for a master that is many steps ahead. So if rule 2 does not help, each
-task does one more step for each value that it has not read. If tasks still wait then, all continue without a boundary.
+Rule 1: a single round proves nothing, because a value may overtake the probe (Mattern 1987, "Algorithms for distributed
+termination detection"). The job is quiescent if two successive rounds report the same counts, and as many values were
+received as sent.
+
+Rule 2: a task may be waiting in the middle of a step for a value from a task that has stopped. The stopped tasks that
+have begun fewer steps than the waiting task then continue until they have caught up. If all tasks run the same steps,
+the waiting task then has all its values.
+
+Rule 3: a task whose step begins by waiting for a value, such as a worker that awaits its next job, counts as being at
+the boundary. After a restart it can begin this step again without sending anything twice.
+
+Rule 4: the leader announces the step before which the tasks must stop, and does so one step ahead. Tasks that
+communicate in every step therefore all stop before the same step at the first attempt.
+
+Rule 5: tasks that do not communicate may be thousands of steps apart, and the stopped tasks would be idle until the
+others had caught up. So a task that is far behind the announced step stops before its next step. If another task is
+waiting for it, later probes let it continue.
+
+Rule 6: workers that have asked for a job may be waiting for a master that has stopped many steps ahead of them, so rule
+2 does not help. Each task then runs one more step for each unread value in its mailbox. We call this a *drain*. If
+tasks are still waiting afterwards, all tasks continue without a boundary.
 """
 
 from __future__ import annotations
@@ -34,12 +42,12 @@ _REPLY = struct.Struct("<10q")
 _VERDICT = struct.Struct("<B")
 
 MOST_PHASES = 10
-"""If tasks still wait after they have gone on so many times, rule 2 does not help."""
+"""The limit on attempts to let tasks catch up (rule 2). A phase is a series of rounds with the same step limits."""
 MOST_DRAINS = 3
-"""So many times tasks go on to read their values (rule 6)."""
+"""The limit on how often tasks are told to continue and read their unread values (rule 6)."""
 
 NEVER = 2**63 - 1
-"""As `stop_after`: no task stops."""
+"""An unlimited number of steps. As the `stop_after` of a probe, it means that no task stops."""
 
 
 class Quiescence(IntEnum):
@@ -52,22 +60,22 @@ class Quiescence(IntEnum):
     END = 3
     """Every task has returned."""
     DEADLOCK = 4
-    """Every task that has not returned waits for a value, and none is on its way."""
+    """Every task that has not returned waits for a value, and no value is in flight."""
 
 
 class Probe(NamedTuple):
-    """The message that goes down the tree: the receiver replies when none of its tasks can run.
+    """The message that goes down the tree. The receiver replies once none of its tasks can run.
 
     Attributes
     ----------
     round
         Number of the probe within the epoch.
     stop_after
-        A task stops before a step once it has begun so many steps.
+        A task stops before its next step once it has begun this number of steps.
     allowance
-        A task that would have to begin more steps than this stops before its next one.
+        A task that is more than this number of steps short of `stop_after` stops before its next step (rule 5).
     drains
-        How often the tasks have been told to go on and read their values.
+        How many times the tasks have been told to continue and read their unread values (rule 6).
     """
 
     round: int
@@ -97,13 +105,14 @@ class ProbeReply(NamedTuple):
     stopped, waiting, returned
         Number of tasks that have stopped before a step, that wait for a value, and that have returned.
     at_start
-        Number of those tasks that wait for a value before they have done anything else in their step.
+        Number of the waiting tasks that have done nothing else in their current step (rule 3).
     needed
-        Most steps that one of the other tasks that wait has begun, or 0.
+        The highest step count among the remaining waiting tasks, or 0. A task's step count is how many steps it has
+        begun.
     fewest
-        Fewest steps that a task has begun that has stopped before a step, or `NEVER`.
+        The lowest step count among the stopped tasks, or `NEVER`.
     unread
-        Number of values that these tasks have not read.
+        Number of unread values in the mailboxes of the stopped tasks.
     """
 
     round: int
@@ -127,7 +136,7 @@ class ProbeReply(NamedTuple):
         return cls(*_REPLY.unpack(data))
 
     def plus(self, other: ProbeReply) -> ProbeReply:
-        """Return the sum of two replies."""
+        """Combine the replies of two disjoint sets of ranks."""
         sums = [a + b for a, b in zip(self, other, strict=True)]
         return ProbeReply(*sums)._replace(
             round=self.round, needed=max(self.needed, other.needed), fewest=min(self.fewest, other.fewest)
@@ -143,7 +152,7 @@ class ProbeReply(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """The message that ends a probe. It goes down the tree."""
+    """The message that announces the outcome of the probing. It goes down the tree."""
 
     state: Quiescence
 
@@ -158,12 +167,12 @@ class Verdict(NamedTuple):
 
 
 class StepLimits:
-    """Before which step each task of one rank stops, as the probes say.
+    """The step before which each task of one rank must stop, according to the probes.
 
     Attributes
     ----------
     are_set
-        Whether the tasks stop at all.
+        Whether limits are in force. If not, no task stops.
     """
 
     def __init__(self) -> None:
@@ -173,12 +182,12 @@ class StepLimits:
         self.are_set = False
 
     def follow(self, probe: Probe, steps: Mapping[int, int], unread: Mapping[int, int]) -> bool:
-        """Receive a probe. Return True if tasks that have stopped may now go on.
+        """Update the limits from a probe. Return True if tasks that have stopped may be able to continue.
 
         Parameters
         ----------
         steps, unread
-            How many steps each task has begun, and how many values it has not read.
+            For each task, the number of steps that it has begun, and the number of its unread values.
         """
         if probe[1:] == (self._stop_after, self._allowance, self._drains):
             return False
@@ -193,17 +202,17 @@ class StepLimits:
         return were_set and self.are_set
 
     def clear(self) -> None:
-        """Let all tasks go on."""
+        """Remove the limits, so that no task stops."""
         self._stop_after = NEVER
         self.are_set = False
 
     def stops(self, task: int, steps: int) -> bool:
-        """Return whether a task stops that has begun so many steps."""
+        """Return whether `task` must stop, given the number of `steps` that it has begun."""
         return self.are_set and steps >= self._limits[task]
 
 
 class QuiescenceDetector:
-    """The part of one rank in the detection, for one epoch.
+    """One rank's state in the detection protocol, for one epoch.
 
     Parameters
     ----------
@@ -264,7 +273,11 @@ class QuiescenceDetector:
         fewest: int = NEVER,
         unread: int = 0,
     ) -> ProbeReply | None:
-        """Return the reply of the subtree when no task of this rank can run, or None if replies are missing."""
+        """Return the combined reply of this rank's subtree. Call this when no task of this rank can run.
+
+        The arguments are this rank's own counts, as in `ProbeReply`. The result is None if there is no probe, if this
+        rank has already replied to it, or if a child has not replied yet.
+        """
         if self.probe is None or self._has_replied or self._below.keys() != self._children:
             return None
         self._has_replied = True

@@ -1,7 +1,14 @@
 """Run the loop tasks of one rank, one at a time, from one boundary to the next.
 
-The task that runs also takes in the values that arrive for the others. When it has to wait, another task of the rank
-runs. When no task of the rank can run, the rank replies to the probes of `protocol.quiescence`.
+Scheduling is cooperative. The running task also receives the messages that arrive for the rank's other tasks. When it
+has to wait, it pauses, and another task runs. When no task of the rank can run, the rank replies to the leader's probe.
+`taskgraph.loops.run.quiescence` describes the probes, and defines *leader*, *stopped* and *waiting*.
+
+A task is *polling* if it has paused but wants to try again without any particular value having arrived. It may be
+calling ``iprobe`` in a loop, be blocked by a full mailbox, or have been unable to capture its state.
+
+The *cost* of a boundary is the time for which it kept this rank from computing. The leader uses the cost to choose the
+time of the next boundary.
 """
 
 from __future__ import annotations
@@ -33,17 +40,17 @@ from taskgraph.loops.run.turns import TurnThread
 from taskgraph.state import holdings, random_state
 
 FIRST = 5
-"""So many boundaries take longer than later ones."""
+"""The number of initial boundaries that are expected to be slower than later ones. Their cost is discounted."""
 SHORTEST_S = 0.01
 """Shortest time between two boundaries, in seconds."""
 UNASKED_S = 0.05
-"""For so many seconds steps begin in compiled code, before the scheduler looks whether a checkpoint is due."""
+"""How long steps may begin on the compiled fast path before the scheduler checks for a checkpoint, in seconds."""
 NEAR_STEPS = 2
-"""When a boundary is announced, a task goes on to its step if that is at least so near. Others stop where they are."""
+"""The smallest `Probe.allowance`: a task within this many steps of an announced boundary always runs up to it."""
 MOST_LOOKS = 100
-"""Tasks that poll let each other run so often, before their rank replies to a probe."""
+"""How many times polling tasks may yield to each other before their rank replies to a probe."""
 PATIENCE_S = 10.0
-"""Time without a boundary after which a task that prevents it is reported, in seconds."""
+"""After this many seconds without a boundary, a warning names the task that prevents it."""
 
 _OUTSIDE = ", outside of a loop over comm.steps. Use comm.steps there too"
 _WITHIN_A_STEP = ", while others have stopped before a step. Move the receive to the start of each step of this loop"
@@ -52,24 +59,24 @@ log = shared_logger(__name__)
 
 
 class Notice(IntEnum):
-    """What a scheduler tells another one."""
+    """The types of message between the schedulers of different ranks."""
 
     PROBE = 0
-    """Can any task run? From the leader down the tree."""
+    """Asks whether any task can run. Sent from the leader down the tree."""
     REPLY = 1
-    """No task of these ranks can run. Up the tree."""
+    """No task in the sender's subtree can run. Sent up the tree."""
     VERDICT = 2
-    """The state of the job, which follows from all replies. Down the tree."""
+    """The state of the job, which follows from all replies. Sent down the tree."""
     PROBE_WANTED = 3
-    """This rank has waited for some time, and asks for a probe. To the leader."""
+    """This rank has waited for some time, and asks for a probe. Sent to the leader."""
     DEADLOCKED = 4
-    """What the tasks of a rank wait for, in a deadlock, and which have ended. To the leader."""
+    """In a deadlock: what each task of the rank waits for, or that it has ended. Sent to the leader."""
     BOUNDARY_WANTED = 5
-    """The next boundary shall come soon, for a checkpoint. To the leader."""
+    """A checkpoint needs a boundary soon. Sent to the leader."""
     PUT_OFF = 6
-    """A task will not stop, since the memory for its snapshot is not there yet. To the leader."""
+    """A task postpones the boundary, because the memory for its snapshot is not ready. Sent to the leader."""
     URGENT = 7
-    """No task may put this boundary off: a checkpoint waits for it. From the parent, before a probe."""
+    """No task may postpone this boundary, because a checkpoint waits for it. Sent down the tree before a probe."""
 
 
 class Runnable(Protocol):
@@ -80,9 +87,9 @@ class Runnable(Protocol):
     holdings: holdings.Holdings
     streams: tuple[TextIO, TextIO]
     directory: str | None
-    """The working directory of the task, if it is not that of the process."""
+    """The working directory of the task, or None if it is the same as the process's."""
     waits_for_boundary: bool
-    """Whether the task waits before a step for the boundary."""
+    """Whether the task has captured its state, and has stopped before a step until the boundary."""
 
     @property
     def id(self) -> int:
@@ -97,46 +104,47 @@ class Runnable(Protocol):
         """The task's `taskgraph._native.messaging.mailbox.Mailbox`."""
 
     def count_from_loop(self) -> None:
-        """Let the count of the steps begin at the start of the current loop."""
+        """Rebase the task's step count (`Mailbox.steps`), so that it counts from the start of the current loop."""
 
     def take_variables(self) -> None:
-        """Let the variables outside of the function have the values of this task."""
+        """Switch the variables outside the function, such as globals, to this task's values."""
 
     def waits_for(self) -> str:
-        """Say what the task waits for, for an error message."""
+        """Describe what the task is waiting for, for an error message."""
 
     def computes(self) -> str:
-        """Say where the task computes, for the report of a stall."""
+        """Describe where the task is computing, for the report of a stall."""
 
     def take_state(self) -> bool:
-        """Take the state for a boundary, in the thread of the task. Return False if the task cannot stop here."""
+        """Capture the state for a boundary, in the task's thread. Return False if the task cannot stop here."""
 
     def take_state_at_start(self) -> bool:
-        """Take the state of a task that waits for a value. Return False unless this is the first thing in its step."""
+        """Capture the state of a waiting task. Return False unless the receive is the first action of its step."""
 
 
 class Scheduler:
     """Runs the loop tasks of a rank.
 
-    The leader is the rank that runs task 0. It decides when a boundary is due, and sends the probes. It may be another
-    rank than the root of the commit tree, which is the lowest live rank.
+    The leader is the rank that runs task 0. It decides when a boundary is due, and sends the probes. It need not be the
+    root of the commit tree, which is the lowest live rank.
 
     Attributes
     ----------
     is_always_due
         Whether a boundary is due before every step.
     is_timed
-        Whether boundaries come from time to time. If not, only a checkpoint asks for one.
+        Whether boundaries are scheduled periodically. If not, they occur only when a checkpoint asks for one.
     is_urgent
-        Whether a checkpoint waits for the next boundary.
+        Whether a checkpoint is waiting for the next boundary.
     has_warm_slot
-        Whether the state that was taken last is large, and has found its memory.
+        Whether the last captured state was large, and the memory for its snapshot was already allocated. The cost of
+        such a boundary is a good estimate for later ones.
     directory
         The working directory of the process.
     interrupt
-        Whether the tasks handle Ctrl-C.
+        Shows whether the tasks are handling Ctrl-C.
     last_boundary
-        The number of the last boundary, and for how many seconds it has held this rank up.
+        The number of the last boundary, and its cost on this rank in seconds.
     """
 
     def __init__(self, messenger: TaskMessenger) -> None:
@@ -175,7 +183,7 @@ class Scheduler:
 
     @property
     def current(self) -> Runnable | None:
-        """The task that runs, or that has run last in this epoch."""
+        """The task that is running, or that ran last in this epoch."""
         return self._current
 
     def limit_loss(self, config: Config) -> None:
@@ -185,7 +193,7 @@ class Scheduler:
             self._loss_limit = LossLimit(config.max_lost_s, has_backups=has_backups)
 
     def join(self, task: Runnable, epoch: int) -> None:
-        """Add a task to an epoch. The last one of the rank calls `run`."""
+        """Add a task to an epoch. The last task of the rank to join then calls `run`."""
         if epoch != self._epoch:
             self._epoch, self._tasks = epoch, {}
         self._tasks[task.id] = task
@@ -204,7 +212,7 @@ class Scheduler:
         self._note_boundary()
         self._began = time.monotonic()
         self._was_boundary_wanted = self.is_urgent = False
-        # How far the tasks had to go on for the last boundary tells how far they are apart.
+        # The allowance that the last boundary needed shows how many steps apart the tasks are. Start from half of it.
         self._allow(self._allowance // 2)
         self._limits.clear()
         for task in self._tasks.values():
@@ -220,12 +228,13 @@ class Scheduler:
         try:
             return self._run()
         finally:
-            self._cost += self._messenger.copying_s - copying_s  # copies arrive when the tasks run again
+            # Snapshot copies from other ranks arrive after the tasks have resumed, but they are a cost of boundaries.
+            self._cost += self._messenger.copying_s - copying_s
             self.switch_to(None)
             self._messenger.shut()
 
     def _note_boundary(self) -> None:
-        """Tell the limit of the loss how the last boundary went."""
+        """On the leader, pass the timing of the last boundary to the `LossLimit`, which enforces ``max_lost_s``."""
         if self._loss_limit is not None and self._boundaries and self._index == 0:
             self._count_cost()
             period_s = time.monotonic() - self._began
@@ -233,21 +242,21 @@ class Scheduler:
                 report_pace(news)
 
     def _allow(self, more_steps: int) -> None:
-        """Set how many steps a task may still begin when the next boundary is announced.
+        """Set how many more steps a task may run to reach the next announced boundary (`Probe.allowance`).
 
-        In a single process no time is lost while such a task runs.
+        A single rank needs no limit, because no other rank is idle while a task catches up.
         """
         self._allowance = NEVER if self._ranks == 1 else max(NEAR_STEPS, more_steps)
 
     def _plan_next(self) -> None:
-        """Set the time of the next boundary after one that was taken."""
+        """Schedule the next boundary after a successful one, based on that boundary's cost."""
         self._count_cost()
         self._pace.note(self._cost, is_warm=self.has_warm_slot, has_hosts=len(set(self._messenger.hosts)) > 1)
         self.has_warm_slot = False
         self._plan_boundary(self._pace.due_s)
 
     def _plan_boundary(self, pause_s: float) -> None:
-        """Set the time of the next boundary. The last one, or the attempt at one, is over."""
+        """Schedule the next boundary `pause_s` from now, and reset the cost. The previous attempt is over."""
         pause_s = max(SHORTEST_S, pause_s)
         if self._loss_limit is not None:
             pause_s = min(pause_s, self._loss_limit.due_s)
@@ -255,11 +264,11 @@ class Scheduler:
         self._cost = 0.0
 
     def add_cost(self, seconds: float) -> None:
-        """Add time that a task has spent because of the last boundary."""
+        """Add time that a task has spent on bookkeeping for the last boundary to the cost of boundaries."""
         self._cost += seconds
 
     def _count_cost(self) -> None:
-        """Add the time for which all tasks of this rank have stopped. While some still compute, none is lost."""
+        """Add the time since the last task of this rank stopped to the cost. Until then, the rank was still working."""
         if self._stopped_at is not None:
             self._cost += time.monotonic() - self._stopped_at
             self._stopped_at = None
@@ -280,7 +289,7 @@ class Scheduler:
                     return state
 
     def _run_interrupted(self) -> None:
-        """Run a task that handles Ctrl-C. If none can run, end the job."""
+        """Run the next task that is handling Ctrl-C. If no task can run, end the job."""
         self._candidates = None
         if (ready := self._next()) is not None:
             self._run_task(ready)
@@ -294,7 +303,7 @@ class Scheduler:
     def _run_task(self, task: Runnable) -> None:
         """Run a task until it pauses, with its own random numbers, working directory, `sys.stdout` and `sys.stderr`."""
         self._at_start.pop(task.id, None)
-        task.waits_for_boundary = False  # it may have been interrupted there
+        task.waits_for_boundary = False  # Ctrl-C also wakes a task that has stopped for a boundary
         self.switch_to(task)
         self._messenger.is_direct = self._is_direct()
         of_process, (sys.stdout, sys.stderr) = (sys.stdout, sys.stderr), task.streams
@@ -316,7 +325,11 @@ class Scheduler:
         self._messenger.runs(None)
 
     def switch_to(self, task: Runnable | None) -> None:
-        """Give what each task owns of the process to one, or take it back. This is slower than a switch of threads."""
+        """Save the current task's process-wide state, and install the state of `task` unless that is None.
+
+        The state consists of random number generators, objects held by libraries, and global variables. Swapping it is
+        slower than switching threads, so nothing is done while the same task runs again.
+        """
         if task is not self._current:
             if self._current is not None:
                 self._current.random = random_state.take()
@@ -328,10 +341,11 @@ class Scheduler:
             self._current = task
 
     def _next(self) -> Runnable | None:
-        """Return the first task that can go on.
+        """Return the first runnable task in the order of `_tasks`, or None.
 
-        A search through all tasks at each switch would take quadratic time. So a heap has the places of those that
-        may be able to, and whatever else than a value lets a task go on drops that heap.
+        Scanning all tasks at every switch would take quadratic time. Instead, the heap `_candidates` holds the
+        positions of the tasks that may be runnable, and a task is pushed when a value wakes it. Any other event that
+        makes a task runnable must set the heap to None, which forces a full scan.
         """
         woken, heap = self._messenger.woken, self._candidates
         while woken and heap is not None:
@@ -356,19 +370,19 @@ class Scheduler:
     # ---- called by the task that runs ----
 
     def wait(self, task: Runnable) -> None:
-        """Run other tasks, or wait for messages, until `task` may have got its value."""
+        """Run other tasks, or wait for messages, until the value that `task` awaits may have arrived."""
         self._take_in()
         if task.mailbox.has_news:
             return
         if len(self._tasks) > 1 and self._next() is not None:
             task.thread.pause()
         elif self._ranks == 1 or self._verdict is not None or not self._receive(task):
-            task.thread.pause()  # no task of the rank can run: `_settle` continues
+            task.thread.pause()  # no task of the rank can run, so the main thread goes on to `_settle`
 
     def _receive(self, task: Runnable) -> bool:
-        """Wait for messages. Return False if none has come soon, and there is a probe to reply to.
+        """Wait for messages in the task's thread. If a probe is pending, wait briefly, and return False on timeout.
 
-        A pause costs two switches of threads. A task whose values follow one another does not pause for each of them.
+        Pausing costs two thread switches. Waiting here avoids them for a task whose values arrive in quick succession.
         """
         try:
             if self._detector.probe is None:
@@ -383,20 +397,22 @@ class Scheduler:
 
     @counts_as("waiting")
     def before_send(self, task: Runnable, destination: int) -> None:
-        """Handle messages of other schedulers. Wait while the destination shall get no more values."""
+        """Handle messages from other schedulers, and block while the mailbox of `destination` is full."""
         self._take_in()
         while destination in self._messenger.full:
             self._polling.add(task.id)
             task.thread.pause()
 
     def look(self, task: Runnable) -> None:
-        """Take in the messages that have arrived, and let other tasks run: `task` may repeat this until one sends."""
+        """Receive pending messages, and yield to other tasks, since `task` may be polling until one of them sends."""
         self._poll(task)
-        self._tasks[task.id] = self._tasks.pop(task.id)  # the others come first
+        self._tasks[task.id] = self._tasks.pop(task.id)  # move the task to the end of the run order
         self._candidates = None
         others = [other.id for other in self._tasks.values() if other is not task and self._can_go_on(other)]
         self._looks = self._looks + 1 if self._has_to_settle() else 0
-        if self._looks > (MOST_LOOKS if others else 0):  # all of them may poll for a task that has stopped
+        # All runnable tasks may be polling for a value from a task that has stopped. So they eventually pause together,
+        # which lets the rank reply to the probe.
+        if self._looks > (MOST_LOOKS if others else 0):
             self._looks = 0
             self._polling.update([task.id, *others])
             task.thread.pause()
@@ -404,11 +420,11 @@ class Scheduler:
             task.thread.pause()
 
     def _has_to_settle(self) -> bool:
-        """Return whether `_settle` has to reply to a probe, or to act on the state of the job."""
+        """Return whether `_settle` has work to do: a probe to send or answer, or a verdict to act on."""
         return self._ranks == 1 or self._detector.probe is not None or self._verdict is not None
 
     def _is_direct(self) -> bool:
-        """Return whether a task that waits only has to receive messages."""
+        """Return whether a waiting task may receive messages directly, because there is nothing to schedule."""
         return len(self._tasks) == 1 and not self._has_to_settle()
 
     def _poll(self, task: Runnable) -> None:
@@ -443,14 +459,17 @@ class Scheduler:
         task.mailbox.steps += 1
 
     def put_off(self) -> None:
-        """Say that the boundary fails only because a task waits for its memory."""
+        """Notify the leader that this boundary fails only because a task's snapshot memory is not ready yet."""
         if self._index:
             self._tell(0, Notice.PUT_OFF, b"")
         else:
             self._is_put_off = True
 
     def _go_on_after_interrupt(self, task: Runnable) -> None:
-        """Let the job go on, as a task has caught the interrupt and begins another step. Not if it has ended one."""
+        """Continue the job, because `task` has caught Ctrl-C and is beginning another step.
+
+        If the interrupt has already ended another task, end the job with that exception instead.
+        """
         if self.interrupt.uncaught is not None:
             task.thread.pause(self.interrupt.uncaught)
         self.interrupt.is_active = False
@@ -459,14 +478,14 @@ class Scheduler:
         return self._limits.stops(task.id, task.mailbox.steps)
 
     def _stop(self, task: Runnable) -> None:
-        """Wait for the boundary with the state as it is now. If it cannot be kept, wait until there is no boundary."""
+        """Capture the task's state, and pause until the boundary. If that fails, pause until the limit is lifted."""
         began = time.monotonic()
         try:
             task.waits_for_boundary = task.take_state()
         except BaseException as error:
             task.thread.pause(error)
             raise
-        self._stopped_at = time.monotonic()  # later than that of the tasks that have stopped before
+        self._stopped_at = time.monotonic()  # the rank is idle only from when its last task stops
         self._cost += self._stopped_at - began
         if task.waits_for_boundary:
             task.thread.pause()
@@ -479,7 +498,10 @@ class Scheduler:
 
     @counts_as("waiting")
     def _settle(self) -> Quiescence | None:
-        """Report that no task of this rank can run. Return the state of the job, or None if a task can run again."""
+        """Answer the probe, or wait for messages, while no task of this rank can run.
+
+        Return the state of the job if the epoch is over, or None if the caller should look for a runnable task again.
+        """
         if self._detector.probe is None and self._ranks == 1:
             self._probe()
         if self._limits.are_set:
@@ -496,7 +518,8 @@ class Scheduler:
         reply = self._detector.reply(
             self._messenger.sent,
             self._messenger.received,
-            # A task that polls, or waits before a send, counts as both: it is not at a boundary, and not in a deadlock.
+            # A polling task counts as both stopped and waiting. The first rules out a deadlock, and the second rules
+            # out a boundary.
             len(stopped) + len(self._polling),
             len(waiting),
             returned,
@@ -516,7 +539,7 @@ class Scheduler:
         return self._act_on_verdict()
 
     def _take_states_at_start(self) -> None:
-        """Take the states of the tasks that wait for a value at the start of their step."""
+        """Capture the states of the tasks that are waiting for a value at the very start of their step."""
         for task in self._tasks.values():
             is_waiting = not (task.thread.is_done or task.waits_for_boundary or task.id in self._polling)
             if is_waiting and task.id not in self._at_start:
@@ -537,7 +560,7 @@ class Scheduler:
         self._follow(self._detector.begin(stop_after, self._allowance))
 
     def _follow(self, probe: Probe) -> None:
-        """Stop tasks as a probe says, or let them go on, and pass the probe on."""
+        """Apply the step limits of a probe to this rank's tasks, and forward the probe to the children."""
         self._messenger.when_idle(self._want_probe)
         self._messenger.let_steps_begin(0)
         steps = {task.id: task.mailbox.steps for task in self._tasks.values()}
@@ -549,7 +572,7 @@ class Scheduler:
         self._tell_all(Notice.PROBE, probe.encode())
 
     def _let_go_on(self) -> None:
-        """Let those tasks continue that have stopped too early, or before a send."""
+        """Wake the stopped tasks that are below their new step limit, and the senders blocked by full mailboxes."""
         self._count_cost()
         self._messenger.make_room()
         self._candidates = None
@@ -559,7 +582,8 @@ class Scheduler:
     def _receive_verdict(self, verdict: Verdict) -> None:
         self._detector.probe = None
         self._tell_all(Notice.VERDICT, verdict.encode())
-        if verdict.state is Quiescence.RESUME:  # at once, because the next probe may have arrived too
+        # Resume at once. The next probe may already have arrived, and resuming later would clear its step limits.
+        if verdict.state is Quiescence.RESUME:
             self._resume()
         else:
             self._verdict = verdict
@@ -570,20 +594,24 @@ class Scheduler:
         had_to_stop = self._limits.are_set
         self._limits.clear()
         self._let_go_on()
-        if not had_to_stop:  # only tasks that poll have waited for each other
+        if not had_to_stop:  # no boundary was due: polling tasks were only waiting for each other
             return
         for task in self._tasks.values():
-            task.count_from_loop()  # before this loop the tasks may have done different numbers of steps
+            # The boundary may have failed because the tasks ran different numbers of steps before this loop, which
+            # makes their step counts incomparable.
+            task.count_from_loop()
         self._allow(NEAR_STEPS)
         if self._index == 0:
             self._count_cost()
             self._plan_boundary(retry_s(self._cost))
-            if not self._is_put_off:  # the other way may help, although it may cost the time of a step
+            # Next time, try the other strategy: stopping at once instead of one step ahead, or the reverse. It may
+            # succeed, although it may cost the time of a step.
+            if not self._is_put_off:
                 self._stops_ahead = not self._stops_ahead
             self._is_put_off = False
 
     def _act_on_verdict(self) -> Quiescence | None:
-        """Act on the state of the job. Return it if the epoch is over."""
+        """Act on a pending verdict, which ends the epoch. Return the state of the job, or None without a verdict."""
         if self._verdict is None:
             return None
         (state,), self._verdict = self._verdict, None
@@ -606,7 +634,7 @@ class Scheduler:
                 )
 
     def _warn(self) -> None:
-        """Warn about a task of this rank that prevents boundaries, because it waits somewhere else than in a step."""
+        """Warn once about a task of this rank that has long prevented boundaries by waiting where it cannot stop."""
         if self._has_warned or time.monotonic() - self._began < PATIENCE_S:
             return
         for task in self._tasks.values():
@@ -622,9 +650,9 @@ class Scheduler:
                 return
 
     def _report(self) -> None:
-        """Collect on the leader which task waits for what, and raise the error there.
+        """Report a deadlock: gather what each task is waiting for on the leader, and raise `GraphError` there.
 
-        It also names those awaited tasks that have ended: they are usually the cause.
+        The error also names the awaited tasks that have already ended, since they are usually the cause.
         """
         reports = [
             (task.id, task.mailbox.awaits, "has ended" if task.thread.is_done else task.waits_for())
@@ -643,14 +671,15 @@ class Scheduler:
         told = [
             f"task {task} {state}" for task, awaits, state in reports if awaits or task in awaited or ANY in awaited
         ]
-        self._messenger.runs(min(self._tasks))  # else the error would name the epoch, which people do not count
+        # Make the error name a task. Otherwise it would name the epoch, which means nothing to the user of a loop.
+        self._messenger.runs(min(self._tasks))
         raise GraphError("no task can continue: each waits for a value that nobody sends: " + "; ".join(told))
 
     def _want_probe(self) -> None:
-        """Tell the leader that this rank has waited for some time, so that the leader probes all ranks.
+        """Ask the leader to probe all ranks, because this rank has been waiting for some time.
 
-        It may do so again after the next probe. A stream of these messages to a leader that has died would use up the
-        memory in which MPI sends short messages, and this rank could no longer send to the others.
+        A rank asks only once until the next probe arrives. If the leader had died, repeated requests would exhaust
+        MPI's buffers for short messages, and this rank could no longer send to the other ranks.
         """
         if self._index:
             self._tell(0, Notice.PROBE_WANTED, b"")

@@ -1,8 +1,10 @@
-"""Run each task of a rank in a thread of its own, one at a time.
+"""Threads that take turns: each task of a rank has its own thread, but only one of them runs at a time.
 
-Libraries keep some settings for each thread, such as NumPy's ``errstate``. With a thread of
-its own a task does not change the settings of others. A switch takes some 10 us. A rank with one task switches only at
-boundaries.
+Libraries keep some settings per thread, such as NumPy's ``errstate``. With its own thread, a task cannot change these
+settings for other tasks. A switch between threads takes about 10 microseconds. A rank with a single task switches only
+at boundaries.
+
+To *drop* a thread is to abandon its function, because the task restarts from a snapshot or the job ends.
 """
 
 from __future__ import annotations
@@ -23,16 +25,16 @@ log = shared_logger(__name__)
 T = TypeVar("T")
 
 _LOOK_S = 1.0
-"""Time after which a task that runs is examined, in seconds."""
+"""Interval at which a running task is checked for a pending interrupt or a deadlock on a lock, in seconds."""
 
 _PATIENCE = 20
-"""If a dropped task has caught `Dropped` so many times, its thread sleeps for ever."""
+"""How often a dropped function may catch `Dropped` and continue. After that, its thread is blocked forever."""
 
 
 class Dropped(BaseException):
-    """Ends the old thread of a restarted task: each call of `comm` raises it.
+    """Unwinds the old thread of a restarted task. Every call of `comm` in that thread raises it.
 
-    It is no `Exception`, so few programs catch it.
+    It does not derive from `Exception`, so few programs catch it.
     """
 
 
@@ -71,7 +73,7 @@ class TurnThread:
 
     @property
     def ident(self) -> int:
-        """Identity of the thread, or 0 before its start."""
+        """The thread's identifier, or 0 if it has not started."""
         return self._ident
 
     @property
@@ -96,7 +98,7 @@ class TurnThread:
             self._wait_for_pause()
         except UsageError:
             raise
-        except Exception as of_handler:  # only a signal handler runs in this thread meanwhile
+        except Exception as of_handler:  # while this thread waits, only a signal handler can raise
             log.warning(
                 "a signal handler raised %s, but a handler cannot interrupt a task of tg.run: Python runs it in the "
                 "main thread, so your function cannot catch the exception. For a time limit, check the clock in your "
@@ -120,7 +122,7 @@ class TurnThread:
                 )
 
     def interrupt(self) -> None:
-        """Raise `KeyboardInterrupt` in the function: at once if it runs code of the program, else in `check`."""
+        """Raise `KeyboardInterrupt` in the thread: at once if it is outside taskgraph's code, otherwise in `check`."""
         self.is_interrupted = True
         self._interrupt_program()
 
@@ -131,7 +133,7 @@ class TurnThread:
             ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(self._ident), ctypes.py_object(KeyboardInterrupt))
 
     def call(self, function: Callable[[], T]) -> T:
-        """Call a function in the thread during its pause. So it finds what libraries keep for this thread."""
+        """Call `function` in the paused thread, so that it sees that thread's thread-local state. Return its result."""
         result: Future[T] = Future()
         self._call = function, result
         self.resume()
@@ -143,7 +145,7 @@ class TurnThread:
         Parameters
         ----------
         error
-            The current call of `resume` raises this error.
+            An error for the `resume` call that is waiting for this thread to raise.
 
         Raises
         ------
@@ -164,14 +166,14 @@ class TurnThread:
         self.check()
 
     def check(self) -> None:
-        """Raise `Dropped` if the task was dropped. Sleep if the program has caught it too often.
+        """Raise `Dropped` if the thread was dropped. Block forever if the program has caught `Dropped` too often.
 
         Raises
         ------
         KeyboardInterrupt
             The task was interrupted.
         UsageError
-            Another thread has called this.
+            The caller is not the task's own thread.
         """
         if threading.get_ident() != self._ident:
             raise UsageError(
@@ -191,11 +193,11 @@ class TurnThread:
         raise Dropped
 
     def drop(self) -> None:
-        """End the function at its pause, and ignore its result and its error."""
+        """Raise `Dropped` in the paused function, and wait until the function ends. Ignore its result or error."""
         if self._thread.ident is None or self.is_done:
             return
         self._is_dropped = True
-        if self._runs:  # an interrupt has ended `resume`
+        if self._runs:  # an exception ended `resume` early, so the thread is not paused
             return
         self._mine.release()
         self._others.acquire()

@@ -1,4 +1,8 @@
-"""Tell the sampler what the tasks of `taskgraph.run` do on this rank."""
+"""Report to the sampler what the tasks of `taskgraph.run` are doing on this rank.
+
+The sampler periodically records each rank's activity for ``taskgraph top`` and the record. The main thread's stack is
+not enough here, because the user's code runs in the task threads.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from taskgraph.loops.run.task import LoopTask
 
 
 class WatchedTasks:
-    """The `Watched` of a loop program, given the tasks that this process has made."""
+    """Implements `Watched` for a loop program. `made` contains the tasks that this process has built, by id."""
 
     kind: Kind = "tg.run"
 
@@ -29,8 +33,8 @@ class WatchedTasks:
         return (0, 0.0) if self._scheduler is None else self._scheduler.last_boundary
 
     def doing(self, main: FrameType, frames: Mapping[int, FrameType], first: TaskId) -> Doing | None:
-        """Return what the task does that runs. If none can run, the rank waits where the last one does."""
-        self._scheduler = self._made[first].scheduler  # each generation has another one
+        """Return the activity of the running task. If no task can run, report the wait of the one that ran last."""
+        self._scheduler = self._made[first].scheduler  # each generation has a new scheduler
         current = None if self._scheduler is None else self._scheduler.current
         if current is None or (frame := frames.get(current.thread.ident)) is None:
             return None
