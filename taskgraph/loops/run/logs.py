@@ -1,7 +1,8 @@
-"""Files that a program writes in several steps. Each line is in them once, although steps may run twice.
+"""Output files from ``comm.open``, which contain each line exactly once even if steps are repeated.
 
-A task collects what its program writes. At a boundary it hands this over to `on_commit`, with the position in the file.
-So a call that is repeated after a failure writes the same bytes to the same place.
+A task buffers what its program writes. At each boundary, it passes the buffered bytes and their file offset to
+`on_commit`, which writes them once the steps can no longer be rolled back. The write is idempotent: if a failure makes
+the call run again, the same bytes go to the same offset.
 """
 
 from __future__ import annotations
@@ -18,12 +19,12 @@ log = logging.getLogger(__name__)
 
 
 class Piece(NamedTuple):
-    """Some bytes of a file.
+    """The bytes that a task has written to one file between two boundaries.
 
     Attributes
     ----------
     start
-        The position of the first byte.
+        The file offset of the first byte.
     """
 
     path: str
@@ -32,11 +33,11 @@ class Piece(NamedTuple):
 
     @property
     def end(self) -> int:
-        """The size of the file with this piece."""
+        """The size of the file once this piece is written."""
         return self.start + len(self.data)
 
     def write(self) -> int:
-        """Write the piece, and remove what the file has behind it. Return how many bytes before the piece are lost."""
+        """Truncate the file to `start`, and append the data. Return how many bytes before `start` were missing."""
         with open(os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o666), "wb") as file:
             size = os.fstat(file.fileno()).st_size
             file.truncate(min(size, self.start))
@@ -52,7 +53,7 @@ class Writer(Protocol):
         """Append to a file."""
 
     def tell_log(self, path: str) -> int:
-        """Return the size that a file will have."""
+        """Return the size that a file will have once the buffered data is written."""
 
     def close_log(self, path: str) -> None:
         """Close a file."""
@@ -66,12 +67,13 @@ class LogFile:
     name
         The absolute path of the file.
     encoding
-        The encoding of text. None: the file takes bytes.
+        The encoding of text. None if the file is in binary mode.
     closed
         Whether `close` was called.
     """
 
-    __slots__ = ("__dict__", "__weakref__", "_task")  # a program that follows `vars` shall not find all of taskgraph
+    # `_task` is a slot, so that code that recursively follows `vars` does not reach all of taskgraph through it.
+    __slots__ = ("__dict__", "__weakref__", "_task")
 
     def __init__(self, task: Writer, name: str, encoding: str | None) -> None:
         self._task = task
@@ -99,14 +101,14 @@ class LogFile:
             self.write(line)
 
     def tell(self) -> int:
-        """Return the position in the file, in bytes, where the next ones come."""
+        """Return the byte offset at which the next write will land."""
         return self._task.tell_log(self.name)
 
     def flush(self) -> None:
-        """Do nothing. The file gets the lines as soon as they can no longer be undone."""
+        """Do nothing. The data reaches the file once the steps that wrote it can no longer be rolled back."""
 
     def close(self) -> None:
-        """Close the file. It still gets the lines that are not in it yet."""
+        """Close the file. Buffered data is still written when its steps are committed."""
         if not self.closed:
             self.closed = True
             self._task.close_log(self.name)
@@ -119,17 +121,17 @@ class LogFile:
 
 
 class Logs:
-    """The files that one task writes.
+    """The files that one task writes through ``comm.open``.
 
     Parameters
     ----------
     sizes
-        The files, and how many bytes each has at the last boundary.
+        The size of each file at the last boundary, by path.
 
     Attributes
     ----------
     is_successor
-        Whether another process has run the task before. That one may still have the files open.
+        Whether this process took the task over from another one, which may still hold the locks on the files.
     """
 
     def __init__(self, sizes: Mapping[str, int]) -> None:
@@ -142,7 +144,7 @@ class Logs:
         self._incomplete: set[str] = set()
 
     def open(self, path: str, *, append: bool) -> None:
-        """Begin a file, or begin it anew.
+        """Open and lock a file. Without `append`, its old content is discarded at the next commit.
 
         Raises
         ------
@@ -171,11 +173,11 @@ class Logs:
             pass
 
     def write(self, path: str, data: bytes) -> None:
-        """Collect data for a file."""
+        """Buffer data for a file."""
         self._new.setdefault(path, []).append(data)
 
     def tell(self, path: str) -> int:
-        """Return the size that a file will have."""
+        """Return the size that a file will have once the buffered data is written."""
         return self.sizes[path] + sum(map(len, self._new.get(path, ())))
 
     def close(self, path: str) -> None:
@@ -193,7 +195,7 @@ class Logs:
         return pieces
 
     def commit(self, piece: Piece) -> None:
-        """Write a piece to its file. It can no longer be undone."""
+        """Write a piece to its file, because the steps that produced it can no longer be rolled back."""
         self._write_piece(piece)
         if piece in self._waiting:
             self._waiting.remove(piece)
@@ -201,7 +203,7 @@ class Logs:
             del self.sizes[piece.path]
 
     def give_up(self) -> None:
-        """Write everything now, as the program has failed, and the job ends."""
+        """Write all buffered data without waiting for a commit, because an error or an interrupt is ending the job."""
         self.take_new()
         for piece in self._waiting:
             self._write_piece(piece)
@@ -213,7 +215,7 @@ class Logs:
             log.warning("%s: %d of its %d bytes are lost", piece.path, lost, piece.end)
 
     def drop(self) -> None:
-        """Close all files, as the program starts again. What is not committed is lost."""
+        """Close all files, because the function restarts or the job ends. Uncommitted data is not written."""
         self._release(list(self._open))
 
     def _release(self, paths: Iterable[str]) -> None:

@@ -1,7 +1,11 @@
-"""The way of a function that starts again, back to the step of its snapshot.
+"""Replay a restarted function up to the step at which its snapshot was taken.
 
-It runs the code before its loop, and between two loops, once more. There `comm` returns what it returned the first
-time, and sends nothing. All that decides whether a task does something for real is in this file.
+A running function's variables cannot be created from outside, so a restore calls the function again. The setup code,
+and any code between two loops, therefore runs a second time. During this replay, `comm` sends nothing, and returns the
+values that it returned the first time. When the function reaches the loop of the snapshot, the loop's state is
+restored, and the task is *live*: its calls have real effects again.
+
+This module decides when a task is live. The replay log, with its *marks*, is in `taskgraph.loops.run.trail`.
 """
 
 from __future__ import annotations
@@ -31,22 +35,22 @@ from taskgraph.state.packed import Packed
 from taskgraph.state.pickling import loads
 
 MOST_TRANSCRIPTS = 8
-"""A task keeps its transcripts from so many boundaries. After the loss of a host it may return to an earlier one."""
+"""For how many boundaries a task keeps a transcript. The loss of a host may roll it back beyond the latest one."""
 
 
 class Phase(Enum):
-    """What the calls of a function do."""
+    """Which effects the calls of the user's function have."""
 
     ANEW = auto()
-    """It sends and receives for real, so that an edit reaches other tasks. It writes nothing again."""
+    """An edited program's setup code sends and receives, so that new values reach other tasks. It writes nothing."""
     REPLAYING = auto()
-    """It sends and writes nothing, and receives what it received the first time."""
+    """The function sends and writes nothing, and receives the recorded values."""
     LIVE = auto()
-    """All is for real."""
+    """All calls have their real effects."""
 
 
 class ReplayPlace(Enum):
-    """Where the phase may change."""
+    """The points in the user's function at which the `Phase` may change."""
 
     FIRST_LOOP = auto()
     LOOP_OF_SNAPSHOT = auto()
@@ -59,29 +63,31 @@ _NEXT = {
 
 
 class Replay:
-    """One run of the function of a task. It begins as `Phase.LIVE` if no snapshot has a step to go back to.
+    """One run of a task's function. It begins as `Phase.LIVE` if the snapshot has no step to replay up to.
 
     Parameters
     ----------
     then
-        The snapshot. It also says whether an earlier run of the job has written it, and how this run differs.
+        The snapshot. It also shows whether it comes from an earlier run's checkpoint, and how this run differs.
     mailbox
-        The new mailbox of the task. It gets the values of the snapshot.
+        The task's new mailbox, into which the snapshot's unread values are restored.
 
     Attributes
     ----------
     is_live
         Whether the phase is `Phase.LIVE`.
     is_from_file
-        Whether the snapshot comes from a checkpoint. Then the program may have changed, and no step was undone.
+        Whether the snapshot comes from a checkpoint. If so, the program may have been edited, and this run has no
+        rolled-back steps.
     trail, recording
-        What the function has received, and what it has found in files, for the next restart.
+        What the next restart will need: the log of values that the function has received, and the recording of the
+        files, times and random names that it has seen.
     transcript
-        What it has done since the last boundary, or None.
+        Checksums of what the task has sent and received since the last boundary, or None.
     origin
-        What its first loop was started from (`TaskState.origin`).
+        The source, command and input files with which the first loop began (`TaskState.origin`).
     num_loops
-        How many loops it has begun.
+        How many loops this run of the function has entered.
     """
 
     def __init__(self, task: TaskId, program: Program, then: TaskState, mailbox: Mailbox) -> None:
@@ -108,7 +114,7 @@ class Replay:
         self.is_live = self.phase is Phase.LIVE
 
     def begin(self) -> None:
-        """Let this thread, in which the function is about to start, find the files that it found the first time."""
+        """Set up the sandbox for the current thread, so that the function sees files as it did the first time."""
         thread, program = threading.get_ident(), self._program
         allow_files(thread)
         record_thread(thread, self.recording)
@@ -116,7 +122,9 @@ class Replay:
             program.standard_input.refuse()
         if self._restarted and not self.is_from_file:
             hide_files(thread, self.then.time or program.began, self._restarted)
-            if self.is_live:  # no snapshot says what it has found
+            # The task restarts from its very beginning, without a snapshot. Its writes are real, but its reads must not
+            # see the work of the rolled-back steps.
+            if self.is_live:
                 refuse_files(thread)
                 keep_files(thread, only_reads=True)
         program.answers[self._task] = self.recording
@@ -128,22 +136,25 @@ class Replay:
             keep_files(thread)
 
     def end(self) -> None:
-        """Raise `UsageError` if the function has returned before it was back."""
+        """Raise `UsageError` if the function has returned before reaching the loop of the snapshot."""
         if not self.is_live:
             raise UsageError(_ENDED.format(self._task))
 
     def receive(self) -> Any:
-        """Return the next value that the function has received the first time."""
+        """Return the next recorded value, in place of receiving one."""
         if not self._again:
             raise self.received_more()
         return loads(self._again.popleft())
 
     def received_more(self) -> UsageError:
-        """Return the error for a function that has missed the way."""
+        """Return the error for a replayed function that runs past the end of its replay log."""
         return UsageError(_OTHERWISE.format(self._task, "more"))
 
     def begin_loop(self, steps: TaskSteps, state: Packed) -> int | None:
-        """Enter a loop with its first state, or restore a later one. Return its first step, or None if it is over."""
+        """Enter a loop with its initial `state`, or during a replay restore the loop's saved state.
+
+        Return the first step to run, or None if the loop had already finished and is skipped.
+        """
         place, self.num_loops = self.num_loops, self.num_loops + 1
         if place == 0:
             self._look_at_data_outside(steps.data_outside)
@@ -159,10 +170,13 @@ class Replay:
         return mark.step
 
     def _pass_loop(self, steps: TaskSteps, place: int) -> int | None:
-        """Restore a loop on the way. It is over, or runs its last steps again."""
+        """Restore the loop of mark number `place`, which was entered before the loop of the snapshot.
+
+        Return the step from which it runs again, or None if it had finished and is skipped.
+        """
         mark = self.trail.marks[place]
         self._restore(steps, mark)
-        if self.is_from_file:  # the next restart shall find what fits the program as it is now
+        if self.is_from_file:  # replace the mark, so that later restarts use one that matches the edited program
             now = mark._replace(state=steps.take().frozen(), start=steps.start, steps=steps.count.steps)
             self.trail.marks[place] = now
         if mark.step is not None:
@@ -170,7 +184,7 @@ class Replay:
         return mark.step
 
     def _arrive(self, steps: TaskSteps) -> Mark:
-        """Restore the loop in which the snapshot was taken."""
+        """Restore the loop in which the snapshot was taken, and make the task live. Return the loop's mark."""
         then = self.then
         if self._again:
             raise UsageError(_OTHERWISE.format(self._task, "fewer"))
@@ -188,7 +202,11 @@ class Replay:
         return then.next_step
 
     def _end_start(self, steps: TaskSteps) -> None:
-        """Note where the first loop comes from. If the task has communicated anew, go on with what it had received."""
+        """Finish the setup code: record the provenance of the first loop in `origin`, if the job has checkpoints.
+
+        If the setup code has really communicated (`Phase.ANEW`), switch to replaying the values that the earlier run
+        received after its setup code.
+        """
         provenance, then = self._program.provenance, self.then
         if provenance is None or not (self.is_live or self.is_from_file):
             return
@@ -206,9 +224,10 @@ class Replay:
             self._mailbox.restore(then.mailbox, then.balance)
 
     def _look_at_data_outside(self, data: Mapping[str, int]) -> None:
-        """Raise `UsageError` if arrays at module level are not the same at each start of the first loop.
+        """Raise `UsageError` if a module-level array differs from when a task last entered its first loop here.
 
-        Then the setup code changes them, and does so again after a failure.
+        `data` has the current checksums, by path. A difference means that the setup code changes the array, and would
+        change it again after every failure.
         """
         before = self._program.data_outside
         for path in before.keys() & data.keys():
@@ -234,14 +253,18 @@ class Replay:
         random_state.restore(mark.random)
 
     def begin_transcript(self, boundary: int) -> None:
-        """Note what the task does from a boundary on, given by its time. Compare it if the task has been there."""
+        """Start the transcript of the boundary whose time is `boundary`. If one exists, compare against it instead."""
         self.transcript = self._transcripts.setdefault(boundary, Transcript())
         self.transcript.rewind()
         if len(self._transcripts) > MOST_TRANSCRIPTS:
             del self._transcripts[next(iter(self._transcripts))]
 
     def end_transcript(self, boundary: int, variables: Callable[[], Mapping[str, object]]) -> None:
-        """Add the variables before a step to the transcript, if the steps from its boundary on run again."""
+        """Record the variables of a task that a failure has stopped before a step, to compare them in the repeat.
+
+        Do so only if the task rolls back to the boundary at which its transcript began. `boundary` is the time of the
+        boundary that it rolls back to.
+        """
         if self.transcript is not None and self.transcript is self._transcripts.get(boundary):
             self.transcript.stop_before_step(variables)
 
@@ -252,7 +275,7 @@ def _check_program(steps: TaskSteps, mark: Mark) -> None:
     Raises
     ------
     UsageError
-        The program has changed, and cannot go on from this checkpoint.
+        The program has changed, and cannot resume from this checkpoint.
     """
     now, step = steps.count.steps, mark.step
     if steps.name != mark.loop:

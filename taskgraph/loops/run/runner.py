@@ -1,4 +1,13 @@
-"""Run the function of one task in a thread of its own, and serve its `comm`, its loops and the scheduler."""
+"""Run one task's copy of the user's function in its own thread, and restart it from a snapshot.
+
+`Runner` holds everything that belongs to one task, and has four clients: the scheduler, the task's mailbox, its `comm`,
+and the iterators of its loops. Its methods are grouped by client.
+
+A running function cannot be rolled back from outside. So a restore starts the function again in a new thread, and
+*replays* it up to the saved step: calls of `comm` return recorded values, and have no effect. From that step on, the
+task is *live* again. See `taskgraph.loops.run.replay`, and `taskgraph.loops.run.trail` for the replay log and its
+*marks*.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +71,7 @@ from taskgraph.state.snapshot import Growth
 T = TypeVar("T")
 
 MOST_KEPT = 256 << 20
-"""If the last states of finished loops have more bytes, the user gets a warning."""
+"""A task warns if the final states that it keeps for finished loops exceed this number of bytes."""
 log = shared_logger(__name__)
 
 
@@ -74,25 +83,26 @@ class Runner:
     program
         The user's function and its arguments.
     config
-        The options `seed`, `list_state` and `watch` concern the task.
+        The options of the job.
 
     Attributes
     ----------
     arguments
-        The arguments of the program, if it writes checkpoints.
+        The `Program.arguments`, or None if the job writes no checkpoints.
     waits_for_boundary
-        Whether the task waits before a step for the boundary.
+        Whether the task has captured its state, and has stopped before a step until the boundary.
     count
-        How far its current or last loop is. When the function has returned: the number of steps of all loops.
+        The progress of the current or last outermost loop. Once the function has returned, it holds the total number of
+        steps of all outermost loops.
     mailbox
         The values that other tasks have sent to this one.
     random, holdings, streams
-        The states of its generators of random numbers, what libraries hold for it, `sys.stdout` and `sys.stderr`, while
-        another task runs.
+        The task's share of process-wide state, stored here while another task runs: the states of the random number
+        generators, the objects that libraries hold for it (such as open figures), and `sys.stdout` and `sys.stderr`.
     directory
-        Its working directory, if it is not that of the process.
+        The task's working directory, or None if it is the same as the process's.
     sizes
-        Those of its variables.
+        The sizes of the task's variables, for monitoring.
     """
 
     _ctx: Context
@@ -109,9 +119,12 @@ class Runner:
         self.sizes, self._is_watched = Sizes(), bool(config.watch)
         self._lists_state = bool(config.list_state) and task_id == 0
         self._has_warned = self._has_warned_of_state = self._claims_again = False
-        if program.num_runs:  # a failure has undone all that the task has done
+        # Tasks have already run in this process, so this one is being built after a failure that has rolled back its
+        # work.
+        if program.num_runs:
             program.restarted = program.restarted or time.time_ns()
-        # Now, as the progress display may read `thread` and `count` before the engine has asked for anything.
+        # Initialize at once, because the progress display may read `thread` and `count` before the engine first calls
+        # this task.
         self._start_again(TaskState(random_state.first(config.seed, task_id)))
 
     def __reduce__(self) -> NoReturn:
@@ -120,7 +133,7 @@ class Runner:
         )
 
     def _start_again(self, then: TaskState) -> None:
-        """Let the function start again, and go back to a snapshot."""
+        """Reset the task, so that its function starts from the top and is replayed up to the snapshot `then`."""
         self._program.private.start_again(self.id)
         self._settings = settings.for_new_thread(self._program.private.thread_locals)
         self._settings += [make() for make in hints.for_new_thread]
@@ -153,22 +166,22 @@ class Runner:
 
     @property
     def steps_before(self) -> int:
-        """The number of steps before the current one, in all loops, without loops within others."""
+        """The number of steps before the current one, summed over all outermost loops. Nested loops do not count."""
         return self._earlier_steps + self.count.step - self._first_step
 
     @property
     def innermost(self) -> TaskSteps | None:
-        """The innermost loop that runs."""
+        """The innermost running loop, or None."""
         return self._replay.trail.steps
 
     @property
     def repeats_start(self) -> bool:
-        """Whether the function is on its way back to a snapshot that this run of the program has taken."""
+        """Whether the function is being replayed up to a snapshot of this run, as opposed to a checkpoint."""
         return not (self._replay.is_live or self._replay.is_from_file)
 
     @property
     def is_in_loop(self) -> bool:
-        """Whether the task runs a loop over ``comm.steps``."""
+        """Whether the task is inside a loop over ``comm.steps``."""
         return self.innermost is not None
 
     def _run(self) -> None:
@@ -182,7 +195,8 @@ class Runner:
         try:
             self.result = self._call()
             self._replay.end()
-            if failure := self._failure or self._program.reporter.refusal:  # the function may have caught it
+            # Raise a refusal even if it was raised before, since the function may have caught it.
+            if failure := self._failure or self._program.reporter.refusal:
                 raise failure
             self._keeps_result = self._can_keep_result()
             self._count_last_loop()
@@ -215,7 +229,7 @@ class Runner:
         except SystemExit as ended:
             if ended.code:
                 raise
-            return None  # as under MPI, a task may end early, and the others go on
+            return None  # as under MPI, one task may exit early while the others continue
 
     def _can_keep_result(self) -> bool:
         try:
@@ -227,7 +241,7 @@ class Runner:
         return True
 
     def _state(self, next_step: Mark | None, marks: Sequence[Mark]) -> TaskState:
-        """Return the state of the task in its loop."""
+        """Return the task's snapshot, given the mark of the current loop and the marks of the loops before it."""
         provenance = self._program.provenance
         return TaskState(
             first_random=self._replay.then.first_random,
@@ -239,7 +253,8 @@ class Runner:
             position=(self.count.step, self.count.steps, self.count.label),
             logs=tuple(self._logs.sizes.items()),
             directory=self.directory,
-            # A restarted task begins its loop with this step, and does not count it.
+            # A stopped task has not counted its next step yet. A restarted task will not count it either, because it is
+            # the first step after entering the loop. So it is counted here.
             steps=(self.mailbox.steps + self.waits_for_boundary, self._steps_before_loop),
             earlier_steps=self._earlier_steps,
             modules=tuple(self._program.late_imports.names),
@@ -252,7 +267,10 @@ class Runner:
         )
 
     def _note_end(self, mark: Mark) -> None:
-        """Keep the state at the end of a loop, as if more steps came. A later run may give it more."""
+        """Keep the final state of a loop in the form of a snapshot before a further step.
+
+        A later run can then extend the finished job with more steps.
+        """
         _, _, numbered, communicators = self.mailbox.state
         self._register_logs()
         in_flight = self.mailbox.in_flight if self.count.step == self.count.steps else None
@@ -267,45 +285,48 @@ class Runner:
         )
 
     def close(self) -> None:
-        """End the function where it is, and ignore its result."""
+        """Abandon the function wherever it is, and ignore its result."""
         for steps in self._replay.trail.all_steps:
             steps.abandon()
         self._logs.drop()
         self.mailbox.is_live = False
         streams = sys.stdout, sys.stderr
         ident = self.thread.ident
-        keep_files(ident)  # the steps that run again may need them
+        # As the function unwinds, its cleanup code must not remove files that the repeated steps may need.
+        keep_files(ident)
         self.thread.drop()
         release_files(ident)
-        sys.stdout, sys.stderr = streams  # the program may have put back older ones at its end
+        sys.stdout, sys.stderr = streams  # the function may have reassigned them while it unwound
 
     def flush_logs(self) -> None:
-        """Write all that the task has written to its files, although the job ends without a commit."""
+        """Write all buffered ``comm.open`` output, because the job is ending without a commit."""
         self._logs.give_up()
 
     def commit_log(self, piece: Piece) -> None:
-        """Write a piece of a file. It can no longer be undone."""
+        """Write buffered ``comm.open`` output whose steps can no longer be rolled back."""
         self._logs.commit(piece)
 
     # ---- for the scheduler ----
 
     def take_variables(self) -> None:
-        """Let the variables outside of the function have the values of this task."""
+        """Switch the variables outside the function, such as globals, to this task's values."""
         if self._program.private.runs != self.id:
-            wait_for_calls()  # they use the variables of the other task
+            wait_for_calls()  # pending executor calls still use the previous task's variables
         self._program.private.let_run(self.id)
 
     @counts_as("saving")
     def take_state(self) -> bool:
-        """Take the state for the boundary, in the thread of the task. Return False if the task cannot stop here.
+        """Capture the state for a boundary, in the task's thread. Return False if the task cannot stop here.
 
         Raises
         ------
         UsageError
-            The state cannot be kept, and this is the first boundary of the loop. Or the tasks share a part of it.
+            The state cannot be saved at the loop's first boundary, or the loop has changed an object that the tasks of
+            this process share.
         """
         assert self._replay.trail.steps is not None
-        for stream in (sys.stdout, sys.stderr):  # what was printed so far is not printed again
+        # Flush the output, because the steps before the snapshot will not run again to reprint it.
+        for stream in (sys.stdout, sys.stderr):
             with suppress(Exception):
                 stream.flush()
         self._program.warn_of_threads()
@@ -334,7 +355,7 @@ class Runner:
         return True
 
     def _puts_off(self) -> bool:
-        """Put the boundary off while the task gets the memory for its snapshot. Return False if it cannot wait."""
+        """Postpone the boundary while the memory for the snapshot is allocated. Return False if it must not wait."""
         is_urgent = self._scheduler.is_always_due or self._scheduler.is_urgent or self._ctx.messenger.needs_boundary()
         if is_urgent or time.monotonic() - self._step_began >= large_state.LONG_STEP_S:
             return False
@@ -343,9 +364,9 @@ class Runner:
 
     @counts_as("saving")
     def take_state_at_start(self) -> bool:
-        """Take the state for the boundary while the task waits. Return False if it has done anything in its step.
+        """Capture the state of a waiting task. Return False unless the receive is the first action of its step.
 
-        The scheduler calls this in its own thread.
+        The scheduler calls this from the main thread, while the task is paused.
         """
         steps, frame = self._replay.trail.steps, self._frame()
         may_stop = self._replay.trail.may_stop and self._program.lost is None
@@ -354,14 +375,14 @@ class Runner:
         try:
             with self._its_variables():
                 self._taken = self.thread.call(steps.take_within_step)
-        except UsageError:  # `take_state` says why, when the task stops before a step
+        except UsageError:  # `take_state` reports the reason when the task next stops before a step
             return False
         self._register_logs()
         return True
 
     @contextmanager
     def _its_variables(self) -> Iterator[None]:
-        """Let the process have the global variables and figures of this task, while another one may have a pause."""
+        """Temporarily install this task's globals and library-held objects, in place of those of a paused task."""
         other = self._program.private.runs
         if other == self.id:
             yield
@@ -377,17 +398,17 @@ class Runner:
                 self._program.private.let_run(other)
 
     def _register_logs(self) -> None:
-        """Register what the program has written to files. It is part of the snapshot, and of the files afterwards."""
+        """Pass new ``comm.open`` output to `on_commit`, which saves it in the snapshot and writes it once safe."""
         for piece in self._logs.take_new():
             self._ctx.on_commit(self.commit_log, piece)
 
     def count_from_loop(self) -> None:
-        """Let the count of the steps begin at the start of the current loop."""
+        """Rebase the task's step count (`Mailbox.steps`), so that it counts from the start of the current loop."""
         self.mailbox.steps -= self._steps_before_loop
         self._steps_before_loop = 0
 
     def waits_for(self) -> str:
-        """Say what the task waits for, in which line and step, and with which call."""
+        """Describe which tasks and tags this task is waiting for, and in which line, step and call."""
         awaited = dict.fromkeys(
             ("any task" if source < 0 else f"task {source}") + ("" if tag < 0 else f" with tag {tag}")
             for source, tag in self.mailbox.awaits
@@ -396,7 +417,7 @@ class Runner:
         return said + self._where()
 
     def _where(self) -> str:
-        """Say in which line and step the task is, as the end of a sentence."""
+        """Describe the task's current line and step, as a phrase to append to a sentence."""
         frame = self._frame()
         if frame is None:
             return ""
@@ -405,7 +426,7 @@ class Runner:
         return f" in line {frame.f_lineno} of {os.path.basename(path)}{step}" + (line and f", at `{line}`")
 
     def computes(self) -> str:
-        """Say in which step the task computes, with its stack from the function of the program on."""
+        """Describe the step that the task is computing, with its stack from the user's function down."""
         frame, top = self._frame(), self._program.function.__code__
         stack = [] if frame is None else list(traceback.walk_stack(frame))[::-1]
         own = traceback.StackSummary.extract(dropwhile(lambda one: one[0].f_code is not top, stack))
@@ -413,7 +434,7 @@ class Runner:
         return f"computes {where}\n{''.join(own.format())}".rstrip()
 
     def _frame(self) -> types.FrameType | None:
-        """Return the frame of the user's code that the task executes."""
+        """Return the innermost frame of the task's thread that is outside taskgraph."""
         frame = sys._current_frames().get(self.thread.ident)
         while frame is not None and frame.f_globals.get("__name__", "").startswith("taskgraph."):
             frame = frame.f_back
@@ -430,11 +451,11 @@ class Runner:
         self._scheduler.look(self)
 
     def before_send(self, destination: TaskId) -> None:
-        """Wait while a task shall get no more values."""
+        """Block while the mailbox of `destination` is full."""
         self._scheduler.before_send(self, destination)
 
     def interrupted(self, error: BaseException) -> None:
-        """Raise an error of the transport where the rank runs its tasks. This task is thrown away."""
+        """Raise a transport error in the scheduler's thread. This thread stays paused until it is dropped."""
         self.thread.pause(error)
 
     # ---- for `comm`, in the thread of the task ----
@@ -450,13 +471,13 @@ class Runner:
         return self._ctx.messenger.hosts
 
     def sends(self, value: object) -> bool:
-        """Note a value that the task gives to others. Return False if it has done so before it was restarted."""
+        """Record a value that the task is about to send. Return False during a replay, when it must not be sent."""
         self.thread.check()
         self._transcribe(Transcript.send, value)
         return self._replay.phase is not Phase.REPLAYING
 
     def once(self, function: Callable[..., T], *arguments: Any) -> T:
-        """Call a function that receives values. After a restart, return what it returned the first time."""
+        """Call `function`, which receives values, and log its result. During a replay, return the logged result."""
         self.thread.check()
         if self._replay.phase is Phase.REPLAYING:
             return self._replay.receive()  # type: ignore[no-any-return]
@@ -477,9 +498,10 @@ class Runner:
         return self._replay.transcript is not None and self._replay.transcript.is_open
 
     def _transcribe(self, event: Callable[[Transcript, T], str | None], value: T) -> None:
-        """Add an event to the transcript, if that is open. Warn if the task has done something else the first time.
+        """Add an event to the transcript, if one is open. Warn if the event differs from the first run of this step.
 
-        The messages within a call do not count, because they depend on where the tasks run.
+        Messages inside a call of `once`, such as those of a collective, are ignored, because they depend on which ranks
+        run the tasks.
         """
         transcript = self._replay.transcript
         if transcript is None or not transcript.is_open or self._is_within_call:
@@ -494,13 +516,14 @@ class Runner:
     # ---- for its loops ----
 
     def begin_steps(self, steps: StepRange, frame: types.FrameType) -> TaskSteps:
-        """Return the iterator of a loop in this frame."""
+        """Return the iterator for a loop over ``comm.steps`` in `frame`."""
         count = Count(steps.start, steps.stop, steps.label)
         return TaskSteps(self, steps.name, count, frame, self._program)
 
     def begin_loop(self, steps: TaskSteps, state: Packed) -> int | None:
-        """Enter a loop with a state. Return its first step, or None if the loop is over already."""
-        if self._refusal is not None:  # this loop needs the state at the end of the one before
+        """Enter a loop whose initial state is `state`. Return its first step, or None if a replay skips the loop."""
+        # To reach this loop, a replay needs the final state of the previous one, which could not be saved.
+        if self._refusal is not None:
             raise self._refusal
         is_outermost, is_new = self.innermost is None, self._replay.is_live
         if is_outermost:
@@ -519,7 +542,11 @@ class Runner:
         return first
 
     def _claim_at_start(self, nbytes: int, growth: Growth) -> None:
-        """Refuse a state that does not fit. Of some large arrays only the steps will show whether they change."""
+        """Raise `UsageError` if the host lacks the memory for snapshots of a state of `nbytes` plus its `growth`.
+
+        Some large arrays are saved only if the loop changes them, which is not known yet. If only these might not fit,
+        warn, and check again at a boundary after the first step.
+        """
         self._claim(nbytes + growth.certain)
         self._claims_again = growth.possible > growth.certain
         try:
@@ -532,19 +559,24 @@ class Runner:
         large_state.claim(self._parts.memory, nbytes, self._config, len(set(self.hosts)), is_certain=is_certain)
 
     def _count_last_loop(self) -> None:
-        """Add the steps of the loop that has ended. If it was left early, its last step has begun."""
+        """Add the steps of the previous loop to the total. If it was left early, its unfinished last step counts."""
         was_left = self.count.step != self.count.steps
         self._earlier_steps = self.steps_before + was_left
 
     def _adapt(self) -> None:
-        """Adapt to the innermost loop: the mailbox receives values by itself, unless they are noted or replayed."""
+        """Update the settings that depend on the innermost loop, and on whether the task is being replayed.
+
+        In particular, `comm` may use the mailbox directly only while no values are recorded, compared or replayed.
+        """
         self._replay.recording.is_asked = not self.is_in_loop
         self.mailbox.is_live = self._replay.is_live and not (self._replay.trail.is_recorded or self._is_transcribed)
-        self.mailbox.may_offer = not self._program.late_imports.names  # their arrays outlive a restart
+        # Receiving straight into an array is safe only if a restart discards the array, since data may still arrive
+        # after a failure. Arrays of modules that the function has imported outlive a restart.
+        self.mailbox.may_offer = not self._program.late_imports.names
         align_arrays(self._zeros[self.is_in_loop])
 
     def at_step(self) -> None:
-        """Wait before a step, if a boundary is due."""
+        """Update the replay log before a step, and stop there if a boundary is due."""
         self.thread.check()
         if not self._replay.is_live:
             return
@@ -555,7 +587,7 @@ class Runner:
         if self._replay.trail.needs_mark():
             now = steps.take().frozen()
             self._replay.trail.set_mark(steps.mark(now, random_state.take()))
-            self._refusal = None  # it concerned a loop within this one
+            self._refusal = None  # it was about a nested loop, which a replay from the new mark does not pass
         self._transcribe(Transcript.step, steps.checksums)
         if self._replay.trail.may_stop:
             self._is_before_step = True
@@ -568,7 +600,7 @@ class Runner:
         self._adapt()
 
     def end_loop(self, steps: TaskSteps, state: Packed | UsageError) -> None:
-        """Go on after the last step, with the state as it is now, or the reason why that cannot be kept."""
+        """Leave a loop after its last step. `state` is its final state, or the error that prevents saving it."""
         if not self._replay.is_live:
             self._refusal = self._replay.received_more()
             return
@@ -592,7 +624,7 @@ class Runner:
             )
 
     def leave_loop(self) -> None:
-        """Go on elsewhere than after the last step."""
+        """Leave a loop by a jump that does not lead to the code right after it, such as a return or an exception."""
         self._replay.trail.leave()
         self._adapt()
 
@@ -602,50 +634,50 @@ class Runner:
         return len(self._scheduler.tasks) == 1
 
     def forbid_restart(self, error: UsageError) -> None:
-        """Go on, but save no state any more. If this process has to restart a task, end the job with this error."""
+        """Continue, but take no more snapshots. If this process has to restart a task, end the job with `error`."""
         self._program.lost = error
 
     def fail(self, error: UsageError) -> None:
-        """Raise an error when the function returns."""
+        """Arrange for `error` to be raised when the function returns."""
         self._failure = error
 
     def on_commit(
         self, function: Callable[..., object], arguments: tuple[Any, ...], keywords: Mapping[str, Any]
     ) -> None:
-        """Call a function when the current step can no longer be undone, unless this was asked for before a restart."""
+        """Call `function` once the current step can no longer be rolled back. Do nothing during a replay."""
         self.thread.check()
         if self._replay.is_live:
             self._ctx.on_commit(function, *arguments, **keywords)
 
     def log_numbers(self, numbers: dict[str, Any]) -> None:
-        """Record numbers for the current step, unless this was done before a restart."""
+        """Record numbers for the current step. Do nothing during a replay."""
         self.thread.check()
         if self._replay.is_live:
             task_log = self._ctx.task_log
             assert isinstance(task_log, TaskLog)
             task_log.add(self.steps_before, numbers)
-            if task_log.rank.is_due():  # the next boundary may be millions of steps away
+            if task_log.rank.is_due():  # write now, since the next boundary may be millions of steps away
                 with own_work():
                     task_log.rank.write()
 
     def open_log(self, path: str, *, append: bool) -> None:
-        """Begin to write a file, or a file anew."""
+        """Open a file for ``comm.open``. Do nothing during a replay."""
         self.thread.check()
         if self._replay.is_live:
             self._logs.open(path, append=append)
 
     def write_log(self, path: str, data: bytes) -> None:
-        """Append to a file."""
+        """Append to a file from ``comm.open``. Do nothing during a replay."""
         self.thread.check()
         if self._replay.is_live:
             self._logs.write(path, data)
 
     def tell_log(self, path: str) -> int:
-        """Return the size that a file will have. A restarted function gets what it got the first time."""
+        """Return a file's size including buffered data. During a replay, return the recorded size."""
         return self.once(self._logs.tell, path)
 
     def close_log(self, path: str) -> None:
-        """Close a file. The end of the function has done so already, if a handler of `atexit` calls this."""
+        """Close a file. Do nothing if the function has already ended, as when an `atexit` handler calls this."""
         if self.thread.is_done:
             return
         self.thread.check()

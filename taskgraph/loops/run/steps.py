@@ -1,4 +1,9 @@
-"""The iterator of a loop. It counts the steps, and takes and restores the state before a step."""
+"""The iterator behind ``comm.steps``, which counts the steps, and captures and restores a loop's state between them.
+
+The iterator is taskgraph's only hook into the user's loop: it gets control before each step, and is deleted when the
+loop is left. Most steps begin in the compiled base class `StepIterator`, and never reach this module. See
+`taskgraph.loops.run.trail` for *marks*, the saved states from which a restarted function is replayed.
+"""
 
 from __future__ import annotations
 
@@ -40,24 +45,24 @@ class Looping(Protocol):
 
     @property
     def steps_before(self) -> int:
-        """The number of steps before the current one, in all loops, without loops within others."""
+        """The number of steps before the current one, summed over all outermost loops. Nested loops do not count."""
 
     @property
     def innermost(self) -> TaskSteps | None:
-        """The innermost loop that runs."""
+        """The innermost running loop, or None."""
 
     @property
     def repeats_start(self) -> bool:
-        """Whether the function is on its way back to a snapshot that this run of the program has taken."""
+        """Whether the function is being replayed up to a snapshot of this run, as opposed to a checkpoint."""
 
     def begin_loop(self, steps: TaskSteps, state: Packed) -> int | None:
-        """Enter a loop with a state. Return its first step, or None if the loop is over already."""
+        """Enter a loop whose initial state is `state`. Return its first step, or None if a replay skips the loop."""
 
     def at_step(self) -> None:
-        """Wait before a step, if a boundary is due."""
+        """Stop before a step, if a boundary is due."""
 
     def end_loop(self, steps: TaskSteps, state: Packed | UsageError) -> None:
-        """Go on after the last step, with the state as it is now, or the reason why that cannot be kept."""
+        """Leave a loop after its last step. `state` is its final state, or the error that prevents saving it."""
 
     @property
     def arguments(self) -> Inputs | None:
@@ -68,39 +73,44 @@ class Looping(Protocol):
         """Whether no other task runs in this process."""
 
     def forbid_restart(self, error: UsageError) -> None:
-        """Go on, but save no state any more. If this process has to restart a task, end the job with this error."""
+        """Continue, but take no more snapshots. If this process has to restart a task, end the job with `error`."""
 
     def fail(self, error: UsageError) -> None:
-        """Raise an error when the function returns."""
+        """Arrange for `error` to be raised when the function returns."""
 
     def leave_loop(self) -> None:
-        """Go on elsewhere than after the last step."""
+        """Leave a loop by a jump that does not lead to the code right after it, such as a return or an exception."""
 
 
 class TaskSteps(StepIterator):
-    """The iterator of a loop over ``comm.steps(n)``. Only the loop refers to it, so it notices when the loop is left.
+    """The iterator of a loop over ``comm.steps(n)``.
+
+    Only the ``for`` statement holds a reference to the iterator, so `__del__` runs as soon as the loop is left.
 
     Parameters
     ----------
     name
-        Which loop of its function this is.
+        Identifies the loop among the loops of its function.
     count
-        The number of steps, and the name of the loop for people.
+        The current step, the number of steps, and the loop's label for messages.
     frame
         The frame of the function that contains the loop.
     program
-        The function that the job runs, and what it has outside of itself.
+        The function that the job runs, and its state outside the function.
 
     Attributes
     ----------
     first
         The number of the first step.
     start, paths
-        How the loop began (`taskgraph.loops.resume.edits.Start`), and a checksum of its paths.
+        The encoded description of the loop's initial state (`taskgraph.loops.resume.edits.Start`), and a checksum of
+        the paths of its values.
     around
-        The variables of the plain loops around this one, if they are numbers or text, when it began.
+        The variables of the ordinary ``for`` loops that enclose this one, as they were when it began. Only numbers and
+        text are included.
     may_be_left
-        Whether the program may leave the loop, and go on elsewhere than after the last step.
+        Whether the loop can be left by a jump that does not lead to the code right after it, such as a return or a
+        caught exception. A replay cannot skip a loop that was left in this way.
     """
 
     def __init__(self, task: Looping, name: str, count: Count, frame: types.FrameType, program: Program) -> None:
@@ -162,7 +172,8 @@ class TaskSteps(StepIterator):
             )
             outside = self._state.outside
             look_for_ranks(outside.functions, outside.assigned, self._program.private)
-            # What cannot be kept is refused before the first step. After a failure the mark has all that is needed.
+            # Capture the state, so that an object that cannot be saved is refused before the first step. A replay after
+            # a failure skips this, since it restores the state from a mark.
             state = Packed() if self._task.repeats_start else self._state.take(is_alone=self._task.is_alone)
             if self._task.arguments is not None and not self._task.repeats_start:
                 start = Start.of(self._task.arguments, self._state)
@@ -182,7 +193,7 @@ class TaskSteps(StepIterator):
                 self._task.leave_loop()
 
     def abandon(self) -> None:
-        """Do nothing when this iterator is deleted, because the function starts again."""
+        """Make `__del__` do nothing, because the function is being discarded or the loop could not begin."""
         self._is_over = True
 
     def _end(self) -> None:
@@ -190,7 +201,7 @@ class TaskSteps(StepIterator):
         trace.reached("state", self)
         try:
             state: Packed | UsageError = self.take(is_readable=self._is_outermost)
-        except UsageError as error:  # it counts only if there is another loop
+        except UsageError as error:  # raised only if another loop follows, whose replay would need this state
             state = error
         self._task.end_loop(self, state)
 
@@ -200,11 +211,11 @@ class TaskSteps(StepIterator):
         error = self.change_outside()
         if error is not None and self._was_kept and self._task.is_alone:
             self._task.forbid_restart(error)
-        elif error is not None:  # nobody would see it if `__del__` raised it
+        elif error is not None:  # Python would ignore the error if `__del__` raised it
             self._task.fail(error)
 
     def growth(self) -> Growth:
-        """Return what the first step adds to the state."""
+        """Return how many bytes the first step is expected to add to the state."""
         assert self._state is not None
         return self._state.growth()
 
@@ -215,7 +226,7 @@ class TaskSteps(StepIterator):
         return self._state.outside.data()
 
     def change_outside(self) -> UsageError | None:
-        """Return what the loop has changed outside of the function, as an error."""
+        """Return an error if the loop has changed an object outside the function that cannot be saved, else None."""
         try:
             if self._state is not None:
                 self._state.outside.look_for_changes()
@@ -224,16 +235,21 @@ class TaskSteps(StepIterator):
         return None
 
     def take(self, *, is_readable: bool = False) -> Packed:
-        """Return the state as it is now. Its arrays are those of the program. A checkpoint needs a readable one."""
+        """Capture the current state. Its arrays are not copied, so they change when the program continues.
+
+        With `is_readable`, a job with checkpoints also gets the table of values by path that `load_checkpoint` reads.
+        """
         assert self._state is not None
         with self._refusals():
             is_readable = is_readable and self._task.arguments is not None
             return self._state.take(is_alone=self._task.is_alone, is_readable=is_readable)
 
     def take_at_boundary(self) -> Packed | UsageError:
-        """Return the state as it is now, or why it cannot be kept. At the first boundary of the loop, raise the reason.
+        """Capture the state for a boundary. If it cannot be saved, return the error, or raise it in a new loop.
 
-        A program should not end after hours because of an object that it has just made.
+        The error is raised until the state has been saved once after a step. Later it is only returned, because a
+        program should not end after hours over an object that it has just created. A change to an object that several
+        tasks of this process share is always raised.
         """
         try:
             state = self.take(is_readable=True)
@@ -246,7 +262,8 @@ class TaskSteps(StepIterator):
             return error
         if not self._was_kept and self._state is not None:  # a step may have called a cached function
             self._program.warn_of_unseen(self._state.outside.unseen())
-        self._was_kept = self._was_kept or self.count.step > self.first  # before that, the program has made no objects
+        # A success before the first step proves little, because the loop has not created any objects yet.
+        self._was_kept = self._was_kept or self.count.step > self.first
         return state
 
     def sizes(self) -> dict[str, int]:
@@ -255,11 +272,11 @@ class TaskSteps(StepIterator):
         return self._state.sizes()
 
     def begins_with_receive(self, frame: types.FrameType) -> bool:
-        """Return whether the current step has done nothing but begin to receive a value, in this frame."""
+        """Return whether `frame` is the loop's frame, and is in a receive that is the first action of the step."""
         return frame is self._frame and flow.begins_with_receive(frame.f_code, self._at, frame.f_lasti)
 
     def take_within_step(self) -> Packed:
-        """Return the state as it was at the start of the current step, which has done nothing else yet."""
+        """Capture the state as of the start of the current step, which has done nothing but begin a receive."""
         assert self._state is not None
         self._state.is_within_step = True
         try:
@@ -268,12 +285,12 @@ class TaskSteps(StepIterator):
             self._state.is_within_step = False
 
     def checksums(self) -> Mapping[str, object]:
-        """Return a checksum of each variable, by name. There are none if the state cannot be kept."""
+        """Return checksums of each variable, by name, or nothing if the state cannot be saved."""
         assert self._state is not None
         wait_for_calls()
         try:
             return self._state.checksums()
-        except Exception:  # `take` says why
+        except Exception:  # `take` reports the reason
             return {}
 
     def place(self) -> tuple[TaskId, str]:
@@ -297,7 +314,7 @@ class TaskSteps(StepIterator):
         return self.take(is_readable=True).frozen().nbytes
 
     def listing(self) -> str:
-        """Return a table of what is kept."""
+        """Return a table of the objects that the loop saves, for the option `list_state`."""
         assert self._state is not None
         return f"the loop over comm.steps in line {self._line} keeps, for each task:\n{self._state.listing()}"
 
@@ -308,12 +325,12 @@ class TaskSteps(StepIterator):
         )
 
     def restore(self, mark: Mark, edit: Edit | None) -> str:
-        """Restore a state, and return what the user has to know of its values.
+        """Restore the state in `mark`. Return a report of the values that an edit has changed, or an empty string.
 
         Parameters
         ----------
         edit
-            How this run differs from the one that wrote the state to a checkpoint. None: it comes from no checkpoint.
+            How this run differs from the one that wrote the checkpoint. None if the mark is not from a checkpoint.
         """
         assert self._state is not None
         if self.around != mark.around and edit is None:
@@ -336,6 +353,7 @@ class TaskSteps(StepIterator):
         return report
 
     def _resume(self, state: TaskVariables, mark: Mark, old: Start, edit: Edit) -> str:
+        """Restore a mark from a checkpoint, merged with any changed initial values. Return a report of the changes."""
         arguments = Start.decode(self.start).arguments
         if old.values is None:
             with with_new_values(state, old, arguments):
@@ -353,7 +371,7 @@ class TaskSteps(StepIterator):
 
     @contextmanager
     def _refusals(self) -> Iterator[None]:
-        """Add the line of the loop to the error."""
+        """Convert `Unkeepable` into a `UsageError` that names the line of the loop."""
         try:
             yield
         except Unkeepable as error:
@@ -364,5 +382,5 @@ class TaskSteps(StepIterator):
 
 
 def _values_of(state: TaskVariables) -> dict[str, object]:
-    """Return the numbers and the times of a state, by path."""
+    """Return the values of a state that could be timestamps (numbers, dates and times), by path."""
     return {path: one.slot.value for path, one in state.entries().items() if isinstance(one.slot.value, Time)}

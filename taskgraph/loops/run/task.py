@@ -1,4 +1,9 @@
-"""One task of a loop program, as the engine sees it. An epoch lasts from one boundary to the next."""
+"""Connect one copy of the user's function to the engine, which expects a task with epochs and saved state.
+
+An epoch lasts from one boundary to the next, and may cover any number of loop steps. At a boundary, `LoopTask` gives
+the engine the task's state as a list of buffers. To load a snapshot, it discards the running function and prepares a
+restart.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +31,7 @@ from taskgraph.loops.run.trail import Trail
 from taskgraph.state.packed import Large, Places
 
 MOST_POSITIONS = 1000
-"""A task knows its steps at so many boundaries. The job goes on while a checkpoint is written."""
+"""For how many boundaries a task remembers its step. The job passes more boundaries while a checkpoint is written."""
 
 
 class LoopTask(Runner, Task):
@@ -35,7 +40,7 @@ class LoopTask(Runner, Task):
     Attributes
     ----------
     positions
-        The step that comes next at each of the last boundaries, for messages.
+        For each recent boundary, a description of the step that follows it, for use in messages.
     """
 
     def __init__(self, task_id: TaskId, program: Program, config: Config) -> None:
@@ -52,7 +57,7 @@ class LoopTask(Runner, Task):
 
     @property
     def is_on_its_way_back(self) -> bool:
-        """Whether the function runs again after a failure, and has not reached the saved step."""
+        """Whether the function has restarted from a snapshot, and has not reached the saved step yet."""
         return not self._replay.is_live
 
     @property
@@ -61,12 +66,12 @@ class LoopTask(Runner, Task):
         return vars(self).get("_scheduler")
 
     def init(self, framework: Framework) -> None:
-        """Declare the state."""
+        """Register the functions that save and load the task's state."""
         self._num_tasks = framework.num_tasks
         framework.parts = self._parts = SavedParts(self._save, self._load, self._expect)
 
     def set_epoch(self, ctx: Context, epoch: Epoch) -> None:
-        """Take part in the next epoch, from boundary to boundary. The last task of each rank runs all of them."""
+        """Join the next epoch. The last task of each rank composes one processor, which runs all tasks of the rank."""
         if epoch and self._rehearses:
             on_host = (part.copy() if isinstance(part, DeviceMemory) else part for part in self._save())
             parts = [bytearray(part.tobytes("A") if isinstance(part, np.ndarray) else part) for part in on_host]
@@ -95,7 +100,7 @@ class LoopTask(Runner, Task):
         return sum(task.mailbox.steps for task in self._scheduler.tasks)
 
     def describe_rank(self, running: TaskId | None) -> str:
-        """Return the lines that a task executes, or else one line that says what the tasks of the rank wait for."""
+        """Describe the stack of the running task, or else say in one line what the rank's tasks are waiting for."""
         tasks = [task for task in self._scheduler.tasks if not task.thread.is_done]
         for task in tasks:
             if task.id == running and task.mailbox.has_news:
@@ -109,7 +114,7 @@ class LoopTask(Runner, Task):
             return to_snapshot(self._replay.then, self._places)
         self._note_position(self._epoch + 1)
         if self.thread.is_done:
-            self._replay.trail = Trail((), ())  # nobody needs to find the way again
+            self._replay.trail = Trail((), ())  # a function that has returned is never replayed
         steps, next_step = self._replay.trail.steps, None
         if steps is not None:
             assert self._taken is not None
@@ -127,7 +132,9 @@ class LoopTask(Runner, Task):
         return to_snapshot(now, self._places)
 
     def _expect(self, nbytes: int) -> None:
-        if not self._program.num_runs:  # else the process still has the variables that it is about to drop
+        # Check the memory only if no function has run here. Otherwise the process still holds the old variables, which
+        # it is about to free.
+        if not self._program.num_runs:
             self._parts.memory.claim_to_resume(nbytes, has_variables=False)
 
     def _load(self, parts: Sequence[Stored], from_file: bool) -> None:
@@ -142,7 +149,7 @@ class LoopTask(Runner, Task):
             edit = then.edit if provenance is None else provenance.edit_of(self.id, then.time)
             is_extended = edit is not None and edit.is_extended
             then = ((is_extended and then.at_end) or then)._replace(is_from_file=True, edit=edit)
-        self.take_variables()  # its loggers are among them
+        self.take_variables()  # the handlers that are removed below must be this task's
         if self._is_before_step and (innermost := self.innermost) is not None:
             self._replay.end_transcript(then.time, partial(self.thread.call, innermost.checksums))
         for one in self._program.settings:
@@ -152,9 +159,9 @@ class LoopTask(Runner, Task):
         self._start_again(then)
         if (
             has_run and then.nbytes > thresholds.LARGE_STATE
-        ):  # the error that has ended the function keeps its variables alive
+        ):  # the traceback of the exception that ended the old function keeps its variables alive in a cycle
             gc.collect()
 
     def became_primary(self) -> None:
-        """Note that another process has run this task."""
+        """Note that this process has taken the task over from another one."""
         self._logs.is_successor = True

@@ -1,12 +1,17 @@
-"""Compare the steps that run again after a failure with their first run.
+"""Compare the steps that are repeated after a failure with their first run.
 
-A snapshot may lack a state that taskgraph cannot see, such as a generator of random numbers within a compiled library.
-Then the steps compute other values the second time. So a task notes checksums of the first values that it sends and
-receives after each boundary. If its process survives a failure, it compares them when the steps run again.
+A snapshot may miss state that taskgraph cannot see, such as a random number generator inside a compiled library. The
+repeated steps then compute different values. To detect this, a task keeps a *transcript*: checksums of the first values
+that it sends and receives after each boundary. If its process survives a failure, the task compares the repeated steps
+with the transcript.
 
 Rule 1: only the first difference counts, because all later ones may follow from it.
-Rule 2: a task is not to blame if it has received another value. With `ANY_SOURCE` values may come in another order.
-Rule 3: a task that has received a value without a checksum cannot apply rule 2. Its transcript ends there.
+
+Rule 2: receiving a different value ends the comparison without a warning, because the cause lies outside this task.
+With `ANY_SOURCE`, values may simply arrive in a different order.
+
+Rule 3: if a received value contains objects that the checksum does not cover, rule 2 cannot be checked. The transcript
+ends there.
 """
 
 from __future__ import annotations
@@ -27,20 +32,20 @@ from taskgraph.state.digest import checksum
 from taskgraph.state.excerpts import some_of
 
 MOST_ENTRIES = 32
-"""A transcript ends after so many entries. While it lasts, the calls of `comm` take their slow way."""
+"""The maximum length of a transcript. It is short, because `comm` bypasses its fast path while one is open."""
 MOST_PARTS = 64
-"""So many arrays and containers within a value count for its checksum."""
+"""At most this many parts of a value, such as arrays and nested containers, enter its checksum."""
 MOST_ELEMENTS = 1024
-"""About so many elements of a longer array or container count."""
+"""About this many elements of a long array or container enter the checksum."""
 
 Variables = Mapping[str, object]
 """A checksum of each variable of a loop, by name."""
 
 _PRINTED = frozenset({type(None), bool, int, float, complex, np.bool_})
 _THE_REST = object()
-"""Stands for the items of a long container that do not count."""
+"""Stands for the items of a long container that are left out of the checksum."""
 _PADDED = "VgG"
-"""Structures and long doubles. Their elements may have unused bytes."""
+"""The dtype characters of structures and long doubles, whose elements may contain padding with arbitrary bytes."""
 
 
 class TranscriptEvent(Enum):
@@ -49,7 +54,7 @@ class TranscriptEvent(Enum):
     SEND = auto()
     RECEIVE = auto()
     STEP = auto()
-    """It comes to the start of a step."""
+    """The task reaches the start of a step."""
 
 
 class TranscriptEntry(NamedTuple):
@@ -62,12 +67,12 @@ class TranscriptEntry(NamedTuple):
 class Transcript:
     """What one task has done since a boundary. After `rewind`, events are compared with those of the first run.
 
-    `send`, `receive` and `step` return what differs, as the end of a sentence about the task, or None.
+    `send`, `receive` and `step` return None, or a phrase for a warning, such as "sends a different value".
 
     Attributes
     ----------
     is_open
-        Whether it takes more events.
+        Whether the transcript still accepts events.
     """
 
     def __init__(self) -> None:
@@ -82,7 +87,7 @@ class Transcript:
         return self.is_open and self._at < len(self._entries)
 
     def rewind(self) -> None:
-        """Go back to the boundary."""
+        """Return to the first entry, so that the following events are compared with the recorded ones."""
         self._at, self.is_open = 0, True
 
     def send(self, value: object) -> str | None:
@@ -97,7 +102,7 @@ class Transcript:
         return difference
 
     def step(self, variables: Callable[[], Variables]) -> str | None:
-        """Note the start of a step. Compare the variables, if a failure has stopped the task here."""
+        """Note the start of a step. If `stop_before_step` recorded the variables at this point, compare them."""
         difference = self._note(TranscriptEntry(TranscriptEvent.STEP))
         before = self._variables.pop(self._at, None)
         names = differing(before, variables(), only_common=True) if before else []
@@ -112,7 +117,7 @@ class Transcript:
             self._variables[self._at] = variables()
 
     def _note(self, entry: TranscriptEntry) -> str | None:
-        """Add an entry, or compare it with the one that is there."""
+        """Append an entry, or compare it with the entry that the first run recorded at this position."""
         if self._at == len(self._entries):
             self._entries.append(entry)
         first = self._entries[self._at]
@@ -126,16 +131,17 @@ class Transcript:
         return "sends a different value" if entry.event is TranscriptEvent.SEND else None
 
     def _end_here(self) -> None:
-        """Forget what has followed the first time. It says nothing about this run."""
+        """Close the transcript, and discard the first run's later entries, which no longer apply to this run."""
         del self._entries[self._at :]
         self._variables.clear()
         self.is_open = False
 
 
 def sample(value: object) -> tuple[int, bool]:
-    """Return a checksum of the numbers, text and arrays in a value, and whether the value contains nothing else.
+    """Return a checksum of a sample of the numbers, text and arrays in a value, and whether it covers all parts.
 
-    This calls no method of the program's own classes, which might change something.
+    A part is not covered if it has an unknown type, or if there are more than `MOST_PARTS`. No method of the program's
+    own classes is called, since it might have side effects.
     """
     found: list[object] = []
     parts: list[Any] = [value]

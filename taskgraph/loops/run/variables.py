@@ -1,4 +1,10 @@
-"""The state of a loop over ``comm.steps``: the variables of its functions, and what its task owns of the process."""
+"""Find, save and restore the state of a loop over ``comm.steps``.
+
+The state has two parts. The first is the live variables of the function that contains the loop, and of its callers up
+to the function given to `taskgraph.run`. The second lies *outside* these functions: the task's own version of global
+variables and process-wide settings (`PrivateValues`). Of the second part, a snapshot stores only what the task has
+changed, and what differed between the processes when the job began.
+"""
 
 from __future__ import annotations
 
@@ -42,14 +48,15 @@ class TaskVariables(LoopState):
     top
         The outermost function whose variables belong to the state.
     private
-        What the task has outside of its function.
+        Each task's own version of the state outside the function, such as global variables.
     task, outer
         As for `LoopState`.
 
     Attributes
     ----------
     is_within_step
-        Whether the step has begun, and the variables are those that its start needs.
+        Whether the state is being captured during a step's first receive. The live variables are then determined for
+        the start of the step, and not for the current instruction.
     """
 
     outside: SharedObjects
@@ -74,7 +81,7 @@ class TaskVariables(LoopState):
         return self._frames[1:]
 
     def take(self, *, is_readable: bool = False, is_alone: bool = True) -> Packed:
-        """Return the state as it is now. Unless the task is alone in its process, arrays of modules are copied."""
+        """Capture the current state. Module-level arrays are copied unless the task `is_alone` in its process."""
         wait_for_calls()
         self.outside.look_for_changes()
         self._is_alone = is_alone
@@ -86,7 +93,9 @@ class TaskVariables(LoopState):
         found: Found = {
             path: (value, kind)
             for path, value, kind in reach(roots, self._leave_out, modules=modules)
-            if not (adapter_of(type(value)).is_whole and value in private)  # a figure is restored part by part
+            # Skip objects that are pickled whole but already tracked by `private`, such as a figure that existed before
+            # the job. They are restored part by part.
+            if not (adapter_of(type(value)).is_whole and value in private)
         }
         for path in [path for path, (_, kind) in found.items() if isinstance(kind, InSharedDirectory)]:
             raise Unkeepable(path, f"saved by all ranks together. {USE_STEPS}")
@@ -110,6 +119,7 @@ class TaskVariables(LoopState):
         return self._paths
 
     def _forget_local_paths(self) -> None:
+        """Forget the paths of objects that other processes lack, so that a snapshot stores copies of them."""
         for path in self._private.only_here:
             if self._paths.get(number := id(self._private.objects[path])) == path:
                 del self._paths[number]
@@ -122,7 +132,7 @@ class TaskVariables(LoopState):
         return not_kept(frame, kept)
 
     def _variables(self) -> dict[str, object]:
-        """Return the variables that are read later, by name. The name of a caller's variable includes the caller."""
+        """Return the live variables, by name. The name of a caller's variable also identifies the caller."""
         found = {}
         for of, frame in self._named_frames():
             values = frame.f_locals
@@ -133,9 +143,10 @@ class TaskVariables(LoopState):
         return found | holdings.variables()
 
     def separate(self, name: str) -> None:
-        """Let arrays that a variable leads to own their memory, if they are the only views of it.
+        """Make the arrays reachable from the variable `name` own their memory, if each is the only view of its base.
 
-        `np.linspace` returns such a view. It could not follow if a restored state has another number of elements.
+        `np.linspace` returns such a view. A view cannot be resized in place, as a restore needs to do if the saved
+        array has a different number of elements.
         """
         seen = collections.Counter(id(base_of(one)) for one, _ in self._found.values() if isinstance(one, np.ndarray))
         variables = self._variables()
@@ -149,7 +160,7 @@ class TaskVariables(LoopState):
                 self._first.pop(base, None)
 
     def copy_of(self, name: str) -> Packed | None:
-        """Return a copy of a variable, given by name, and of all objects that it leads to. None: it lies outside."""
+        """Return a copy of the variable `name` and all objects reachable from it, or None if it is not a local."""
         variables = self._variables()
         if name not in variables:
             return None
@@ -163,7 +174,7 @@ class TaskVariables(LoopState):
         return self._dump((contents, value)).frozen()
 
     def assign_copies(self, copies: Mapping[str, Packed]) -> None:
-        """Give variables, and the objects that they lead to, the values that they had when they were copied."""
+        """Restore variables, and the objects reachable from them, from the results of `copy_of`, given by name."""
         variables = {}
         for name, copy in copies.items():
             unpickler = StateUnpickler(copy, self.known(), self._task)
@@ -176,19 +187,19 @@ class TaskVariables(LoopState):
             bind(frame, own)
 
     def fill_parts(self, copy: Packed, paths: Container[str]) -> None:
-        """Give some of the objects that a variable leads to the content that they had when it was copied."""
+        """Restore only the objects at `paths` from a result of `copy_of`."""
         unpickler = StateUnpickler(copy, self.known(), self._task)
         contents, _ = unpickler.load()
         self._fill([one for one in contents if one[0] in paths], unpickler.iterators)
 
     def prints(self) -> Prints:
-        """Return a checksum of each object that the variables lead to, by path."""
+        """Return a checksum of each object that is reachable from the variables, by path."""
         return fingerprint(of_program(self._variables()), self._leave_out)
 
     def checksums(self) -> dict[str, tuple[int, int]]:
-        """Return two checksums of each variable: of all that it leads to, and of its form (`form_of`).
+        """Return two checksums for each variable: one of all content reachable from it, and one of its `form_of`.
 
-        Variables outside of the function count if the task has changed them.
+        Variables outside the function are included if the task has changed them.
         """
         variables, leave_out = of_program(self._variables()) | _made_outside(self._private), self._leave_out
         return {
@@ -198,7 +209,7 @@ class TaskVariables(LoopState):
 
     @without_collections()
     def entries(self) -> dict[str, Entry]:
-        """Return each value of the state by its path, with those outside of the function that the program uses."""
+        """Return each value of the state by its path, including the global variables that the program uses."""
         variables = self._variables()
         roots = [
             Slot(name + of, variables[name + of], frame, name)
@@ -207,7 +218,8 @@ class TaskVariables(LoopState):
             if name + of in variables
         ]
         for path, (names, name) in self.outside.variables.items():
-            if name in names and (name or names[name]):  # no name: a cell, or the defaults of a function
+            # An empty name stands for a closure cell, or for the default arguments of a function.
+            if name in names and (name or names[name]):
                 roots.append(Slot(path, names[name], names if name else None, name))
         return entries_of(roots, self._all_paths())
 
@@ -216,7 +228,7 @@ class TaskVariables(LoopState):
         return listing(self._variables(), self._leave_out)
 
     def _readable(self, variables: Mapping[str, object], outside: Iterable[tuple[str, Any]]) -> dict[str, object]:
-        """Return the variables of the function, and those outside of it that lead to what the task has changed."""
+        """Return the variables for `load_checkpoint`: the locals, and the globals that contain a changed object."""
         changed = [path for path, _ in outside] + list(_made_outside(self._private))
         found = of_program(variables)
         for path, (names, name) in self.outside.variables.items():
@@ -235,7 +247,7 @@ class TaskVariables(LoopState):
                 names.append((one.path, found))
             else:
                 content = content_at(one.path, one.value, one.kind, may_borrow=self._is_alone)
-                if one.kind is OWN_CACHE:  # what cannot be pickled is computed again
+                if one.kind is OWN_CACHE:  # omit cached results that cannot be pickled: they are recomputed
                     content = [part for part in content if self._can_be_kept(part[-1])]
                 contents.append((one.path, (one.new_class, content)))
         is_own, first_filters = self._all_paths(), self._private.at_start("warnings.filters")
@@ -256,6 +268,7 @@ class TaskVariables(LoopState):
 
 
 def _up_to(frame: types.FrameType | None, top: types.CodeType) -> Iterator[types.FrameType]:
+    """Yield `frame` and its callers, up to and including the frame that runs the code `top`."""
     while frame is not None:
         yield frame
         if frame.f_code is top:
@@ -264,7 +277,10 @@ def _up_to(frame: types.FrameType | None, top: types.CodeType) -> Iterator[types
 
 
 def _made_outputs(private: PrivateValues, cls: type) -> dict[str, object]:
-    """Return what `own_outputs` finds of the function itself, if it can be kept. `cls` is left out."""
+    """Return the log handlers, filters and streams that the function has created, by path, if they can be saved.
+
+    `cls` is the class of the task. Its instances are skipped in the check, since they are never saved.
+    """
     found = {}
     for path, one in own_outputs().items():
         if one not in private and not private.is_shared(one):
@@ -275,7 +291,7 @@ def _made_outputs(private: PrivateValues, cls: type) -> dict[str, object]:
 
 
 def _made_outside(private: PrivateValues) -> dict[str, object]:
-    """Return what the function itself has put outside of itself, by path."""
+    """Return the objects that the function has assigned to globals or added to global containers, by path."""
     found: dict[str, object] = {}
     for one in private.to_save():
         if names := one.names():
