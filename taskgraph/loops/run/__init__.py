@@ -1,4 +1,4 @@
-"""`taskgraph.run`: loop programs that recover in place.
+"""`taskgraph.run`: loop programs that recover in place, without a relaunch.
 
-It gets no new features. It may import `adapters`, and all layers below. Read `api.py` first.
+This package gets no new features. It may import `taskgraph.adapters` and all layers below that. Read `api.py` first.
 """

@@ -1,4 +1,9 @@
-"""Start a loop program."""
+"""The entry point `taskgraph.run`, which runs an mpi4py-style function as the tasks of a job.
+
+The engine knows only tasks and epochs. This module wraps the user's function in a `Program`, builds a job with one
+`LoopTask` for each copy of the function, and translates the engine's epochs into loop steps for display. It also
+installs the patches that the job needs, and removes them before the calling script continues.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +35,7 @@ from taskgraph.errors import TaskgraphError, UsageError, hide_our_frames
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.loops.definition import LoopDefinition
 from taskgraph.loops.resume.provenance import Provenance
-from taskgraph.loops.run import adapters  # noqa: F401  # it offers them
+from taskgraph.loops.run import adapters  # noqa: F401  # the import makes the adapters available
 from taskgraph.loops.run.interrupt import InterruptHandled
 from taskgraph.loops.run.process.exit_handlers import ExitHandlers, replace_register
 from taskgraph.loops.run.process.private import PrivateValues
@@ -55,7 +60,7 @@ log = shared_logger(__name__)
 
 
 class _LoopJob(BaseJob):
-    """A job that runs loop programs. People see the steps of its loops, not the epochs."""
+    """The job of a `run` call. It reports progress in steps of the user's loops, and not in epochs."""
 
     _kind = ProgramKind.RUN
 
@@ -70,7 +75,7 @@ class _LoopJob(BaseJob):
         return _RunDefinition(self, build)
 
     def step_of(self, task_id: TaskId) -> int | None:
-        """Return how many steps a task has done before its current one, or None outside of its loops."""
+        """Return how many steps a task has completed before its current one, or None if it is outside its loops."""
         task = self.made[task_id]
         return task.steps_before if task.is_in_loop else None
 
@@ -78,13 +83,14 @@ class _LoopJob(BaseJob):
         return Reporter(self.config, launched, self._position)
 
     def _position(self) -> JobPosition:
-        """Return how far the first task is that still runs in this process. Backups of tasks do not run."""
+        """Return the progress of the first unfinished task in this process. Backups do not run, and are ignored."""
         begun = [task for _, task in sorted(self.made.items()) if task.has_begun]
         if not begun:
             return JobPosition("step", 0, is_in_loop=False)
         task = next((task for task in begun if not task.thread.is_done), begun[0])
         at, beats = task.count, task.mailbox.steps
-        earlier = 0 if task.thread.is_done else task.steps_before - at.step  # at its end it counts all its steps
+        # Once a task has returned, its `count` already includes the steps of all its loops.
+        earlier = 0 if task.thread.is_done else task.steps_before - at.step
         is_in_loop = task.is_in_loop and not task.is_on_its_way_back
         return JobPosition("step", at.step, at.steps or None, at.label, earlier, beats, is_in_loop)
 
@@ -114,20 +120,21 @@ class _RunDefinition(LoopDefinition):
         return hidden_from_children(keeps_environ=True)
 
     def locate(self, boundary: Epoch) -> str | None:
-        """Say which step comes next at a boundary. The first boundary lies before the start of the function."""
+        """Describe the step that follows `boundary`. Return None for boundary 0, which precedes the function."""
         known = (task.positions.get(boundary) for _, task in sorted(self._job.made.items()))
         return next(filter(None, known), "the last saved step") if boundary else None
 
 
 def _number_of_tasks(config: Config) -> int:
-    """Return the number of tasks of the checkpoint to resume from, or else that of the processes.
+    """Return the default number of tasks: as many as the checkpoint has, or else one for each process.
 
-    If ``taskgraph run`` has launched the program again, perhaps with fewer processes, the first launch counts.
+    After a relaunch by ``taskgraph run``, which may have fewer processes, use the number of processes of the first
+    attempt.
 
     Raises
     ------
     UsageError
-        The launcher does not tell the number of processes.
+        The launcher does not report the number of processes.
     CheckpointError
         The store cannot be read.
     """
@@ -138,7 +145,8 @@ def _number_of_tasks(config: Config) -> int:
     except TaskgraphError as error:
         if launched is None or launched.size == 1:
             raise
-        # The other ranks would wait for this one for ever. The start reads the store again, and ends all together.
+        # If only this rank raised, the others would wait for it forever. The job's startup reads the store again, and
+        # an error there ends all ranks together.
         log.warning("the number of tasks in the checkpoint is unknown: %s", error)
     attempt = SupervisedAttempt.of(config.supervised)
     if attempt is not None and attempt.number:
@@ -177,7 +185,7 @@ def run(
         Name of the job. The default is ``TASKGRAPH_NAME`` if set, else the function's name. With `checkpoint`, you must
         set either this argument or the variable.
     **options
-        Options such as `backups`, `checkpoint` and `strict`. One that only other kinds of program have gets a warning.
+        Options such as `backups`, `checkpoint` and `strict`. An option of another kind of program causes a warning.
 
     Returns
     -------
@@ -223,12 +231,14 @@ def run(
 
 
 def _load(stack: ExitStack, function: Callable[..., Any], args: tuple[Any, ...]) -> Program:
-    """Find what the tasks of this process share. `stack` undoes all that is replaced from here on."""
-    name_warnings()  # before the loggers are recorded, or each task would start without our handler
+    """Wrap the function in a `Program`, and patch the process for the job. Closing `stack` undoes the patches."""
+    # Install our log handler before `Program` records the loggers, or each task would start without the handler.
+    name_warnings()
     require_loops()
     stack.callback(patches.undo, When.RESTART, When.FAILURE, When.JOB)
     load_adapters()
-    # Both come first, or each task would get the originals back with its global variables.
+    # Patch both functions before `Program` records the global variables. Otherwise, restoring a task's globals would
+    # bring back the original functions.
     replace_register()
     replace_finalize()
     patches.note(When.JOB, "mpi4py.MPI.Finalize", restore_finalize)
@@ -244,7 +254,9 @@ def _configure(program: Program, tasks: int | None, name: str | None, options: d
     job = _LoopJob(name or program.name, 1 if tasks is None else tasks, **options)
     if job.config.checkpoint is not None and name is None and job.config.check is None:
         raise UsageError("checkpoint= needs name= or TASKGRAPH_NAME: the next run finds the checkpoint by that name")
-    if tasks is None or job.config.checkpoint is not None:  # options from the environment are known only now
+    # The number of tasks depends on options that may come from the environment, and only a constructed job has read
+    # those. So the job is built a second time.
+    if tasks is None or job.config.checkpoint is not None:
         job = _LoopJob(name or program.name, tasks or _number_of_tasks(job.config), **options)
     if job.config.checkpoint is not None and options.get("inputs") is None:
         job.config = replace(job.config, inputs=(ARGUMENTS, *program.inputs()))
@@ -256,7 +268,7 @@ def _configure(program: Program, tasks: int | None, name: str | None, options: d
 
 
 def _start(stack: ExitStack, job: _LoopJob, program: Program) -> int:
-    """Run a program, and return its status. `stack` gives the process back to the script."""
+    """Run the job, and return its exit status. Closing `stack` restores the process for the calling script."""
 
     def build(task_id: TaskId) -> LoopTask:
         task = job.made[task_id] = LoopTask(task_id, program, job.config)
@@ -287,7 +299,11 @@ def _start(stack: ExitStack, job: _LoopJob, program: Program) -> int:
 
 
 def _end_tasks(job: _LoopJob, program: Program, of_script: holdings.Holdings) -> None:
-    """End the threads. The script finds the variables of the first task of its process, and the figures of task 0."""
+    """End the task threads, and choose the state that the calling script sees afterwards.
+
+    The script gets the global variables of the first task that ran in this process. It also gets the objects that
+    libraries hold for task 0, such as open figures. Where task 0 has none, it gets back its own from `of_script`.
+    """
     for task in job.made.values():
         task.close()
     program.libraries.end()

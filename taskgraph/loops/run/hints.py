@@ -1,4 +1,8 @@
-"""What the adapters of `taskgraph.run` say about their libraries, so that the tasks of a process stay apart."""
+"""Library-specific knowledge that `taskgraph.run` needs to isolate the tasks of a process from each other.
+
+Libraries keep settings per process or per thread, and no general rule finds them all. So each module in
+`taskgraph.loops.run.adapters` adds what it knows about its library to the global object `hints`.
+"""
 
 from __future__ import annotations
 
@@ -9,27 +13,31 @@ from typing import Any
 from taskgraph.loops.variables.within_libraries.search import Scope
 
 Accessors = tuple[Callable[[], object], Callable[[Any], object]]
-"""The functions that read and assign an option."""
+"""The getter and the setter of a library's option."""
 
 
 @dataclass
 class Hints(Scope):
-    """The hints of all libraries that have been imported, including those for the search through libraries.
+    """The hints of all imported libraries. The base class has the hints for finding variables inside libraries.
 
     Attributes
     ----------
     for_new_thread
-        Return a function that gives another thread what the script has set for this one.
+        Functions that capture a thread-local setting of the current thread. Each returns a function that applies the
+        setting, and that a task's new thread calls.
     settings
-        By a module: returns the path and the object of its options, given the module. A kind may follow them.
+        Maps a module's name to a function that takes the module. The function returns a path that names the module's
+        settings, the object that contains them, and optionally the `Kind` of that object.
     options
-        By the name of a function that assigns an option: returns its accessors, given the module and the function.
+        Maps the name of an option's setter to a function that takes the module and the setter, and returns the option's
+        `Accessors`.
     pools
-        The beginnings of the names of threads that write files for the task that runs.
+        Name prefixes of the worker threads that write files on behalf of the running task.
     loaders
-        The methods that load shared objects.
+        The names of the methods that load shared objects.
     with_own_communicators
-        Patterns for the errors that `taskgraph.run` has with objects which only `taskgraph.steps` can keep.
+        Regular expressions for the errors of libraries that need their own communicators. Such libraries work only with
+        `taskgraph.steps`, so a matching error gets a note that recommends it.
     """
 
     for_new_thread: list[Callable[[], Callable[[], object]]] = field(default_factory=list)
@@ -44,10 +52,10 @@ hints = Hints()
 
 
 def option(getter: str) -> Callable[[Any, Any], Accessors]:
-    """Return an entry for `Hints.options`, given the name of the function that reads the option."""
+    """Return an entry for `Hints.options`, given the name of the option's getter in the same module."""
     return lambda module, setter: (getattr(module, getter), setter)
 
 
 def option_by_keywords(getter: str) -> Callable[[Any, Any], Accessors]:
-    """Do the same for a function that returns a dictionary, which the other one takes as keywords."""
+    """Like `option`, for a getter that returns a dictionary, which the setter takes as keyword arguments."""
     return lambda module, setter: (getattr(module, getter), lambda options: setter(**options))

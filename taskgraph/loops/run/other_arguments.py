@@ -1,9 +1,17 @@
-"""Let a program continue from a checkpoint of format 2 with other arguments, such as more steps.
+"""Resume from a checkpoint of format 2 although the program's arguments have changed, for example to run more steps.
 
-A checkpoint has the variables that were made with the old arguments. Those that the loop has not changed get the values
-that they have now. If the loop has changed one, the value in the checkpoint counts. But if it has begun in another form
-then, such as with fewer elements, neither value is right, and the program is refused. An object that refers to others,
-such as a trainer to its settings, is no such case if the loop has only changed the object, and only the others differ.
+The checkpoint contains variables that the setup code computed from the old arguments. If a variable's initial value is
+different with the new arguments, one of these rules applies:
+
+- If the loop did not change the variable, it gets its new initial value.
+- If the loop changed the variable, it keeps the value from the checkpoint.
+- If the loop changed the variable, and the initial values also differ in *form* (`taskgraph.state.digest.form_of`),
+  such as in the number of elements, then neither value is right. The resume is refused.
+
+The last rule has an exception for a variable that consists of several objects, such as a trainer and its settings. If
+the loop changed none of the objects whose initial content differs, just those objects get their new content.
+
+Later formats record each initial value, and are handled by `taskgraph.loops.resume.edits.Merge`.
 """
 
 from __future__ import annotations
@@ -24,19 +32,20 @@ log = shared_logger(__name__)
 
 @contextmanager
 def with_new_values(state: TaskVariables, old: Start, arguments: Inputs) -> Iterator[None]:
-    """Restore a state within this context. Afterwards the variables fit the arguments that the program has now.
+    """Wrap the restore of a checkpoint, and afterwards adjust the variables to the current arguments.
 
     Parameters
     ----------
     old
-        How the loop began in the run that wrote the checkpoint.
+        The initial state of the loop in the run that wrote the checkpoint.
     arguments
         The `Start.arguments` of this run.
 
     Raises
     ------
     Unkeepable
-        The loop has changed a variable that begins with another value now.
+        A variable has a different initial value in this run, and cannot be adjusted: the loop has changed it, or it
+        lies outside the function.
     """
     new = Start(arguments, state.checksums(), state.prints() if old.objects else {})
     differences_ = differences(old.arguments, new.arguments)
@@ -68,7 +77,9 @@ def with_new_values(state: TaskVariables, old: Start, arguments: Inputs) -> Iter
             )
         if copy is None:
             continue
-        if restored[name][0] in (content, new.variables[name][0]):  # a large array is not in the checkpoint
+        # The loop did not change the variable if the restore gave it the old initial value. It may also still have the
+        # new one, since an unchanged large array is not stored in the checkpoint.
+        if restored[name][0] in (content, new.variables[name][0]):
             new_values[name] = copy
         elif new.variables[name][1] != form:
             parts = _parts_to_replace(name, old.objects, new.objects, objects)
@@ -81,7 +92,11 @@ def with_new_values(state: TaskVariables, old: Start, arguments: Inputs) -> Iter
 
 
 def _parts_to_replace(name: str, old: Prints, new: Prints, restored: Prints) -> set[str] | None:
-    """Return the objects within a variable that begin otherwise now, or None if the loop has changed one of them."""
+    """Return the paths of the objects within the variable `name` whose initial content differs between the runs.
+
+    Return None if the loop has changed one of these objects, or if one of them exists in only one run. `old` and `new`
+    are the initial checksums of the two runs, and `restored` those after the restore.
+    """
     differing = {path for path in old.keys() | new.keys() if path.startswith(name) and old.get(path) != new.get(path)}
     is_free = all(path in old and path in new and restored.get(path) == old[path] for path in differing)
     return differing if is_free else None

@@ -1,4 +1,9 @@
-"""The function that a loop program consists of, and its arguments."""
+"""The function and arguments given to `taskgraph.run`, and the state that all tasks of a process have in common.
+
+A restart discards a task's thread and variables, and several tasks may share a process. `Program` holds whatever must
+outlive a restart or exist only once per process: the original arguments, each task's version of the global variables,
+the recordings of earlier runs of the function, and the warnings that were already printed.
+"""
 
 from __future__ import annotations
 
@@ -41,57 +46,61 @@ log = shared_logger(__name__)
 
 
 class Program:
-    """A function and its arguments. Each task calls it with copies of its own, because tasks may share a process.
+    """A function and its arguments. Each task calls the function with its own copies, since tasks may share a process.
 
     Parameters
     ----------
     function
-        A function, a method, or an object that can be called. Its first argument is `comm`.
+        A function, a method, or a callable object. Its first argument is `comm`.
     args
-        Its other arguments.
+        The remaining arguments.
 
     Attributes
     ----------
     function
-        The function itself, also if it was given as a method.
+        The plain function, even if it was given as a method.
     settings
-        What the function may change in the process, and does again after a restart.
+        Process-wide state that the function may change, and changes again when it restarts: log handlers and temporary
+        directories. The `restore` method of each is called before a restart.
     start_method
-        How `multiprocessing` starts processes. Each task may set it once.
+        The start method of `multiprocessing`. Each task may set it once.
     standard_input
-        What tasks find in `sys.stdin`.
+        Controls what tasks read from `sys.stdin`.
     interrupt
         Passes Ctrl-C on to the tasks.
     provenance
-        The source and the inputs of the program. None: it writes no checkpoints.
+        Describes the source and the inputs of the program. None if the job writes no checkpoints.
     data_outside
-        Checksums of the arrays at module level, at the start of the first loop.
+        Checksums of the module-level arrays when the first loop began, by path.
     private
-        What each task has outside of the function.
+        Each task's own version of the state outside the function, such as global variables.
     process_wide, libraries
-        Add to these what there is once in a process, and what the program changes within libraries.
+        These extend `private` with process-wide settings, and with the library variables that the program changes.
     late_imports
-        The modules of the program that the function is the first to import.
+        The program's modules that are first imported inside the function.
     began
         When the job began, in nanoseconds.
     restarted
-        When this process has begun to restart its tasks, in nanoseconds. Others may already run theirs again a moment
-        later. 0: it runs them.
+        When this process began to restart its tasks, in nanoseconds, or 0 once a task runs again. This time marks the
+        end of the rolled-back steps. It is taken early, since other processes may repeat steps a moment later.
     num_runs
-        How often a task has started the function in this process.
+        How many times the function has been started in this process, by any task.
     answers
-        What tasks have found outside of their loops, also before their first snapshot.
+        Each task's `Recording` of the files, times and random names that it saw outside its loops. They are kept here
+        so that they are available even if a failure precedes the task's first snapshot.
     transcripts
-        What each task has done in this process after the last boundaries, by their times. 0: after its start.
+        For each task, a `Transcript` of what it did in this process after each recent boundary. The key is the time of
+        the boundary, or 0 for the start of the function.
     lost
-        What the loop has changed at module level of this process, as an error. No task can restart here then.
+        None, or the error that describes a module-level change by the loop that cannot be rolled back. After such a
+        change, no task can restart in this process.
     reporter
-        Reports what a failure would lose.
+        Reports state that a failure would lose.
 
     Raises
     ------
     UsageError
-        `function` is no function, or `args` do not fit it.
+        `function` is not a function, or `args` do not match its signature.
     """
 
     def __init__(self, function: Callable[..., Any], args: tuple[Any, ...]) -> None:
@@ -143,7 +152,7 @@ class Program:
         return name.strip("_") if name.strip("_").isidentifier() else "program"
 
     def warn_of_unseen(self, objects: Iterable[str]) -> None:
-        """Warn once of each object outside of the function that a failure would reset."""
+        """Warn once about each object outside the function that cannot be copied, and that a failure would reset."""
         for one in objects:
             self.reporter.report(
                 f"{one} cannot be copied. The tasks of a process share it, and a task that moves gets another "
@@ -152,13 +161,13 @@ class Program:
             )
 
     def list_changes(self, task: TaskId, changes: str) -> None:
-        """Say once which values of a task begin differently than in the run that wrote its checkpoint."""
+        """Log which initial values of a task differ from the run that wrote its checkpoint. Each is logged once."""
         if new := [line for line in changes.split("\n  ") if line and line not in self._warned_of]:
             self._warned_of.update(new)
             log.warning("the program has changed since its checkpoint. In task %d:\n  %s", task, "\n  ".join(new))
 
     def warn_of_old_messages(self) -> None:
-        """Warn once that an edit cannot reach the values that tasks receive before their loop."""
+        """Warn once that the setup code receives the earlier run's messages, which do not reflect an edit."""
         if "old messages" not in self._warned_of:
             self._warned_of.add("old messages")
             log.warning(
@@ -168,7 +177,7 @@ class Program:
             )
 
     def warn_of_times(self, paths: Iterable[str]) -> None:
-        """Warn once of each variable that has a time from before a checkpoint."""
+        """Warn once about each variable into which a checkpoint has restored a timestamp of an earlier run."""
         if new := [one for one in paths if f"time in {one}" not in self._warned_of]:
             self._warned_of.update(f"time in {one}" for one in new)
             log.warning(
@@ -179,7 +188,7 @@ class Program:
             )
 
     def warn_of_threads(self) -> None:
-        """Warn once if a thread that a task has started runs a function of the program. Call this between two steps."""
+        """Warn once if a thread that was started during the job is running user code. Call this between two steps."""
         for thread in threading.enumerate():
             if thread not in self._threads and runs_program(thread):
                 self.reporter.report(
@@ -199,16 +208,17 @@ class Program:
         )
 
     def inputs(self) -> Inputs:
-        """Describe the arguments that a run must have in common with the one that wrote its checkpoint.
+        """Describe the arguments that must be the same as in the run that wrote the checkpoint.
 
-        Those that only say how many steps a loop has may differ, and so may those that cannot be compared.
+        Two kinds of argument may differ, and are left out: those that only set a loop's number of steps, and those that
+        cannot be compared.
         """
         found = [one for name, value in _comparable(self.given) for one in describe({name: value})]
         return without_counts(tuple(found), self.function)
 
     @cached_property
     def arguments(self) -> Inputs:
-        """All arguments that can be compared, and the variables around the function."""
+        """Descriptions of all arguments and closure variables of the function that can be compared between runs."""
         cells = zip(self.function.__code__.co_freevars, self.function.__closure__ or (), strict=True)
         around = {name: cell.cell_contents for name, cell in cells if cell != types.CellType()}
         return tuple(one for name, value in _comparable(around | self.given) for one in describe(value, name))
@@ -236,7 +246,7 @@ class Program:
 
 
 def _adapt_mpi4py() -> None:
-    """Let the modules of mpi4py that are loaded take `comm` and its requests."""
+    """Patch the loaded modules of mpi4py so that they accept our `comm` and its requests."""
     let_mpi4py_wait()
     adapt_pkl5()
 
@@ -244,7 +254,7 @@ def _adapt_mpi4py() -> None:
 def _without_partial(function: Any) -> tuple[Callable[..., Any], dict[str, Any]]:
     """Return the function or method behind a `functools.partial` or an object with `__call__`, and the keywords."""
     keywords: dict[str, Any] = {}
-    while isinstance(function, partial) and not function.args:  # these would come before comm
+    while isinstance(function, partial) and not function.args:  # positional arguments would precede comm
         function, keywords = function.func, function.keywords | keywords
     call = getattr(type(function), "__call__", None)  # noqa: B004
     return types.MethodType(call, function) if isinstance(call, types.FunctionType) else function, keywords
@@ -255,6 +265,7 @@ def _is_read_only(value: object) -> bool:
 
 
 def _comparable(values: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Yield the names and values that `describe` accepts, and that can therefore be compared between runs."""
     for name, value in values.items():
         with suppress(UsageError):
             describe(value)
@@ -262,20 +273,23 @@ def _comparable(values: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
 
 
 class _Copied(dict[int, Any]):
-    """What `copy.deepcopy` has copied, by id. Objects of which each task has its own content stay as they are."""
+    """A memo for `copy.deepcopy` that maps certain objects to themselves, so that they are not copied.
+
+    These are `objects`, and the objects in `private`, which already have a separate content for each task.
+    """
 
     def __init__(self, private: PrivateValues, objects: Iterable[object]) -> None:
         super().__init__((id(one), one) for one in objects)
         self._private = private
 
     def get(self, number: int, default: Any = None) -> Any:
-        """Return the copy of an object, given its id."""
+        """Return the copy of the object whose id is `number`, or the object itself if it must not be copied."""
         found = self._private.with_id(number)
         return super().get(number, default) if found is None else found
 
 
 def _copies(values: dict[str, object], private: PrivateValues) -> list[Any]:
-    """Return copies of values. What they have in common is copied once."""
+    """Return deep copies of the values. An object that several values refer to is copied only once."""
     shared = _Copied(private, (one for one in values.values() if _is_read_only(one)))
     copies = []
     for name, one in values.items():

@@ -1,7 +1,10 @@
-"""Tell which arguments of a program only say how many steps its loops have.
+"""Find the arguments of a program that only set the number of steps of its loops.
 
-A program may go on from a checkpoint with other values of these. They are found in the source of the function, which
-reads the same with each version of Python.
+A run may resume from a checkpoint with different values for these arguments, for example to run longer. To find them,
+we follow each argument through the function's assignments, and check that it reaches nothing but ``comm.steps``. We
+analyze the source and not the bytecode, because the source is the same in every version of Python.
+
+The *purpose* of a read is where the value goes: to ``comm.steps``, into a variable, or anywhere else.
 """
 
 from __future__ import annotations
@@ -21,16 +24,16 @@ Path = tuple[str, ...]
 """A variable, and the names of attributes and items that lead to a part of it, as in ``("cfg", "train", "steps")``."""
 
 _STEPS, _ELSEWHERE = "comm.steps", "elsewhere, or unknown"
-"""What a value is read for, if not for a variable that gets it."""
+"""The two purposes of a read that are not names of variables."""
 
 
 def without_counts(inputs: Inputs, function: types.FunctionType) -> Inputs:
-    """Return the arguments of a function without those that it only gives to ``comm.steps``.
+    """Return `inputs` without the arguments that `function` only passes to ``comm.steps``.
 
     Parameters
     ----------
     inputs
-        The arguments, as `taskgraph.core.checkpoints.inputs.describe` describes a dictionary of them.
+        The result of `taskgraph.core.checkpoints.inputs.describe` for a dictionary of the arguments.
     """
     definition = _definition(function)
     if definition is None or SEE_ALL.intersection(function.__code__.co_names):
@@ -40,7 +43,7 @@ def without_counts(inputs: Inputs, function: types.FunctionType) -> Inputs:
     entries = [_path(name)[1:] for name, _ in inputs]
 
     def known(path: Path) -> Path:
-        """Return a path, or that of its argument if it is a property, which may read all of the others."""
+        """Return `path` if it matches an input. Else it may be a property that reads anything, so return its root."""
         return path if any(_meet(path, entry) for entry in entries) else path[:1]
 
     others = reads.variables_for_others()
@@ -58,12 +61,12 @@ def _path(text: str) -> Path:
 
 
 def _meet(one: Path, other: Path) -> bool:
-    """Return whether two paths are the same, or one is a part of the other."""
+    """Return whether two paths are equal, or one is a prefix of the other."""
     return all(a == b for a, b in zip(one, other, strict=False))
 
 
 def _definition(function: types.FunctionType) -> Any:
-    """Return the definition of a function in its source, or None if there is not exactly one."""
+    """Return the syntax tree of a function, or None if its source does not have exactly one matching definition."""
     code = function.__code__
     source = "".join(linecache.getlines(code.co_filename, function.__globals__))
     try:
@@ -82,12 +85,13 @@ def _definition(function: types.FunctionType) -> Any:
 
 
 class _Reads(ast.NodeVisitor):
-    """Collects what a function reads.
+    """Collects the variables that a function reads, and the purpose of each read.
 
     Attributes
     ----------
     found
-        Each path that is read, and for what: `_STEPS`, `_ELSEWHERE`, or the variable that gets a value made from it.
+        Pairs of a path and a purpose: `_STEPS`, `_ELSEWHERE`, or the name of the variable that is assigned a value
+        computed from the path.
     """
 
     def __init__(self) -> None:
@@ -95,9 +99,10 @@ class _Reads(ast.NodeVisitor):
         self._purpose = _ELSEWHERE
 
     def variables_for_others(self) -> set[str]:
-        """Return the variables that are not only read for ``comm.steps``, with `_ELSEWHERE`.
+        """Return the purposes that lead to something besides ``comm.steps``: `_ELSEWHERE`, and names of variables.
 
-        If nothing reads a variable, the call that returned its value was made for another reason.
+        A variable that is assigned but never read is among them, because the expression that computed it must have been
+        evaluated for its side effects.
         """
         found = {purpose for _, purpose in self.found} - {path[0] for path, _ in self.found} - {_STEPS}
         while more := {path[0] for path, purpose in self.found if purpose in found} - found:
@@ -105,14 +110,14 @@ class _Reads(ast.NodeVisitor):
         return found
 
     def visit_all(self, nodes: Iterable[ast.AST], purpose: str | None = None) -> None:
-        """Visit parts of the source whose values are for one purpose. None: for that of what is around them."""
+        """Visit `nodes`, and record their reads under `purpose`. With None, use the purpose of the enclosing node."""
         before, self._purpose = self._purpose, purpose or self._purpose
         for node in nodes:
             self.visit(node)
         self._purpose = before
 
     def visit_Name(self, node: Any) -> None:
-        """Note a variable, or an attribute or item of one."""
+        """Record a read of a variable, or of one of its attributes or items."""
         text = ast.unparse(node)
         if not re.fullmatch(r"\w+(\.\w+|\['\w+'\])*", text):
             self.generic_visit(node)
@@ -122,16 +127,17 @@ class _Reads(ast.NodeVisitor):
     visit_Attribute = visit_Subscript = visit_Name
 
     def visit_Call(self, node: ast.Call) -> None:
-        """Note what is given to ``comm.steps``. The `total` of a progress bar around it has no other purpose."""
+        """Record the arguments of ``comm.steps``. Ignore the `total` of a progress bar that wraps ``comm.steps``."""
         arguments: list[Any] = [*node.args, *node.keywords]
         if any(map(_is_steps, node.args)):
             arguments = [one for one in arguments if getattr(one, "arg", None) != "total"]
         function = node.func
-        self.visit(function.value if isinstance(function, ast.Attribute) else function)  # a method may read all of it
+        # A method may read any part of its object, so a method call counts as a read of the whole object.
+        self.visit(function.value if isinstance(function, ast.Attribute) else function)
         self.visit_all(arguments, _STEPS if _is_steps(node) else None)
 
     def visit_Assign(self, node: Any) -> None:
-        """Note which variable gets the value."""
+        """Record the assigned variable as the purpose of the reads in a simple assignment."""
         match node:
             case ast.Assign(targets=[ast.Name(id=name)]) | ast.AnnAssign(target=ast.Name(id=name)):
                 self.visit_all(ast.iter_child_nodes(node), name)
@@ -141,17 +147,17 @@ class _Reads(ast.NodeVisitor):
     visit_AnnAssign = visit_Assign
 
     def visit_NamedExpr(self, node: ast.NamedExpr) -> None:
-        """Do not follow a variable that gets its value within an expression."""
+        """Treat the value of ``:=`` as used elsewhere, since it is not tracked any further."""
         self.visit_all([node.value], _ELSEWHERE)
 
     def visit_Global(self, node: ast.Global | ast.Nonlocal) -> None:
-        """Note that others may read a variable."""
+        """Treat global and nonlocal variables as used elsewhere, since other functions may read them."""
         self.found += [((name,), _ELSEWHERE) for name in node.names]
 
     visit_Nonlocal = visit_Global
 
     def visit_If(self, node: Any) -> None:
-        """Leave out what a program does without taskgraph, if `comm` has no such method."""
+        """Skip the ``else`` branch of ``hasattr(comm, "steps")``, which runs only without taskgraph."""
         if re.fullmatch(r"hasattr\(\w+, 'steps'\)", ast.unparse(node.test)):
             node.orelse = []
         self.generic_visit(node)
