@@ -1,4 +1,7 @@
-"""What a job replaces in Python and in libraries, so that code can run a second time.
+"""Patches to Python and to libraries that make it safe to run the user's function a second time.
+
+After a failure, `taskgraph.run` restarts the function, so its setup code and the rolled-back steps run again. These
+modules make the repeated code see what it saw the first time, and keep it from repeating its side effects.
 
 Read `world.py` first.
 """

@@ -1,6 +1,7 @@
-"""Leave SQLite databases as they are while the code before a loop runs again.
+"""Keep SQLite databases unchanged while the setup code is repeated after a failure.
 
-It may create a table to which the loop adds rows. The same statements then read the tables, but write nothing.
+The setup code may create or empty a table to which the loop adds rows, and repeating that would lose the rows. So the
+repeated statements can read the tables, but their writes are silently ignored.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ _READ = frozenset({
 
 
 def keep_tables(database: sqlite3.Connection) -> None:
-    """From now on ignore what changes the tables, except temporary ones."""
+    """Make a connection silently ignore all changes to its tables, except to temporary tables."""
     with suppress(sqlite3.DatabaseError):
         for (name,) in database.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall():
             with suppress(sqlite3.OperationalError):  # SQLite's own tables have no triggers
@@ -30,8 +31,9 @@ def keep_tables(database: sqlite3.Connection) -> None:
 
 def release_tables(database: sqlite3.Connection) -> None:
     """Let a connection that is still open change its tables again."""
-    with suppress(sqlite3.ProgrammingError):  # it was closed, or another thread has made it
-        database.set_authorizer(lambda *_: sqlite3.SQLITE_OK)  # this compiles the statements in its cache again
+    with suppress(sqlite3.ProgrammingError):  # the connection is closed, or belongs to another thread
+        # Setting an authorizer makes SQLite recompile its cached statements, in which the writes were disabled.
+        database.set_authorizer(lambda *_: sqlite3.SQLITE_OK)
         names = "SELECT name FROM sqlite_temp_master WHERE type = 'trigger' AND name LIKE ?"
         for (name,) in database.execute(names, (f"{_PREFIX}%",)).fetchall():
             database.execute('DROP TRIGGER temp."{}"'.format(name.replace('"', '""')))
@@ -41,5 +43,8 @@ _PREFIX = "taskgraph keeps "
 
 
 def _ignore_changes(action: int, _first: str | None, _second: str | None, schema: str | None, _by: str | None) -> int:
-    """Tell SQLite whether to do one part of a statement. It does not ignore a DELETE, for which there are triggers."""
+    """Authorize reads and temporary changes, and make SQLite ignore all other actions.
+
+    SQLite carries out a DELETE even if its authorizer returns SQLITE_IGNORE, so `keep_tables` adds triggers for that.
+    """
     return sqlite3.SQLITE_OK if action in _READ or schema == "temp" else sqlite3.SQLITE_IGNORE

@@ -1,6 +1,7 @@
-"""Wait for the calls that a task has given to the threads of an executor, before its state is copied.
+"""Wait for the calls that a task has submitted to a `ThreadPoolExecutor`, before the task's state is captured.
 
-A thread that loads the next batch may draw random numbers, or add to a list. The state is whole only after that.
+A background call, such as one that loads the next batch, may draw random numbers or append to a list. The state is
+consistent only once the call has finished.
 """
 
 from __future__ import annotations
@@ -20,18 +21,18 @@ from taskgraph.state.patches import When
 log = shared_logger(__name__)
 
 PATIENCE_S = 10.0
-"""How long to wait for a call, in seconds."""
+"""The timeout for pending calls, in seconds."""
 
 _NAP_S = 0.0001
 
 _calls: weakref.WeakSet[futures.Future[Any]] = weakref.WeakSet()
-"""The calls that the program has given to executors during the job, unless they were waited for in vain."""
+"""The futures that were submitted since the last wait. A call that outlasts the timeout is not awaited again."""
 
 _submit: Any = futures.ThreadPoolExecutor.submit
 
 
 def watch_executors() -> None:
-    """From now on remember the calls that are given to executors."""
+    """Track all calls that are submitted to a `ThreadPoolExecutor` until the job ends."""
     _calls.clear()
     patches.wrap(When.JOB, "concurrent.futures.ThreadPoolExecutor.submit", lambda _: _submit_and_remember)
 
@@ -43,7 +44,7 @@ def _submit_and_remember(executor: Any, function: Any, /, *arguments: Any, **key
 
 
 def wait_for_calls() -> None:
-    """Wait until these calls are over, and the functions of ``add_done_callback`` too. Some may never end."""
+    """Wait for the tracked calls and their ``add_done_callback`` functions, with a timeout: some may never end."""
     if not _calls:
         return
     until = time.monotonic() + PATIENCE_S
@@ -59,7 +60,7 @@ def wait_for_calls() -> None:
 
 
 def _is_within_call(frame: types.FrameType | None) -> bool:
-    """Return whether a thread runs a call of an executor, or what follows it, given the frame of the thread."""
+    """Return whether a thread is running an executor's call or its callbacks, given the thread's current frame."""
     while frame is not None:
         if frame.f_code is _WorkItem.run.__code__:
             return True

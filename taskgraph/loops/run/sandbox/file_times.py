@@ -1,4 +1,8 @@
-"""Tell when a file was made, which Python does not know on Linux."""
+"""Find out when a file was created, which `os.stat` does not report on Linux.
+
+The sandbox uses this birth time to tell which files existed before a restart, and which were created by rolled-back
+steps. It comes from ``statx``, because other timestamps move whenever any task changes the file.
+"""
 
 from __future__ import annotations
 
@@ -11,16 +15,18 @@ from taskgraph.core.system.origin import own_work
 
 
 def made_at(path: bytes) -> int:
-    """Return when a file was made, in nanoseconds. Other tasks may have changed it since.
+    """Return when a file was created, in nanoseconds. Later changes, as by other tasks, do not affect the result.
 
-    If the file system does not know it, return when the file was last changed.
+    If the file system has no birth times, return the time of the file's last change (ctime) instead.
     """
     made = _birth_of(path)
     return _LSTAT(path).st_ctime_ns if made is None else made
 
 
 def made_here_at(path: bytes) -> int | None:
-    """Return when a file was made by the clock of this host. None: its file system has another clock, or does not know.
+    """Return when a file was created, by this host's clock, in nanoseconds.
+
+    Return None if the file system is not local, and so may use another clock, or if it has no birth times.
 
     Raises
     ------
@@ -31,6 +37,7 @@ def made_here_at(path: bytes) -> int | None:
 
 
 def _birth_of(path: bytes) -> int | None:
+    """Return the birth time (`stx_btime`) of a file in nanoseconds, or None if it is not available."""
     found = (ctypes.c_int64 * 32)()  # a `struct statx`
     if _STATX is None or _STATX(_RELATIVE, path, _NO_FOLLOW, _BIRTH, found) or not found[0] & _BIRTH:
         return None
@@ -39,7 +46,7 @@ def _birth_of(path: bytes) -> int | None:
 
 @lru_cache(1000)
 def _has_own_clock(device: int) -> bool:
-    """Return whether a file system, given by `st_dev`, belongs to this host alone. A server has a clock of its own."""
+    """Return whether the file system with this `st_dev` is local. A file server stamps files with its own clock."""
     number = f"{os.major(device)}:{os.minor(device)}"
     with own_work():
         mounts = [line.split() for line in Path("/proc/self/mountinfo").read_text(encoding="utf-8").splitlines()]
@@ -48,7 +55,7 @@ def _has_own_clock(device: int) -> bool:
 
 _LOCAL = frozenset({"ext2", "ext3", "ext4", "xfs", "btrfs", "f2fs", "zfs", "tmpfs", "overlay"})
 
-_LSTAT = os.lstat  # other files replace it during a job
+_LSTAT = os.lstat  # the original, since `os.lstat` is patched during a job
 _STATX = getattr(ctypes.CDLL(None), "statx", None)
 _RELATIVE, _NO_FOLLOW, _BIRTH = -100, 0x100, 0x800
 """AT_FDCWD, AT_SYMLINK_NOFOLLOW and STATX_BTIME."""

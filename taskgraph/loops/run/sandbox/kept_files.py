@@ -1,8 +1,11 @@
-"""Undo or leave out what a function does outside of itself when it is restarted.
+"""Suppress or undo the side effects that restarting a function would repeat, mainly on files.
 
-Before its loop it may write the header of a file to which the loop appends, empty a directory, or add a handler to a
-logger. If it did so again after a failure, the output of all steps until then would be lost, or lines would come twice.
-At its old end it may remove a directory that the steps still need.
+The setup code may write the header of a file to which the loop appends, empty a directory, or add a handler to a
+logger. Repeating that after a failure would lose the output of all earlier steps, or duplicate log lines. Likewise,
+when the old function is unwound, its cleanup code may remove a directory that the repeated steps still need.
+
+So a thread's files are *kept* during these phases: its attempts to write, rename or remove a file that already existed
+appear to succeed, but do nothing.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ import os
 import shutil
 import sqlite3
 import sys
-import tarfile  # noqa: F401  # it remembers `open`, so it has to be there before that is replaced
+import tarfile  # noqa: F401  # it binds `open` on import, so import it before `open` is patched
 import tempfile
 import threading
 import time
@@ -42,13 +45,13 @@ _REMOVE, _RENAME, _REPLACE = os.remove, os.rename, os.replace
 _CONNECT = sqlite3.connect
 
 _CLOCK_OF_FILES = 5
-"""CLOCK_REALTIME_COARSE of Linux, which the module `time` does not name. It is up to 4 ms late."""
+"""Linux's CLOCK_REALTIME_COARSE, which stamps files and lags by up to 4 ms. The `time` module has no name for it."""
 
 _since: dict[int, int] = {}
-"""The threads whose files are kept, and since when, in nanoseconds."""
+"""For each thread whose files are kept, when that began, in nanoseconds. Files created later are not kept."""
 
 _temporary: list[str] = []
-"""Temporary directories that were kept."""
+"""Temporary directories whose removal was suppressed. They are removed after the job."""
 
 
 _databases: dict[int, list[Any]] = {}
@@ -56,9 +59,10 @@ _databases: dict[int, list[Any]] = {}
 
 
 def keep_files(thread: int, *, only_reads: bool = False) -> None:
-    """From now on leave files as they are that a thread would write or remove, if they are older than this call.
+    """Suppress the writes and removals of `thread` on all files that exist at the time of this call.
 
-    It also reads smaller files as they were the first time. With `only_reads` it does no more than that.
+    The thread also reads small files with the content that they had in the first run of the setup code. With
+    `only_reads`, it gets only this earlier content, and files are not protected from its writes.
     """
     patches.apply(When.RESTART, _OWN)
     _since[thread] = 0 if only_reads else time.time_ns()
@@ -74,13 +78,17 @@ def release_files(thread: int) -> None:
 
 
 def remove_temporary() -> None:
-    """Remove the temporary directories that were kept. Call this after the job."""
+    """Remove the temporary directories whose removal was suppressed. Call this after the job."""
     while _temporary:
         _RMTREE(_temporary.pop(), ignore_errors=True)
 
 
 def _kept_since() -> int | None:
-    """Return since when the files of this thread are kept, or None. Some threads work for the task that runs."""
+    """Return the time from which the current thread's files are kept, or None if they are not.
+
+    The worker threads named in `Hints.pools` act on behalf of the running task, so they use the latest time of any
+    thread.
+    """
     since = _since.get(threading.get_ident())
     if since is None and threading.current_thread().name.startswith(tuple(hints.pools)):
         return max(_since.values(), default=None)
@@ -88,11 +96,12 @@ def _kept_since() -> int | None:
 
 
 def is_kept(path: Any) -> bool:
-    """Return whether this thread shall leave a file or directory as it is."""
+    """Return whether the current thread must leave the file or directory at `path` unchanged."""
     since = _kept_since()
     if since is None or not isinstance(path, str | bytes | os.PathLike):
         return False
-    while time.clock_gettime_ns(_CLOCK_OF_FILES) <= since:  # a file made now would look older
+    # Wait for the lagging file clock to pass `since`. Otherwise a file created now would seem to be older.
+    while time.clock_gettime_ns(_CLOCK_OF_FILES) <= since:
         time.sleep(0.0002)
     try:
         return made_at(os.fsencode(path)) <= since
@@ -101,10 +110,13 @@ def is_kept(path: Any) -> bool:
 
 
 class _LateFile(io.FileIO):
-    """Appends to a file, but drops what a thread writes while its files are kept. A log handler may keep it open."""
+    """An appending file that discards writes while the thread's files are kept.
+
+    Later writes do reach the file. That matters if the setup code leaves it open for the loop, as a log handler does.
+    """
 
     def write(self, data: Any) -> int:
-        """Write bytes, or drop them. Return how many."""
+        """Write or discard `data`, and return the number of bytes that were accepted."""
         return super().write(data) if _kept_since() is None else memoryview(data).nbytes
 
 
@@ -121,7 +133,9 @@ def _open(
     if isinstance(mode, str) and set("wax").intersection(mode) and is_kept(file) and os.path.isfile(file):
         if "+" in mode and sys._getframe(1).f_globals.get("__name__", "").startswith("numpy."):
             note_time(file)
-            return _OPEN(file, "r+b")  # a `memmap`: its content is part of the state
+            # NumPy is opening a `memmap`. Its content is part of the state, so open the real file, without truncating
+            # it.
+            return _OPEN(file, "r+b")
         if not set("b+").intersection(mode):
             return io.TextIOWrapper(io.BufferedWriter(_LateFile(file, "a")), encoding, errors, newline)
         file, mode = memory_file("kept"), mode.replace("x", "w")
@@ -136,7 +150,7 @@ def _open(
 
 
 def _opener_of_numpy(openers: Any, suffix: str | None) -> Any:
-    """Return what `np.savetxt` and `np.loadtxt` open a file with. They have remembered `open`."""
+    """Return the patched `open` for `np.savetxt` and `np.loadtxt`, which would otherwise use a cached original."""
     return _open if suffix is None else _OPENERS(openers, suffix)
 
 
@@ -223,7 +237,7 @@ _OWN = {
     "sqlite3.connect": _connect,
     "sqlite3.dbapi2.connect": _connect,
 }
-if hasattr(tempfile, "_rmtree"):  # the Python of Debian keeps the function under this name
+if hasattr(tempfile, "_rmtree"):  # Debian's Python binds `shutil.rmtree` to this name
     _OWN["tempfile._rmtree"] = _rmtree
 
 ORIGINALS.update((function, imported(row)) for row, function in _OWN.items())
@@ -236,7 +250,7 @@ class LogHandlers:
         self._first = {logger: logger.handlers[:] for logger in loggers()}
 
     def restore(self) -> None:
-        """Close and remove the handlers that were added since. The restarted functions add them again."""
+        """Close and remove the handlers that were added during the job. The restarted functions add them again."""
         for logger in loggers():
             first = self._first.get(logger, [])
             for handler in [one for one in logger.handlers if one not in first]:
@@ -245,27 +259,28 @@ class LogHandlers:
 
 
 class StartMethod:
-    """How `multiprocessing` starts processes, as it was before the job. A program may set it once."""
+    """The start method of `multiprocessing` before the job. Python lets a program set it only once."""
 
     def __init__(self) -> None:
         self._first = multiprocessing.get_start_method(allow_none=True)
 
     def restore(self) -> None:
-        """Let the restarted functions set it again."""
+        """Reset the start method, so that a restarted function can set it again."""
         multiprocessing.set_start_method(self._first, force=True)
 
 
 class TemporaryDirectories:
-    """Those that were made since the job began. A restarted function goes on with them, so they stay until its end.
+    """Preserves the `TemporaryDirectory` directories that were created during the job, across a restart.
 
-    Each is removed when its object ends, which may be at any time after the restart.
+    The restarted function gets the same names, and continues to use the directories. But the old objects would remove
+    them when they are garbage collected, which can happen at any time after the restart.
     """
 
     def __init__(self) -> None:
         self._first = set(_removals())
 
     def restore(self) -> None:
-        """Let no object that exists now remove its directory."""
+        """Detach the finalizers of these objects, and remove their directories after the job instead."""
         for removal in _removals() - self._first:
             _, _, (path, *_), keywords = removal.detach()
             if keywords.get("delete", True):
@@ -273,7 +288,7 @@ class TemporaryDirectories:
 
 
 def _removals() -> set[Any]:
-    """Return what removes the directory of each `TemporaryDirectory`."""
+    """Return the pending `weakref.finalize` object of each `TemporaryDirectory`."""
     pending = [(one, one.peek()) for one in list(weakref.finalize._registry)]  # type: ignore[attr-defined]
     return {one for one, found in pending if found and isinstance(found[0], tempfile.TemporaryDirectory)}
 

@@ -1,8 +1,12 @@
-"""Let the code before a loop find what it found the first time, when it runs again after a failure.
+"""Record what the setup code observes, so that it observes the same when it is repeated after a failure.
 
-Meanwhile the loop has written files. A program that looks for its own restart file, or numbers its output directories,
-would take another way. So a task remembers which files were missing, and what was in a directory. It also remembers the
-names of temporary files, the time, and what generators of random numbers without a seed began with.
+By then the loop has written files. A program that looks for its own restart file, or that numbers its output
+directories, would take a different branch. So a task records which files were missing, what small files contained, and
+what each directory listed. It also records the names of temporary files, the time, and the entropy from which unseeded
+random number generators start.
+
+Each observation is stored as an *answer* to a *question*, a string such as ``"names in /data"``. If a question is asked
+several times, its answers are replayed in order.
 """
 
 from __future__ import annotations
@@ -36,44 +40,44 @@ from taskgraph.state.patches import When
 T = TypeVar("T")
 
 MOST_NAMES = 10_000
-"""The content of a larger directory is not remembered."""
+"""The listing of a directory with more entries than this is not recorded."""
 
 MOST_BYTES = 4 << 20
-"""The content of a larger file is not remembered, nor that of more files than four times this."""
+"""The content of a larger file is not recorded. Recording also stops once the contents total four times this size."""
 
 MOST_ANSWERS = 1000
-"""After so many answers to one question, such as the time in a line that waits, others are not remembered."""
+"""The most answers recorded for one question. A busy-wait on the clock, for example, would otherwise add millions."""
 
 CONTENT = "content of "
-"""Begins the question for what a file contains."""
+"""The prefix of the question for a file's content. The file's absolute path follows it."""
 
 _STAT, _LSTAT, _LISTDIR, _SCANDIR, _MKDIR = os.stat, os.lstat, os.listdir, os.scandir, os.mkdir
 _NAMES = tempfile._get_candidate_names  # type: ignore[attr-defined]
 
 
 class Content(NamedTuple):
-    """What a file contained, or None, and when it was changed, in nanoseconds."""
+    """A file's modification time in nanoseconds, and its bytes, or None if it is too large or not a regular file."""
 
     time: int
     data: bytes | None
 
 
 Answers = dict[str, list[Any]]
-"""For each question the answers, in their order."""
+"""The recorded answers to each question, in the order in which they were given."""
 
 
 class Recording:
-    """What the function of a task has found outside of its loops.
+    """What a task's function has observed outside its loops.
 
     Parameters
     ----------
     known
-        What it found the first time.
+        The answers from an earlier run of the function.
 
     Attributes
     ----------
     is_asked
-        Whether the function is outside of its loops now.
+        Whether observations are currently recorded and replayed, which is the case outside the loops.
     """
 
     def __init__(self, known: Mapping[str, list[Any]]) -> None:
@@ -85,7 +89,7 @@ class Recording:
         self._num_bytes = sum(len(one.data or b"") for one in contents)
 
     def rename(self, former: str, question: str) -> None:
-        """Let the answers to a question count for another one, which has none."""
+        """Move the answers of the question `former` to `question`, unless that already has answers."""
         if former in self._answers and question not in self._answers:
             self._answers[question] = self._answers.pop(former)
 
@@ -95,7 +99,7 @@ class Recording:
         return [question.removeprefix(CONTENT) for question in self._answers if question.startswith(CONTENT)]
 
     def once(self, question: str, find: Callable[[], T]) -> T:
-        """Return the same answer as the first time, or find one."""
+        """Return the next recorded answer to `question`. If none is left, call `find`, and record its result."""
         answers = self._answers.setdefault(question, [])
         at = self._asked.get(question, 0)
         self._asked[question] = at + 1
@@ -111,15 +115,15 @@ class Recording:
 
     @property
     def has_room(self) -> bool:
-        """Whether the contents of more files can be remembered."""
+        """Whether the recorded file contents are still below their size limit."""
         return self._num_bytes < 4 * MOST_BYTES
 
     def has_asked(self, beginnings: tuple[str, ...]) -> bool:
-        """Return whether the function has asked a question that begins in one of these ways."""
+        """Return whether this run of the function has asked a question with one of the prefixes in `beginnings`."""
         return any(question.startswith(beginnings) for question in self._asked)
 
     def first(self, question: str) -> Any:
-        """Return the first answer of the first time, or None."""
+        """Return the first recorded answer to `question`, or None."""
         return next(iter(self._answers.get(question, ())), None)
 
     def forget(self, question: str) -> None:
@@ -129,7 +133,11 @@ class Recording:
         self._to_save = None
 
     def to_save(self) -> Answers:
-        """Return the answers that matter. A file that was there each time is still there."""
+        """Return the answers for a snapshot.
+
+        Questions whose answers are all False are omitted. They only say that a file was not missing, and such a file is
+        expected to exist on a restart too.
+        """
         if self._to_save is None:
             self._to_save = {
                 question: one for question, one in self._answers.items() if any(answer is not False for answer in one)
@@ -138,9 +146,10 @@ class Recording:
 
 
 def known_to(task: TaskId, answers: Mapping[TaskId, Recording]) -> Answers:
-    """Return what a process knows of the answers for a task without a snapshot.
+    """Return the answers for a task whose snapshot has none, given the recordings of this process's tasks.
 
-    If the task has not run in this process, these are the contents of files that other tasks have read too.
+    If the task has run in this process, these are its own answers. Otherwise they are the file contents that the other
+    tasks recorded, since the task may read the same files.
     """
     if task in answers:
         return answers[task].to_save()
@@ -152,18 +161,21 @@ _of_threads: dict[int, Recording] = {}
 
 
 def record_thread(thread: int, answers: Recording) -> None:
-    """From now on, let a thread find what its task found the first time."""
+    """Record and replay the observations of `thread` with `answers`, until the job ends."""
     patches.apply(When.JOB, _OWN)
     _of_threads[thread] = answers
 
 
 def stop_recording() -> None:
-    """Let all threads find what there is. Call this after the job."""
+    """Stop recording and replaying for all threads. Call this after the job."""
     _of_threads.clear()
 
 
 def _asked() -> tuple[Recording, types.FrameType] | None:
-    """Return the answers for the program if it is the one that asks, and its frame."""
+    """Return the thread's recording and the calling frame of the program, or None if this call is not recorded.
+
+    A call is recorded if it is made outside the loops, by the program or on its behalf.
+    """
     answers = _of_threads.get(threading.get_ident())
     if answers is None or not answers.is_asked:
         return None
@@ -172,17 +184,20 @@ def _asked() -> tuple[Recording, types.FrameType] | None:
 
 
 def _question(what: str, answers: Recording, frame: types.FrameType) -> str:
-    """Return the question of a line. It goes by the text of the line, because an edit above changes its number."""
+    """Return the question for an observation of type `what` in the current line of `frame`.
+
+    The question contains the text of the line and not its number, because an edit further up changes the number.
+    """
     code = frame.f_code
     with own_work():
         line = linecache.getline(code.co_filename, frame.f_lineno).strip()
     question = f"{what} in {code.co_name}:{line or frame.f_lineno}"
-    answers.rename(f"{what} in {code.co_name}:{frame.f_lineno}", question)  # as format 2 has it
+    answers.rename(f"{what} in {code.co_name}:{frame.f_lineno}", question)  # checkpoints of format 2 use the number
     return question
 
 
 def has_repeated_time() -> bool:
-    """Return whether the task of this thread has read a clock that shows the time of its first run."""
+    """Return whether this thread's task has read a recorded clock, which on a restart shows the first run's time."""
     answers = _of_threads.get(threading.get_ident())
     return answers is not None and answers.has_asked(("time in ", "now in ", "utcnow in "))
 
@@ -207,7 +222,7 @@ def _exists(path: str) -> bool:
 
 
 def _content_of(path: str) -> Content:
-    """Return the content of a file that the program reads, and when it was changed."""
+    """Return the `Content` of a file, as it is now."""
     status = _STAT(path)
     if not stat.S_ISREG(status.st_mode) or status.st_size > MOST_BYTES:
         return Content(status.st_mtime_ns, None)
@@ -216,7 +231,7 @@ def _content_of(path: str) -> Content:
 
 
 def earlier_content(path: Any) -> bytes | None:
-    """Return what the program has read in a file the first time, if the loop has changed or removed it since."""
+    """Return the content that the program first read from a file, if that was changed or removed since, else None."""
     answers = _of_threads.get(threading.get_ident())
     if answers is None or not answers.is_asked or not isinstance(path, str | bytes | os.PathLike):
         return None
@@ -224,7 +239,8 @@ def earlier_content(path: Any) -> bytes | None:
     content = answers.first(CONTENT + place)
     if content is None or (_exists(place) and _STAT(place).st_mtime_ns == content.time):
         return None
-    # It may only have been copied or touched. After a failure, a look into a file that undone steps wrote is refused.
+    # The file may only have been copied or touched, so compare its content. After a failure we skip this, because
+    # reading a file that rolled-back steps wrote is refused.
     if not is_hiding() and _exists(place) and _content_of(place).data == content.data:
         return None
     return content.data  # type: ignore[no-any-return]
@@ -241,6 +257,8 @@ def _status_of(content: bytes) -> os.stat_result:
 
 
 def _looks(look: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `os.stat` or `os.lstat`, so that the program sees a file as it was before the rolled-back steps."""
+
     def looks(path: Any, *, dir_fd: int | None = None, **keywords: Any) -> Any:
         if dir_fd is not None or isinstance(path, int):
             return look(path, dir_fd=dir_fd, **keywords)
@@ -256,10 +274,10 @@ def _looks(look: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _look(event: str, arguments: tuple[Any, ...]) -> None:
-    """Answer when a file is opened to be read, and remember which files the program makes."""
+    """Handle an audit event: record or replay a read of a file, and record which files the program creates."""
     if event not in ("open", "os.remove", "os.rename") or not _of_threads:
         return
-    path, other, *directories = arguments  # for `open`, the mode and flags
+    path, other, *directories = arguments  # for `open`, the last two are the mode and the flags
     is_relative = event != "open" and any(one != -1 for one in (directories or [other]))
     if is_relative or not isinstance(path, str | bytes | os.PathLike) or (asked := _asked()) is None:
         return
@@ -278,15 +296,17 @@ def _look(event: str, arguments: tuple[Any, ...]) -> None:
 
 
 def _note_made(answers: Recording, path: Any) -> None:
+    """Record that the program has created the file `path`, and in which directory (see `has_removed`)."""
     answers.once(_directory_of(path), lambda: _time_of_directory(path))
 
 
 def _directory_of(path: Any) -> str:
+    """Return the question whose answer identifies the directory in which the program created the file `path`."""
     return f"directory of {place_of(path)}"
 
 
 def _time_of_directory(path: Any) -> int:
-    """Return when the directory of a file was made. On another host there may be another one with the same name."""
+    """Return when the directory of a file was created, which distinguishes it from its namesake on another host."""
     try:
         return made_at(os.fsencode(os.path.dirname(os.path.abspath(path))))
     except OSError:
@@ -294,7 +314,7 @@ def _time_of_directory(path: Any) -> int:
 
 
 def has_removed(path: Any) -> bool:
-    """Return whether the loop has removed a file that the code before it has made, given its path."""
+    """Return whether the setup code created the file `path`, and the loop has since removed it."""
     answers = _of_threads.get(threading.get_ident())
     if answers is None or not isinstance(path, str | bytes | os.PathLike):
         return False
@@ -303,7 +323,7 @@ def has_removed(path: Any) -> bool:
 
 
 def _names_in(path: Any) -> list[str] | None:
-    """Return the names of the files in a directory that the program finds now. None: all of them."""
+    """Return the names that the program should see in a directory, or None if it should see the real listing."""
     if isinstance(path, int) or (not is_hiding() and _asked() is None):
         return None
     place = place_of(path or ".")
@@ -328,7 +348,7 @@ def _listdir(path: Any = ".") -> list[Any]:
 
 
 class _Entry:
-    """Stands for a file that the loop has removed, among what `os.scandir` returns."""
+    """Stands in for the `os.DirEntry` of a file that the loop has removed, but that the setup code should still see."""
 
     def __init__(self, path: Any, name: str) -> None:
         self.name: Any = os.fsencode(name) if isinstance(path, bytes) else name
@@ -348,7 +368,7 @@ class _Entry:
 
 
 class _Entries:
-    """What `os.scandir` returns, with the entries that the program finds."""
+    """Stands in for the result of `os.scandir`, and yields an entry for each of `names`."""
 
     def __init__(self, entries: Any, path: Any, names: list[str]) -> None:
         known = {os.fsdecode(one.name): one for one in entries}
@@ -374,7 +394,7 @@ def _scandir(path: Any = ".") -> Any:
 
 
 def make_directory(path: Any, *arguments: Any, **keywords: Any) -> None:
-    """Do the same as `os.mkdir`, also if an undone step has made the directory."""
+    """Like `os.mkdir`, but succeed if the directory exists only because a rolled-back step created it."""
     if keywords.get("dir_fd") is None and is_hidden(path) and stat.S_ISDIR(_LSTAT(path).st_mode) and frame_of_program():
         make_again(path)
     else:
@@ -382,7 +402,7 @@ def make_directory(path: Any, *arguments: Any, **keywords: Any) -> None:
 
 
 def _removes(remove: Callable[..., None]) -> Callable[..., None]:
-    """Return a function that does not mind if an undone step has removed a file before."""
+    """Wrap `remove` so that it ignores a missing file after a failure, since a rolled-back step may have removed it."""
 
     def removes(path: Any, *arguments: Any, **keywords: Any) -> None:
         try:
@@ -404,7 +424,7 @@ def _candidate_names() -> Iterator[str]:
 
 
 def recorded(what: str, function: Callable[..., T]) -> Callable[..., T]:
-    """Return a function that returns the same as the first time."""
+    """Wrap `function` so that its results are recorded and replayed. `what` names them in the question."""
 
     def returns(*arguments: Any, **keywords: Any) -> T:
         if (asked := _asked()) is None:
@@ -415,7 +435,7 @@ def recorded(what: str, function: Callable[..., T]) -> Callable[..., T]:
 
 
 def _clock(cls: type, name: str) -> Any:
-    """Return a method that returns the time of the first time, such as `datetime.now`."""
+    """Return a recorded version of a class method that reads the clock, such as `datetime.now`."""
     now = vars(cls)[name]
     return classmethod(
         recorded(name, lambda cls, *arguments, **keywords: now.__get__(None, cls)(*arguments, **keywords))

@@ -1,6 +1,8 @@
-"""Let no restarted task go on in the standard input, which cannot go back, and which only one process gets.
+"""Keep a restarted task from reading further in the standard input.
 
-What the code before a loop has read by `input`, ``read``, ``readline`` or ``readlines`` is given to it again.
+The standard input cannot be rewound, and only one process receives it, so a repeated step would silently get different
+data. Such a read raises an error instead. What the setup code read with `input`, ``read``, ``readline`` or
+``readlines`` is recorded, and is returned again when the setup code is repeated.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ _READS = "read", "readline", "readlines"
 
 
 class StandardInput:
-    """`sys.stdin` during a job. The object stays the same, because the program may have other names for it."""
+    """Controls `sys.stdin` during a job. It is changed in place, since the program may hold references to it."""
 
     def __init__(self) -> None:
         self._stream: Any = sys.stdin
@@ -28,12 +30,12 @@ class StandardInput:
         self._is_watched = type(sys.stdin) is io.TextIOWrapper and not sys.stdin.closed and not sys.stdin.isatty()
 
     def begin(self) -> None:
-        """Remember what tasks read outside of their loops."""
+        """Start recording what tasks read outside their loops."""
         for name in _READS if self._is_watched else ():
             patches.wrap(When.JOB, f"sys.stdin.{name}", partial(recorded, "standard input"))
 
     def refuse(self) -> None:
-        """Raise `UsageError` at each other read from now on."""
+        """Make every further read raise `UsageError`, unless the recording can answer it."""
         if self._is_watched and not patches.is_applied(When.FAILURE, "sys.stdin"):
             content = io.TextIOWrapper(io.BufferedReader(_Refused()), encoding="utf-8")
             exchange(self._stream, content)

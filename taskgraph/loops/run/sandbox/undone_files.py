@@ -1,8 +1,12 @@
-"""Deal with files that contain the work of steps that a failure has undone.
+"""Handle files that contain the work of *undone* steps: those that a failure has rolled back, and that run again.
 
-These steps run again. A file that only they have made seems not to exist until they make it again. A file that they
-have changed cannot go back. So a step that reads it before it was written anew ends the job, and what steps add to a
-file is there twice. Nothing here removes or empties a file, because another program may have made it.
+`taskgraph.run` does not roll files back, but recognizes the affected ones by their timestamps:
+
+- A file that undone steps created is *hidden*: it appears not to exist until the repeated steps create it again.
+- An older file that undone steps modified cannot be restored. If a step reads it before it has been overwritten, the
+  job ends with an error. If a step appends to it, the data appears twice, and we print a warning.
+
+This module never removes or truncates a file, because another program may have created it.
 """
 
 from __future__ import annotations
@@ -30,7 +34,7 @@ class _Undone(NamedTuple):
     since, until
         When these steps ran, in nanoseconds.
     refuses
-        Whether the thread is in its loop again, where it must not read what they have changed.
+        Whether the thread is past its replay, so that reading a file that these steps modified is an error.
     """
 
     since: int
@@ -39,44 +43,44 @@ class _Undone(NamedTuple):
 
 
 _undone: dict[int, _Undone] = {}
-"""By thread."""
+"""The undone steps of each restarted thread, by thread id."""
 
 _before: dict[str, int] = {}
-"""When files were last changed before the code before the loop has opened them again, in nanoseconds."""
+"""The modification times that files had before the repeated setup code reopened them, by path, in nanoseconds."""
 
 _made_again: set[str] = set()
-"""The paths of files and directories that this process has made again."""
+"""The files and directories that this process has created again or overwritten, and that are no longer hidden."""
 
 _changed_twice: set[str] = set()
-"""The paths of files to which steps have added something twice."""
+"""The files that repeated steps have appended to again, and the directories that we have already warned about."""
 
 _written_twice: set[str] = set()
-"""The paths of files to which they have written again at places that they chose."""
+"""The files that repeated steps have updated in place a second time. Unlike appending, this leaves them readable."""
 
 
 def hide_files(thread: int, since: int, until: int) -> None:
-    """From now on, let files that were made between two times seem not to exist for a thread."""
+    """Hide from `thread` the files that were created between `since` and `until`, both in nanoseconds."""
     _undone[thread] = _Undone(since, until, refuses=False)
     patches.apply(When.FAILURE, {})
 
 
 def refuse_files(thread: int) -> None:
-    """From now on, raise `UsageError` if the thread reads an older file that was last written between these times.
+    """Raise `UsageError` from now on if `thread` reads a file that the undone steps modified.
 
-    If it changes such a file, print a warning.
+    If the thread modifies such a file, only print a warning. `hide_files` must have been called for the thread.
     """
     _undone[thread] = _undone[thread]._replace(refuses=True)
 
 
 def note_time(path: str | bytes | os.PathLike[Any]) -> None:
-    """Remember when a file was last changed, before the code before the loop opens it again."""
+    """Remember a file's modification time, before the repeated setup code reopens the file and may change that time."""
     _before[place_of(path)] = _STAT(path).st_mtime_ns
 
 
 def allow_files(thread: int | None = None) -> None:
-    """Allow all files again, to a thread that begins, or to all threads after the job."""
+    """Lift the restrictions for a new `thread`, or with None for all threads after the job."""
     if thread is not None:
-        _undone.pop(thread, None)  # an earlier thread may have had the same number
+        _undone.pop(thread, None)  # thread ids are reused
         return
     for one in (_undone, _before, _made_again, _changed_twice, _written_twice):
         one.clear()
@@ -84,7 +88,7 @@ def allow_files(thread: int | None = None) -> None:
 
 
 def is_hidden(path: Any) -> bool:
-    """Return whether only undone steps have made a file or directory, so that this thread must not find it."""
+    """Return whether a file or directory was created by undone steps, and must be hidden from the current thread."""
     undone = _undone.get(threading.get_ident())
     if undone is None or not (place := place_of(path)) or place in _made_again:
         return False
@@ -101,7 +105,7 @@ def is_hiding() -> bool:
 
 
 def make_again(path: Any) -> None:
-    """Let this process find a file or directory again."""
+    """Stop hiding a file or directory in this process, because it is being created again."""
     _made_again.add(place_of(path))
 
 
@@ -109,7 +113,7 @@ _STAT, _LSTAT = os.stat, os.lstat
 
 
 def explain(error: BaseException) -> str:
-    """Return why a step of this thread may find that something exists already, or no longer, or an empty text."""
+    """Return a note for an error about a missing or existing file that undone steps may explain, or an empty string."""
     if threading.get_ident() not in _undone:
         return ""
     if isinstance(error, FileNotFoundError):
@@ -126,6 +130,7 @@ def explain(error: BaseException) -> str:
 
 
 def _look(event: str, arguments: tuple[Any, ...]) -> None:
+    """Handle an audit event: check each file that is opened, and each directory that is listed, after a failure."""
     if not _undone:
         return
     if event in ("os.listdir", "os.scandir"):
@@ -153,12 +158,12 @@ def _mode_of(flags: int) -> str:
 
 
 def place_of(path: Any) -> str:
-    """Return the absolute path of a file, or an empty text if it is given by its descriptor."""
+    """Return the absolute path of a file, or an empty string if `path` is a file descriptor."""
     return os.path.abspath(os.fsdecode(path)) if isinstance(path, str | bytes | os.PathLike) else ""
 
 
 def _look_at_directory(path: Any) -> None:
-    """Warn if this thread looks at the files in a directory from which undone steps may have removed some."""
+    """Warn if the current thread lists a directory from which undone steps may have removed files."""
     undone, place = _undone.get(threading.get_ident()), place_of(path or ".")
     if undone is None or not undone.refuses or not place or place in _changed_twice or frame_of_program() is None:
         return
@@ -172,14 +177,27 @@ def _look_at_directory(path: Any) -> None:
 
 
 def look_at(path: Any, *, changes: bool, adds: bool = True) -> None:
-    """Look at a file that this thread opens, to change it or only to read it.
+    """Check a file that the current thread is opening against the undone steps.
 
-    Without `adds` it writes to the same places as the first time. So the program may read the file afterwards.
+    Parameters
+    ----------
+    changes
+        Whether the file is opened for modification, and not only for reading.
+    adds
+        Whether the modification may append. If not, it overwrites the same bytes as in the first run, so the program
+        may still read the file afterwards.
+
+    Raises
+    ------
+    FileNotFoundError
+        The file is hidden, and is not opened for appending.
+    UsageError
+        The thread reads a file that undone steps modified.
     """
     undone, place = _undone.get(threading.get_ident()), place_of(path)
     if undone is None or not place or place in _made_again or frame_of_program() is None:
         return
-    if place.startswith(("/proc/", "/sys/")):  # the kernel gives these the time at which they were first looked up
+    if place.startswith(("/proc/", "/sys/")):  # their timestamps only show when they were first looked up
         return
     if is_hidden(place) and not (changes and adds):
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)

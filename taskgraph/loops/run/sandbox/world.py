@@ -1,7 +1,7 @@
-"""Refuse in a loop program what belongs to a process: communicators of MPI, and the rank that the launcher has set.
+"""Refuse a task's use of its process's identity: MPI communicators, and the rank in the launcher's environment.
 
-Tasks move to another process after a failure. A program that asks `MPI.COMM_WORLD` for its rank would get another
-answer then.
+After a failure, a task may move to another process. A program that asks `MPI.COMM_WORLD` for its rank would then get a
+different answer.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from taskgraph.state.adapter import USE_STEPS
 from taskgraph.state.patches import When
 
 RANK_VARIABLES = frozenset({"OMPI_COMM_WORLD_RANK", "MV2_COMM_WORLD_RANK", "PMI_RANK", "PMIX_RANK", "SLURM_PROCID"})
-"""The variables in which launchers tell a process its rank."""
+"""The environment variables in which launchers give a process its rank."""
 
 _USE_COMM = "use comm, the first argument of the function, and pass it to the functions that need it"
 
@@ -29,7 +29,7 @@ _READ = type(os.environ).__getitem__
 
 
 def forbid_world(thread: int) -> None:
-    """From now on, raise `UsageError` if this thread uses a communicator of processes, or reads its rank."""
+    """Raise `UsageError` whenever `thread` uses a real MPI communicator, or reads its rank from the environment."""
     _task_threads.add(thread)
     patches.wrap(When.JOB, "os._Environ.__getitem__", lambda _: _read_variable)
     for cls in _types():
@@ -43,7 +43,10 @@ def allow_world() -> None:
 
 
 def _look_at_attribute(value: Any, name: str) -> None:
-    """Refuse a method or property. Libraries may ask any object for an attribute that it does not have."""
+    """Refuse a task's access to a method or property of an MPI object that spans processes.
+
+    Names that the class does not have are let through, because libraries probe arbitrary objects for attributes.
+    """
     if threading.get_ident() not in _task_threads or name[:2] == "__" or not hasattr(type(value), name):
         return
     if is_of_processes(value):
@@ -52,10 +55,11 @@ def _look_at_attribute(value: Any, name: str) -> None:
 
 
 def _read_variable(environment: Any, name: Any) -> Any:
-    """Return a variable of the environment, but refuse a rank if the program itself reads it.
+    """Return an environment variable, but refuse one of `RANK_VARIABLES` if the program itself reads it by name.
 
-    The program may look whether there is such a variable, and copy all variables for a process that it starts. Then
-    the name does not come from its code, where Python interns it.
+    The program may still test whether the variable exists, and may copy the whole environment for a child process. We
+    recognize a read by name because Python interns the string literals in source code. The names that come from
+    iterating over the environment are not interned.
     """
     value = _READ(environment, name)
     if name in RANK_VARIABLES and sys.intern(name) is name and threading.get_ident() in _task_threads:
@@ -78,8 +82,8 @@ def _types() -> tuple[Any, ...]:
 
 
 def is_of_processes(value: Any) -> bool:
-    """Return whether a value is `MPI.COMM_WORLD`, or another object of MPI that connects processes."""
-    if not isinstance(value, _types()) or not value or value == _mpi().COMM_SELF:  # false: it has been freed
+    """Return whether a value is `MPI.COMM_WORLD`, or another MPI communicator, file or window of several processes."""
+    if not isinstance(value, _types()) or not value or value == _mpi().COMM_SELF:  # a freed handle is falsy
         return False
     if value == _mpi().COMM_WORLD:
         return True
