@@ -106,7 +106,7 @@ class Replay:
         self.transcript: Transcript | None = None
         self.num_loops = 0
         self._transcripts = program.transcripts.setdefault(task, {})
-        self._again = deque(() if self.is_live else then.received)
+        self._to_replay = deque(() if self.is_live else then.received)
         self._restarted = program.restarted
 
     def _come_to(self, place: ReplayPlace) -> None:
@@ -142,9 +142,9 @@ class Replay:
 
     def receive(self) -> Any:
         """Return the next recorded value, in place of receiving one."""
-        if not self._again:
+        if not self._to_replay:
             raise self.received_more()
-        return loads(self._again.popleft())
+        return loads(self._to_replay.popleft())
 
     def received_more(self) -> UsageError:
         """Return the error for a replayed function that runs past the end of its replay log."""
@@ -157,8 +157,8 @@ class Replay:
         """
         place, self.num_loops = self.num_loops, self.num_loops + 1
         if place == 0:
-            self._look_at_data_outside(steps.data_outside)
-            self._end_start(steps)
+            self._check_module_arrays(steps.data_outside)
+            self._finish_setup(steps)
         if not self.is_live and place < len(self.trail.marks):
             return self._pass_loop(steps, place)
         mark = steps.mark(state, random_state.take()) if self.is_live else self._arrive(steps)
@@ -180,13 +180,13 @@ class Replay:
             now = mark._replace(state=steps.take().frozen(), start=steps.start, steps=steps.count.steps)
             self.trail.marks[place] = now
         if mark.step is not None:
-            self.trail.enter_again(steps, place, len(self.trail.received) - len(self._again))
+            self.trail.enter_again(steps, place, len(self.trail.received) - len(self._to_replay))
         return mark.step
 
     def _arrive(self, steps: TaskSteps) -> Mark:
         """Restore the loop in which the snapshot was taken, and make the task live. Return the loop's mark."""
         then = self.then
-        if self._again:
+        if self._to_replay:
             raise UsageError(_OTHERWISE.format(self._task, "fewer"))
         assert then.next_step is not None
         self._restore(steps, then.next_step)
@@ -201,7 +201,7 @@ class Replay:
         self.then = then.emptied()
         return then.next_step
 
-    def _end_start(self, steps: TaskSteps) -> None:
+    def _finish_setup(self, steps: TaskSteps) -> None:
         """Finish the setup code: record the provenance of the first loop in `origin`, if the job has checkpoints.
 
         If the setup code has really communicated (`Phase.ANEW`), switch to replaying the values that the earlier run
@@ -212,18 +212,18 @@ class Replay:
             return
         is_replayed = self.phase is Phase.REPLAYING
         in_flight = then.origin.get("in_flight_at_start") if is_replayed else self._mailbox.in_flight
-        received = len(self.trail.received) - (len(self._again) if is_replayed else 0)
+        received = len(self.trail.received) - (len(self._to_replay) if is_replayed else 0)
         self.origin = provenance.describe(self.recording.files)
         self.origin |= {"paths": steps.paths, "in_flight_at_start": in_flight, "received": received}
         if is_replayed and received and self.edit.is_edited:
             self._program.warn_of_old_messages()
         if self.phase is Phase.ANEW:
             self._come_to(ReplayPlace.FIRST_LOOP)
-            self._again = deque(then.received[then.origin["received"] :])
-            self.trail.received += self._again
+            self._to_replay = deque(then.received[then.origin["received"] :])
+            self.trail.received += self._to_replay
             self._mailbox.restore(then.mailbox, then.balance)
 
-    def _look_at_data_outside(self, data: Mapping[str, int]) -> None:
+    def _check_module_arrays(self, data: Mapping[str, int]) -> None:
         """Raise `UsageError` if a module-level array differs from when a task last entered its first loop here.
 
         `data` has the current checksums, by path. A difference means that the setup code changes the array, and would

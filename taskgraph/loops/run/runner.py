@@ -330,7 +330,7 @@ class Runner:
             with suppress(Exception):
                 stream.flush()
         self._program.warn_of_threads()
-        if self._parts.memory.is_coming and self._puts_off():
+        if self._parts.memory.is_coming and self._try_to_postpone():
             return False
         state = self._program.lost or self._replay.trail.steps.take_at_boundary()
         if isinstance(state, UsageError):
@@ -347,14 +347,14 @@ class Runner:
             self._claims_again = False
             self._claim(state.nbytes)
         is_ready = large_state.is_ready(self._parts.memory, state.nbytes + self._replay.trail.size)
-        if not is_ready and self._puts_off():
+        if not is_ready and self._try_to_postpone():
             return False
         self._scheduler.has_warm_slot = is_ready and large_state.is_large(state)
         self._taken = state
         self._register_logs()
         return True
 
-    def _puts_off(self) -> bool:
+    def _try_to_postpone(self) -> bool:
         """Postpone the boundary while the memory for the snapshot is allocated. Return False if it must not wait."""
         is_urgent = self._scheduler.is_always_due or self._scheduler.is_urgent or self._ctx.messenger.needs_boundary()
         if is_urgent or time.monotonic() - self._step_began >= large_state.LONG_STEP_S:
@@ -373,7 +373,7 @@ class Runner:
         if steps is None or frame is None or not may_stop or not steps.begins_with_receive(frame):
             return False
         try:
-            with self._its_variables():
+            with self._with_own_globals():
                 self._taken = self.thread.call(steps.take_within_step)
         except UsageError:  # `take_state` reports the reason when the task next stops before a step
             return False
@@ -381,7 +381,7 @@ class Runner:
         return True
 
     @contextmanager
-    def _its_variables(self) -> Iterator[None]:
+    def _with_own_globals(self) -> Iterator[None]:
         """Temporarily install this task's globals and library-held objects, in place of those of a paused task."""
         other = self._program.private.runs
         if other == self.id:
@@ -510,7 +510,7 @@ class Runner:
         if difference := event(transcript, value):
             self._program.warn_of_difference(f"task {self.id} {difference}{self._where()}")
         if not self._is_transcribed:
-            self._adapt()
+            self._update_modes()
         self._scheduler.add_cost(time.monotonic() - began)
 
     # ---- for its loops ----
@@ -537,7 +537,7 @@ class Runner:
         if is_outermost and first is not None:
             self.count, self._first_step = steps.count, steps.first
         if self._replay.is_live:
-            self._adapt()
+            self._update_modes()
         self._step_began = time.monotonic()
         return first
 
@@ -563,7 +563,7 @@ class Runner:
         was_left = self.count.step != self.count.steps
         self._earlier_steps = self.steps_before + was_left
 
-    def _adapt(self) -> None:
+    def _update_modes(self) -> None:
         """Update the settings that depend on the innermost loop, and on whether the task is being replayed.
 
         In particular, `comm` may use the mailbox directly only while no values are recorded, compared or replayed.
@@ -597,7 +597,7 @@ class Runner:
                 self._is_before_step = False
             self._taken, self._step_began = None, time.monotonic()
             steps.ask_only(self.mailbox if trace.hook is None else None)
-        self._adapt()
+        self._update_modes()
 
     def end_loop(self, steps: TaskSteps, state: Packed | UsageError) -> None:
         """Leave a loop after its last step. `state` is its final state, or the error that prevents saving it."""
@@ -612,7 +612,7 @@ class Runner:
         self._replay.trail.end(mark)
         if state.table:
             self._note_end(mark)
-        self._adapt()
+        self._update_modes()
         if not self._has_warned and len(self._replay.trail.marks) > 3 and self._replay.trail.size > MOST_KEPT:
             self._has_warned = True
             log.warning(
@@ -626,7 +626,7 @@ class Runner:
     def leave_loop(self) -> None:
         """Leave a loop by a jump that does not lead to the code right after it, such as a return or an exception."""
         self._replay.trail.leave()
-        self._adapt()
+        self._update_modes()
 
     @property
     def is_alone(self) -> bool:

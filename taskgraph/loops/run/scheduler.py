@@ -213,7 +213,7 @@ class Scheduler:
         self._began = time.monotonic()
         self._was_boundary_wanted = self.is_urgent = False
         # The allowance that the last boundary needed shows how many steps apart the tasks are. Start from half of it.
-        self._allow(self._allowance // 2)
+        self._set_allowance(self._allowance // 2)
         self._limits.clear()
         for task in self._tasks.values():
             task.waits_for_boundary = False
@@ -241,7 +241,7 @@ class Scheduler:
             if news := self._loss_limit.note(self._due - self._began, period_s, self._cost):
                 report_pace(news)
 
-    def _allow(self, more_steps: int) -> None:
+    def _set_allowance(self, more_steps: int) -> None:
         """Set how many more steps a task may run to reach the next announced boundary (`Probe.allowance`).
 
         A single rank needs no limit, because no other rank is idle while a task catches up.
@@ -275,7 +275,7 @@ class Scheduler:
 
     def _run(self) -> Quiescence:
         self._candidates = None
-        self._take_in()
+        self._handle_notices()
         while True:
             if self.interrupt.is_active:
                 self._run_interrupted()
@@ -371,7 +371,7 @@ class Scheduler:
 
     def wait(self, task: Runnable) -> None:
         """Run other tasks, or wait for messages, until the value that `task` awaits may have arrived."""
-        self._take_in()
+        self._handle_notices()
         if task.mailbox.has_news:
             return
         if len(self._tasks) > 1 and self._next() is not None:
@@ -392,13 +392,13 @@ class Scheduler:
         except BaseException as error:
             task.thread.pause(error)
             raise
-        self._take_in()
+        self._handle_notices()
         return True
 
     @counts_as("waiting")
     def before_send(self, task: Runnable, destination: int) -> None:
         """Handle messages from other schedulers, and block while the mailbox of `destination` is full."""
-        self._take_in()
+        self._handle_notices()
         while destination in self._messenger.full:
             self._polling.add(task.id)
             task.thread.pause()
@@ -434,7 +434,7 @@ class Scheduler:
             task.thread.pause(error)
             raise
         if has_messages:
-            self._take_in()
+            self._handle_notices()
 
     def before_step(self, task: Runnable) -> None:
         """Stop before a step, if a boundary is due."""
@@ -444,7 +444,7 @@ class Scheduler:
         if not self._was_boundary_wanted and self._messenger.needs_boundary():
             self._was_boundary_wanted = self.is_urgent = True
             if self._index:
-                self._tell(0, Notice.BOUNDARY_WANTED, b"")
+                self._send_notice(0, Notice.BOUNDARY_WANTED, b"")
             else:
                 self._due = 0.0
         if self._index == 0 and not self._limits.are_set and (self.is_always_due or time.monotonic() >= self._due):
@@ -461,7 +461,7 @@ class Scheduler:
     def put_off(self) -> None:
         """Notify the leader that this boundary fails only because a task's snapshot memory is not ready yet."""
         if self._index:
-            self._tell(0, Notice.PUT_OFF, b"")
+            self._send_notice(0, Notice.PUT_OFF, b"")
         else:
             self._is_put_off = True
 
@@ -530,12 +530,12 @@ class Scheduler:
         )
         if reply is not None:
             if self._index:
-                self._tell(parent(self._index), Notice.REPLY, reply.encode())
+                self._send_notice(parent(self._index), Notice.REPLY, reply.encode())
             else:
                 self._judge(reply)
         elif self._verdict is None:
             self._messenger.wait()
-        self._take_in()
+        self._handle_notices()
         return self._act_on_verdict()
 
     def _take_states_at_start(self) -> None:
@@ -568,8 +568,8 @@ class Scheduler:
         if self._limits.follow(probe, steps, unread):
             self._let_go_on()
         if self.is_urgent:
-            self._tell_all(Notice.URGENT, b"")
-        self._tell_all(Notice.PROBE, probe.encode())
+            self._send_to_children(Notice.URGENT, b"")
+        self._send_to_children(Notice.PROBE, probe.encode())
 
     def _let_go_on(self) -> None:
         """Wake the stopped tasks that are below their new step limit, and the senders blocked by full mailboxes."""
@@ -581,7 +581,7 @@ class Scheduler:
 
     def _receive_verdict(self, verdict: Verdict) -> None:
         self._detector.probe = None
-        self._tell_all(Notice.VERDICT, verdict.encode())
+        self._send_to_children(Notice.VERDICT, verdict.encode())
         # Resume at once. The next probe may already have arrived, and resuming later would clear its step limits.
         if verdict.state is Quiescence.RESUME:
             self._resume()
@@ -600,7 +600,7 @@ class Scheduler:
             # The boundary may have failed because the tasks ran different numbers of steps before this loop, which
             # makes their step counts incomparable.
             task.count_from_loop()
-        self._allow(NEAR_STEPS)
+        self._set_allowance(NEAR_STEPS)
         if self._index == 0:
             self._count_cost()
             self._plan_boundary(retry_s(self._cost))
@@ -616,7 +616,7 @@ class Scheduler:
             return None
         (state,), self._verdict = self._verdict, None
         if state is Quiescence.DEADLOCK:
-            self._report()
+            self._raise_deadlock()
         self._check_collectives()
         if self._stopped_at is None:  # no task of this rank has stopped before a step
             self._stopped_at = time.monotonic()
@@ -649,7 +649,7 @@ class Scheduler:
                 )
                 return
 
-    def _report(self) -> None:
+    def _raise_deadlock(self) -> None:
         """Report a deadlock: gather what each task is waiting for on the leader, and raise `GraphError` there.
 
         The error also names the awaited tasks that have already ended, since they are usually the cause.
@@ -659,13 +659,13 @@ class Scheduler:
             for task in self._tasks.values()
         ]
         if self._index:
-            self._tell(0, Notice.DEADLOCKED, json.dumps(reports).encode())
+            self._send_notice(0, Notice.DEADLOCKED, json.dumps(reports).encode())
             while True:  # the leader ends the job
                 self._messenger.wait()
                 self._messenger.take_scheduler_messages()
         while self._num_reports < self._ranks - 1:
             self._messenger.wait()
-            self._take_in()
+            self._handle_notices()
         reports = sorted([*reports, *self._reports], key=itemgetter(0))
         awaited = {source for _, awaits, _ in reports for source, _ in awaits}
         told = [
@@ -682,22 +682,22 @@ class Scheduler:
         MPI's buffers for short messages, and this rank could no longer send to the other ranks.
         """
         if self._index:
-            self._tell(0, Notice.PROBE_WANTED, b"")
+            self._send_notice(0, Notice.PROBE_WANTED, b"")
         else:
             self._is_probe_wanted = True
 
     # ---- between ranks ----
 
-    def _tell(self, index: int, notice: Notice, data: bytes) -> None:
+    def _send_notice(self, index: int, notice: Notice, data: bytes) -> None:
         first_tasks = self._messenger.first_tasks
         self._messenger.tell_scheduler(first_tasks[self._index], first_tasks[index], notice, data)
 
-    def _tell_all(self, notice: Notice, data: bytes) -> None:
+    def _send_to_children(self, notice: Notice, data: bytes) -> None:
         """Send a message to all children of this rank in the tree."""
         for index in children(self._index, self._ranks):
-            self._tell(index, notice, data)
+            self._send_notice(index, notice, data)
 
-    def _take_in(self) -> None:
+    def _handle_notices(self) -> None:
         """Handle the messages of other schedulers that have arrived."""
         for message in self._messenger.take_scheduler_messages():
             match message.tag:

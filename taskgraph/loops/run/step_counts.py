@@ -44,7 +44,7 @@ def without_counts(inputs: Inputs, function: types.FunctionType) -> Inputs:
 
     def known(path: Path) -> Path:
         """Return `path` if it matches an input. Else it may be a property that reads anything, so return its root."""
-        return path if any(_meet(path, entry) for entry in entries) else path[:1]
+        return path if any(_overlap(path, entry) for entry in entries) else path[:1]
 
     others = reads.variables_for_others()
     for_steps = {known(path) for path, purpose in reads.found if purpose not in others}
@@ -52,7 +52,7 @@ def without_counts(inputs: Inputs, function: types.FunctionType) -> Inputs:
     return tuple(
         one
         for one, entry in zip(inputs, entries, strict=True)
-        if any(_meet(entry, path) for path in for_others) or not any(_meet(entry, path) for path in for_steps)
+        if any(_overlap(entry, path) for path in for_others) or not any(_overlap(entry, path) for path in for_steps)
     )
 
 
@@ -60,7 +60,7 @@ def _path(text: str) -> Path:
     return tuple(re.findall(r"\w+", text))
 
 
-def _meet(one: Path, other: Path) -> bool:
+def _overlap(one: Path, other: Path) -> bool:
     """Return whether two paths are equal, or one is a prefix of the other."""
     return all(a == b for a, b in zip(one, other, strict=False))
 

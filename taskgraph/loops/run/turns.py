@@ -24,10 +24,10 @@ log = shared_logger(__name__)
 
 T = TypeVar("T")
 
-_LOOK_S = 1.0
+_CHECK_INTERVAL_S = 1.0
 """Interval at which a running task is checked for a pending interrupt or a deadlock on a lock, in seconds."""
 
-_PATIENCE = 20
+_MOST_CATCHES = 20
 """How often a dropped function may catch `Dropped` and continue. After that, its thread is blocked forever."""
 
 
@@ -112,7 +112,7 @@ class TurnThread:
             raise error
 
     def _wait_for_pause(self) -> None:
-        while not self._others.acquire(timeout=_LOOK_S):
+        while not self._others.acquire(timeout=_CHECK_INTERVAL_S):
             self._interrupt_program()
             where = line_with_lock(self._ident)
             if where is not None:
@@ -186,7 +186,7 @@ class TurnThread:
         if not self._is_dropped:
             return
         self._caught += 1
-        if self._caught > _PATIENCE:
+        if self._caught > _MOST_CATCHES:
             self.is_done = True
             self._others.release()
             threading.Event().wait()

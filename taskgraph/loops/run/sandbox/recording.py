@@ -273,7 +273,7 @@ def _looks(look: Callable[..., Any]) -> Callable[..., Any]:
     return looks
 
 
-def _look(event: str, arguments: tuple[Any, ...]) -> None:
+def _on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
     """Handle an audit event: record or replay a read of a file, and record which files the program creates."""
     if event not in ("open", "os.remove", "os.rename") or not _of_threads:
         return
@@ -290,17 +290,17 @@ def _look(event: str, arguments: tuple[Any, ...]) -> None:
     elif event == "open" and (other or directories[0] & os.O_CREAT):
         _note_made(answers, path)
     elif event != "open":
-        answers.forget(_directory_of(path))
+        answers.forget(_directory_question(path))
         if event == "os.rename":
             _note_made(answers, other)
 
 
 def _note_made(answers: Recording, path: Any) -> None:
     """Record that the program has created the file `path`, and in which directory (see `has_removed`)."""
-    answers.once(_directory_of(path), lambda: _time_of_directory(path))
+    answers.once(_directory_question(path), lambda: _time_of_directory(path))
 
 
-def _directory_of(path: Any) -> str:
+def _directory_question(path: Any) -> str:
     """Return the question whose answer identifies the directory in which the program created the file `path`."""
     return f"directory of {place_of(path)}"
 
@@ -319,7 +319,7 @@ def has_removed(path: Any) -> bool:
     if answers is None or not isinstance(path, str | bytes | os.PathLike):
         return False
     place = place_of(path)
-    return not _exists(place) and answers.first(_directory_of(path)) == _time_of_directory(path)
+    return not _exists(place) and answers.first(_directory_question(path)) == _time_of_directory(path)
 
 
 def _names_in(path: Any) -> list[str] | None:
@@ -461,4 +461,4 @@ _OWN: dict[str, Any] = {
     "datetime.date.today": _clock(date, "today"),
 }
 
-audit.listeners.append(_look)
+audit.listeners.append(_on_audit_event)

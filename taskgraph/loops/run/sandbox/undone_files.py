@@ -45,7 +45,7 @@ class _Undone(NamedTuple):
 _undone: dict[int, _Undone] = {}
 """The undone steps of each restarted thread, by thread id."""
 
-_before: dict[str, int] = {}
+_earlier_mtimes: dict[str, int] = {}
 """The modification times that files had before the repeated setup code reopened them, by path, in nanoseconds."""
 
 _made_again: set[str] = set()
@@ -74,7 +74,7 @@ def refuse_files(thread: int) -> None:
 
 def note_time(path: str | bytes | os.PathLike[Any]) -> None:
     """Remember a file's modification time, before the repeated setup code reopens the file and may change that time."""
-    _before[place_of(path)] = _STAT(path).st_mtime_ns
+    _earlier_mtimes[place_of(path)] = _STAT(path).st_mtime_ns
 
 
 def allow_files(thread: int | None = None) -> None:
@@ -82,7 +82,7 @@ def allow_files(thread: int | None = None) -> None:
     if thread is not None:
         _undone.pop(thread, None)  # thread ids are reused
         return
-    for one in (_undone, _before, _made_again, _changed_twice, _written_twice):
+    for one in (_undone, _earlier_mtimes, _made_again, _changed_twice, _written_twice):
         one.clear()
     patches.undo(When.FAILURE)
 
@@ -129,7 +129,7 @@ def explain(error: BaseException) -> str:
     )
 
 
-def _look(event: str, arguments: tuple[Any, ...]) -> None:
+def _on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
     """Handle an audit event: check each file that is opened, and each directory that is listed, after a failure."""
     if not _undone:
         return
@@ -142,7 +142,7 @@ def _look(event: str, arguments: tuple[Any, ...]) -> None:
         mode = mode or _mode_of(flags)
         if "w" in mode or "x" in mode:
             make_again(path)
-            _before.pop(place_of(path), None)
+            _earlier_mtimes.pop(place_of(path), None)
             _changed_twice.discard(place_of(path))
         else:
             look_at(path, changes="a" in mode or "+" in mode, adds="a" in mode)
@@ -202,7 +202,7 @@ def look_at(path: Any, *, changes: bool, adds: bool = True) -> None:
     if is_hidden(place) and not (changes and adds):
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
     try:
-        times = _STAT(place).st_mtime_ns, _before.get(place, 0)
+        times = _STAT(place).st_mtime_ns, _earlier_mtimes.get(place, 0)
     except OSError:
         return
     is_undone = place in _changed_twice or any(undone.since < one < undone.until for one in times)
@@ -222,4 +222,4 @@ def look_at(path: Any, *, changes: bool, adds: bool = True) -> None:
         )
 
 
-audit.listeners.append(_look)
+audit.listeners.append(_on_audit_event)
