@@ -1,4 +1,8 @@
-"""What the state of a loop refers to without saving it."""
+"""Describe the objects that the state of a loop refers to, but does not save.
+
+Every process has its own standard streams, global random number generators and constants such as ``np.nan``. A snapshot
+refers to them by path, so that a restored reference leads to the object of the restoring process.
+"""
 
 from __future__ import annotations
 
@@ -17,18 +21,18 @@ _CONSTANTS: dict[str, object] = {"np.nan": np.nan, "math.nan": math.nan, "vars(b
 
 
 class Outside:
-    """The objects that each process has by itself, and what the program does with them.
+    """The objects that each process has for itself, and facts about how the program uses its globals.
 
     Attributes
     ----------
     objects
         The objects, by path.
     constants
-        The path of each global number that the program uses and that is not saved, and the number as a string.
+        The path and the ``repr`` of each global number that the program uses and that is not saved.
     cached
-        The functions with a `functools.cache` that are no variables of the state, by path.
+        The functions with a `functools.cache` that are not variables of the state, by path.
     unlocks_arrays
-        Whether the program may make arrays writable.
+        Whether the program may make read-only arrays writable.
     """
 
     def __init__(self, *, unlocks_arrays: bool = False) -> None:

@@ -1,4 +1,8 @@
-"""Keep large arrays and byte strings out of a pickle, so that a snapshot stores only the blocks that have changed."""
+"""Keep large arrays and byte strings out of a pickle, so that a snapshot stores only the blocks that have changed.
+
+Inside a pickle, a large value would be copied each time, and would shift whenever something before it changed in
+length. So each *large value* becomes a separate part of the snapshot, and the pickle refers to it by index.
+"""
 
 from __future__ import annotations
 
@@ -20,20 +24,20 @@ Large: TypeAlias = "NDArray[Any] | bytes | DeviceMemory"
 _Copy: TypeAlias = Callable[[list[Any]], list[NDArray[Any]] | None]
 
 LARGE = 4096
-"""From this number of bytes on, a value is stored apart from the pickle."""
+"""A value of at least this many bytes is stored outside the pickle."""
 
 
 class Packed(NamedTuple):
-    """A pickled value.
+    """A pickle, together with the large values that were kept out of it.
 
     Attributes
     ----------
     pickled
         The pickle. It refers to large values by their index.
     large
-        These values. They are not copied: the arrays are those of the program.
+        The large values. The arrays are the program's own, not copies.
     table
-        What other programs can read of the value (`taskgraph.state.table`), or nothing.
+        A description of the value that other programs can read (`taskgraph.state.table`), or empty bytes.
     shared
         The indices of the large values that are expected to be the same in all tasks.
     """
@@ -54,9 +58,10 @@ class Packed(NamedTuple):
         return sum(size_of_part(self.large[at]) for at in self.shared)
 
     def frozen(self, copy: _Copy | None = None, copy_shared: _Copy | None = None) -> Packed:
-        """Return a copy that stays the same when the program changes its arrays.
+        """Return a copy that is not affected when the program changes its arrays.
 
-        `copy_shared` may copy all of the shared ones, and `copy` all others.
+        `copy_shared`, if given, is called to copy the list of shared arrays, and `copy` to copy all other arrays. If a
+        function is missing or returns None, the arrays are copied in the ordinary way.
         """
         large, shared = list(self.large), frozenset(self.shared if copy_shared else ())
         for is_shared, function in (False, copy), (True, copy_shared):
@@ -69,13 +74,13 @@ class Packed(NamedTuple):
 
 
 class ArrayContent(NamedTuple):
-    """Stands for an array whose reader copies it at once. So it is read as a view of the snapshot."""
+    """Wraps an array that the restoring code copies at once, so that it can be unpickled as a view of the snapshot."""
 
     array: NDArray[Any] | DeviceMemory
 
 
 def is_large(value: object) -> bool:
-    """Return whether a value is stored apart."""
+    """Return whether `value` is stored outside the pickle."""
     if type(value) is bytes:
         return len(value) >= LARGE
     if type(value) is not np.ndarray or value.nbytes < LARGE or value.dtype.hasobject:
@@ -86,10 +91,10 @@ def is_large(value: object) -> bool:
 
 
 class Places:
-    """Gives each large value the position in a snapshot that it had in the snapshot before.
+    """Assigns each large value the position that it had in the previous snapshot.
 
-    A snapshot is compared with the one before position by position. Without this, a new value would move all that
-    follow it, and they would be stored and sent again.
+    Snapshots are compared position by position. Without stable positions, a new value would shift all values after it,
+    and they would be stored and sent again.
     """
 
     def __init__(self) -> None:
@@ -103,7 +108,7 @@ class Places:
         by_size: dict[int, list[int]] = collections.defaultdict(list)
         for (_, size), at in reversed(left.items()):
             by_size[size].append(at)
-        for index, (_, size) in enumerate(memory):  # a new array, in place of an old one of the same size
+        for index, (_, size) in enumerate(memory):  # a new value takes the position of a vanished one of equal size
             if places[index] < 0 and by_size[size]:
                 places[index] = by_size[size].pop()
         free = [at for some in by_size.values() for at in some]

@@ -1,7 +1,12 @@
-"""Pickle the state of a loop, and what a task has received.
+"""Pickle the state of a loop, and the values that a task has received.
 
-Objects that a restarted function makes again are pickled as their paths, views of arrays as views, and large arrays are
-kept out of the pickle.
+Plain pickle is not enough for a restore. It would duplicate objects that the setup code recreates, turn views into
+independent arrays, copy large arrays, and reject many objects, such as closures and weak references. `StatePickler`
+therefore stores a recreated object as its path, keeps views as views, keeps large arrays out of the pickle, and adds
+reducers for the other types.
+
+To *reduce* an object is to return a function and arguments that recreate it, as ``__reduce__`` does. An *atom* is a
+number, a string, short bytes, None, or a tuple of atoms. For *records*, see `taskgraph.state.records`.
 """
 
 from __future__ import annotations
@@ -59,7 +64,7 @@ class CannotCopy(pickle.PicklingError):
 
 
 def dumps(value: object) -> bytes:
-    """Pickle a value that refers to nothing else, such as a received one. `loads` reads it."""
+    """Pickle a self-contained value, such as a received one, with no references by path. `loads` reads the result."""
     stream = io.BytesIO()
     StatePickler(stream, {}, NO_TASK, None).dump(value)
     return stream.getvalue()
@@ -71,7 +76,7 @@ def loads(pickled: bytes) -> Any:
 
 
 def pack(value: object) -> Packed:
-    """Pickle a value that refers to nothing else. Its large arrays are not copied."""
+    """Pickle a self-contained value, keeping its large arrays outside the pickle without copying them."""
     stream = io.BytesIO()
     pickler = StatePickler(stream, {}, NO_TASK, [])
     pickler.dump(value)
@@ -79,12 +84,12 @@ def pack(value: object) -> Packed:
 
 
 def unpack(parts: Sequence[Stored]) -> Any:
-    """Return the value that `pack` has pickled, from the parts of a snapshot (`Places`)."""
+    """Return the value that `pack` has pickled, given the parts of a snapshot as `Places.parts` arranges them."""
     return StateUnpickler(from_parts(parts)).load()
 
 
 NO_TASK = object()
-"""Takes the place of the task where there is none."""
+"""The value of the `task` argument when there is no task."""
 
 _DEPTH = 10_000
 _CONTAINERS = (list, tuple, dict)
@@ -95,7 +100,7 @@ _REPLACED = frozenset({set, frozenset, ArrayContent, *_LIST_ITERATORS})
 
 @contextmanager
 def _deep_recursion() -> Iterator[None]:
-    """Allow longer chains of objects than Python does by default. They need up to 3 MB of the stack."""
+    """Raise the recursion limit, so that long chains of objects can be pickled. They need up to 3 MB of stack."""
     before = sys.getrecursionlimit()
     sys.setrecursionlimit(max(before, _DEPTH))
     try:
@@ -105,15 +110,38 @@ def _deep_recursion() -> Iterator[None]:
 
 
 class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
-    """Pickles objects that the restored function also has as their paths, and views as views.
+    """A pickler that stores the objects that also exist after a restart as their paths, and views as views.
 
-    Appends large values to `large`, unless that is None. `memory` contains the arrays and tensors that the function has
-    too. New ones may share their memory. `around` names the variables that functions may share with a running one, by
-    the code of the function, and tells whether they may be assigned again. `is_deep` says that long chains of objects
-    need a deeper recursion than Python allows. Then some objects are made first, and filled later. `is_state`
-    says that the value is the state of a loop, and no result or message. If `left_out` is a dictionary, it takes the
-    scratch objects that have no pickle, by id. Unless `copies` is None, the records of long lists are pickled in bulk.
-    It has the ids of the lists that are copies of those in `paths`.
+    Parameters
+    ----------
+    paths
+        The paths of the objects that also exist after a restart, by id.
+    task
+        The task that `comm` belongs to, or `NO_TASK`. The pickle only refers to it.
+    large
+        The list to which large values are appended. With None, they go into the pickle.
+    memory
+        The arrays and tensors that also exist after a restart. New arrays and tensors may share their memory.
+    is_state
+        Whether the value is the state of a loop, rather than a result or a message.
+    is_deep
+        Whether the value has chains of objects that exceed the recursion limit. If so, some objects are pickled empty,
+        and their contents follow after the value.
+
+    Attributes
+    ----------
+    around
+        For the code of each nested function: the variables that it may share with a running function, each with whether
+        the running function may reassign it.
+    left_out
+        If this is a dictionary, scratch objects that cannot be pickled are omitted, and added to it by id.
+    copies
+        Unless this is None, the records in long lists are pickled in bulk. It has the ids of the lists that are shallow
+        copies of lists in `paths`.
+    types
+        The classes of the objects that were reduced.
+    weak
+        Weak references to the targets of all pickled weak references.
     """
 
     def __init__(
@@ -144,12 +172,16 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         self.weak: list[weakref.ref[Any]] = []
         self._containers: dict[int, object] = {}
         self.copies: Container[int] | None = None
-        self._lists: dict[int, tuple[object, bool]] = {}  # each long one, and whether it is in pieces
+        self._lists: dict[int, tuple[object, bool]] = {}  # by id: each long list, and whether it is pickled in bulk
         self._indices: dict[int, int] = {}
         self.around: dict[types.CodeType, dict[str, bool]] = {}
 
     def _refuse_late_binding(self, function: types.FunctionType) -> None:
-        """Refuse a function made in the loop that shares a variable which is assigned again: it would get a copy."""
+        """Refuse a closure created in the loop if a variable that it shares with a running function is reassigned.
+
+        After a restore, the closure would have its own copy of the variable, so the two would no longer see each
+        other's assignments.
+        """
         code = function.__code__
         around = self.around.get(code, {})
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
@@ -168,12 +200,12 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
                 )
 
     def _reduce_function(self, function: types.FunctionType) -> Any:
-        """Return how to make a function again. It keeps the variables that it shares with other functions."""
+        """Reduce a function together with its closure cells, so that it still shares them with other functions."""
         make, (*arguments, _), (attributes, slots), *more = cloudpickle.Pickler.reducer_override(self, function)
         return make, (*arguments, function.__closure__), (attributes, slots | {"__closure__": None}), *more
 
     def _reduce_proxy(self, proxy: Any) -> tuple[Any, ...]:
-        """Return how to make a `weakref.proxy` again, with its callback."""
+        """Reduce a `weakref.proxy`, including its callback."""
         try:
             target = proxy.__reduce_ex__.__self__
         except ReferenceError:
@@ -182,12 +214,12 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         return weakref.proxy, (target, *gc.get_referents(proxy))
 
     def _add_weak(self, target: object) -> None:
-        """Remember an object that a weak reference does not keep alive. Most classes never end."""
+        """Note the target of a weak reference in `weak`. Classes are never freed, unless a function defined them."""
         if target is not None and (not isinstance(target, type) or is_class_of_function(target)):
             self.weak.append(weakref.ref(target))
 
     def dump(self, value: object) -> None:
-        """Pickle an object, and after it the contents that were left for later."""
+        """Pickle `value`, followed by further pickles with the contents that were deferred."""
         with _deep_recursion():
             super().dump(value)
             while self._later:
@@ -195,9 +227,13 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
                 super().dump(later)
 
     def _leave_for_later(self, made: tuple[Any, ...], value: object) -> tuple[Any, ...]:
-        """Return how to make an object again, without its content if it is deep in the recursion."""
+        """Return the reduction `made`, deferring its content if that is needed to limit the depth of recursion.
+
+        With `is_deep`, about one object in `_MOST_NESTED` is pickled empty, and `dump` writes its content afterwards.
+        """
         self._nested += 1
-        has_plain_hash = type(value).__hash__ in (None, object.__hash__)  # another one may need the attributes at once
+        # A custom `__hash__` may read attributes as soon as the object is put into a set or dictionary.
+        has_plain_hash = type(value).__hash__ in (None, object.__hash__)
         if not self._is_deep or self._nested < _MOST_NESTED or not has_plain_hash:
             return made
         self._nested = 0
@@ -206,7 +242,10 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         return make, arguments
 
     def stand_in(self, value: Any) -> Any:
-        """Return what stands for an object that is not pickled, or None. `SkipsAtoms` asks about few."""
+        """Return the persistent id that replaces `value` in the pickle, or None to pickle it normally.
+
+        `SkipsAtoms` filters out most objects in compiled code, and calls this only for likely candidates.
+        """
         if value is self._task:
             return ("task",)
         if value is find_ours:
@@ -217,7 +256,7 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         if id(value) in SCRATCH_OBJECTS and id(value) not in self._scratch and self._is_state:
             if self._leaves_out(value):
                 return None
-            self._scratch.add(id(value))  # the loop has made it, so a restart needs a copy
+            self._scratch.add(id(value))  # the loop has created it, so it must be pickled, and marked again on loading
             self._later.append((value, None))
         if type(value) is float and value != value:
             return ("nan", id(value))
@@ -247,14 +286,17 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         return value is self._task or id(value) in self.paths
 
     def _plain(self, value: Any) -> Any:
-        """Pickle a container of atoms at once. Otherwise `persistent_id` would be called for each item."""
+        """Pickle a container of atoms with plain pickle, which avoids a call of `persistent_id` for each item."""
         if id(value) in self._containers:
             return ("plain", id(value))
         self._containers[id(value)] = value
         return ("plain", id(value), pickle.dumps(value, protocol=5))
 
     def _records(self, value: list[Any]) -> Any:
-        """Pickle the plain records of a list at once. Others may refer to it, so it is made first and filled later."""
+        """Return a persistent id with the plain records of a list pickled in bulk, or None if it has no run of them.
+
+        Other items may refer back to the list, so the unpickler creates the list first and fills it later.
+        """
         assert self.copies is not None
         if id(value) in self._lists:
             return ("records", id(value)) if self._lists[id(value)][1] else None
@@ -263,14 +305,20 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         return ("records", id(value), *pieces) if pieces else None
 
     def _set(self, value: Any) -> Any:
-        """Keep the order of a set. It may contain objects that refer to it, so it is made first and filled later."""
+        """Return a persistent id for a set that preserves its iteration order.
+
+        The elements may refer back to the set, so the unpickler creates the set first and fills it later.
+        """
         if id(value) in self._containers:
             return ("set", id(value), type(value))
         self._containers[id(value)] = value
         return ("set", id(value), type(value), list(value), layout_of(value))
 
     def _iterator(self, value: Any) -> Any:
-        """Refer to an iterator over a list that is filled only later. Until then its position may lie outside."""
+        """Return a persistent id for an iterator over a list that is restored in place, or None for another list.
+
+        The list is filled only after unpickling. Until then the position may be out of range, so it is set later.
+        """
         make, (values,), *index = value.__reduce__()
         return ("iterator", id(value), make, values, *index) if index and id(values) in self.paths else None
 
@@ -286,7 +334,7 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         return ("array", index, value.dtype, value.shape, "C" if value.flags.c_contiguous else "F")
 
     def reduce(self, value: Any) -> Any:
-        """Return how to make an object again, or ``NotImplemented`` if pickle knows that."""
+        """Reduce `value`, or return ``NotImplemented`` to leave it to pickle's default handling."""
         cls, is_state = type(value), self._is_state
         if is_state and cls in AS_NUMBER:
             return reduce_number(value)
@@ -324,15 +372,15 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         return whole and self._leave_for_later(whole, value)
 
     def _reduce_special(self, value: Any, is_state: bool) -> Any:
-        """Return how to make an object of Python itself again, or a tensor."""
-        if type(value) in weakref.ProxyTypes:  # first, because it seems to be of the type of its target
+        """Reduce an object for which `_is_special` holds: mainly Python's own types, tensors and array subclasses."""
+        if type(value) in weakref.ProxyTypes:  # tested first, because a proxy passes `isinstance` for its target
             return self._reduce_proxy(value)
         if type(value) is types.FunctionType and value in REPLACEMENTS:
             return pkgutil.resolve_name, (REPLACEMENTS[value],)
         if ours := reduce_ours(value):
             return ours
         if isinstance(value, type | types.FunctionType) and is_at_module_level(value):
-            return value.__qualname__  # cloudpickle would make a second class of one in the user's script
+            return value.__qualname__  # by name: cloudpickle would duplicate a class of the user's script
         if isinstance(value, type) and issubclass(value, ctypes.Array):
             return operator.mul, (value._type_, value._length_)
         if made := reduce_constant(value):
@@ -351,7 +399,7 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         if view := reduce_dict_view(value) or reduce_memoryview(value):
             return view
         if isinstance(value, weakref.ref):
-            self._add_weak(weakref.ref.__call__(value))  # a `WeakMethod` itself would return a new method
+            self._add_weak(weakref.ref.__call__(value))  # calling a `WeakMethod` would create a new bound method
             return _reduce_weak_reference(value)
         if isinstance(value, types.GeneratorType):
             return reduce_generator(value)
@@ -378,13 +426,19 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
 
 
 def _name_to_import(module: types.ModuleType) -> str | None:
-    """Return the name of a module with a class of its own, as a lazy one has. Its copy would lack most attributes."""
+    """Return the name by which to import an instance of a module subclass, such as a lazy module, or else None.
+
+    A copy of such a module would lack most of its attributes.
+    """
     name = vars(module).get("__name__")
     return name if type(module) is not types.ModuleType and type(sys.modules.get(name or "")) is type(module) else None
 
 
 def _is_scratch(value: object) -> bool:
-    """Return whether the program has declared an object as scratch. Our own handles have no `reduce`."""
+    """Return whether the program has declared `value` as scratch.
+
+    The handles that taskgraph's own adapters declare have the same kind, but no `reduce`, and do not count.
+    """
     adapter = adapter_of(type(value))
     return id(value) in SCRATCH_OBJECTS or (adapter.kind is SCRATCH and adapter.reduce is not None)
 
@@ -401,7 +455,7 @@ def _is_special(cls: type) -> bool:
 
 
 def is_copied_as_another_class(value: Any) -> bool:
-    """Return whether a library has made the class of an object, and copies of the object would be of another one."""
+    """Return whether `value` has a class that a library created dynamically, and would unpickle as another class."""
     cls = type(value)
     if not isinstance(cls.__reduce__, types.FunctionType) or is_of_program(cls.__module__) or is_at_module_level(cls):
         return False
@@ -410,16 +464,16 @@ def is_copied_as_another_class(value: Any) -> bool:
 
 
 def _with_full_name(cls: type, made: Any) -> Any:
-    """Add the `__qualname__` of a class, which cloudpickle leaves out, to how it is made."""
+    """Add the `__qualname__` of `cls`, which cloudpickle omits, to the reduction `made`."""
     if isinstance(made, tuple) and len(made) > 2:
         made[2][0]["__qualname__"] = cls.__qualname__
     return made
 
 
 def _reduce_subclass(array: Any) -> Any:
-    """Return how to make an array of a subclass again, or None if the subclass defines that itself.
+    """Reduce an instance of an array subclass. Return None if the subclass defines its own ``__reduce__``.
 
-    NumPy would forget its attributes, and of a masked array whether it has a mask.
+    NumPy's reduction would lose the instance's attributes, and whether a masked array has a mask at all.
     """
     as_numpy: tuple[object, ...] = np.ndarray.__reduce__, np.ma.MaskedArray.__reduce__
     if type(array).__reduce__ not in as_numpy:
@@ -440,18 +494,19 @@ def _fill_cell(cell: types.CellType, content: tuple[object]) -> None:
 
 
 def _reduce_exception(error: BaseException) -> tuple[Any, ...]:
-    """Return how to make an exception again, with those that led to it. Its traceback cannot be kept."""
+    """Reduce an exception together with its cause and context. The traceback cannot be saved."""
     make, arguments, state = (*reduced(error), None)[:3]
     if _has_own_arguments(type(error)):
         make, arguments = _exception, (type(error), error.args)
-    names = ["__cause__", "__context__", "__suppress_context__"]  # the first sets the last one too
+    # Setting `__cause__` also sets `__suppress_context__`, so the latter must come after it.
+    names = ["__cause__", "__context__", "__suppress_context__"]
     if isinstance(error, AttributeError | NameError):
         names.append("name")
     return make, arguments, (state or {}) | {name: getattr(error, name) for name in names}
 
 
 def _has_own_arguments(cls: type[BaseException]) -> bool:
-    """Tell whether the parameters of an exception may differ from its `args`, from which pickle would make it again."""
+    """Return whether the constructor's parameters may differ from `args`, with which pickle would call it."""
     return isinstance(cls.__init__, types.FunctionType) and cls.__reduce__ is BaseException.__reduce__
 
 
@@ -461,7 +516,7 @@ def _exception(cls: type[BaseException], arguments: tuple[object, ...]) -> BaseE
 
 
 def _reduce_weak_reference(value: Any) -> tuple[Any, ...]:
-    """Return how to refer weakly to the same object. It is a part of the pickle, and ends if nothing else keeps it."""
+    """Reduce a weak reference. Its target is pickled too, and is freed after loading unless something else holds it."""
     target = value()
     if target is None:
         return _dead_reference, ()
@@ -483,7 +538,10 @@ class _Ended:
 
 
 def _code(file: str, make: Callable[..., types.CodeType], arguments: Sequence[object]) -> types.CodeType:
-    """Make code again with the name of its file, which cloudpickle leaves out. It tells whose code it is."""
+    """Recreate a code object with its file name, which cloudpickle omits.
+
+    The file name distinguishes the program's code from that of libraries.
+    """
     return make(*arguments).replace(co_filename=file)
 
 
@@ -499,26 +557,26 @@ def _done(result: object, error: BaseException | None) -> futures.Future[object]
 
 @PerType
 def may_fail_to_load(cls: type) -> bool:
-    """Tell whether a class of the program says itself how to make an object again, and may be wrong.
+    """Return whether a class of the program customizes unpickling, and so deserves a trial load.
 
-    An object with `__del__` does not count. A copy of it, made to find out, might delete what belongs to both.
+    Classes with `__del__` are excluded: the finalizer of the trial copy might release a resource of the original.
     """
     return takes_part_in_loading(cls) and is_of_program(cls.__module__) and not hasattr(cls, "__del__")
 
 
 def takes_part_in_loading(cls: type) -> bool:
-    """Return whether pickle calls methods of a class, written in Python, to make one of its objects again."""
+    """Return whether unpickling an instance of `cls` calls any of its methods that are written in Python."""
     names = [
         "__new__", "__reduce__", "__reduce_ex__", "__getnewargs__", "__getnewargs_ex__", "__setstate__", "__setitem__",
         "__hash__", "__getattr__", "append", "extend",
     ]  # fmt: skip
-    if issubclass(cls, dict | set | collections.deque):  # they are made without arguments
+    if issubclass(cls, dict | set | collections.deque):  # their constructors are called without arguments
         names.append("__init__")
     return any(isinstance(getattr(cls, name, None), types.FunctionType) for name in names)
 
 
 def kept_alive(state: object, paths: Mapping[int, str], task: object, is_deep: bool) -> set[int]:
-    """Return the ids of the objects that a state refers to, other than by weak references."""
+    """Return the ids of the objects that `state` reaches through strong references."""
     pickler = _StrongReferences(io.BytesIO(), paths, task, [], is_deep=is_deep)
     pickler.dump(state)
     return pickler.found
@@ -550,14 +608,16 @@ class StateUnpickler(Unpickler):
     task
         The task that `comm` belongs to.
     copies
-        False: the large values are arrays, and views of them that are read-only take the place of copies.
+        Whether to copy the large arrays. With False, the large values must be arrays, and the result has read-only
+        views of them.
     find
-        Returns the object for a path that is not known. None: such a path is an error.
+        Returns the object for a path that is not in `known`. With None, such a path is an error.
 
     Attributes
     ----------
     iterators
-        Iterators over lists that the caller still has to fill, each with its position.
+        Iterators over lists that are restored in place, each with its position. The caller sets the positions after it
+        has filled the lists.
     """
 
     def __init__(
@@ -580,7 +640,8 @@ class StateUnpickler(Unpickler):
 
     def load(self) -> Any:
         """Return what was pickled."""
-        with warnings.catch_warnings(action="ignore", category=DeprecationWarning), _deep_recursion():  # of `reduced`
+        # Python 3.12 deprecates the pickling of `itertools` objects (see `reduced`), so that warning is ignored.
+        with warnings.catch_warnings(action="ignore", category=DeprecationWarning), _deep_recursion():
             value, later = super().load(), []
             while self._stream.tell() < self._size:
                 later += super().load()
@@ -601,7 +662,7 @@ class StateUnpickler(Unpickler):
                 if self._find is None:
                     raise Unkeepable(path, "in the saved state, but not in the program")
                 return self._find(path)
-            case ("text", path, encoded):  # a program may compare it with the constant by `is`
+            case ("text", path, encoded):  # reuse the constant, which a program may compare with `is`
                 text, constant = encoded.decode(errors="surrogatepass"), self._known.get(path)
                 return constant if constant == text else text
             case ("iterator", number, make, values, index):
@@ -622,7 +683,7 @@ class StateUnpickler(Unpickler):
                 if content:
                     fill_set(made, *content)
                 return made
-            case ("nan", number):  # containers find it only by its identity
+            case ("nan", number):  # NaN is unequal to itself, so containers find it only by identity
                 return self._made.setdefault(number, float("nan"))
             case ("content", index, *_) if isinstance(self._large[index], DeviceMemory):
                 return self._large[index]

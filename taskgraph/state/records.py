@@ -1,7 +1,10 @@
-"""Tell which classes are the parts of records, for which snapshots have compiled shortcuts.
+"""Recognize records, and pickle long lists of them quickly.
 
-A record is what long histories and populations consist of: numbers, text and arrays, in tuples, lists, dictionaries and
-plain objects. The general rules would ask a dozen questions about each of them, which takes far longer than its pickle.
+A *record* is an item of a long list such as a history or a population. It consists of numbers, strings and arrays,
+nested in tuples, lists, dictionaries and plain objects. The general rules for saving state make a dozen checks on each
+object, which takes far longer than pickling it. Snapshots therefore have compiled fast paths for records.
+
+A *run* is a stretch of consecutive items that nothing else refers to, so that they can be pickled separately.
 """
 
 from __future__ import annotations
@@ -25,22 +28,25 @@ from taskgraph.state.files import is_file
 from taskgraph.state.kinds import OBJECT, TUPLE, kind_of_type
 
 NUMBERS = frozenset(np.dtype(code).type for code in "?bBhHiIlLqQefdFD")
-"""The scalars of NumPy, without those whose bytes include padding or need a unit."""
+"""NumPy's scalar types, except those whose bytes include padding or that need a unit."""
 
 AS_NUMBER: dict[type, type] = {
     np.dtype(code).type: number for codes, number in (("bBhHiIlLqQ", int), ("efd", float)) for code in codes
 }
-"""Those that a number of Python represents exactly, with its type."""
+"""The NumPy scalar types that a Python number represents exactly, each with that Python type."""
 
 _SHORTEST_RUN = 8
 
 Piece = list[Any] | tuple[bytes, Sequence[str]] | bytes
-"""Some items, or their pickle with the texts that it refers to. Older checkpoints have pickles that refer to none."""
+"""A section of a list: either the items themselves, or the pickle of a run and the strings that it refers to.
+
+In older checkpoints, a run is a bare pickle, which refers to no external strings.
+"""
 
 
 @PerType
 def form_of_class(cls: type) -> Form:
-    """Return the form that all objects of a class have. Stored checksums depend on the answer."""
+    """Return the `Form` as which the fast paths treat instances of `cls`. Stored checksums depend on the result."""
     if cls in NUMBERS:
         return Form.NUMBER
     if issubclass(cls, ATOMS) or adapter_of(cls) != Adapter():
@@ -53,7 +59,7 @@ def form_of_class(cls: type) -> Form:
 
 
 def _is_plain(cls: Any) -> bool:
-    """Return whether the attributes of an object are all that there is to know about it."""
+    """Return whether instances of `cls` are fully described by their attributes."""
     if (
         kind_of_type(cls) is not OBJECT
         or builtin_type(cls) is not object
@@ -65,29 +71,30 @@ def _is_plain(cls: Any) -> bool:
 
 
 def reduce_number(value: Any) -> Any:
-    """Return how to make one of `AS_NUMBER` again. NumPy's own way takes longer, but keeps the bits of NaN."""
+    """Reduce a scalar of a type in `AS_NUMBER`. NaN uses NumPy's own reduction, which is slower but keeps its bits."""
     cls = type(value)
     return (cls, (AS_NUMBER[cls](value),)) if value == value else value.__reduce__()
 
 
 def in_pieces(items: list[Any], *, is_copy: bool) -> list[Piece]:
-    """Split a list into pickles of the runs that need no special care, and lists of the other items.
+    """Split a list into pickled runs, and plain lists of the items between them.
 
     Parameters
     ----------
     is_copy
-        Whether another list has the same items, which is not pickled itself.
+        Whether `items` is a shallow copy of a list that is not pickled itself. Each item then has one more reference.
 
     Returns
     -------
     list
-        What `joined` takes. It is empty if there are no such runs.
+        The pieces, which `joined` reassembles. The list is empty if there are no runs.
     """
     pieces: list[Piece] = []
     end = 0
     for start, stop, texts in private_runs(items, 1 + is_copy, AS_NUMBER, _SHORTEST_RUN):
-        # The pickler takes the shared texts for objects that it has written already, and only refers to them. They go
-        # into the caller's pickle, where each stays one object. In a list they would be pickled apart once more.
+        # Other objects may refer to the same strings. Putting these into the memo makes this pickler write only
+        # references to them. The strings themselves go into the caller's pickle, which preserves their identity. They
+        # are passed in a deque, because the caller would pickle a list of strings separately again.
         stream = io.BytesIO()
         pickler = _RunPickler(stream, 5)
         pickler.memo = {id(text): (at, text) for at, text in enumerate(texts)}
@@ -103,7 +110,7 @@ def joined(pieces: list[Piece]) -> list[Any]:
 
 
 def _load_run(piece: tuple[bytes, Sequence[str]] | bytes) -> Any:
-    """Load a run, after some instructions that put its texts into the unpickler's memo."""
+    """Unpickle a run, prefixed with opcodes that put its shared strings into the unpickler's memo."""
     pickled, texts = (piece, ()) if isinstance(piece, bytes) else piece
     remember = pickle.NONE + pickle.BINPERSID + pickle.MEMOIZE + pickle.POP
     return _RunUnpickler(remember * len(texts) + pickled, texts).load()

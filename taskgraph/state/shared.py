@@ -1,4 +1,8 @@
-"""Which of the large values of a saved state belong to some objects. They are recognized by their memory."""
+"""Find the large values of a saved state that belong to given objects.
+
+Adapters name the objects that are the same in all tasks, such as a model's parameters, but a saved state has only a
+list of large values. The two are matched by the addresses of their memory.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,10 @@ from taskgraph.state.views import address_of
 
 
 def in_memory_of(objects: Iterable[object], large: Sequence[Large]) -> tuple[int, ...]:
-    """Return the indices of the values that are the memory of arrays or tensors among the objects, and no copy."""
+    """Return the indices of the values in `large` that are the actual memory of arrays or tensors in `objects`.
+
+    Copies of that memory do not match.
+    """
     keys = set(map(_key_of_object, objects))
     return tuple([at for at, one in enumerate(large) if _key_of_large(one) in keys])
 

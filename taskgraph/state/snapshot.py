@@ -1,10 +1,17 @@
-"""Save the state of a loop before a step, and restore it.
+"""Save the state of a loop before a step, and restore it after a failure.
 
-Rule 1: an object that exists when the loop begins is restored in place. Objects that the loop has made are pickled. One
-pickle contains everything, so that two names of one object stay two names of one object.
-Rule 2: a view of an array stays a view.
-Rule 3: a very large array that has not changed since the loop began is not stored. The restarted function makes it.
-Rule 4: other large arrays are stored apart from the pickle, and never copied here. The snapshot stores their changes.
+After a failure, the setup code (the code before the loop) runs again and recreates its objects. When the program
+reaches the loop, `LoopState` finds these objects by their paths, such as ``model.layers[0].weight``, and loads the
+saved state into them. An object's *content* is what is saved of it, and to *fill* an object is to load such a content
+in place. The object's `Kind` defines both operations.
+
+- Rule 1: an object that exists when the loop begins is restored in place. Objects that the loop has created are
+  pickled. A single pickle contains everything, so that two names for one object still share that object after a
+  restore.
+- Rule 2: a view of an array is restored as a view.
+- Rule 3: a very large array that has not changed since the loop began is not stored, since the setup code recreates it.
+- Rule 4: other large arrays are stored outside the pickle, and this module never copies them. The snapshot stores only
+  the blocks that have changed.
 """
 
 from __future__ import annotations
@@ -46,13 +53,16 @@ from taskgraph.state.walk import INSTEAD, Refused, RefusedPart, Unkeepable, reac
 from taskgraph.state.writes import written_in_each_step
 
 CONSTANT = 1 << 20
-"""A shorter array is always stored. It may come from `np.empty`, and contain something else after a restart."""
+"""The size in bytes from which a writable array is left out of snapshots for as long as it is unchanged.
+
+A smaller one is always stored: it may come from `np.empty`, and so hold different data after a restart.
+"""
 
 WATCHED = 1 << 20
-"""A read-only array with more bytes counts as constant, unless the program makes arrays writable."""
+"""A read-only array of more bytes than this is not checked for changes, unless the program makes arrays writable."""
 
 _ALIGNED = 4096
-"""Programs align memory to at most so many bytes."""
+"""The largest alignment, in bytes, that a program is assumed to give its arrays (see `LoopState._follow_views`)."""
 
 _LIST = "Make a list of what it yields: items = iter(list(...))"
 
@@ -65,24 +75,29 @@ SavedOutside = tuple[list[tuple[str, Any]], list[tuple[str, Any]], Any]
 
 
 class SavedState(NamedTuple):
-    """A state that has been unpickled, and is not restored yet.
+    """A state that has been unpickled, but not yet applied to the program's objects.
 
     Attributes
     ----------
-    contents, classes
-        The content of each object that the loop began with, and the class that the loop has given it, by path.
+    contents
+        The path and the content of each object that is restored in place.
+    classes
+        The path and the new class of each object whose ``__class__`` the loop has reassigned.
     variables, deleted
-        The variables, and the names of those that the loop has deleted.
+        The variables, and the names of the variables that the loop has deleted.
     results
-        What cached functions have returned.
+        The results that cached functions hold.
     prints
-        The checksums that the restored state must have.
+        The checksums (fingerprints) that the restored state must match, by path.
     outside, names
-        What the task has changed outside of its function: contents of objects, and variables.
-    settings, hooks
-        What it has set for its thread, and the hooks of its tensors.
+        The task's changes outside of its function, such as at module level: contents of objects, and assigned
+        variables.
+    settings
+        The settings of the task's thread (`taskgraph.state.settings`).
+    hooks
+        Each tensor whose hooks the loop has changed, with these hooks.
     iterators
-        Iterators over lists, each with its position.
+        Iterators over lists, each with the position to set once its list has been filled.
     """
 
     contents: list[tuple[str, Any]]
@@ -99,9 +114,16 @@ class SavedState(NamedTuple):
 
 
 class Growth(NamedTuple):
-    """How many bytes the first step adds to a snapshot: at least, and if it changes all arrays that it could.
+    """An estimate of the number of bytes that the first step adds to a snapshot.
 
-    `shared` is the part of `certain` that is the same in all tasks.
+    Attributes
+    ----------
+    certain
+        The bytes that the step is sure to add.
+    possible
+        The bytes that it adds if it changes every writable array that is still left out as unchanged.
+    shared
+        The part of `certain` that is the same in all tasks.
     """
 
     certain: int
@@ -110,9 +132,9 @@ class Growth(NamedTuple):
 
 
 class LoopState:
-    """The variables that a loop needs before a step, and all objects that they lead to.
+    """The variables that a loop needs before a step, and all objects reachable from them.
 
-    Each kind of loop has a subclass, which says what else belongs to its state.
+    Each kind of loop has a subclass, which defines what else belongs to its state.
 
     Parameters
     ----------
@@ -121,13 +143,13 @@ class LoopState:
     task
         The task that `comm` belongs to, if there is one. It is not part of the state.
     outer
-        The state of the loop around this one, or None. Large arrays that a step of that loop has made are always
-        stored, because they may contain old memory.
+        The state of the enclosing loop, or None. Large arrays that a step of the enclosing loop has created are always
+        stored, because they may contain uninitialized memory, which would differ after a restart.
 
     Attributes
     ----------
     outside
-        What the program uses without saving it.
+        The objects that the program uses, but that are not saved.
 
     Raises
     ------
@@ -137,7 +159,7 @@ class LoopState:
 
     outside: Outside
     _left_out: dict[int, object] | None = None
-    """Takes the scratch objects without a pickle, if this kind of loop can go without them."""
+    """Collects the scratch objects that cannot be pickled, by id. None if this kind of loop cannot omit them."""
 
     def __init__(
         self, frames: Sequence[types.FrameType], task: object = pickling.NO_TASK, outer: LoopState | None = None
@@ -148,9 +170,9 @@ class LoopState:
         self._leave_out: tuple[type, ...] = () if task is pickling.NO_TASK else (type(task),)
         self._is_deep = False
         self._loaded: set[type] = set()
-        self._pickled: set[type] = set()  # the classes within the snapshots so far
+        self._pickled: set[type] = set()  # the classes of the objects in all snapshots so far
         self._weak: list[weakref.ref[Any]] = []
-        self._tried: dict[int, tuple[object, bool]] = {}  # keeps the results alive, so that no id is used twice
+        self._tried: dict[int, tuple[object, bool]] = {}  # holds each cached result, so that its id is not reused
         variables = self._variables()
         self._names = list(variables)
         self._found = self._find(variables | random_state.of_thread())
@@ -164,7 +186,9 @@ class LoopState:
         inner = cached_results.cached_functions({path: value for path, (value, _) in self._found.items()}, {})
         self._inner_cached = {path: one for path, one in inner.items() if cached_results.uses_variables_around(one)}
         constant = None if outer is None else {id(outer._found[path][0]) for path in outer._first}
-        self._first: dict[str, int | None] = {  # a restore needs no checksums of what it fills
+        # The arrays that are left out while they are unchanged, each with its initial checksum. The checksums are
+        # computed later, because a restore does not need them for the arrays that it overwrites.
+        self._first: dict[str, int | None] = {
             path: None
             for path, (value, kind) in self._found.items()
             if not kind.is_given and _may_stay(value) and (constant is None or id(value) in constant)
@@ -173,7 +197,7 @@ class LoopState:
     # ---- for subclasses ----
 
     def _variables(self) -> dict[str, object]:
-        """Return the variables of the state as they are now, by path."""
+        """Return the current values of the state's variables, by path."""
         raise NotImplementedError
 
     def entries(self) -> dict[str, Entry]:
@@ -181,11 +205,14 @@ class LoopState:
         raise NotImplementedError
 
     def _find(self, roots: Mapping[str, object]) -> Found:
-        """Return the objects that some variables lead to. `outside` is set afterwards at the latest."""
+        """Return the objects reachable from `roots`. A subclass must have set `outside` by the time this returns."""
         return {path: (value, kind) for path, value, kind in reach(roots, self._leave_out)}
 
     def _borrowed(self) -> dict[str, object]:
-        """Return objects that something else saves and restores in place, by path. References to them are kept."""
+        """Return the objects that some other code saves and restores in place, by path.
+
+        This state does not save their contents, but it preserves references to them.
+        """
         return {}
 
     def _tensors(self) -> Found:
@@ -193,10 +220,10 @@ class LoopState:
         return {path: one for path, one in self._found.items() if one[1].is_tensor}
 
     def _note_contents(self, contents: Sequence[tuple[str, Any]]) -> None:
-        """Look at the contents that a snapshot has just taken, by path."""
+        """Inspect the contents that a snapshot has just taken, each with its path. The default does nothing."""
 
     def _take_outside(self) -> SavedOutside:
-        """Return what belongs to the state although no variable leads to it."""
+        """Return the parts of the state that are not reachable from any of its variables."""
         return [], [], settings.take(lambda one: id(one) in self._all_paths())
 
     def _restore_outside(self, saved: SavedState) -> None:
@@ -204,7 +231,7 @@ class LoopState:
         settings.restore(saved.settings)
 
     def _restore_holdings(self, saved: SavedState) -> None:
-        """Give the libraries back the objects that they hold for the program, such as open figures."""
+        """Hand the restored objects back to the libraries that hold them for the program, such as open figures."""
         holdings.restore(saved.variables)
 
     def _readable(self, variables: Mapping[str, object], outside: Iterable[tuple[str, Any]]) -> dict[str, object]:
@@ -212,24 +239,30 @@ class LoopState:
         return of_program(variables)
 
     def _not_kept(self, frame: types.FrameType, kept: list[str]) -> dict[str, object]:
-        """Return what stands for the variables that the loop assigns, and that a saved state lacks."""
+        """Return placeholders for the variables of `frame` that the loop assigns, but that the saved state lacks.
+
+        `kept` names the variables that the saved state does account for.
+        """
         return {}
 
     def _why_different(self, path: str) -> str:
-        """Return why a value may not be the saved one after a restore, and what helps."""
+        """Return the text that explains why the value at `path` may differ after a restore, and how to fix that."""
         return (
             "the setup code must do the same each time. If it does, a library has not restored all of its object: keep "
             "plain values and create the object in each step, or use tg.register to define how it is saved"
         )
 
     def differs_between_processes(self, path: str) -> bool:
-        """Return whether a value at module level was not the same in each process when the job began."""
+        """Return whether the module-level value at `path` differed between the processes when the job began."""
         return False
 
     # ---- for all loops ----
 
     def _named_frames(self) -> Iterator[tuple[str, types.FrameType]]:
-        """Yield each frame, with what is added to the names of its variables. A function may call itself."""
+        """Yield each frame with the suffix for its variable names, such as ``" of main"``.
+
+        A recursive function has several frames, so the suffix numbers the calls from the second one on.
+        """
         seen = {self._frames[0].f_code.co_name: 0}
         yield "", self._frames[0]
         for frame in self._frames[1:]:
@@ -238,44 +271,45 @@ class LoopState:
             yield f" of {name}" + (f" (call {seen[name]})" if seen[name] > 1 else ""), frame
 
     def aliases(self, entries: Mapping[str, Entry]) -> dict[str, str]:
-        """Return those paths of some entries whose objects are saved under another path, each with that path."""
+        """Map each path in `entries` whose object is saved under another path to that other path."""
         paths = self._all_paths()
         inside = ((path, paths.get(id(one.slot.value), path)) for path, one in entries.items())
         return {path: other for path, other in inside if other != path and other in self._found}
 
     def assign(self, slot: Slot, value: object) -> None:
-        """Let a variable, an attribute or an item refer to a value."""
+        """Assign `value` to the variable, attribute or item that `slot` describes."""
         if isinstance(slot.holder, types.FrameType):
             bind(slot.holder, {slot.key: value})
         else:
             assign(slot.holder, slot.key, value)
 
     def delete(self, slot: Slot) -> None:
-        """Remove an attribute or an item. A variable of the function stays."""
+        """Delete the attribute or item that `slot` describes. A variable is never deleted."""
         if not isinstance(slot.holder, types.FrameType) and slot.parent:
             delete(slot.holder, slot.key)
 
     @without_collections()
     def sizes(self) -> dict[str, int]:
-        """Return the bytes of each variable, with all that it leads to."""
+        """Return the size in bytes of each variable, including all objects reachable from it."""
         return sizes_of(of_program(self._variables()), self._leave_out)
 
     @without_collections()
     def take(self, *, is_readable: bool = False) -> Packed:
-        """Return the state as it is now. Its arrays are those of the program.
+        """Return the current state. Its large arrays are the program's own, not copies.
 
         Parameters
         ----------
         is_readable
-            Whether the state may go into a checkpoint, and so needs a table.
+            Whether the state may go into a checkpoint, and so needs a table (`taskgraph.state.table`).
 
         Raises
         ------
         Unkeepable
-            A new object cannot be pickled.
+            An object that the loop has created cannot be pickled.
         """
         self._look_at_locks()
-        variables = self._variables()  # first, because the dictionary of a frame keeps old values alive until then
+        # Read the variables first: until a frame's `f_locals` is refreshed, it keeps their old values alive.
+        variables = self._variables()
         self._let_arrays_end()
         contents = [
             (path, content)
@@ -309,9 +343,9 @@ class LoopState:
                 yield from shared(value, [one for one, _ in self._found.values()])
 
     def _results(self) -> list[cached_results.Result]:
-        """Return what cached functions have returned, and would return otherwise after a restart.
+        """Return the results that cached functions hold, and that could come out differently after a restart.
 
-        A result that cannot be pickled is left out, such as the factors of a matrix. The function computes it again.
+        A result that cannot be pickled, such as a matrix factorization, is left out. The function recomputes it.
         """
         if not (self._inner_cached or self.outside.cached):
             return []
@@ -327,7 +361,11 @@ class LoopState:
         return self._tried[id(result)][1]
 
     def _look_at_weak(self, state: object) -> None:
-        """Raise `Unkeepable` if an object lives that would end after a restart. No name here may keep it alive."""
+        """Raise `Unkeepable` if the target of a weak reference is alive now, but would be freed after a restore.
+
+        That happens if `state` has no strong reference to the target. This method must not bind a target to a name,
+        which would keep it alive.
+        """
         new = [one for one in self._weak if id(one()) not in self._paths and not adapter_of(type(one())).is_whole]
         kept = pickling.kept_alive(state, self._paths, self._task, self._is_deep) if new else set()
         ended = [type(one()).__name__ for one in new if id(one()) not in kept]
@@ -345,7 +383,11 @@ class LoopState:
                 raise Refused(path, "a lock that is held across steps: release it within the step")
 
     def _let_arrays_end(self) -> None:
-        """Forget the large arrays that only this object keeps alive, as the first ``u`` of a loop with ``u = f(u)``."""
+        """Forget the large arrays that only this object keeps alive, so that their memory is freed.
+
+        An example is the initial ``u`` of a loop with ``u = f(u)``. To find such arrays, each reference is briefly
+        replaced by a weak one.
+        """
         weak = {}
         for path in self._memory:
             value, kind = self._found[path]
@@ -362,7 +404,7 @@ class LoopState:
         self._memory = [path for path in self._memory if path in self._found]
 
     def growth(self) -> Growth:
-        """Return what the next step adds to a snapshot. Call this at the head of the loop, after `take`."""
+        """Estimate the bytes that the next step adds to a snapshot. Call this at the top of the loop, after `take`."""
         unchanged = {id(array): array for path in self._first if (array := self._found[path][0]).flags.writeable}
         possible = sum(array.nbytes for array in unchanged.values())
         arrays = written_in_each_step(self._frames[0]) if possible > thresholds.LARGE_STATE else ()
@@ -372,7 +414,10 @@ class LoopState:
         return Growth(certain, new + possible, _growth_of({id(one): one for one in self._shared()}.values()))
 
     def _is_same(self, path: str, value: Any) -> bool:
-        """Return whether an array need not be stored. Once it has changed, it is stored for good."""
+        """Return whether `value` is an unchanged array that need not be stored.
+
+        Once an array has changed, it is stored in all later snapshots.
+        """
         if path not in self._first:
             return False
         is_watched = value.flags.writeable or value.nbytes <= WATCHED or self.outside.unlocks_arrays
@@ -383,7 +428,10 @@ class LoopState:
         return path in self._first
 
     def _fingerprint(self, variables: Mapping[str, object], saved: Prints | None = None) -> dict[str, int]:
-        """Return the checksums of all that is not stored. A restore computes those that its snapshot has."""
+        """Return checksums, by path, that let a restore verify the parts of the state that are not stored.
+
+        A restore passes the snapshot's checksums as `saved`, so that it computes the same selection of checksums.
+        """
         same = self._unchanged_arrays()
         hashed = {path for path, number in (saved or {}).items() if number}  # format 2 has checksums of all tensors
         records = RecordPrints(self._leave_out, same, saved)
@@ -393,6 +441,10 @@ class LoopState:
         return {id(self._found[path][0]): number or 0 for path, number in self._first.items()}
 
     def _dump(self, value: object, copies: Container[int] = ()) -> Packed:
+        """Pickle `value`, replacing the objects that are restored in place by their paths.
+
+        `copies` has the ids of the lists in `value` that are copies of such objects.
+        """
         stream = io.BytesIO()
         memory, paths = [self._found[path][0] for path in self._memory], self._all_paths()
         if borrowed := {path: one for path, one in self._borrowed().items() if id(one) not in paths}:
@@ -416,6 +468,8 @@ class LoopState:
         self._weak += pickler.weak
         self._pickled |= pickler.types
         state = Packed(stream.getvalue(), tuple(pickler.large or ()))
+        # A class of the program may define its pickling incorrectly. Load the pickle once when such a class first
+        # appears, so that the error shows up now and not after a failure.
         own = set(filter(pickling.may_fail_to_load, pickler.types))
         if own - self._loaded:
             pickling.StateUnpickler(state, self.known() | borrowed, self._task, copies=False).load()
@@ -428,7 +482,7 @@ class LoopState:
         return dict(self._hooks.objects()) | self.outside.objects | found
 
     def _all_paths(self) -> dict[int, str]:
-        """Return the paths of the objects that the restored function has too, by id."""
+        """Return the paths of the objects that also exist after a restart, by id."""
         return self._paths
 
     def _culprit(
@@ -447,19 +501,20 @@ class LoopState:
         return Unkeepable("the state of the loop", f"impossible to save: {error}")
 
     def restore(self, state: Packed, needs_all: bool) -> None:
-        """Restore a state: fill the objects in place, and assign the variables.
+        """Restore a state: fill the objects in place, assign the variables, and verify the checksums.
 
         Parameters
         ----------
         needs_all
-            Whether the state must contain all variables that the program has now.
+            Whether it is an error if the program has a variable that the saved state lacks.
         """
         saved = self.load(state, self._left_out_now)
         added = [name for name in self._variables() if name not in (*saved.variables, *saved.deleted)]
         if added and needs_all:
             raise Unkeepable(added[0], "not in the saved state")
         self.apply(saved)
-        now = {name: one for name, one in self._variables().items() if name in saved.variables}  # `break` needs fewer
+        # Compare only the saved variables. A state that was saved after a `break` has fewer than the loop needs.
+        now = {name: one for name, one in self._variables().items() if name in saved.variables}
         prints = self._fingerprint(now, saved.prints)
         changed = [path for path in differing(saved.prints, prints) if not self._is_in_scratch(path)]
         if changed:
@@ -473,19 +528,25 @@ class LoopState:
         self._let_arrays_end()
 
     def _is_in_scratch(self, path: str) -> bool:
-        """Return whether a path leads through a scratch object. A state from before its adapter has such paths."""
+        """Return whether `path` leads to or through a scratch object.
+
+        A state has such paths if it was saved before an adapter declared the object as scratch.
+        """
         ends = (found.start() for found in re.finditer(r"[.\[ ]|$", path))
         return any(self._found.get(path[:end], (None, None))[1] is SCRATCH for end in ends)
 
     def _left_out_now(self, path: str) -> object:
+        """Return a placeholder for a saved path that is now within a scratch object. Any other path is an error."""
         if not self._is_in_scratch(path):
             raise Unkeepable(path, "in the saved state, but not in the program")
         return LeftOut(path)
 
     def _follow_views(self, variables: Mapping[str, object], then: Prints, now: Prints) -> set[str]:
-        """Move the content of memory that the program aligns by itself to where its views lie now. Return their paths.
+        """Shift the data in manually aligned buffers to where their views are now. Return the paths of these views.
 
-        The checksum of a view is its offset.
+        A program may align an array by allocating a larger buffer and taking a view at a suitable offset. After a
+        restart the buffer has another address, so the offset differs. The checksum of a view is its offset, so the
+        saved checksums (`then`) and the current ones (`now`) give the distance.
         """
         views = collections.defaultdict[str, list[str]](list)
         records = RecordPrints(self._leave_out, self._unchanged_arrays(), then)
@@ -502,14 +563,14 @@ class LoopState:
         return moved
 
     def load(self, state: Packed, find: Callable[[str], object] | None = None) -> SavedState:
-        """Unpickle a state. `find` returns the object for a path that the program does not have."""
+        """Unpickle a state. `find` supplies the object for each saved path that the program does not have."""
         unpickler = pickling.StateUnpickler(state, self.known() | self._borrowed(), self._task, find=find)
         parts = unpickler.load()
         fixed = SavedState._fields.index("hooks")
         return SavedState._make((*parts[:fixed], parts[fixed:], unpickler.iterators))
 
     def apply(self, saved: SavedState) -> None:
-        """Fill the objects in place, and assign the variables. What the program does not have is left out."""
+        """Fill the objects in place, and assign the variables. Skip saved paths that the program does not have."""
         for path, cls in saved.classes:
             if path in self._found:
                 self._found[path][0].__class__ = cls
@@ -528,7 +589,10 @@ class LoopState:
             bind(frame, own if of else own | self._not_kept(frame, [*own, *gone]), gone)
 
     def _fill(self, contents: Iterable[tuple[str, Any]], iterators: Iterable[tuple[Any, int]]) -> None:
-        """Restore objects in place, and then iterators over them. What needs the hashes of others comes last."""
+        """Restore objects in place, and then the positions of iterators over them.
+
+        Objects are filled by `Kind.order`, so that those that need the hashes of other objects come last.
+        """
         for path, content in sorted(contents, key=lambda one: self._found[one[0]][1].order):
             self._fill_one(path, content)
             self._first.pop(path, None)
@@ -542,12 +606,12 @@ class LoopState:
 
 
 def bind(frame: types.FrameType, variables: Mapping[str, object], deleted: Sequence[str] = ()) -> None:
-    """Assign local variables of a function that is being executed, and delete some, which only Python 3.11 can do."""
+    """Assign local variables of a running function, and delete those in `deleted` (on Python 3.11 only)."""
     names = frame.f_locals
     names.update(variables)
-    if sys.version_info >= (3, 12):  # it would assign None instead
+    if sys.version_info >= (3, 12):  # these versions would assign None instead of deleting
         deleted = ()
-    if sys.version_info < (3, 13):  # until then `f_locals` is a copy
+    if sys.version_info < (3, 13):  # in these versions `f_locals` is a copy, which must be written back
         for name in deleted:
             names.pop(name, None)
         ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(bool(deleted)))
@@ -570,7 +634,10 @@ def _may_stay(value: Any) -> bool:
 
 
 def content_at(path: str, value: Any, kind: Kind, *, may_borrow: bool = True) -> Any:
-    """Return the state of an object. It need not be a copy if the object stays as it is until that is stored."""
+    """Return the content of `value`, or raise `Unkeepable` if it cannot be saved.
+
+    With `may_borrow`, the content need not be a copy, so the object must not change until the content has been stored.
+    """
     try:
         return kind.borrow(value) if may_borrow else kind.content(value)
     except Exception as error:
@@ -590,21 +657,21 @@ def _fill(path: str, value: Any, kind: Kind, content: Any) -> None:
 
 
 def of_program(variables: Mapping[str, object]) -> dict[str, object]:
-    """Return variables without those that stand for what libraries hold."""
+    """Return `variables` without the pseudo-variables for objects that libraries hold, such as open figures."""
     return {name: value for name, value in variables.items() if name not in libraries.holdings}
 
 
 class _FirstHooks:
-    """The hooks that tensors have when a loop begins, given the tensors and their kinds by path.
+    """The hooks that tensors have when a loop begins. `tensors` has each tensor and its kind, by path.
 
-    A restarted function registers these again, so a snapshot refers to them by path.
+    The setup code registers these hooks again after a restart, so a snapshot refers to them by path.
     """
 
     def __init__(self, tensors: Mapping[str, tuple[Any, Kind]]) -> None:
         self._first = [(path, tensor, kind, kind.hooks(tensor)) for path, (tensor, kind) in tensors.items()]
 
     def objects(self) -> Iterator[tuple[str, object]]:
-        """Yield the hooks and their tables, each with its path."""
+        """Yield the hooks and the dictionaries in which they are registered, each with its path."""
         for path, _, _, tables in self._first:
             for name, table, hooks in tables:
                 yield f"{path}.{name}", table

@@ -1,6 +1,8 @@
-"""Describe the variables of a loop so that other programs can read them (`taskgraph.core.checkpoints.values`).
+"""Describe the variables of a loop in a table, so that other programs can read a checkpoint without unpickling it.
 
-The table refers to the large arrays that the state contains anyway. Only small ones are stored a second time.
+The table is a JSON tree with one *node* per value, in the format that `taskgraph.core.checkpoints.values` defines. For
+a large array, the node points into the large values that the saved state contains anyway. Only small arrays are stored
+a second time. A value that the table cannot describe gets an *absent* node, which gives the reason.
 """
 
 from __future__ import annotations
@@ -30,19 +32,19 @@ from taskgraph.state.packed import LARGE, Large, Packed
 from taskgraph.state.records import form_of_class
 
 MOST_NODES = 20_000
-"""A variable gets at most so many nodes. What lies deeper is left to the program."""
+"""The maximum number of nodes per variable. Values that are nested deeper are stored only in the pickle."""
 
 _MANY = 64
-"""From this length on, a list of floats or of integers is stored as an array."""
+"""A list of floats or of integers with at least this many items is stored as an array."""
 _ENDS = 64
-"""So many bytes at each end of an array tell quickly whether it may be a copy of another one."""
+"""The number of bytes at each end of an array that serve as a quick test of whether it may be a copy of another."""
 _PICKLED = "it is stored only as a pickle"
 _SCRATCH = "it is scratch"
 _UNCHANGED = "it is not stored, because the program recreates it"
 
 
 def with_table(state: Packed, variables: Mapping[str, object]) -> Packed:
-    """Return a state with the table of its variables."""
+    """Return `state` with a table of `variables` added."""
     table = _Table(state.large)
     for name, value in variables.items():
         if not is_ours(value):
@@ -52,12 +54,13 @@ def with_table(state: Packed, variables: Mapping[str, object]) -> Packed:
 
 
 class _Table(TableWriter):
-    """Makes the nodes of the values that the compiled base class does not know.
+    """Creates the nodes for the values that the compiled base class cannot handle itself.
 
     Attributes
     ----------
     more
-        Arrays that the table adds to the large values. The small ones follow these, as a single part.
+        The arrays that the table appends to the state's large values. One more part follows them, which contains all
+        small arrays.
     """
 
     def __init__(self, large: tuple[Large, ...]) -> None:
@@ -93,7 +96,7 @@ class _Table(TableWriter):
         return key if type(key) in (str, int, float, bool, type(None)) else _absent(key)
 
     def describe(self, path: str, value: Any) -> Node:
-        """Return the node of a value, unless it has been opened."""
+        """Return the node for `value`, or None for a container whose items the base class will visit (`_opened`)."""
         cls = type(value)
         if cls in (str, float, bool, type(None)) or (cls is int and value.bit_length() < 10_000):
             return value
@@ -111,7 +114,7 @@ class _Table(TableWriter):
             return {"same": earlier}
         try:
             return self._object(path, value)
-        except Exception:  # no library may keep the state from being saved
+        except Exception:  # an error in a library must not prevent the state from being saved
             return _absent(value)
 
     def _object(self, path: str, value: Any) -> Node:
@@ -145,6 +148,7 @@ class _Table(TableWriter):
         return _absent(value)
 
     def _opened(self, value: object, form: Form, items: Collection[object]) -> Node:
+        """Let the base class visit the `items` of a container. Return an absent node if they exceed the node limit."""
         if not self.fits(len(items)):
             return {"absent": CUT_OFF, "type": type(value).__name__}
         self.open(form, items)
@@ -161,7 +165,7 @@ class _Table(TableWriter):
     # ---- arrays ----
 
     def _ndarray(self, path: str, value: NDArray[Any], memory: Memory) -> Node:
-        """Describe an array. The numbers of a subclass may mean something else without its attributes."""
+        """Describe a NumPy array. For a subclass, note the omitted attributes, which may change what its data means."""
         node, attributes = self._array(memory), array_attributes(value)
         if isinstance(value, np.ma.MaskedArray):
             rest = [[name, self.describe(f"{path}.{name}", attributes[f"_{name}"])] for name in ("mask", "fill_value")]
@@ -190,7 +194,10 @@ class _Table(TableWriter):
         return node
 
     def _place(self, array: NDArray[Any], whole: NDArray[Any] | None) -> tuple[int, int] | None:
-        """Return the large value that contains an array or a copy of it, and the offset of its first element."""
+        """Locate `array`, or a copy of it, among the large values. `whole` is the memory that `array` is part of.
+
+        Return the index of the large value and the byte offset of the array's first element, or None if there is none.
+        """
         (low, high), first = byte_bounds(array), array.ctypes.data
         at = bisect.bisect_right(self._bounds, low, key=lambda one: one[0]) - 1
         if at >= 0 and high <= self._bounds[at][1]:

@@ -1,4 +1,8 @@
-"""Which memory an array shares with others, and how to make an array again so that it shares it, in the same order."""
+"""Find out which memory an array shares with others, and pickle arrays so that the sharing and layout survive.
+
+Plain pickle turns a view into an independent array, and may change the order of its dimensions in memory. The reducers
+here recreate a view on its restored base, and keep the memory order.
+"""
 
 from __future__ import annotations
 
@@ -16,19 +20,19 @@ from taskgraph.state.adapter import adapter_of
 from taskgraph.state.kind import Reduced
 
 BETWEEN: type = type(as_strided(np.zeros(1)).base)
-"""The type of what NumPy puts between a view made by `as_strided` and the array that it is a view of."""
+"""The type of the helper object that NumPy puts between a view made by `as_strided` and its base array."""
 
 _BASE: Any = vars(np.ndarray)["base"]
-"""A subclass may have another attribute of this name."""
+"""The descriptor of `ndarray.base`. It is used directly, because a subclass may override the attribute."""
 
 _MEMORY = (bytes, bytearray, memoryview, pickle.PickleBuffer)
 
 
 def base_of(array: NDArray[Any]) -> NDArray[Any] | None:
-    """Return the array that this one is a view of. None: it owns its memory, or shares that of another object."""
+    """Return the array that `array` is ultimately a view of. None if it owns its memory, or a non-array object does."""
     base: Any = _BASE.__get__(array)
     found: NDArray[Any] | None = None
-    while isinstance(base, np.ndarray | BETWEEN):  # NumPy itself does not look behind `as_strided`
+    while isinstance(base, np.ndarray | BETWEEN):  # NumPy does not collapse bases across `as_strided`
         if isinstance(base, np.ndarray):
             found = base
         base = _BASE.__get__(base) if base is found else getattr(base, "base")  # noqa: B009  # unknown to mypy
@@ -45,13 +49,13 @@ def own_memory(array: NDArray[Any]) -> None:
 
 
 def memory_of(array: NDArray[Any]) -> Any:
-    """Return the object whose memory an array shares, if the program can change it there too, as in `np.frombuffer`."""
+    """Return the mutable buffer, such as a `bytearray`, whose memory `array` shares, or None if there is none."""
     owner = array.base.obj if isinstance(array.base, memoryview) else array.base
     return owner if isinstance(owner, bytearray | array_.array | ctypes.Array) else None
 
 
 def reduce_memoryview(value: object) -> Reduced | None:
-    """Return how to make a `memoryview` again. None: it is something else."""
+    """Reduce a `memoryview` for pickling. Return None for any other object."""
     if not isinstance(value, memoryview):
         return None
     start = address_of(np.asarray(value)) - _start_of(value.obj) if value.nbytes else 0
@@ -79,12 +83,15 @@ def _memoryview(owner: Any, start: int, size: int, is_readonly: bool, *form: Any
 
 
 def reduce_view(array: NDArray[Any], known: Any) -> Reduced | None:
-    """Return how to make a view again. None: its base is neither whole nor in `known`, or the array is no view.
+    """Reduce a view so that it is restored as a view of the same base.
+
+    Return None if `array` is not a view, or if its base is neither in `known` nor backed by memory that is saved in
+    full.
 
     Parameters
     ----------
     known
-        Contains the id of each array that the restored function has too.
+        The ids of the arrays that also exist after a restart.
     """
     if array.size and (owner := memory_of(array)) is not None:
         start = address_of(array) - _start_of(owner)
@@ -106,15 +113,15 @@ def offset_of(array: NDArray[Any]) -> int:
 
 
 def shift(base: NDArray[Any], by: int) -> None:
-    """Move the content of a contiguous array by some bytes. What leaves it at one end enters at the other."""
+    """Rotate the bytes of a contiguous array by `by` positions. Bytes that leave at one end enter at the other."""
     memory = base.reshape(-1).view(np.uint8)
     memory[:] = np.roll(memory, by)
 
 
 def reduce_array(array: NDArray[Any]) -> Reduced:
-    """Return how to make an array again that owns its memory. The dimensions keep their order in memory.
+    """Reduce an array to one that owns its memory, and has its dimensions in the same order in memory.
 
-    That order decides in which order NumPy adds elements, and so the last bits of a sum.
+    The memory order determines the order in which NumPy adds elements, and so the last bits of a sum.
     """
     if array.flags.c_contiguous:
         return array_of, (array.tobytes(), array.dtype, array.shape)

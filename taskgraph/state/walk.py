@@ -1,8 +1,13 @@
-"""Find all objects that the variables of a loop lead to, and restore them in place.
+"""Find all objects that are reachable from the variables of a loop, so that they can be restored in place.
 
-Each object has a path, such as ``model.layers[0].weight``. After a restart the same code makes the same objects at the
-same paths. The state of an object is restored into the object at its path. So an optimizer or a hook that refers to the
-object sees the restored state.
+Each object gets a path, such as ``model.layers[0].weight``. After a restart, the setup code creates the same objects at
+the same paths, and each saved state is loaded into the object at its path. Anything else that refers to the object,
+such as an optimizer or a hook, therefore sees the restored state.
+
+An object's *parts* are the objects that it refers to directly, and its `Kind` defines how it is saved and restored. To
+*keep* an object is to save and restore it. Objects *outside* are those that the loop's function reaches other than
+through its own variables, such as those at module level. An *atom* is a value without state to restore, such as a
+number or a string (`ATOMS`).
 """
 
 from __future__ import annotations
@@ -53,10 +58,10 @@ from taskgraph.state.reopened import can_be_reopened
 from taskgraph.state.views import address_of, base_of
 
 LONGEST_PATH = 400
-"""Only the beginning of a longer path is readable. In a linked list the paths would need more memory than the list."""
+"""A longer path is cut and ends with a hash. Otherwise the paths of a linked list would outgrow the list itself."""
 
 MANY = 32
-"""A container with so many items is long (`Rules.parts_of_many`)."""
+"""A container with at least this many items counts as long (see `Rules.parts_of_many`)."""
 
 _WITH_RECORDS = list, dict, collections.deque
 
@@ -64,16 +69,19 @@ INSTEAD = (
     "Create it within each step. If it has no state that changes, each step may get it from a function with "
     "functools.cache, but no variable may hold it from step to step"
 )
-"""What to write instead of an object that cannot be kept."""
+"""The advice in error messages about an object that cannot be saved."""
 
 TEACH = "Or use tg.register to define how it is saved, or tg.scratch if the result does not depend on its contents"
-"""Ends each refusal of an object."""
+"""The last sentence of every `Refused` message."""
 
 TEACH_HOLDER = (
     "Or store it in an object that is created before the loop. Use tg.register to define how that object is saved, or "
     "tg.scratch if the result does not depend on its contents"
 )
-"""Ends the refusal of what neither of the two takes by itself, such as a number or a function."""
+"""The last sentence of every `RefusedPart` message.
+
+It is for values that neither `tg.register` nor `tg.scratch` accepts directly, such as a number or a function.
+"""
 
 
 class Unkeepable(Exception):
@@ -91,14 +99,14 @@ class Unkeepable(Exception):
 
 
 class Refused(Unkeepable):
-    """An object cannot be kept unless the program says how."""
+    """An object cannot be saved unless the program defines how."""
 
     def __init__(self, path: str, why: str) -> None:
         super().__init__(path, f"{why}. {TEACH}")
 
 
 class RefusedPart(Unkeepable):
-    """A value cannot be kept unless the program says how to keep an object that holds it."""
+    """A value cannot be saved unless the program defines how to save an object that contains it."""
 
     def __init__(self, path: str, why: str) -> None:
         super().__init__(path, f"{why}. {TEACH_HOLDER}")
@@ -119,7 +127,7 @@ Objects = Iterator[tuple[str, object, Kind]]
 def reach(
     roots: Mapping[str, object], leave_out: tuple[type, ...] = (), modules: list[types.ModuleType] | None = None
 ) -> Objects:
-    """Yield all objects that variables lead to. Each comes once, with its shortest path.
+    """Yield all objects that are reachable from `roots`. Each is yielded once, with its shortest path.
 
     Parameters
     ----------
@@ -128,18 +136,18 @@ def reach(
     leave_out
         Types of objects to skip.
     modules
-        Takes the modules that the walk comes to, such as one that an object has as its attribute.
+        A list that collects the modules that the walk encounters, such as a module in an attribute of an object.
 
     Raises
     ------
     Unkeepable
-        An open file, a generator that runs, a key made by ``id(...)``, or an object that cannot be copied.
+        The walk found an open file, a running generator, a key made by ``id(...)``, or an object that cannot be copied.
     """
     return walk(roots, Rules(), leave_out, modules)
 
 
 class Among:
-    """Tells whether an object is one of some, given their ids."""
+    """A container that tests objects for membership by identity, given a container of their ids."""
 
     def __init__(self, ids: Container[int]) -> None:
         self._ids = ids
@@ -154,36 +162,38 @@ def reach_outside(
     modules: list[types.ModuleType] | None = None,
     known: Container[object] = (),
 ) -> Objects:
-    """Yield all objects outside of a function that may change.
+    """Yield all mutable objects that are reachable from `roots`, which are variables outside of the loop's function.
 
-    The parameters are those of `reach`. What is in `known` is skipped too, with all that only it leads to.
+    The parameters are as for `reach`. Objects in `known` are skipped too, as is everything reachable only through them.
 
     Raises
     ------
     Unkeepable
-        An object could not be kept if it changed.
+        An object could not be saved if it changed.
     """
     return walk(roots, Rules(lasting_attributes, is_outside=True), leave_out, modules, known)
 
 
 class Rules(NamedTuple):
-    """What a walk comes to.
+    """The options that determine which objects a walk visits.
 
     Attributes
     ----------
     attributes
-        Returns the attributes of an object that count.
+        Returns the attributes of an object that the walk follows.
     is_outside
-        Whether the objects lie outside of the function. Each has a kind then, and the walk also follows the state of
-        an object with ``__setstate__``, and the keys of a dictionary.
+        Whether the objects are outside of the loop's function. If so, every object gets a kind, even one that is
+        normally pickled. The walk then also follows the keys of dictionaries, the elements of sets, and the pickled
+        state of objects with ``__setstate__``.
     refuses
-        Whether what cannot be kept is an error, and not skipped.
+        Whether an object that cannot be saved raises `Unkeepable`. With False, it is skipped.
     only_data
-        Whether it follows only containers, arrays and generators of random numbers. From other objects of a library
-        it would soon come to all of it.
+        Whether to follow only containers, arrays and random number generators. Following a library's other objects
+        would soon lead to the whole library.
     parts_of_many
-        Gets each long list, deque and dictionary with its path, and the objects that the walk has met, by id. It may
-        deal with the container itself, and then returns what is left to follow, with labels.
+        Called for each long list, deque and dictionary, with its path, the container, and the objects visited so far by
+        id. It returns None to let the walk proceed as usual. Or it handles the container itself, and returns the
+        labeled parts that the walk still has to follow.
     """
 
     attributes: Callable[[object], dict[str, object]] = attributes_of
@@ -200,11 +210,11 @@ def walk(
     modules: list[types.ModuleType] | None = None,
     known: Container[object] = (),
 ) -> Objects:
-    """Yield the objects that some variables lead to. The other parameters are those of `reach_outside`."""
+    """Yield the objects reachable from `roots`, breadth first. The other parameters are as for `reach_outside`."""
     todo = collections.deque[tuple[str, Any]](roots.items())
-    ordinary: set[type] = set()  # the types of which no object is left out
+    ordinary: set[type] = set()  # types whose instances are never skipped or refused
     numbers: dict[int, str] = {}
-    seen: dict[int, object] = {}  # keeps the objects alive, so that no id is used twice
+    seen: dict[int, object] = {}  # holds the objects, so that their ids are not reused
     while todo:
         path, value = todo.popleft()
         if type(value) in _PLAIN:
@@ -251,12 +261,12 @@ def walk(
 
 
 def shortened(path: str) -> str:
-    """Return how the paths of an object's parts begin, given its own."""
+    """Return the prefix for the paths of an object's parts: its own `path`, abbreviated if that is too long."""
     return path if len(path) <= LONGEST_PATH else f"{path[:100]}...{xxhash.xxh3_128_hexdigest(path.encode())}"
 
 
 def _is_left_out(path: str, value: object, rules: Rules, leave_out: tuple[type, ...]) -> bool:
-    """Return whether to skip an object, with all that only it leads to. Raise `Unkeepable` if it cannot be kept."""
+    """Return whether to skip `value` and its parts. Raise `Unkeepable` if it cannot be saved."""
     is_read = not rules.is_outside and is_file(type(value)) and is_for_reading(value)
     if not (is_read or adapter_of(type(value)).is_given):
         refuse(path, value)
@@ -264,17 +274,20 @@ def _is_left_out(path: str, value: object, rules: Rules, leave_out: tuple[type, 
 
 
 def _kind_at(path: str, value: object) -> Kind | None:
-    """Return how to restore an object. None: it is pickled, and has no parts."""
+    """Return the kind of `value`, or None if it is pickled instead of restored in place, and so has no parts."""
     if value is BUILTINS:
         return AS_IT_IS
     try:
         return kind_of(value)
-    except Exception as error:  # of its own `__reduce_ex__`
+    except Exception as error:  # raised by the object's own `__reduce_ex__`
         raise Refused(path, f"an object that cannot be saved: {error}. {INSTEAD}") from None
 
 
 def _kind_outside(path: str, value: object) -> Kind:
-    """Return how to restore an object that nothing pickles, or to notice its changes."""
+    """Return the kind of an object outside of the function. It is never pickled, so it always needs a kind.
+
+    For some objects, the kind can only detect changes, and cannot restore them.
+    """
     if (outside := adapter_of(type(value)).outside) and id(value) not in SCRATCH_OBJECTS:
         return outside
     if is_standard_stream(value):
@@ -286,11 +299,11 @@ def _kind_outside(path: str, value: object) -> Kind:
 
 
 def _parts_of(value: Any, kind: Kind, rules: Rules) -> list[tuple[str, object]]:
-    """Return the objects that one refers to. Of numbers and text only those that may be addresses."""
+    """Return the labeled parts of `value`. A container of atoms yields only the integers that may be addresses."""
     cls = type(value)
     if cls is types.FunctionType and origin.is_of_library(
         value
-    ):  # such as a decorator, around a function of the program
+    ):  # follow only the functions in its closure: a library's decorator may wrap a function of the program
         inner = [(label, getattr(one, "cell_contents", one)) for label, one in kind.parts(value) if one != _EMPTY]
         return [(label, one) for label, one in inner if isinstance(one, types.FunctionType)]
     content = rules.attributes(value) if kind is OBJECT else value
@@ -314,14 +327,14 @@ def _parts_of(value: Any, kind: Kind, rules: Rules) -> list[tuple[str, object]]:
 
 
 STATE = ".__getstate__()"
-"""Marks the state of an object with ``__setstate__`` in a path."""
+"""The path component for the pickled state of an object with ``__setstate__``."""
 
 _EMPTY = types.CellType()
 _WITH_DATA = "builtins", "collections", "itertools", "numpy", "random", "types"
 
 
 def _keys(container: Iterable[object]) -> list[tuple[str, object]]:
-    """Return the objects among the elements of a set, or the keys of a dictionary, in the same order everywhere."""
+    """Return a set's elements or a dictionary's keys, except atoms, in the same order in every process."""
     objects = [one for one in container if not (issubclass(type(one), ATOMS) or checksum_of_atoms((one,)))]
     if isinstance(container, set):
         objects.sort(key=_text_of)
@@ -334,18 +347,21 @@ def _text_of(value: object) -> str:
 
 
 def _has_own_state(value: object) -> bool:
-    """Return whether one of `ATOMS` has a state: a class or module that the program has made, or attributes."""
+    """Return whether an instance of `ATOMS` has state anyway.
+
+    That holds for a class or module that the program has created dynamically, and for a value with attributes.
+    """
     if isinstance(value, types.ModuleType):
         return not is_found_by_name(value)
     return origin.is_class_of_function(value) or has_attributes(value)
 
 
 BUILTINS = vars(builtins)
-"""`exec` and `runpy` add it to the names that they are given."""
+"""The namespace of `builtins`, which `exec` and `runpy` add to the globals that they are given."""
 
 
 def _refuse_foreign_view(path: str, array: Any) -> None:
-    """Raise `Unkeepable` if an array shows the memory of a compiled object. A restart would separate the two."""
+    """Raise `Unkeepable` if `array` is a writable view of a compiled object's memory. A restore would separate them."""
     base = base_of(array)
     owner = type((array if base is None else base).base)
     if owner.__module__ != "builtins" and array.flags.writeable and is_filled_once(owner):
@@ -353,7 +369,10 @@ def _refuse_foreign_view(path: str, array: Any) -> None:
 
 
 def _refuse_addresses(numbers: Mapping[int, str], seen: Mapping[int, object]) -> None:
-    """Raise `Unkeepable` if one of the numbers, given with their paths, is the address of an object."""
+    """Raise `Unkeepable` if an integer is the address of an array, or the id of an object, in `seen`.
+
+    `numbers` maps each integer to its path.
+    """
     arrays = {address_of(value) for value in seen.values() if isinstance(value, np.ndarray)}
     for number in numbers.keys() & arrays:
         raise RefusedPart(
@@ -368,14 +387,14 @@ def _refuse_addresses(numbers: Mapping[int, str], seen: Mapping[int, object]) ->
 
 
 CELL = " (cell)"
-"""Ends the path of a variable that functions share. The path of its value is the same without this."""
+"""The suffix of the path of a closure cell. The cell's value has the same path without the suffix."""
 
 _PLAIN = frozenset({int, float, str, bytes, bool, type(None), *weakref.ProxyTypes})
-"""The most frequent types of `ATOMS`, and proxies, which seem to be of the type of their target."""
+"""The most frequent types of `ATOMS`, and weak proxies, which `isinstance` would mistake for their targets."""
 
 
 _LOOKED_AT = np.void, queue.Queue, io.IOBase, types.CoroutineType, types.AsyncGeneratorType, types.GeneratorType, type
-"""Types of which some objects are refused or left out, and others are not."""
+"""Types for which each instance must be examined, because only some instances are refused or skipped."""
 
 
 def refuse(path: str, value: object) -> None:

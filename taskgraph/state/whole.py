@@ -1,8 +1,8 @@
-"""Copy objects of the program's own classes with all that they hold.
+"""Pickle instances of the program's own classes *whole*: with all attributes, bypassing their pickling methods.
 
-Such a class may leave something out of its pickles, for example to keep saved models small, or pickle may need methods
-that the class does not have. So a new object is made without a call of the program, and filled as one that existed
-before the loop.
+Such a class may omit attributes from its pickles, for example to keep saved models small. Or pickle may need methods
+that the class lacks. So a restore creates a bare instance without running any of the program's code, and fills it in
+the same way as an object that existed before the loop.
 """
 
 from __future__ import annotations
@@ -29,18 +29,18 @@ _METHODS = *_COPYING, "__getattr__"
 
 
 def reduce_whole(value: Any, is_known: Callable[[object], bool]) -> tuple[Any, ...] | None:
-    """Return how to make an object again with all its attributes. None: pickle knows how, or the class has to say it.
+    """Reduce `value` with all its attributes. Return None if pickle's default or the class's own methods should apply.
 
     Parameters
     ----------
     is_known
-        Tells whether the restored function has an object too.
+        Returns whether an object also exists after a restart, and so does not need to be copied.
     """
     return reduce_by_attributes(value, is_known) if is_kept_whole(value) else None
 
 
 def is_kept_whole(value: object) -> bool:
-    """Return whether the objects of a class are copied with all their attributes, whatever its pickle has."""
+    """Return whether instances of the class of `value` are pickled whole, regardless of its pickling methods."""
     known = _kept_whole(type(value))
     if not known:
         known.append(_has_to_be_whole(value))
@@ -56,7 +56,7 @@ def reduce_by_attributes(value: Any, is_known: Callable[[object], bool] = lambda
 
 
 _kept_whole: PerType[list[bool]] = PerType(lambda cls: [])
-"""What the first object of each class has shown."""
+"""Caches the result of `is_kept_whole` for each class. The first instance decides, and until then the list is empty."""
 
 
 def _has_to_be_whole(value: object) -> bool:
@@ -64,7 +64,7 @@ def _has_to_be_whole(value: object) -> bool:
     if kinds.consists_of_lists(value):
         return True
     if hasattr(cls, "__getattr__") and _is_copied_by_default(cls):
-        return True  # pickle would call it for slots without a value, and that may change the object
+        return True  # pickle would call `__getattr__` for unset slots, which may change the object
     if _needs_arguments(cls):
         return True
     is_ordinary = is_of_program(cls.__module__) and builtin_type(cls) in _KINDS
@@ -87,22 +87,25 @@ def _is_copied_by_default(cls: type, but: str = "") -> bool:
 
 
 def reduce_plain(value: Any) -> tuple[Any, ...] | None:
-    """Return the same as `reduce_whole` for an object whose class does not say how to copy it. None: it does."""
+    """Like `reduce_whole`, but for an object whose class does not customize pickling. Return None for any other."""
     cls = type(value)
     is_plain = _is_copied_by_default(cls) and kinds.kind_of(value) is kinds.OBJECT and cls not in copyreg.dispatch_table
     return (_bare, (cls,), kinds.OBJECT.content(value), None, None, fill_whole) if is_plain else None
 
 
 def _is_variable(value: object) -> bool:
-    """Return whether an object says that it is the value of a global variable, or cannot say how to copy it."""
+    """Return whether `value` is pickled as the name of a global variable, or fails to reduce at all."""
     try:
         return isinstance(kinds.reduced(value), str)
-    except Exception:  # pickle will say it
+    except Exception:  # the pickler will report the error
         return True
 
 
 def _cannot_be_copied(value: object) -> bool:
-    """Return whether an attribute belongs to the process, such as a lock. Then the class has to say what to do."""
+    """Return whether an attribute's value is tied to the process, as a lock is.
+
+    If so, the object that has the attribute must be pickled by the methods of its own class.
+    """
     if type(value) is weakref.ref or type(value) in weakref.ProxyTypes:
         return False
     if kinds.is_refused_by_pickle(value):
@@ -115,5 +118,5 @@ def _bare(cls: type) -> object:
 
 
 def fill_whole(value: object, content: object) -> None:
-    """Assign the content of an object that was made without a call of its class."""
+    """Fill a bare instance, which was created without calling its class, with its saved content."""
     _KINDS[builtin_type(type(value))].fill(value, content)
