@@ -1,7 +1,9 @@
-"""Seed, save and watch the global generators of random numbers, and give each task of a loop its own copy of them.
+"""Seed, save and watch the global random number generators, and give each task of a loop its own copy of them.
 
 If the script has seeded a generator, for example by ``np.random.seed(42)``, each task starts with that state, as each
-process of an MPI program does. Otherwise each task has its own seed, which depends on the seed of the job.
+process of an MPI program does. Otherwise each task gets its own seed, which is derived from the job's seed.
+
+The module also defines the kinds that save and restore individual generator objects.
 """
 
 from __future__ import annotations
@@ -26,28 +28,33 @@ from taskgraph.state.attributes import attributes_of, named, set_attributes
 from taskgraph.state.kind import Kind, Parts
 
 States = tuple[Any, Any, Any]
-"""The states of `random` and `np.random`, and a dictionary with those of other libraries, as checkpoints store them.
-A loop saves the generators of its thread as variables (`of_thread`), since another thread may switch its states."""
+"""The states of `random` and `np.random`, and a dictionary of other libraries' states, as checkpoints store them.
+
+Thread-local generators are not included, because the thread that switches these states may not be the task's own. A
+loop saves thread-local generators as variables instead (`of_thread`).
+"""
 
 
 class _Watched:
-    """A generator of the process. Its state is slow to read and to set, and most tasks rarely draw from it.
+    """A global generator with a cached state.
 
-    So its memory is compared with that after the last call.
+    Getting and setting the state is slow, and most tasks rarely draw numbers. So the generator's raw memory is compared
+    with a copy from the last `take` or `restore`, and the cached state is reused if nothing has changed.
+
+    Normal variates are generated in pairs, and the generator keeps the second, *spare* variate for the next draw.
 
     Parameters
     ----------
     memory
-        The memory of the generator. It changes with each draw, except for the second of two normal variates, which are
-        made together.
+        The generator's memory. Every draw changes it, except a draw that returns the spare variate.
     variate
-        Returns something that differs if such a second variate is kept.
+        Returns a value that changes when a spare variate is kept.
     get, set_
-        The functions that return and set the state.
+        The functions that get and set the state.
     has_variate
-        Returns whether a state contains a second variate.
+        Returns whether a state contains a spare variate.
     write
-        Sets a state without a second variate by writing to the memory, if that is faster.
+        Optionally, a faster way to set a state without a spare variate, by writing directly to the memory.
     """
 
     def __init__(
@@ -70,7 +77,7 @@ class _Watched:
 
     @property
     def _is_known(self) -> bool:
-        """Whether the generator is in the state of the last call for sure."""
+        """Whether the generator is certain to be still in the cached state."""
         return self._state is not None and self._content() == self._before and not self._has_variate(self._state)
 
     def _content(self) -> tuple[bytes, object]:
@@ -106,7 +113,7 @@ def _watch_python() -> _Watched:
 
 @lru_cache(1)
 def _watch_numpy(generator: Any) -> _Watched:
-    """Return the generator of `np.random`, given its bit generator, which the program may replace."""
+    """Return the `_Watched` for `np.random`. The argument is its bit generator, which the program may replace."""
     if not isinstance(generator, np.random.MT19937):
         return _Watched(
             (ctypes.c_char * 0)(), lambda: None, np.random.get_state, np.random.set_state, lambda state: True
@@ -117,7 +124,7 @@ def _watch_numpy(generator: Any) -> _Watched:
     def write(state: Any) -> None:
         words[:624], words[624] = state[1], state[2]
 
-    of_state: Any = np.random.mtrand._rand  # the object keeps the variate itself
+    of_state: Any = np.random.mtrand._rand  # the spare variate is in this object, not in the bit generator
     start = object.__basicsize__
     kept = (ctypes.c_char * (type(of_state).__basicsize__ - start)).from_address(id(of_state) + start)
     return _Watched(
@@ -133,11 +140,11 @@ def _numpy() -> _Watched:
 
 
 _seeded: States = (None, None, {})
-"""The states that the script has given to the generators before the job. None: it has not seeded this one."""
+"""The states that the script has seeded before the job. A state is None if the script has not seeded its generator."""
 
 
 def of_process() -> dict[str, object]:
-    """Return the generators of the process, of which each task has its own copy, by path."""
+    """Return the process's global generator objects, by path. Each task has its own state for them."""
     own: dict[str, object] = {"random._inst": random._inst, "np.random.mtrand._rand": np.random.mtrand._rand}
     for one in libraries.generators.values():
         own |= one.objects()
@@ -145,7 +152,7 @@ def of_process() -> dict[str, object]:
 
 
 def is_of_process(value: object) -> bool:
-    """Return whether an object is one of these generators."""
+    """Return whether `value` is one of the process's global generator objects."""
     return any(value is one for one in of_process().values())
 
 
@@ -164,16 +171,16 @@ def restore(states: States) -> None:
 
 
 class _Global(NamedTuple):
-    """One entry of the list of global generators.
+    """A uniform interface to a global generator, or to the global generators of one library.
 
     Attributes
     ----------
     take, restore
-        Return and set the state.
+        Get and set the state.
     seed
-        Seeds it with a number of 128 bits.
+        Seeds the generator with a 128-bit number.
     positions
-        Returns something that changes with each draw, by the name that users know.
+        Returns a value that changes with each draw, under the generator's name as users know it.
     """
 
     take: Callable[[], Any]
@@ -183,10 +190,10 @@ class _Global(NamedTuple):
 
 
 _BUILT_IN = (
-    _Global(  # before `random`, whose state its seeding overwrites
+    _Global(  # this must come first, because `_seed_numpy` overwrites the state of `random`
         lambda: _numpy().take(),
         lambda state: _numpy().restore(state),
-        # `random` is a Mersenne Twister too, and would give the same numbers for one seed.
+        # `random` is a Mersenne Twister too, so without the extra bit both would give the same numbers.
         lambda seed: _seed_numpy(seed | 1 << 128),
         lambda: {"np.random": pickle.dumps(_numpy().take())},
     ),
@@ -226,12 +233,12 @@ def _all() -> list[_Global]:
 
 
 def positions() -> dict[str, object]:
-    """Return something that changes with each draw, for each global generator by its name."""
+    """Return a value that changes with each draw for each global generator, by the generator's name."""
     return {name: position for one in _all() for name, position in one.positions().items()}
 
 
 def quick_positions() -> dict[str, object]:
-    """Do the same as `positions` in a few microseconds. The result is only comparable within this process."""
+    """Like `positions`, but take only a few microseconds. Results are comparable only within this process."""
     numpy = _numpy()
     found: dict[str, object] = {
         "np.random": numpy._content() if numpy.memory else pickle.dumps(numpy.take()),
@@ -243,10 +250,10 @@ def quick_positions() -> dict[str, object]:
 
 
 def just_seeded() -> set[str]:
-    """Return the generators from which nothing has been drawn since their last seed, as far as their states show that.
+    """Return the names of the generators whose states show that nothing was drawn since they were last seeded.
 
-    Seeding leaves a pattern in the first words of a Mersenne Twister, which its first draw overwrites. That of
-    `np.random` is only recognized after a seed that is one integer.
+    Seeding leaves a pattern in the first words of a Mersenne Twister, which the first draw overwrites. For `np.random`,
+    the pattern is recognized only if the seed was a single integer.
     """
     found = {name for name, one in libraries.generators.items() if getattr(one, "is_just_seeded", bool)()}
     words = _PYTHON.take()[1]
@@ -283,12 +290,13 @@ def preserved() -> Iterator[None]:
 
 
 def _seed_numpy(seed: int) -> None:
-    """Seed `np.random` with the five words of a number. This overwrites the state of `random`.
+    """Seed `np.random` with the five 32-bit words of `seed`. As a side effect, this overwrites the state of `random`.
 
-    NumPy takes longer to check an array of words than to seed itself. `random` derives the same state from them.
+    NumPy takes longer to validate an array of words than to seed itself. `random` derives the same state from these
+    words, so it is seeded instead, and its state is copied.
     """
     if memory := _numpy().memory:
-        np.random.seed(0)  # resets the position, and drops a second normal variate
+        np.random.seed(0)  # resets the position, and drops the spare normal variate
         random.seed(seed)
         ctypes.memmove(memory, ctypes.addressof(_PYTHON.memory) + 4, 4 * 624)  # CPython stores the position first
     else:
@@ -296,22 +304,22 @@ def _seed_numpy(seed: int) -> None:
 
 
 def seed_thread(states: States, task: int) -> None:
-    """Seed the generators that each thread has for itself, given the states that its task starts with."""
+    """Seed the calling thread's thread-local generators, from the initial `states` of task number `task`."""
     for one in libraries.thread_generators:
         one.seed(np.random.SeedSequence(states[0][1][:8], spawn_key=(task,)).generate_state(16).tobytes())
 
 
 def of_thread() -> dict[str, ctypes.Array[Any]]:
-    """Return the memory of the generators of this thread (`seed_thread`), by name."""
+    """Return the memory of the calling thread's thread-local generators, by name."""
     return {name: memory for one in libraries.thread_generators for name, memory in one.memory().items()}
 
 
 def begin_job(is_seeded: bool) -> States:
-    """Remember how the script has seeded the generators. Return their states.
+    """Record which generators the script has seeded, and return the states of all generators.
 
-    `is_seeded` tells whether it has seeded `random`, whose state does not show that.
+    `is_seeded` is whether the script has seeded `random`, which cannot be seen from its state.
 
-    Call this before the job. Later the generators have the states of tasks, and libraries draw from them.
+    Call this before the job starts. Afterwards the generators hold the states of tasks, and libraries draw from them.
     """
     global _seeded
     states = take()
@@ -324,7 +332,7 @@ def begin_job(is_seeded: bool) -> States:
 
 
 def first(seed: int, task: int) -> States:
-    """Return the states that a task starts with: those of the script, or some that follow from the job's seed."""
+    """Return a task's initial states: the script's seeded states, or else states derived from the job's `seed`."""
     words = np.random.SeedSequence(seed, spawn_key=(task,)).generate_state(4)
     python, numpy, others = _seeded
     return (
@@ -335,7 +343,7 @@ def first(seed: int, task: int) -> States:
 
 
 class _PythonGenerator(Kind):
-    """A generator of random numbers of the module `random`."""
+    """The kind of a `random.Random`."""
 
     levels = 4
     has_hidden_state = is_generator = True
@@ -378,7 +386,7 @@ class _RandomState(StatefulGenerator):
 
 
 class _Generator(Kind):
-    """A generator of random numbers of NumPy."""
+    """The kind of a `numpy.random.Generator`."""
 
     levels = 3
     has_attributes = False
@@ -398,7 +406,7 @@ class _Generator(Kind):
 
 
 class _SeedSequence(Kind):
-    """What ``rng.spawn`` makes new generators from. Its only state is how many it has made."""
+    """The kind of a `SeedSequence`, from which ``rng.spawn`` derives generators. Only its count of children changes."""
 
     levels = 1
 

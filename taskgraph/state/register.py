@@ -1,4 +1,9 @@
-"""How a program teaches taskgraph what it cannot see: `register`, `register_global` and `scratch`."""
+"""Let a program define how to save state that taskgraph cannot see, such as the memory of compiled libraries.
+
+`register` covers the instances of a class, `register_global` covers state that no variable refers to, and `scratch`
+declares that an object need not be saved. Error messages suggest such calls with ``lambda: ...`` in place of the
+functions. A *placeholder* is such a lambda that the user has pasted without filling it in.
+"""
 
 from __future__ import annotations
 
@@ -73,11 +78,12 @@ class Marker(Protocol):
     def __iter__(self) -> Self: ...
     def __next__(self) -> int: ...
     def carry_over(self, step: int, then: Any, now: Any, accumulation: int | None = None) -> int | None:
-        """Return the step at which an epoch goes on, if the first `next` has resumed on another number of ranks.
+        """Return the step at which an epoch continues, if the first `next` has resumed on another number of ranks.
 
-        `then` and `now` are its `taskgraph.adapters.loaders.Batching`; the first is None if it is not known. The user
-        is told. The result is None if the job has as many ranks as before. `accumulation` is the number of batches
-        in a step, if the library accumulates gradients within its steps.
+        `step` is the saved step. `then` and `now` are the epoch's old and new `taskgraph.adapters.loaders.Batching`,
+        and `then` is None if it is not known. `accumulation` is the number of batches in a step, if the library
+        accumulates gradients within its steps. The new position is reported to the user. The result is None if the
+        number of ranks has not changed.
         """
 
 
@@ -255,7 +261,7 @@ def scratch(obj: T) -> T:
 
 
 def check_registrations() -> None:
-    """Raise `UsageError` for a registered name that its library turns out not to have, and report placeholders."""
+    """Raise `UsageError` if a class registered by name is missing from its imported module. Report placeholders."""
     for name in given_names():
         _name_of(name)
     while _placeholders:
@@ -266,7 +272,7 @@ def check_registrations() -> None:
 
 
 def _name_of(cls: object) -> str:
-    """Return the name of what `register` was given, if it may be a class that can be registered."""
+    """Return the name of `cls`, the first argument of `register`. Raise `UsageError` if it cannot be registered."""
     if isinstance(cls, str):
         if not re.fullmatch(r"\w+(\.[\w<>]+)+", cls):
             raise UsageError(
@@ -291,7 +297,7 @@ def _name_of(cls: object) -> str:
 
 
 def _exists(name: str) -> bool:
-    """Return whether a class has a name. Some compiled ones are not in the module that they name."""
+    """Return whether any class has the full name `name`. Some compiled classes are not attributes of their module."""
     todo: list[type] = [object]
     while todo:
         if full_name(cls := todo.pop()) == name:
@@ -302,7 +308,7 @@ def _exists(name: str) -> bool:
 
 
 def _check(call: str, form: str, function: Any, num_arguments: int, *, is_needed: bool = False) -> None:
-    """Raise `UsageError` unless a function can be called as `form` shows."""
+    """Raise `UsageError` unless `function` can be called as `form` shows, such as ``"save(obj)"``."""
     if function is None and not is_needed:
         return
     keyword = form.partition("(")[0]
@@ -321,17 +327,21 @@ def _check(call: str, form: str, function: Any, num_arguments: int, *, is_needed
 
 
 def _is_placeholder(function: object) -> bool:
-    """Return whether a function is still the ``lambda: ...`` of a line that a message has offered."""
+    """Return whether `function` is still the ``lambda: ...`` that an error message has suggested."""
     code, blank = getattr(function, "__code__", None), (lambda: ...).__code__
     return code is not None and code.co_code == blank.co_code and code.co_consts == blank.co_consts
 
 
 def _refuse_placeholder(call: str, keyword: str) -> None:
-    """Keep a pasted ``...`` from passing for a remedy, which only the first failure would show to be none."""
+    """Reject a placeholder for ``make=``, and note most others for a warning.
+
+    Otherwise the object would seem to be protected until the first failure showed that it is not.
+    """
     why = "still the placeholder `...`"
     if keyword == "make":
         raise UsageError(f"{call}: make= is {why}: replace it with the code that returns a new object")
-    if keyword != "protect":  # such a program has always run, and is right if the object has no state
+    # Only warn: existing programs run with such placeholders, and are correct if the object has no state.
+    if keyword != "protect":
         remedy = "Replace it with code. If the result does not depend on the object, use scratch=True"
         _placeholders.append(Gap(f"{keyword}= of {call}", why, remedy))
 
@@ -344,11 +354,14 @@ def _call(keyword: str, name: str, function: Callable[..., T], *arguments: objec
 
 
 class _Registered(Kind):
-    """An object with `save` and `restore`. Its content is a pickle, because the state may be its own memory."""
+    """The kind of an object that was registered with `save` and `restore`.
+
+    `content` pickles the state to get an independent copy, because `save` may return the object's own memory.
+    """
 
     levels = 1
     has_hidden_state = is_given = True
-    order = 3  # its state may refer to others, and `restore` may copy them
+    order = 3  # filled late: its state may refer to other objects, and `restore` may copy them
 
     def __init__(self, name: str, save: Callable[[Any], Any], restore: Callable[[Any, Any], object]) -> None:
         self._name, self._save, self._restore = name, save, restore
@@ -384,7 +397,7 @@ class _Registered(Kind):
 
 @dataclass
 class SavedObject:
-    """Stands for a registered object, and has the state that it has saved."""
+    """A stand-in for a registered object, which holds the state that the object has saved."""
 
     state: Any
 
@@ -393,7 +406,7 @@ adapt(lambda cls: cls is SavedObject, Adapter(_Registered("", lambda one: one.st
 
 
 class Global:
-    """What `register_global` was given, and its kind."""
+    """A state registered with `register_global`: its two functions, and the kind that calls them."""
 
     save: Callable[[], Any]
     restore: Callable[[Any], object]
@@ -410,13 +423,15 @@ def _named_state(save: Callable[[Any], Any], value: object) -> Mapping[str, obje
 
 @dataclass(frozen=True)
 class _Reduce:
-    """Says how to make an object again that the loop has made."""
+    """The reducer for a registered class, which pickles the instances that the loop itself has created."""
 
     cls: type | str
     name: str
     save: Callable[[Any], Any] | None
     make: Callable[..., Any] | None
-    is_of_package: bool = False  # the user has not chosen this adapter, so an object that has a pickle may use it
+    # True if a package's adapter, and not the user, has registered the class. An instance may then use its own pickling
+    # methods if there is no `make`.
+    is_of_package: bool = False
 
     def __call__(self, value: object, is_state: bool) -> Reduced | None:
         if self.make is not None:
@@ -433,7 +448,7 @@ class _Reduce:
 
 def _make(cls: type | str, *state: object) -> object:
     if isinstance(cls, str) and given(cls) is None:
-        importlib.import_module(cls.partition(".")[0])  # its package may have the adapter
+        importlib.import_module(cls.partition(".")[0])  # importing the package may register the class
     load_adapters()
     reduce = (given(cls) or Adapter()).reduce
     if not isinstance(reduce, _Reduce) or reduce.make is None:

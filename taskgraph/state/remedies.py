@@ -1,4 +1,8 @@
-"""Choose which object to name when a part of the state cannot be saved, and the lines that a user can paste for it."""
+"""Compose the advice for a part of the state that cannot be saved.
+
+The offending part is often an internal object that the user has never seen. This module chooses the object that the
+message should name, and builds the *remedies*: lines such as ``tg.register(...)`` that the user can paste.
+"""
 
 from __future__ import annotations
 
@@ -14,23 +18,27 @@ _EXPRESSION = re.compile(r"\w+(\.\w+|\[(\d+|'\w*')\])*")
 
 
 def is_pointer(cls: type) -> bool:
-    """Return whether a class only wraps addresses. Many libraries share such a class, so it says nothing about one."""
+    """Return whether `cls` is a generic pointer type. Many libraries share such a type, so it identifies none."""
     is_of_binding = cls.__module__ == "_cffi_backend" or cls.__name__ in ("SwigPyObject", "PyCapsule")
     return is_of_binding or issubclass(cls, ctypes.c_void_p | ctypes._Pointer)
 
 
 def without_swig(path: str, part: object, object_at: Callable[[str], object]) -> tuple[str, object]:
-    """Return the proxy in place of a raw pointer of SWIG, with its path. The program only ever sees the proxy."""
+    """Return the path and the proxy object that owns `part` if that is a raw SWIG pointer, and else `path` and `part`.
+
+    The program only ever sees the proxy.
+    """
     owner = path.rpartition(".")[0]
     is_raw = type(part).__name__ == "SwigPyObject" and object_at(owner) is not None
     return (owner, object_at(owner)) if is_raw else (path, part)
 
 
 def top_object(path: str, part: object, object_at: Callable[[str], object]) -> tuple[str, object]:
-    """Return the object that the user knows, and its path, given a part of it that cannot be saved.
+    """Return the path and the object that the user would recognize, given a `part` of it that cannot be saved.
 
-    That is the outermost object of the part's library, such as the simulation that holds the compiled fields: only it
-    has the methods that write a restart file. A pointer counts as a part of the object that holds it.
+    This *top object* is the outermost object on the path that comes from the same library as the part, such as the
+    simulation that holds the compiled fields. Only that object has the methods that write a restart file. A pointer is
+    attributed to the library of the object that holds it.
 
     Parameters
     ----------
@@ -53,9 +61,9 @@ def packages_of(cls: type) -> frozenset[str]:
 
 
 def how_to_save(cls: type, *, is_made_in_loop: bool = False) -> str:
-    """Return the registrations that save the objects of a class.
+    """Return the advice with the `tg.register` calls that would save instances of `cls`.
 
-    A library's own restart file comes first, because it holds what the library's authors know to be the state.
+    A library's own restart files are suggested first, because its authors know best what its state consists of.
     """
     register = _register(cls)
     if is_made_in_loop:
@@ -72,24 +80,28 @@ def how_to_save(cls: type, *, is_made_in_loop: bool = False) -> str:
 
 
 def how_to_leave_out(cls: type, *, has_place: bool = True, subject: str = "such an object") -> str:
-    """Return the alternative that follows `how_to_save`: to declare the objects of a class as scratch.
+    """Return the advice to declare instances of `cls` as scratch, worded as an alternative to follow `how_to_save`.
 
     Parameters
     ----------
     has_place
-        Whether the code before the loop makes the place that refers to such an object.
+        Whether the setup code creates the variable, attribute or item that refers to the object. If not, a restore
+        needs ``make=`` to create the object.
     """
     scratch = "scratch=True" if has_place else "scratch=True, make=lambda: ..."
     return f"\n  or, only if the result does not depend on what {subject} holds,\n    {_register(cls)}, {scratch})"
 
 
 def how_to_register(cls: type, *, is_made_in_loop: bool = False, has_place: bool = True) -> str:
-    """Return all remedies for the objects of a class."""
+    """Return the advice for instances of `cls`: how to save them, or else how to declare them as scratch."""
     return how_to_save(cls, is_made_in_loop=is_made_in_loop) + how_to_leave_out(cls, has_place=has_place)
 
 
 def how_to_leave_out_pointer(path: str) -> str:
-    """Return the remedy for a pointer that no library's object holds. Its class would excuse those of all libraries."""
+    """Return the advice for a pointer that is not held by any library's object.
+
+    It declares only this pointer as scratch. Registering its class would exempt the pointers of all libraries.
+    """
     pointer = path if _EXPRESSION.fullmatch(path) else "pointer"
     return (
         "if the result does not depend on the memory that it points to, add this where it is created\n"
@@ -98,7 +110,10 @@ def how_to_leave_out_pointer(path: str) -> str:
 
 
 def how_to_mend(top: type, parts: dict[type, str], *, is_made_in_loop: bool = False, has_place: bool = True) -> str:
-    """Return the remedies for the class of a `top_object`, given the classes of its unsaved parts, each with a path."""
+    """Return the advice for `top`, the class of a `top_object`.
+
+    `parts` maps the class of each part that cannot be saved to the path of one such part.
+    """
     (part, path), *others = parts.items()
     if is_pointer(top):
         return f"Keep it in an object that tg.register saves, or, {how_to_leave_out_pointer(path)}"
@@ -107,7 +122,7 @@ def how_to_mend(top: type, parts: dict[type, str], *, is_made_in_loop: bool = Fa
         return f"{save}\n  or, only {how_to_leave_out_pointer(path)}"
     if others or part is top or is_pointer(part):
         return save + how_to_leave_out(top, has_place=has_place)
-    # A single part may be a work buffer, such as the plan of a transform. Leaving out its owner would lose more.
+    # A single part may be a work buffer, such as an FFT plan. Declaring its owner as scratch would lose more state.
     return save + how_to_leave_out(part, has_place=has_place, subject=path)
 
 

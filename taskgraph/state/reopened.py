@@ -1,7 +1,8 @@
-"""Keep a file that a step of `taskgraph.steps` has opened for writing, and that stays open.
+"""Save and restore a file that a step of `taskgraph.steps` has opened for writing, and that stays open across steps.
 
-Variables are restored before files go back, and nothing may be written or created in between. So a restored stream
-leads nowhere at first. `taskgraph.loops.outputs.reopening` connects it to its file.
+Variables are restored before output files are rolled back, and no file may be written or created in between. So a
+restored stream is at first attached to ``/dev/null``. After the rollback, `taskgraph.loops.outputs.reopening` connects
+it to its file.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from taskgraph.state.kind import Kind, Reduced
 
 
 class WritePlace(NamedTuple):
-    """The real path of a file, its size, the position of a stream in it, and whether that appends."""
+    """The saved position of an output stream: the file's real path and size, the offset, and whether it appends."""
 
     path: str
     size: int
@@ -30,7 +31,7 @@ class WritePlace(NamedTuple):
 
 
 waiting: weakref.WeakKeyDictionary[Any, WritePlace] = weakref.WeakKeyDictionary()
-"""The raw streams that were restored, and are not connected yet."""
+"""The restored raw streams that are not connected to their files yet, each with its saved position."""
 
 _BUFFERS = io.BufferedWriter, io.BufferedRandom
 _CSV_WRITER = type(csv.writer(io.StringIO()))
@@ -42,7 +43,7 @@ def _raw(stream: Any) -> Any:
 
 
 def can_be_reopened(value: object) -> bool:
-    """Return whether an object is a stream that only writes, or that appends, to an ordinary file that has a name."""
+    """Return whether `value` is a write-only or appending stream on a regular file that has not been deleted."""
     try:
         raw = _raw(value)
         if type(raw) is not io.FileIO or raw.closed or is_standard_stream(value):
@@ -50,13 +51,13 @@ def can_be_reopened(value: object) -> bool:
         if raw.readable() and not raw.mode.startswith("a"):
             return False
         status = os.fstat(raw.fileno())
-    except (OSError, ValueError):  # it was detached
+    except (OSError, ValueError):  # the stream was detached from its buffer
         return False
     return raw in waiting or (stat.S_ISREG(status.st_mode) and status.st_nlink > 0 and raw.fileno() > 2)
 
 
 def _place_of(stream: Any) -> WritePlace:
-    """Flush a stream, and return where it is."""
+    """Flush `stream`, and return its position."""
     stream.flush()
     if (raw := _raw(stream)) in waiting:
         return waiting[raw]
@@ -64,13 +65,13 @@ def _place_of(stream: Any) -> WritePlace:
     appends = bool(fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_APPEND)
     offset = raw.tell()
     if raw.readable():
-        with suppress(OSError):  # a text that is being iterated over does not tell
-            offset = min(offset, stream.tell())  # it may have read ahead
+        with suppress(OSError):  # `tell` fails on a text stream that is being iterated over
+            offset = min(offset, stream.tell())  # the raw stream may have read ahead
     return WritePlace(os.readlink(f"/proc/self/fd/{fd}"), os.fstat(fd).st_size, offset, appends)
 
 
 def reduce_output(value: Any) -> Reduced | None:
-    """Return how to make such a stream again, or a writer of the module `csv`. None: it is something else."""
+    """Reduce a stream that can be reopened, or a `csv` writer, for pickling. Return None for any other object."""
     if type(value) is _CSV_WRITER:
         (file,) = (cast("Any", one).__self__ for _, one in WRITER.parts(value) if not isinstance(one, type))
         dialect = {name: getattr(value.dialect, name) for name in (*DIALECT, "lineterminator")}
@@ -98,7 +99,9 @@ def _text(buffer: Any, form: tuple[Any, ...], attributes: dict[str, object], off
     text = io.TextIOWrapper(buffer, *form)
     vars(text).update(attributes)
     if offset:
-        text.write("")  # an encoding such as UTF-16 begins with a mark, which the file has already
+        # An encoding such as UTF-16 starts with a byte order mark, which the file already has. Emit the mark now, while
+        # the stream still writes to /dev/null.
+        text.write("")
         text.flush()
     return text
 
@@ -108,7 +111,7 @@ def _writes_rows(file: Any, dialect: dict[str, Any]) -> Any:
 
 
 class _FileToWrite(Kind):
-    """Such a stream, if it is open when a further loop begins."""
+    """The kind of a stream that can be reopened, and that is already open when a later loop begins."""
 
     def content(self, value: Any) -> Any:
         return tuple(_place_of(value)) if can_be_reopened(value) else ()

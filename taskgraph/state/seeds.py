@@ -1,8 +1,11 @@
-"""Tell whether the script has seeded the module `random`, and whether it has drawn numbers without a seed.
+"""Detect whether the script has seeded the module `random`, and whether it has drawn numbers without a seed.
 
-The state of the generator does not tell. It also changes when a library draws a number while it is imported, and then
-all tasks would start with the same numbers. So the calls that set the state are noted. They are noted in the base
-class of the generator: ``from random import seed`` has a bound method, and a compiler knows the functions by identity.
+A changed generator state does not prove that there was a seed: it also changes when a library draws a number during its
+import. Mistaking that for a seed would start all tasks with the same numbers. So the calls that set the state are
+intercepted instead.
+
+The patches are on the generator's base class, not on the module's functions. ``from random import seed`` may already
+have copied the bound method, and JIT compilers recognize the module's functions by identity.
 """
 
 from __future__ import annotations
@@ -27,7 +30,11 @@ _RANDBITS = np.random.bit_generator.randbits  # type: ignore[attr-defined]
 _is_seeded = False
 _unseeded_generators = 0
 _unseeded: set[int] = set()
-"""Hashes of the states that were read without a seed. A library may put one back after a seed of its own."""
+"""Hashes of the states that were read while `random` was unseeded.
+
+A library may save such a state, seed the generator for its own use, and then put the state back. The generator is then
+unseeded again.
+"""
 
 
 def _seed(self: object, n: object = None, /) -> None:
@@ -57,6 +64,7 @@ def is_seeded() -> bool:
 
 
 def _randbits(bits: int) -> int:
+    """Count a request for entropy, which NumPy makes when it creates a generator without a seed."""
     global _unseeded_generators
     if frame_of_program() is not None:
         _unseeded_generators += 1
@@ -64,17 +72,17 @@ def _randbits(bits: int) -> int:
 
 
 def has_unseeded_generator() -> bool:
-    """Return whether the program has made a generator of NumPy without a seed."""
+    """Return whether the program has created a NumPy generator without a seed."""
     return _unseeded_generators > 0
 
 
 def unseeded_generators() -> int:
-    """Return how many generators of NumPy the program has made without a seed."""
+    """Return how many NumPy generators the program has created without a seed."""
     return _unseeded_generators
 
 
 def has_drawn_unseeded() -> bool:
-    """Return whether a generator of the process has no seed and may have been used. A restore makes it seem so."""
+    """Return whether a global generator is unseeded and may have been used. Restoring its state also looks like use."""
     bits: Any = np.random.mtrand._rand._bit_generator
     of_numpy = bits.seed_seq is not None and pickle.dumps(type(bits)(bits.seed_seq).state) != pickle.dumps(bits.state)
     of_python = not _is_seeded and _ORIGINAL["getstate"](random._inst) != _FIRST
@@ -82,12 +90,12 @@ def has_drawn_unseeded() -> bool:
 
 
 def watch() -> None:
-    """Note seeds from now on."""
+    """Start intercepting the calls that seed generators."""
     functions = {"seed": _seed, "getstate": _getstate, "setstate": _setstate}
     patches.apply(When.IMPORT, {f"_random.Random.{name}": one for name, one in functions.items()})
     patches.apply(When.IMPORT, {"numpy.random.bit_generator.randbits": _randbits})
 
 
 def stop_watching() -> None:
-    """Note no seeds. Those that are given within a job belong to its tasks."""
+    """Stop intercepting these calls. Seeds that are set during a job belong to its tasks, not to the script."""
     patches.undo(When.IMPORT)

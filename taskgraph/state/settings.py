@@ -1,4 +1,8 @@
-"""Keep what a loop sets for its own thread, such as ``np.seterr``, the precision of `decimal`, or a `ContextVar`."""
+"""Save and restore the per-thread settings that a loop may change.
+
+Examples are ``np.seterr``, the precision of `decimal`, and the value of a `ContextVar`. They affect the results, but no
+variable of the loop refers to them.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +19,17 @@ import numpy as np
 from taskgraph.state.kinds import DECIMALS
 
 NUMPY_ERRORS = "numpy.ufunc.extobj"
-"""The decorator `np.errstate` leads to this variable. It cannot be pickled, but `np.geterr` reads it."""
+"""The name of the `ContextVar` that holds NumPy's error settings.
+
+It is reachable from an `np.errstate` decorator. It cannot be pickled, so its value is read with `np.geterr` instead.
+"""
 
 
 def for_new_thread(thread_locals: Iterable[threading.local]) -> list[Callable[[], object]]:
-    """Return functions that give another thread what the script has set for this one, and a context does not have."""
+    """Return functions that copy this thread's settings to the thread that calls them.
+
+    They cover what copying the `contextvars` context does not: a separate `decimal` context, and `thread_locals`.
+    """
     found: list[Callable[[], object]] = [partial(decimal.setcontext, decimal.getcontext().copy())]
     found += [partial(_assign, one, dict(vars(one))) for one in thread_locals if vars(one)]
     return found
@@ -44,14 +54,16 @@ class Settings(NamedTuple):
 def take(
     is_own: Callable[[object], bool], thread_locals: Iterable[threading.local] = (), first_filters: object = None
 ) -> Settings | None:
-    """Return the settings of this thread, or None if they are those that Python begins with.
+    """Return the settings of this thread, or None if they are still the initial ones.
 
     Parameters
     ----------
     is_own
-        Tells which objects of type `ContextVar` belong to the program.
-    thread_locals, first_filters
-        The objects of type `threading.local` at module level, and the filters of warnings that need not be saved.
+        Returns whether a `ContextVar` belongs to the program. Only such variables are saved.
+    thread_locals
+        The `threading.local` objects at module level.
+    first_filters
+        The initial warning filters. The current filters are saved only if they differ from these.
     """
     variables = {one: value for one, value in copy_context().items() if is_own(one) and one.name != NUMPY_ERRORS}
     found = _take(variables, [(one, dict(vars(one))) for one in thread_locals])
@@ -71,7 +83,7 @@ _FIRST = _take({}, [])
 
 
 def restore(settings: Settings | None) -> None:
-    """Let this thread have these settings."""
+    """Apply `settings` to this thread. None stands for the initial settings."""
     (errors, function), printing, numbers, variables, thread_locals, filters = settings or _FIRST
     if filters is not None:
         set_filters(warnings.filters, filters)
@@ -86,6 +98,6 @@ def restore(settings: Settings | None) -> None:
 
 
 def set_filters(filters: Any, content: Iterable[Any]) -> None:
-    """Replace the items of a list of filters of warnings."""
+    """Replace the items of `filters`, a list of warning filters, and invalidate the caches of `warnings`."""
     filters[:] = content
     warnings._filters_mutated()  # type: ignore[attr-defined]
