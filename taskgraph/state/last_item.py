@@ -1,4 +1,8 @@
-"""Tell whether items that were drawn again, on the way to a saved step, end with the same one as the first time."""
+"""Check that a loop's iterable yields the same items after a restart as it did the first time.
+
+To reach the saved step, a resumed loop fetches the earlier items again. A checksum of the last of these items is
+compared with the checksum that the snapshot has recorded. To keep this cheap, only a bounded part of an item is read.
+"""
 
 from __future__ import annotations
 
@@ -16,25 +20,29 @@ _MOST_PARTS, _MOST_BYTES = 64, 1 << 20
 
 
 def checksum_of_item(item: object) -> int:
-    """Return a checksum of the numbers, strings and short arrays in an item. It reads only the first of many."""
+    """Return a 64-bit checksum of the numbers, strings and small arrays in `item`. Of many, only the first are read."""
     return checksum_with_paths(item) % (1 << 64)
 
 
 def checksum_with_paths(item: object) -> int:
-    """Return `checksum_of_item`, and above its 64 bits a checksum of the item's paths, if it has any."""
+    """Return `checksum_of_item` in the low 64 bits, and above them a checksum of any file paths in `item`."""
     paths: list[object] = []
     try:
         return checksum(_parts_of(item, paths)) | (checksum(paths) << 64 if paths else 0)
-    except Exception:  # as from a mapping that loads its values on demand. Such an item is not compared
+    except Exception:  # for example from a mapping that loads its values lazily; such an item is not compared
         return 0
 
 
 def is_same_item(saved: int, now: int) -> bool:
-    """Compare two results of `checksum_with_paths`. Earlier releases have saved none of paths."""
+    """Compare two results of `checksum_with_paths`. A checksum saved by an earlier release lacks the bits for paths."""
     return saved in (now, now % (1 << 64))
 
 
 def _parts_of(item: object, paths: list[object]) -> list[object]:
+    """Return the values in `item` that go into its checksum, and append its file paths to `paths`.
+
+    Clock readings are replaced by None, because they differ in each run.
+    """
     todo, parts = [item], list[object]()
     while todo and len(parts) < _MOST_PARTS:
         value = todo.pop()

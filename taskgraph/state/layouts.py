@@ -1,4 +1,9 @@
-"""How the program and its libraries say what a value means on another number of ranks."""
+"""Let programs and adapters declare how values are redistributed when a job resumes on another number of ranks.
+
+A saved value does not show whether it is a slice of a global array, a partial sum or a replica. A *rule* supplies that
+information. Users pass rules as ``other_ranks=``, and adapters declare a *layout*, which yields the rules for the
+objects of a class. ``docs/loops/other-ranks.md`` explains each rule.
+"""
 
 from __future__ import annotations
 
@@ -28,12 +33,12 @@ class Split:
 
 
 Rule: TypeAlias = Split | Literal["sum", "rank 0", "own", "anew"] | Callable[[list[Any]], object]
-"""What the user may say of a value."""
+"""A rule that the user may give for a value in ``other_ranks=``."""
 
 
 @dataclass(frozen=True, slots=True)
 class RankChange:
-    """What an `Adjustment` is told about a resume on another number of ranks.
+    """The information that an `Adjustment` gets about a resume on another number of ranks.
 
     Each function takes an object and the name of an attribute, or a dictionary and a key.
 
@@ -42,9 +47,10 @@ class RankChange:
     old, new
         The numbers of ranks.
     is_restored
-        Returns whether the loop had changed the value, and the saved one is used.
+        Returns whether the loop had changed the value, so that the saved value is used.
     is_redefined
-        Returns whether the value is, or contains, one that no step changes and that is initialized differently now.
+        Returns whether the value is, or contains, a value that no step changes and that the setup code now initializes
+        differently.
     old_initial
         Returns the initial value on the old ranks if it was a number or a short string, and otherwise None.
     """
@@ -74,7 +80,7 @@ class Adjustment:
 
 
 DeclaredRule: TypeAlias = Rule | Literal["same", "schedule", "mean"]
-"""What an adapter may say."""
+"""A rule that an adapter may give in `declare_layout`."""
 
 
 def split(axis: int = 0, *, ghosts: int = 0) -> Split:
@@ -130,36 +136,41 @@ def checked_rules(rules: Mapping[Any, Any]) -> dict[str, Rule]:
 
 
 def declare_layout(name: str, layout: Callable[[Any], Iterable[tuple[Any, DeclaredRule | Adjustment]]]) -> None:
-    """Say what a job on another number of ranks gets of the objects of a class.
+    """Declare how the instances of a class are redistributed when a job resumes on another number of ranks.
 
     Parameters
     ----------
     name
-        The full name of the class, which stands for its subclasses too.
+        The full name of the class. The declaration also applies to its subclasses.
     layout
-        ``layout(obj)`` yields pairs of a value and its rule. A value is an object; or a tuple of an object or a
-        dictionary and the name of its attribute or item; or the name under which ``protect=`` has added state to a
-        `Marker`. A rule is one of those that the user may give, or ``"same"``:
-        all that the value leads to is replicated, if the old ranks agree on it. ``"schedule"`` is the same for an
-        object that counts steps, and is named if the global batch changes. ``"mean"`` is the same for a tensor, and
-        gives each rank the mean if they do not agree. ``"own"`` counts only for what the loop has changed. An
-        `Adjustment` applies in addition to any other rule.
+        ``layout(obj)`` yields pairs of a value and its rule.
+
+        The value is given in one of three ways: as the object itself; as a tuple of an object and an attribute name, or
+        of a dictionary and a key; or as the name under which ``protect=`` has added state to a `Marker`.
+
+        The rule is one of those that the user may give, or one of three more. With ``"same"``, everything reachable
+        from the value is replicated, provided that the old ranks agree on it. ``"schedule"`` is like ``"same"``, for an
+        object that counts steps: the user is told about the object if the global batch size changes. ``"mean"`` is like
+        ``"same"``, for a tensor: if the old ranks disagree, each new rank gets their mean.
+
+        ``"own"`` applies only to values that the loop has changed. An `Adjustment` applies in addition to any other
+        rule.
     """
     libraries.layouts[name] = layout
     forget_all()
 
 
 def declare_shard(name: str, shard: Callable[[Any], Shard | None]) -> None:
-    """Say which part of a distributed array the objects of a class have.
+    """Declare which part of a distributed array each instance of a class holds.
 
     Parameters
     ----------
     name
-        The full name of the class, which stands for its subclasses too.
+        The full name of the class. The declaration also applies to its subclasses.
     shard
-        ``shard(obj)`` returns its place in the whole, or None. `Shard.local` is an array, a tensor, or the object
-        itself if ``save=`` returns its numbers as an array, or as the only array within nested dictionaries. Their
-        other items must be the same on all ranks.
+        ``shard(obj)`` returns the object's position in the global array, or None. `Shard.local` is an array, a tensor,
+        or the object itself. The last is allowed if ``save=`` returns the object's data as an array, or as the only
+        array within nested dictionaries. The other items of these dictionaries must be the same on all ranks.
     """
     libraries.shards[name] = shard
     forget_all()
@@ -169,7 +180,7 @@ _layouts_of, _shards_of = of_class(libraries.layouts), of_class(libraries.shards
 
 
 def layout_of(value: object) -> list[tuple[Any, DeclaredRule | Adjustment]]:
-    """Return what adapters have declared of an object."""
+    """Return the pairs of a value and its rule that adapters have declared for the object `value`."""
     return [pair for layout in _layouts_of(type(value)) for pair in layout(value)]
 
 

@@ -1,4 +1,4 @@
-"""List what belongs to the state of a loop, with the number of bytes, so that a user sees what costs time."""
+"""List the objects in the state of a loop with their sizes, so that a user can see what makes snapshots slow."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from taskgraph.state.walk import Among, Rules, reach, walk
 
 _MOST = 40
 _SAMPLE = 128
-"""The size of a container with many more items is estimated from so many."""
+"""The approximate number of items from which the size of a very long container is estimated."""
 _END_OF_NAME = re.compile(r"[.\[{<]|$")
 
 
 def listing(variables: Mapping[str, object], leave_out: tuple[type, ...]) -> str:
-    """Return a line for each object that the variables lead to, the largest first."""
+    """Return a table of the objects reachable from `variables`, largest first. The smallest share one line."""
     sizes = _sizes(variables, leave_out)
     largest = sorted(sizes.items(), key=lambda one: -one[1])
     lines = [f"{size:>15,}  {path}" for path, size in largest[:_MOST]]
@@ -34,7 +34,7 @@ def listing(variables: Mapping[str, object], leave_out: tuple[type, ...]) -> str
 
 
 def sizes_of(variables: Mapping[str, object], leave_out: tuple[type, ...]) -> dict[str, int]:
-    """Estimate the bytes of all that each variable leads to. An object counts for the first variable that has it."""
+    """Estimate the bytes reachable from each variable. A shared object counts for the first variable to reach it."""
     found, sizes = dict.fromkeys(variables, 0), _sizes_of_atoms(variables)
 
     def estimate(path: str, container: Any, seen: dict[int, object]) -> Parts | None:
@@ -53,7 +53,7 @@ def sizes_of(variables: Mapping[str, object], leave_out: tuple[type, ...]) -> di
 
 
 def _size_of_long(container: Any, leave_out: tuple[type, ...], seen: dict[int, object]) -> int:
-    """Estimate the size of a list, deque or dict from some of its items. `seen` gets the objects that were counted."""
+    """Estimate the size of a list, deque or dict from a sample of its items. Add the counted objects to `seen`."""
     items = container.items() if isinstance(container, dict) else container
     sizes = []
     for item in list(islice(items, 0, None, len(container) // _SAMPLE)):
@@ -61,7 +61,7 @@ def _size_of_long(container: Any, leave_out: tuple[type, ...], seen: dict[int, o
         seen |= {id(value): value for _, value, _ in parts}
         sizes.append(sum(_size(value, kind) for _, value, kind in parts) - sys.getsizeof(parts[0][1]))
 
-    # What all items share has counted for the first one, so the median is that of an item alone.
+    # Objects that all items share were counted for the first item only, so the median is an item's own size.
     return sys.getsizeof(container) + sum(sizes) + statistics.median_low(sizes) * (len(container) - len(sizes))
 
 

@@ -1,4 +1,8 @@
-"""Find locks that would be lost after a failure, or that the tasks of a process wait for in vain."""
+"""Detect locks that are held across a snapshot, and tasks that are deadlocked on a lock.
+
+A restart cannot restore a held lock. And the tasks of a process run one at a time, so a task that blocks on a lock
+prevents the task that holds the lock from releasing it.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ _MOMENT_S = 1.0
 
 
 def is_held(lock: Any) -> bool:
-    """Tell whether a lock is held, and not just by another thread for a moment."""
+    """Return whether `lock` is held, ignoring another thread that holds it only briefly."""
     if hasattr(lock, "_is_owned"):
         return bool(lock._is_owned())
     if not lock.locked():
@@ -25,10 +29,10 @@ def is_held(lock: Any) -> bool:
 
 
 def line_with_lock(ident: int) -> str | None:
-    """Return the line in which a thread of the program waits for a lock that no other thread can release.
+    """Return the source line at which thread `ident` waits for a lock that no thread can release, or else None.
 
-    The tasks of a process take turns. While one waits for a lock, a task that holds it and waits for a message gets no
-    turn.
+    The tasks of a process take turns. A task that blocks on a lock does not give up its turn, so a task that holds the
+    lock while it waits for a message never runs again.
     """
     frame = sys._current_frames().get(ident)
     if frame is None or not is_of_program(frame.f_globals.get("__name__", "")):
@@ -39,5 +43,5 @@ def line_with_lock(ident: int) -> str | None:
 
 
 def may_run_program(thread: threading.Thread) -> bool:
-    """Tell whether a thread may run functions of the program, other than those of the tasks."""
+    """Return whether `thread` may run the program's code outside of the tasks, and so might release a lock."""
     return runs_program(thread) or thread.name.startswith("ThreadPoolExecutor")

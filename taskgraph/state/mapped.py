@@ -1,4 +1,4 @@
-"""Tell whether an array lies in a file, and in which, without reading any of its data."""
+"""Find out whether an array is backed by a memory-mapped file, and by which one, without reading its data."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from taskgraph.state.adapter import libraries
 from taskgraph.state.views import address_of, base_of
 
 _LARGE = 16 << 20
-"""Asking the kernel takes about as long as reading this many bytes."""
+"""Looking up an address in ``/proc/self/maps`` takes about as long as reading this many bytes."""
 
 
 def mapped_file(array: NDArray[Any]) -> tuple[str, int] | None:
@@ -27,15 +27,15 @@ def mapped_file(array: NDArray[Any]) -> tuple[str, int] | None:
         return str(whole.filename), whole.offset + address_of(array) - address_of(whole)
     owner: object = whole.base
     is_mapped = isinstance(owner.obj if isinstance(owner, memoryview) else owner, mmap.mmap)
-    # A library may have mapped the memory of a tensor without Python's help.
+    # A library may have mapped a tensor's memory without Python's `mmap`, so large arrays are looked up too.
     return _file_at(address_of(array)) if is_mapped or array.nbytes > _LARGE else None
 
 
 def is_on_disk(value: object) -> bool:
-    """Return whether a value is a writable array whose elements lie in a file, or a library's group of such arrays."""
+    """Return whether `value` is a writable array that is backed by a file, or a library's group of such arrays."""
     if isinstance(value, np.ndarray):
         return value.flags.writeable and mapped_file(value) is not None
-    with suppress(Exception):  # a library may raise anything, as for a file that has been closed
+    with suppress(Exception):  # a library may raise anything, for example if its file has been closed
         return any(tells(value) for tells in libraries.on_disk)
     return False
 

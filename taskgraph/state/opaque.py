@@ -1,4 +1,8 @@
-"""Find the objects of a state that have memory of their own in compiled code, which a snapshot cannot see."""
+"""Find the objects in a state that keep data in compiled code, where a snapshot cannot see it.
+
+Such an *opaque* object would be restored only in part, so it is reported as a gap. The report names the *top object*:
+the outermost object of the same library that contains it (`taskgraph.state.remedies.top_object`).
+"""
 
 from __future__ import annotations
 
@@ -22,17 +26,17 @@ from taskgraph.state.snapshot import Found
 
 @PerType
 def _has_memory(cls: type) -> bool:
-    """Return whether the objects of a class contain more than their attributes, and no adapter knows what."""
+    """Return whether instances of `cls` have compiled data besides their attributes, and no adapter handles them."""
     return compiled_bytes(cls) > 0 and not issubclass(cls, ATOMS) and adapter_of(cls) == Adapter()
 
 
 def is_opaque(value: object, kind: Kind) -> bool:
-    """Return whether an object has no pickle, and more than the attributes by which it would be restored."""
+    """Return whether `value` would be restored by its attributes alone, but has compiled data and cannot be pickled."""
     return kind is OBJECT and _has_memory(type(value)) and not can_be_pickled(value, reduced)
 
 
 def opaque_among(found: Found) -> Iterator[Gap]:
-    """Yield a gap for each class of top objects that are restored in place, and only in part."""
+    """Yield one gap for each class of top objects that a restore in place would restore only in part."""
 
     def object_at(path: str) -> object:
         return found.get(path, (None,))[0]
@@ -46,7 +50,8 @@ def opaque_among(found: Found) -> Iterator[Gap]:
             continue
         top_path, top = top_object(path, value, object_at)
         tops.setdefault(type(top), {})[top_path] = None
-        if found[path][1] is OBJECT:  # the others hold state beside their pointer, so they are never scratch
+        # An object of another kind has state besides its pointer, so it is never suggested as scratch.
+        if found[path][1] is OBJECT:
             parts.setdefault(type(top), {}).setdefault(type(value), path)
     for cls, (path, *others) in tops.items():
         more = f" The same applies to {len(others)} more of its class." if others else ""
@@ -56,7 +61,7 @@ def opaque_among(found: Found) -> Iterator[Gap]:
 
 
 def _has_handle(value: object) -> bool:
-    """Return whether an object points into compiled code. Nothing tells what its pickle leaves out."""
+    """Return whether `value` has a cffi or ctypes handle, and no adapter. Its pickle may omit the data behind that."""
     return adapter_of(type(value)) == Adapter() and any(
         type(one).__module__ == "_cffi_backend" or (isinstance(one, ctypes.c_void_p | ctypes._Pointer) and bool(one))
         for one in attributes_of(value).values()
@@ -64,7 +69,7 @@ def _has_handle(value: object) -> bool:
 
 
 def _points_beyond(value: object, found: Found) -> bool:
-    """Return whether an object of ctypes points to memory that is no part of the state."""
+    """Return whether a ctypes object points to memory that is not part of the state."""
     addresses = addresses_in(value)
     for one, kind in found.values() if addresses else ():
         if isinstance(one, np.ndarray) or kind is MEMORY:

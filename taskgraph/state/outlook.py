@@ -1,6 +1,9 @@
-"""Tell at the import of taskgraph whether a script without a journal is going to resume a job.
+"""Predict, when taskgraph is imported, whether the script is going to resume a job.
 
-Its options are not known before its loop. But by then its code may have removed the results of that job.
+A script's setup code may delete or overwrite the output files of the job that it then resumes, so these files have to
+be preserved from the start. But the job's options are not known until the script reaches its loop. If no journal of
+output files shows that there was an earlier run, this module guesses from the environment, the script's source text,
+and the checkpoint directories that they name.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ _CHECKPOINT = re.compile(r"""\bcheckpoint=(?:["']([^"'\\]+)["']\s*[,)])?""")
 
 
 class Outlook(IntEnum):
-    """What a launch is going to do."""
+    """Whether a launch starts from scratch or resumes a job, in increasing order of likelihood of a resume."""
 
     STARTS = auto()
     MAY_RESUME = auto()
@@ -36,9 +39,9 @@ class Outlook(IntEnum):
 
 
 def outlook(environ: Mapping[str, str], *, is_child: bool) -> Outlook:
-    """Return what is known. A first launch, which most are, pays only for a look at the text of its script.
+    """Predict whether this launch resumes a job. A first launch, the usual case, costs only a scan of the source.
 
-    `is_child` says that a rank has started this process, which has then inherited the variables of that rank.
+    `is_child` is True if a rank has started this process, which has then inherited the rank's environment variables.
     """
     attempt = SupervisedAttempt.of(from_environment("supervised", environ))
     with own_work():
@@ -61,7 +64,7 @@ def outlook(environ: Mapping[str, str], *, is_child: bool) -> Outlook:
 
 
 def may_continue_graph(environ: Mapping[str, str]) -> bool:
-    """Return whether the program that is calling may be the driver of a graph that is relaunched or resumed."""
+    """Return whether the calling program may be the driver of a graph that is being relaunched or resumed."""
     attempt, text = SupervisedAttempt.of(from_environment("supervised", environ)), _importing_source()
     if _USES_STEPS.search(text):
         return False
@@ -70,12 +73,12 @@ def may_continue_graph(environ: Mapping[str, str]) -> bool:
 
 
 def _places(text: str, environ: Mapping[str, str]) -> list[str]:
-    """Return where a program may keep its checkpoints, given its source."""
+    """Return the checkpoint locations in the source `text` and the environment. A computed one is an empty string."""
     return [*_CHECKPOINT.findall(text), *filter(None, [from_environment("checkpoint", environ)])]
 
 
 def _is_unknown(place: str) -> bool:
-    """Return whether a place is computed by the program, or far away."""
+    """Return whether a checkpoint location cannot be inspected here: the program computes it, or it is a URL."""
     return not place or "://" in place
 
 
@@ -85,7 +88,7 @@ def is_worker() -> bool:
 
 
 def _importing_source() -> str:
-    """Return the text of the program's modules that are waiting for this call."""
+    """Return the source text of the program's modules that are on the current call stack."""
     frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
     texts = []
     for name in {one.f_code.co_filename for one in frames if is_of_program(one.f_globals.get("__name__"))}:
@@ -101,12 +104,12 @@ def _has_entries(place: str) -> bool:
 
 
 def _of_checkpoints(environ: Mapping[str, str]) -> Outlook:
-    from taskgraph.core.checkpoints.loading import ranks_of_checkpoint  # only a loop with checkpoints comes here
+    from taskgraph.core.checkpoints.loading import ranks_of_checkpoint  # lazy: few programs get this far
 
     if (config := shown_config(sys.orig_argv, environ)) is None:
         return Outlook.MAY_RESUME
     try:
         ranks = ranks_of_checkpoint(numbered(replace(config, other_ranks=True, checkpoint_timeout_s=0)))
-    except TaskgraphError:  # the job says what is wrong
+    except TaskgraphError:  # the job itself will report the error
         return Outlook.MAY_RESUME
     return Outlook.STARTS if ranks is None else Outlook.RESUMES

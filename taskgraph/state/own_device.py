@@ -1,4 +1,8 @@
-"""The device of this process. What a task has there belongs on the device of whichever process runs the task."""
+"""Choose the device, such as a GPU, that this process computes on.
+
+A task may move to a process that has another device. State on a process's own device is therefore restored onto the
+device of whichever process runs the task, and not onto the device with the same number.
+"""
 
 from __future__ import annotations
 
@@ -10,21 +14,22 @@ from taskgraph.errors import UsageError
 from taskgraph.state.adapter import libraries, load_adapters
 
 _selected: dict[str, Any] = {}
-"""The devices that the program has asked for, by library."""
+"""The devices that `device` has returned, by library."""
 _adopted: dict[str, int] = {}
-"""The numbers of those that the program has chosen by itself."""
+"""The numbers of the devices that the program has chosen without calling `device`, by library."""
 
 
 def device(library: str | None = None) -> Any:
     """Return the device of this process, and make it the library's current one.
 
-    The ranks of a machine take its visible devices in turn. State on this device is restored onto the device of the
-    process that takes it over.
+    The ranks of a machine are assigned to its visible devices round-robin. State on this device is restored onto the
+    device of the process that takes the state over.
 
     Parameters
     ----------
     library
-        The name of its module. By default, that of the first call, or else the only one imported.
+        The name of the library's module. The default is the library of the first call, or else the only imported
+        library that has devices.
 
     Returns
     -------
@@ -57,18 +62,18 @@ def device(library: str | None = None) -> Any:
 
 
 def adopt(library: str, number: int) -> None:
-    """Make the device with some number that of this process, because the program has put its state there."""
+    """Make device `number` of `library` this process's own device, because the program has put its state there."""
     _adopted[library] = number
     device(library)
 
 
 def selected_device(library: str) -> Any:
-    """Return what `taskgraph.device` has returned for a library, or None if the program has not asked."""
+    """Return the device that `taskgraph.device` has returned for `library`, or None if it has not been called."""
     return _selected.get(library)
 
 
 def is_own_device(value: object) -> bool:
-    """Return whether a value names the device of this process. It then counts as equal in all processes."""
+    """Return whether `value` is this process's own device. Such a value counts as equal in all processes."""
     return bool(_selected) and any(type(value) is type(own) and value == own for own in _selected.values())
 
 

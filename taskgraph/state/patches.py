@@ -1,11 +1,12 @@
-"""The table of the functions that taskgraph wraps in Python and in libraries to follow a program's state.
+"""Keep track of the functions of Python and of libraries that taskgraph patches to follow a program's state.
 
-Other changes to the process, such as those to its exit, are made where they are needed. ``docs/reference/patches.md``
-lists both.
+All such patches are listed in one table, so that they can be documented and undone. A *row* is the dotted name of a
+patched object, and `When` is the period for which the patch applies. Other changes to the process, such as to how it
+exits, are made where they are needed. ``docs/reference/patches.md`` lists both.
 
-Rule 1: this module replaces only what is in the table. Adapters add the rows of their libraries.
-Rule 2: each replacement is undone when its time is over, unless the program has replaced the same name again.
-Rule 3: after its time a replacement does what the original does. A module may have kept it.
+- Rule 1: this module patches only what is in the table. Adapters add the rows for their libraries.
+- Rule 2: each patch is undone when its period ends, unless the program has patched the same name in the meantime.
+- Rule 3: after its period, a replacement behaves like the original, because a module may still hold a reference to it.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from taskgraph.core.system.origin import REPLACEMENTS, imported
 
 
 class When(Enum):
-    """For how long something is replaced."""
+    """The period for which a patch applies."""
 
     ALWAYS = "From the import of a library on"
     IMPORT = "Outside of a job"
@@ -32,6 +33,7 @@ class When(Enum):
     RESTART = "While setup code is repeated"
 
 
+# The comments in this table name the modules of `taskgraph.loops.run` that apply the rows below them.
 _ROWS: dict[When, Iterable[str]] = {
     When.ALWAYS: (),
     When.IMPORT: (
@@ -69,18 +71,21 @@ Wrap = Callable[[Any], Any]
 """Returns a replacement, given the original."""
 
 TABLE: dict[When, dict[str, Wrap | None]] = {when: dict.fromkeys(rows) for when, rows in _ROWS.items()}
-"""What is replaced at each time. The row of a library has what makes its replacement."""
+"""The rows for each period. A row that an adapter has added maps to its `Wrap`, and a built-in row to None."""
 
 _undo: dict[When, dict[object, Callable[[], object]]] = {when: {} for when in When}
 
 
 def add(when: When, row: str, wrap: Wrap) -> None:
-    """Add a function of a library to the table. `apply` replaces it if its module is imported."""
+    """Add a function of a library to the table. `apply` patches it if its module has been imported."""
     TABLE[when][row] = wrap
 
 
 def apply(when: When, functions: Mapping[str, object]) -> None:
-    """Replace functions, given by their rows, and those of libraries. What is replaced already stays."""
+    """Install `functions`, which maps rows to replacements, and the adapters' patches for the same period.
+
+    Rows that are already patched are left as they are.
+    """
     for row, function in functions.items():
         wrap(when, row, partial(lambda function, original: function, function))
     for row, of_library in list(TABLE[when].items()):
@@ -89,7 +94,7 @@ def apply(when: When, functions: Mapping[str, object]) -> None:
 
 
 def wrap(when: When, row: str, make: Wrap, name: str | None = None) -> None:
-    """Replace what a row names by something that is made from it. With `name`: this attribute of what it names."""
+    """Replace the object that `row` names by ``make(original)``. With `name`, replace that attribute of the object."""
     path = row if name is None else f"{row}.{name}"
     place, _, name = path.rpartition(".")
     if path in _undo[when] or (owner := imported(place)) is None:
@@ -102,18 +107,18 @@ def wrap(when: When, row: str, make: Wrap, name: str | None = None) -> None:
 
 
 def note(when: When, row: str, undo: Callable[[], object], key: object = None) -> None:
-    """Note a change that is no assignment, and how to undo it. `key` tells several changes of one row apart."""
+    """Record how to undo a change that the caller makes itself. `key` distinguishes several changes for one row."""
     assert row in TABLE[when], f"{row} is not in the table"
     _undo[when].setdefault(row if key is None else key, undo)
 
 
 def is_applied(when: When, path: str) -> bool:
-    """Return whether something is replaced now."""
+    """Return whether `path` is currently patched for the period `when`."""
     return path in _undo[when]
 
 
 def undo(*times: When) -> None:
-    """Undo the replacements of these times, the last one first."""
+    """Undo the patches of the given periods, each period's in reverse order."""
     for when in times:
         while _undo[when]:
             _undo[when].popitem()[1]()

@@ -1,4 +1,4 @@
-"""Find the pointers within structures and arrays of ctypes. They mean nothing in another process."""
+"""Find the pointers within ctypes structures and arrays, since their values are meaningless in another process."""
 
 from __future__ import annotations
 
@@ -16,6 +16,10 @@ _FUNCTION: Any = ctypes._CFuncPtr  # type: ignore[attr-defined]
 
 
 def _offsets(cls: Any, *, to_data: bool) -> Iterator[int]:
+    """Yield the byte offsets of the pointers in a ctypes type.
+
+    With `to_data`, skip pointers to functions, strings and Python objects.
+    """
     kind = getattr(cls, "_type_", "")
     if hasattr(cls, "_length_") and issubclass(cls, ctypes.Array):
         inner, size = list(_offsets(kind, to_data=to_data)), ctypes.sizeof(kind)  # type: ignore[arg-type]
@@ -31,11 +35,11 @@ def _offsets(cls: Any, *, to_data: bool) -> Iterator[int]:
 
 @PerType
 def pointer_bytes(cls: type) -> NDArray[np.intp]:
-    """Return the positions of all bytes of pointers within the objects of a type."""
+    """Return the offsets of all bytes that belong to pointers within an instance of `cls`."""
     return (np.fromiter(_offsets(cls, to_data=False), np.intp)[:, None] + np.arange(_SIZE)).reshape(-1)
 
 
 def addresses_in(value: Any) -> set[int]:
-    """Return where an object points to, apart from null, functions and strings."""
+    """Return the addresses that a ctypes object points to, except null pointers, functions and strings."""
     starts = list(_offsets(type(value), to_data=True))
     return {ctypes.c_size_t.from_buffer(value, at).value for at in starts} - {0}

@@ -1,4 +1,9 @@
-"""Where an epoch goes on when its samples are dealt to another number of ranks."""
+"""Compute where a training epoch continues when a job resumes on another number of ranks.
+
+In this module, an *epoch* is one pass over a data set, and a *step* consumes one global batch. With another number of
+ranks the global batch size may change, so the saved step number no longer marks the same sample. The step is converted
+so that no sample is skipped. If that is impossible, the epoch starts over.
+"""
 
 from __future__ import annotations
 
@@ -34,19 +39,19 @@ class Batching(NamedTuple):
     order: str = ""
 
     def in_groups(self, batches: int) -> Batching:
-        """Return the same for steps that take so many batches each."""
+        """Return the batching that results if each step consumes `batches` batches, as with gradient accumulation."""
         return self._replace(samples=self.samples * batches, steps=-(-self.steps // batches))
 
 
 class EpochPosition(NamedTuple):
-    """Where an epoch goes on.
+    """The position at which an epoch continues.
 
     Attributes
     ----------
     step, repeated
-        The next step, and how many samples come a second time.
+        The next step, and the number of samples that are processed a second time.
     why_again
-        Why the epoch begins again. Empty: it does not.
+        The reason why the epoch starts over, or an empty string if it does not.
     """
 
     step: int = 0
@@ -55,7 +60,10 @@ class EpochPosition(NamedTuple):
 
 
 def batching_of(source: Iterable[Any]) -> Batching | None:
-    """Return how the loaders within the iterable of a loop deal their samples. None: it has no loader."""
+    """Return how the loaders within a loop's iterable distribute their samples, or None if it has no loader.
+
+    If several loaders disagree, return an empty `Batching`.
+    """
     if not libraries.batchings:
         return None
     found = {_first_in(one) for one in innermost(source)} - {None}
@@ -66,15 +74,17 @@ def _first_in(source: object) -> Batching | None:
     answers = (find(one) for one in within_source(source) for find in libraries.batchings)
     try:
         return next((one for one in answers if one is not None), None)
-    except Exception:  # the answer serves only a resume on other ranks, which then begins the epoch again
+    except Exception:  # harmless: at worst, a resume on another number of ranks starts the epoch over
         log.debug("an adapter cannot tell how a loader distributes its samples", exc_info=True)
         return Batching()
 
 
 def least_batching(now: Batching, steps: int | None, ranks: int) -> Batching | None:
-    """Return the smallest global batch with which so many ranks make so many steps, for a checkpoint that has none.
+    """Estimate the old batching for a checkpoint that does not record it. Return None if that is not possible.
 
-    No sample is skipped if it is too small. One process may have shuffled in another way.
+    The estimate is the smallest global batch size with which `ranks` ranks take `steps` steps per epoch. An
+    underestimate only repeats samples, and skips none. There is no estimate for a single rank, which may have shuffled
+    its samples in a different way.
     """
     if not steps or ranks == 1:
         return None
@@ -83,10 +93,10 @@ def least_batching(now: Batching, steps: int | None, ranks: int) -> Batching | N
 
 
 def how_to_keep_batch(old: int, new: int, ranks: int, accumulation: int | None) -> str:
-    """Return advice on how to get the old global batch size back.
+    """Return advice on how to get from the global batch size `new` back to `old`.
 
-    `accumulation` is the number of batches that `new` includes for each rank. None: the program's loop decides how
-    many it accumulates, so `old` and `new` are those of a single batch.
+    `accumulation` is the number of accumulated batches per rank that `new` includes. It is None if the program's own
+    loop does the accumulation, in which case `old` and `new` are the sizes without accumulation.
     """
     needed, rest = divmod(old * (accumulation or 1), new)
     if not rest and accumulation is None:
@@ -102,7 +112,10 @@ def how_to_keep_batch(old: int, new: int, ranks: int, accumulation: int | None) 
 
 
 def carried_over(step: int, then: Batching | None, now: Batching) -> EpochPosition:
-    """Return the position at which no sample is skipped, and the fewest repeat. `then` is None if it is not known."""
+    """Convert `step` from the batching `then` to `now`, so that no sample is skipped and the fewest are repeated.
+
+    `then` is None if the old batching is not known.
+    """
     if not step:
         return EpochPosition()
     if not now.samples or (then is not None and not then.samples):

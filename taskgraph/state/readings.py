@@ -1,7 +1,8 @@
-"""Take quick readings of an object's attributes, to tell within one process whether something has changed them.
+"""Take cheap readings of an object's attributes, to detect within one process whether they have changed.
 
-Unlike excerpts, readings ignore how a class wants to be saved, and call neither a registration nor a ``__getstate__``
-that is written in Python.
+A *reading* is a checksum or a sample that changes when a value does. Unlike the samples of `taskgraph.state.excerpts`,
+readings ignore how a class defines its saved state: they call neither registered functions nor a ``__getstate__`` that
+is written in Python.
 """
 
 from __future__ import annotations
@@ -33,21 +34,21 @@ from taskgraph.state.random_state import is_of_process
 from taskgraph.state.views import base_of
 
 _MOST_ITEMS, _MOST_VALUES = 200, 1000
-"""The number of items that are read in one container, and of values in one object. The nearest come first."""
+"""The maximum number of items read per container, and of values read in all. The nearest values are read first."""
 _MOST_COPIES = 32
 _MOST_READ = 1 << 20
-"""An array of more bytes is only sampled."""
+"""An array of more bytes than this is only sampled."""
 
 
 class Reading(NamedTuple):
-    """Something that changes with a value, and whether the value is an array or compiled memory."""
+    """A reading of one value. `mark` changes with the value, and `is_bulk` is True for an array or compiled memory."""
 
     mark: object
     is_bulk: bool = False
 
 
 def readings_of(parts: Parts, saved: Container[int], *, only_arrays: bool = False) -> dict[str, Reading]:
-    """Return readings of some values and of what they refer to, by path, without the objects whose ids are `saved`."""
+    """Return readings of `parts` and of the values reachable from them, by path. Skip objects with an id in `saved`."""
     todo, found, seen = collections.deque(parts), {}, set[int]()
     for _ in range(_MOST_VALUES):
         if not todo:
@@ -88,9 +89,9 @@ def _parts_of(value: Any) -> Parts:
 
 
 def digest_of_saved(value: object, paths: Mapping[int, str]) -> int | None:
-    """Return a digest of what a snapshot contains of a value, given the paths of the objects restored in place.
+    """Return a digest of what a snapshot would store for `value`. `paths` has the objects restored in place, by id.
 
-    None: the value has no pickle, is very large, or lies on a device.
+    Return None if the value cannot be pickled, is very large, or is on a device.
     """
     stream, large = io.BytesIO(), list[Any]()
     with suppress(Exception):  # pickle raises errors of any type
@@ -103,13 +104,16 @@ def digest_of_saved(value: object, paths: Mapping[int, str]) -> int | None:
 
 
 def digests_of_copies(entries: Iterable[Entry]) -> dict[str, int | None]:
-    """Return digests of the nearest compiled objects that a resume replaces by copies, if there are several."""
+    """Return digests of the first few compiled objects that a resume replaces by copies, by path.
+
+    The result is empty unless `entries` contains at least two such objects.
+    """
     slots = [one.slot for one in entries if one.kind is None and is_foreign_compiled(type(one.slot.value))]
     return {slot.path: digest_of_saved(slot.value, {}) for slot in slots[:_MOST_COPIES] if len(slots) > 1}
 
 
 class _Digester(StatePickler):
-    """Leaves out the addresses of containers, which ``__getstate__`` makes anew at each call."""
+    """A pickler that omits the ids of containers, which would differ because ``__getstate__`` creates new ones."""
 
     def _plain(self, value: Any) -> Any:
         return pickle.dumps(value, protocol=5)

@@ -1,4 +1,8 @@
-"""The objects that the source of a loop consists of. A data set may have millions, so this looks only so far."""
+"""Find and save the objects that make up a loop's *source*, the iterable that it runs over, such as a data loader.
+
+A data set may consist of millions of objects, so the search skips the items of long containers, and stops after a fixed
+number of objects.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ _CONTAINERS = list, tuple, dict, set, collections.deque
 
 
 def innermost(source: object) -> Iterator[Any]:
-    """Yield the source of a loop, or the iterators within an iterator of Python, such as a `zip`."""
+    """Yield `source` itself or, if it is a built-in iterator such as a `zip`, the innermost iterators that it wraps."""
     if not is_of_python(source):
         yield source
         return
@@ -32,23 +36,23 @@ def innermost(source: object) -> Iterator[Any]:
 
 
 def within_source(source: object) -> Iterator[Any]:
-    """Yield the source of a loop, and then the objects that it leads to, the nearest first."""
+    """Yield `source`, and then the objects reachable from it, nearest first."""
     yield source
     yield from (value for value, _ in _walk(source, {}).values())
 
 
 class SourceParts:
-    """The objects that a loader or a data set leads to, without the items of long containers.
+    """The objects that are reachable from a loader or a data set, without the items of long containers.
 
-    The code before the loop makes them again. What is saved of them are generators of random numbers, iterators, and
-    attributes that are numbers or strings, such as the epoch of a sampler.
+    The setup code recreates these objects. Only their random number generators, their iterators, and their attributes
+    that are numbers or strings, such as a sampler's epoch, are saved.
 
     Parameters
     ----------
     kinds
-        These take precedence over what was declared for their classes.
+        Kinds by class, which override the kinds that were declared for these classes.
     iterators
-        False leaves out the positions of Python's iterators.
+        Whether to include the positions of Python's built-in iterators.
     """
 
     def __init__(self, root: object, kinds: Mapping[type, Kind] | None = None, *, iterators: bool = True) -> None:
@@ -58,7 +62,7 @@ class SourceParts:
         self._paths = {id(one): path for path, (one, _) in self._found.items()}
 
     def hidden_states(self) -> dict[str, Any]:
-        """Return the states of the generators of random numbers and of the iterators, by path."""
+        """Return the states of the random number generators and of the iterators, by path."""
         return {path: kind.content(one) for path, (one, kind) in self._found.items() if kind and kind.has_hidden_state}
 
     def set_hidden_states(self, states: Mapping[str, Any]) -> None:
@@ -68,14 +72,17 @@ class SourceParts:
                 kind.fill(one, states[path])
 
     def signatures(self, of_data: Callable[[object], int | None]) -> dict[str, object]:
-        """Return something for each container that changes with it, and `of_data` for all else, by path."""
+        """Return a signature of each object, by path, for detecting changes.
+
+        The signature of a container is its length and a checksum. That of any other object is ``of_data(obj)``.
+        """
         return {
             path: (len(one), checksum_of_atoms(one)) if isinstance(one, _CONTAINERS) else of_data(one)
             for path, (one, _) in self._found.items()
         }
 
     def dump(self, items: Iterator[Any]) -> bytes:
-        """Return the pickle of an iterator over the source, and of what is saved of these objects."""
+        """Pickle `items`, an iterator over the source, together with the saved state of the source's objects."""
         attributes = {
             path: {name: one for name, one in attributes_of(value).items() if type(one) in (int, float, bool, str)}
             for path, (value, kind) in self._found.items()
@@ -86,7 +93,7 @@ class SourceParts:
         return stream.getvalue()
 
     def load(self, dumped: bytes) -> Iterator[Any]:
-        """Restore these objects from such a pickle, and return its iterator."""
+        """Restore the source's objects from a result of `dump`, and return the iterator that it contains."""
         known = {path: one for path, (one, _) in self._found.items()}
         unpickler = StateUnpickler((dumped, ()), known)
         items, states, attributes = unpickler.load()
@@ -113,7 +120,7 @@ def _walk(root: object, kinds: Mapping[type, Kind]) -> dict[str, tuple[Any, Kind
             is_leaf = is_long or isinstance(value, np.ndarray) or adapter_of(type(value)).is_given
             parts = () if is_leaf else named(attributes_of(value)) if kind is None else kind.parts(value)
             todo.extend((path + label, part) for label, part in parts)
-        except Exception:  # it cannot be pickled, such as an open database; the code before the loop makes it again
+        except Exception:  # it cannot be pickled, such as an open database, but the setup code recreates it
             kind = None
         found[path] = value, kind
     return found

@@ -1,8 +1,9 @@
-"""Copy one object of a state the way a resume would, without touching the others.
+"""Make a trial copy of one object in a state, as a resume would, without affecting the other objects.
 
-A snapshot refers to the objects that are restored in place by their paths. A trial must not hand the real ones to a
-library's ``__setstate__``, so it first makes stand-ins for them. These are copied attribute by attribute, which calls
-no library. Whatever fails after that would fail in a resume too.
+A *trial* tests before any failure whether an object survives being saved and restored. A snapshot refers by path to the
+objects that are restored in place. A trial must not pass these live objects to a library's ``__setstate__``, which
+might modify them, so it first makes *stand-ins* for them. Stand-ins are copied attribute by attribute, which runs no
+library code. Any error after that point would therefore occur in a real resume too.
 """
 
 from __future__ import annotations
@@ -29,16 +30,16 @@ from taskgraph.state.pickling import NO_TASK, StatePickler, StateUnpickler
 from taskgraph.state.whole import reduce_by_attributes
 
 SMALL = 1 << 20
-"""A copy of at most this many bytes is made without a look at the free memory and the budget."""
+"""A copy of at most this many bytes is made without checking the free memory or the time budget."""
 MOST_WITH_DEVICES = 64 << 20
-"""A library may load its pickle onto a device, whose free memory is unknown."""
+"""The size limit for trials if devices are in use: a library may unpickle onto a device, of unknown free memory."""
 _BYTES_PER_S = 500e6
-"""A cautious guess at the speed of a trial, which postpones that of a large object until it is affordable."""
+"""A conservative estimate of a trial's speed. It postpones the trial of a large object until the budget allows it."""
 _COPIES = 4
-"""A trial holds the pickle, a copy of its arrays, the new object, and the pickle of that for the comparison."""
+"""A trial needs memory for the pickle, a copy of its arrays, the new object, and that object's pickle to compare."""
 
 _originals: dict[int, object] = {}
-"""The objects of the pickle that is being loaded, by id."""
+"""The original objects of the pickle that is being loaded, by id."""
 
 
 class TrialPickle:
@@ -47,19 +48,20 @@ class TrialPickle:
     Parameters
     ----------
     paths
-        The objects that are restored in place, by id. None: make stand-ins, without the pickles of libraries.
+        The paths of the objects that are restored in place, by id. With None, the pickle is for a stand-in, and copies
+        plain objects by their attributes instead of through their libraries' pickling methods.
 
     Attributes
     ----------
     referred
-        Those of these objects that the pickle refers to, by path.
+        The objects in `paths` that the pickle refers to, by path.
     classes
-        The classes of the objects within it, without those of Python itself.
+        The classes of the objects in the pickle, except Python's own.
 
     Raises
     ------
     Untried
-        The object has no pickle, or one that is not safe to load.
+        The object cannot be pickled, or its pickle is not safe to load.
     """
 
     def __init__(self, value: object, paths: Mapping[int, str] | None) -> None:
@@ -82,19 +84,19 @@ class TrialPickle:
         return self._packed.nbytes
 
     def frozen(self) -> Self:
-        """Detach the pickle from the objects that it was made of, which may change or end, and return it."""
+        """Detach the pickle from the original objects, which may change or be freed, and return `self`."""
         self._packed, self._originals = self._packed.frozen(), {}
         return self
 
     def load(self, known: Mapping[str, object] | None = None) -> Any:
-        """Return the copy, given stand-ins for `referred`. Call this within `trial`."""
+        """Return the copy. `known` has the stand-ins for `referred`, by path. Call this within `trial`."""
         _originals.update(self._originals | self._shared)
         return StateUnpickler(self._packed.frozen(), known).load()
 
 
 @contextmanager
 def trial(*pickles: TrialPickle) -> Iterator[None]:
-    """Return the context in which some pickles may be loaded. Raises `Untried` if time or memory is short."""
+    """Provide the isolated context in which `pickles` may be loaded. Raise `Untried` if time or memory is short."""
     nbytes = sum(one.nbytes for one in pickles)
     if nbytes > SMALL and not (BUDGET.has_time(nbytes / _BYTES_PER_S) and fits(nbytes)):
         raise Untried
@@ -106,21 +108,25 @@ def trial(*pickles: TrialPickle) -> Iterator[None]:
 
 
 def fits(nbytes: int) -> bool:
-    """Return whether there is memory for a trial, even if a rank on each core of the host makes one at once."""
+    """Return whether there is memory for a trial of `nbytes`, even if one rank per core runs a trial simultaneously."""
     if nbytes > MOST_WITH_DEVICES and any(uses() for uses in libraries.uses_devices):
         return False
     return _COPIES * nbytes * (os.cpu_count() or 1) <= available_memory() // 2
 
 
 def is_plain(cls: type) -> bool:
-    """Return whether the attributes of a library's objects are all that they contain."""
+    """Return whether `cls` is a class without an adapter, not Python's own, whose instances have only attributes."""
     return builtin_type(cls) is object and not is_standard(cls) and adapter_of(cls) == Adapter()
 
 
 def made_anew(make: Callable[..., object], arguments: tuple[object, ...]) -> object:
-    """Make an object that is about to get a state. A singleton, or one from a registry, is the job's own."""
+    """Create an object whose state the unpickler is about to set, and make sure that it really is a new one.
+
+    `make` might return a singleton, or an object from a registry. That object is in use by the job and must not be
+    overwritten, so `Untried` is raised.
+    """
     if isinstance(make, type) and isinstance(make.__new__, types.FunctionType):
-        raise Untried  # if `__new__` returned an old object, `__init__` would reset it
+        raise Untried  # if `__new__` returned an existing object, `__init__` would reset it
     if id(made := make(*arguments)) in _originals:
         raise Untried
     return made
@@ -139,7 +145,7 @@ class _Pickler(StatePickler):
         self.referred: dict[str, object] = {}
 
     def _share(self, value: object) -> tuple[Any, ...]:
-        """Let the copy refer to the object itself, which is code or belongs to the process."""
+        """Reduce `value` to a reference to the original, for code and for objects that belong to the process."""
         self.shared[id(value)] = value
         return _original, (id(value),)
 
@@ -157,8 +163,8 @@ class _Pickler(StatePickler):
             return super().reducer_override(value)
         if issubclass(cls, type | types.FunctionType) or is_standard_stream(value):
             return self._share(value)
-        # A registered object may be collective, and only a resume or `taskgraph check` calls its `make=`. The end of a
-        # copy with `__del__` might free what belongs to both.
+        # The functions of a registered object may be collective, and only a resume or `taskgraph check` may call its
+        # `make=`. The `__del__` of a copy might free a resource that the original still uses.
         if adapter_of(cls).is_given or hasattr(cls, "__del__"):
             raise Untried
         if self._makes_stand_ins:

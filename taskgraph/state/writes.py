@@ -1,6 +1,7 @@
-"""Find the arrays that each step of a loop writes to, from the source of the program, before any step has run.
+"""Predict from the program's source which arrays every step of a loop writes to, before any step has run.
 
-Only what is certain counts: statements that no condition guards, also in the functions of the program that they call.
+Unchanged large arrays are left out of snapshots, so this predicts how much the snapshots will grow. Only certain writes
+count: those in unconditional statements of the loop's body, and of the program's functions that it calls.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from taskgraph.core.system.origin import is_of_program
 from taskgraph.state.attributes import attributes_of
 
 MOST_STATEMENTS = 2000
-"""The search ends after so many: the first step waits for it."""
+"""The maximum number of statements to examine. The search delays the first step, so it must be short."""
 
 Variables: TypeAlias = Mapping[str, object]
 
@@ -38,7 +39,10 @@ def written_in_each_step(frame: types.FrameType) -> list[NDArray[Any]]:
 
 
 class _Search:
-    """Follows statements, given the values of the variables that they have not assigned yet."""
+    """Walks through statements, and collects the arrays that they write to in `found`.
+
+    `variables` has the values from before the loop. Once a statement assigns a variable, its value is unknown (None).
+    """
 
     def __init__(self) -> None:
         self.found: list[NDArray[Any]] = []
@@ -100,14 +104,14 @@ class _Search:
 
 
 def _blocks(path: str) -> dict[int, ast.AST]:
-    """Return the loops and the functions of a file, by their first lines."""
-    with warnings.catch_warnings(action="ignore"):  # Python has given them already
+    """Return the `for` loops and the function definitions in a file, by their first lines."""
+    with warnings.catch_warnings(action="ignore"):  # Python already issued these warnings when it compiled the file
         module = ast.parse("".join(linecache.getlines(path)))
     return {node.lineno: node for node in ast.walk(module) if isinstance(node, ast.For | ast.FunctionDef)}
 
 
 def _value(node: ast.expr, variables: Variables) -> object:
-    """Return what an expression stands for, or None. This runs no code. A part of an array stands for the whole."""
+    """Return the value of an expression, or None if it is unknown. No code is run. A slice gives the whole array."""
     match node:
         case ast.Name(id=name):
             return variables.get(name)
@@ -127,7 +131,10 @@ def _value(node: ast.expr, variables: Variables) -> object:
 
 
 def _is_operand(target: ast.expr, formula: ast.expr) -> bool:
-    """Return whether a formula works on the elements of the target, as ``u = u + dt * f(u)``. It is no smaller then."""
+    """Return whether `target` is an elementwise operand of `formula`, as in ``u = u + dt * f(u)``.
+
+    The result is then at least as large as the array that it replaces.
+    """
     if isinstance(formula, ast.BinOp) and not isinstance(formula.op, ast.MatMult):
         return _is_operand(target, formula.left) or _is_operand(target, formula.right)
     return ast.unparse(formula) == ast.unparse(target)
@@ -142,6 +149,6 @@ def _has(node: ast.AST, *kinds: type[ast.AST]) -> bool:
 
 
 def _without(variables: Variables, *nodes: ast.AST) -> Variables:
-    """Return the variables that some code does not assign."""
+    """Return `variables`, with those that `nodes` assign or delete set to None, which means unknown."""
     names = (one for node in nodes for one in ast.walk(node) if isinstance(one, ast.Name))
     return {**variables, **{one.id: None for one in names if not isinstance(one.ctx, ast.Load)}}
