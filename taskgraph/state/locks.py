@@ -13,7 +13,7 @@ from typing import Any
 from taskgraph.core.system.origin import is_of_program, runs_program
 from taskgraph.state.cpython.names import may_wait_for_lock
 
-_MOMENT_S = 1.0
+_ACQUIRE_TIMEOUT_S = 1.0
 
 
 def is_held(lock: Any) -> bool:
@@ -22,7 +22,7 @@ def is_held(lock: Any) -> bool:
         return bool(lock._is_owned())
     if not lock.locked():
         return False
-    if lock.acquire(timeout=_MOMENT_S):
+    if lock.acquire(timeout=_ACQUIRE_TIMEOUT_S):
         lock.release()
         return False
     return True

@@ -25,14 +25,14 @@ from taskgraph.state.snapshot import Found
 
 
 @PerType
-def _has_memory(cls: type) -> bool:
+def _has_compiled_data(cls: type) -> bool:
     """Return whether instances of `cls` have compiled data besides their attributes, and no adapter handles them."""
     return compiled_bytes(cls) > 0 and not issubclass(cls, ATOMS) and adapter_of(cls) == Adapter()
 
 
 def is_opaque(value: object, kind: Kind) -> bool:
     """Return whether `value` would be restored by its attributes alone, but has compiled data and cannot be pickled."""
-    return kind is OBJECT and _has_memory(type(value)) and not can_be_pickled(value, reduced)
+    return kind is OBJECT and _has_compiled_data(type(value)) and not can_be_pickled(value, reduced)
 
 
 def opaque_among(found: Found) -> Iterator[Gap]:
@@ -46,7 +46,7 @@ def opaque_among(found: Found) -> Iterator[Gap]:
     for path, (value, kind) in found.items():
         if is_opaque(value, kind):
             path, value = without_swig(path, value, object_at)
-        elif not (_has_handle(value) if kind is REDUCED else kind is MEMORY and _points_beyond(value, found)):
+        elif not (_has_handle(value) if kind is REDUCED else kind is MEMORY and _points_outside_state(value, found)):
             continue
         top_path, top = top_object(path, value, object_at)
         tops.setdefault(type(top), {})[top_path] = None
@@ -68,7 +68,7 @@ def _has_handle(value: object) -> bool:
     )
 
 
-def _points_beyond(value: object, found: Found) -> bool:
+def _points_outside_state(value: object, found: Found) -> bool:
     """Return whether a ctypes object points to memory that is not part of the state."""
     addresses = addresses_in(value)
     for one, kind in found.values() if addresses else ():

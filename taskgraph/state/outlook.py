@@ -60,7 +60,7 @@ def outlook(environ: Mapping[str, str], *, is_child: bool) -> Outlook:
         places = _places(text, environ)
         if not any(map(_has_entries, places)):
             return Outlook.MAY_RESUME if uses_steps and any(map(_is_unknown, places)) else Outlook.STARTS
-        return _of_checkpoints(environ) if shows_loop() else Outlook.STARTS
+        return _outlook_from_checkpoints(environ) if shows_loop() else Outlook.STARTS
 
 
 def may_continue_graph(environ: Mapping[str, str]) -> bool:
@@ -103,7 +103,7 @@ def _has_entries(place: str) -> bool:
     return False
 
 
-def _of_checkpoints(environ: Mapping[str, str]) -> Outlook:
+def _outlook_from_checkpoints(environ: Mapping[str, str]) -> Outlook:
     from taskgraph.core.checkpoints.loading import ranks_of_checkpoint  # lazy: few programs get this far
 
     if (config := shown_config(sys.orig_argv, environ)) is None:

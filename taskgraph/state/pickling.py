@@ -226,7 +226,7 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
                 later, self._later = self._later, []
                 super().dump(later)
 
-    def _leave_for_later(self, made: tuple[Any, ...], value: object) -> tuple[Any, ...]:
+    def _defer_content(self, made: tuple[Any, ...], value: object) -> tuple[Any, ...]:
         """Return the reduction `made`, deferring its content if that is needed to limit the depth of recursion.
 
         With `is_deep`, about one object in `_MOST_NESTED` is pickled empty, and `dump` writes its content afterwards.
@@ -369,7 +369,7 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
 
     def _reduce_object(self, value: object) -> tuple[Any, ...] | None:
         whole = reduce_whole(value, self._is_known) or (reduce_plain(value) if self._is_deep else None)
-        return whole and self._leave_for_later(whole, value)
+        return whole and self._defer_content(whole, value)
 
     def _reduce_special(self, value: Any, is_state: bool) -> Any:
         """Reduce an object for which `_is_special` holds: mainly Python's own types, tensors and array subclasses."""

@@ -66,11 +66,11 @@ def batching_of(source: Iterable[Any]) -> Batching | None:
     """
     if not libraries.batchings:
         return None
-    found = {_first_in(one) for one in innermost(source)} - {None}
+    found = {_first_batching_in(one) for one in innermost(source)} - {None}
     return None if not found else found.pop() if len(found) == 1 else Batching()
 
 
-def _first_in(source: object) -> Batching | None:
+def _first_batching_in(source: object) -> Batching | None:
     answers = (find(one) for one in within_source(source) for find in libraries.batchings)
     try:
         return next((one for one in answers if one is not None), None)

@@ -62,9 +62,9 @@ WATCHED = 1 << 20
 """A read-only array of more bytes than this is not checked for changes, unless the program makes arrays writable."""
 
 _ALIGNED = 4096
-"""The largest alignment, in bytes, that a program is assumed to give its arrays (see `LoopState._follow_views`)."""
+"""The largest alignment, in bytes, that a program is assumed to give its arrays (see `LoopState._realign_buffers`)."""
 
-_LIST = "Make a list of what it yields: items = iter(list(...))"
+_ITERATOR_ADVICE = "Make a list of what it yields: items = iter(list(...))"
 
 
 Found = dict[str, tuple[Any, Kind]]
@@ -191,7 +191,7 @@ class LoopState:
         self._first: dict[str, int | None] = {
             path: None
             for path, (value, kind) in self._found.items()
-            if not kind.is_given and _may_stay(value) and (constant is None or id(value) in constant)
+            if not kind.is_given and _may_be_omitted(value) and (constant is None or id(value) in constant)
         }
 
     # ---- for subclasses ----
@@ -307,7 +307,7 @@ class LoopState:
         Unkeepable
             An object that the loop has created cannot be pickled.
         """
-        self._look_at_locks()
+        self._refuse_held_locks()
         # Read the variables first: until a frame's `f_locals` is refreshed, it keeps their old values alive.
         variables = self._variables()
         self._let_arrays_end()
@@ -331,7 +331,7 @@ class LoopState:
             assigned = [(path + name, value) for path, (found, *_) in names for name, value in found.items()]
             hooked = [(f"a hook of {path}", one) for path, one in hooks.items()]
             raise self._culprit([*contents, *outside, *assigned, *hooked], variables, error) from error
-        self._look_at_weak((contents, variables, outside, names, hooks))
+        self._refuse_weakly_held((contents, variables, outside, names, hooks))
         self._note_contents(contents)
         state = with_table(state, self._readable(variables, outside)) if is_readable else state
         return state._replace(shared=in_memory_of(self._shared(), state.large)) if self._sharing else state
@@ -360,7 +360,7 @@ class LoopState:
             self._tried[id(result)] = result, can_be_pickled(result, self._dump)
         return self._tried[id(result)][1]
 
-    def _look_at_weak(self, state: object) -> None:
+    def _refuse_weakly_held(self, state: object) -> None:
         """Raise `Unkeepable` if the target of a weak reference is alive now, but would be freed after a restore.
 
         That happens if `state` has no strong reference to the target. This method must not bind a target to a name,
@@ -376,7 +376,7 @@ class LoopState:
                 "list, and remove it from the list when it is no longer needed",
             )
 
-    def _look_at_locks(self) -> None:
+    def _refuse_held_locks(self) -> None:
         """Raise `Unkeepable` if a lock is held, which a restart cannot restore."""
         for path, (value, kind) in self._found.items():
             if kind is LOCK and is_held(value):
@@ -496,7 +496,7 @@ class LoopState:
                 value = variables.get(path, self._found.get(path, (None,))[0])
                 if isinstance(own, pickling.CannotCopy):
                     return Unkeepable(path, f"an object that cannot be saved: {own}")
-                instead = _LIST if hasattr(type(value), "__next__") else INSTEAD
+                instead = _ITERATOR_ADVICE if hasattr(type(value), "__next__") else INSTEAD
                 return Refused(path, f"an object that cannot be saved: {str(own).rstrip('.')}. {instead}")
         return Unkeepable("the state of the loop", f"impossible to save: {error}")
 
@@ -508,7 +508,7 @@ class LoopState:
         needs_all
             Whether it is an error if the program has a variable that the saved state lacks.
         """
-        saved = self.load(state, self._left_out_now)
+        saved = self.load(state, self._scratch_placeholder)
         added = [name for name in self._variables() if name not in (*saved.variables, *saved.deleted)]
         if added and needs_all:
             raise Unkeepable(added[0], "not in the saved state")
@@ -518,7 +518,7 @@ class LoopState:
         prints = self._fingerprint(now, saved.prints)
         changed = [path for path in differing(saved.prints, prints) if not self._is_in_scratch(path)]
         if changed:
-            moved = self._follow_views(now, saved.prints, prints)
+            moved = self._realign_buffers(now, saved.prints, prints)
             changed = [path for path in changed if path not in moved]
         if changed:
             raise Unkeepable(
@@ -535,13 +535,13 @@ class LoopState:
         ends = (found.start() for found in re.finditer(r"[.\[ ]|$", path))
         return any(self._found.get(path[:end], (None, None))[1] is SCRATCH for end in ends)
 
-    def _left_out_now(self, path: str) -> object:
+    def _scratch_placeholder(self, path: str) -> object:
         """Return a placeholder for a saved path that is now within a scratch object. Any other path is an error."""
         if not self._is_in_scratch(path):
             raise Unkeepable(path, "in the saved state, but not in the program")
         return LeftOut(path)
 
-    def _follow_views(self, variables: Mapping[str, object], then: Prints, now: Prints) -> set[str]:
+    def _realign_buffers(self, variables: Mapping[str, object], then: Prints, now: Prints) -> set[str]:
         """Shift the data in manually aligned buffers to where their views are now. Return the paths of these views.
 
         A program may align an array by allocating a larger buffer and taking a view at a suitable offset. After a
@@ -626,7 +626,7 @@ def _growth_of(values: Iterable[object]) -> int:
     return sum(growth(value) for growth, value in adapters if growth is not None)
 
 
-def _may_stay(value: Any) -> bool:
+def _may_be_omitted(value: Any) -> bool:
     """Return whether a value is an array that is stored only if it changes."""
     if type(value) is not np.ndarray or base_of(value) is not None or value.dtype.hasobject:
         return False

@@ -237,7 +237,7 @@ def walk(
                     if modules is not None and isinstance(value, types.ModuleType):
                         modules.append(value)
                     continue
-                if not issubclass(cls, _LOOKED_AT):
+                if not issubclass(cls, _CHECKED_PER_INSTANCE):
                     ordinary.add(cls)
             seen[number] = value
             kind = _kind_outside(path, value) if rules.is_outside else _kind_at(path, value)
@@ -318,7 +318,7 @@ def _parts_of(value: Any, kind: Kind, rules: Rules) -> list[tuple[str, object]]:
     if not kind.has_attributes and cls.__dictoffset__:
         parts.append((".__dict__", vars(value)))
     if rules.only_data:
-        return [part for part in parts if type(part[1]).__module__.startswith(_WITH_DATA)]
+        return [part for part in parts if type(part[1]).__module__.startswith(_DATA_MODULES)]
     if rules.is_outside and isinstance(value, dict | set):
         parts += _keys(value)
     if rules.is_outside and kind is REDUCED:
@@ -330,18 +330,18 @@ STATE = ".__getstate__()"
 """The path component for the pickled state of an object with ``__setstate__``."""
 
 _EMPTY = types.CellType()
-_WITH_DATA = "builtins", "collections", "itertools", "numpy", "random", "types"
+_DATA_MODULES = "builtins", "collections", "itertools", "numpy", "random", "types"
 
 
 def _keys(container: Iterable[object]) -> list[tuple[str, object]]:
     """Return a set's elements or a dictionary's keys, except atoms, in the same order in every process."""
     objects = [one for one in container if not (issubclass(type(one), ATOMS) or checksum_of_atoms((one,)))]
     if isinstance(container, set):
-        objects.sort(key=_text_of)
+        objects.sort(key=_sort_key)
     return [(f"{{#{at}}}", one) for at, one in enumerate(objects)]
 
 
-def _text_of(value: object) -> str:
+def _sort_key(value: object) -> str:
     plain = {name: one for name, one in attributes_of(value).items() if issubclass(type(one), ATOMS)}
     return f"{type(value).__qualname__} {plain}"
 
@@ -393,7 +393,15 @@ _PLAIN = frozenset({int, float, str, bytes, bool, type(None), *weakref.ProxyType
 """The most frequent types of `ATOMS`, and weak proxies, which `isinstance` would mistake for their targets."""
 
 
-_LOOKED_AT = np.void, queue.Queue, io.IOBase, types.CoroutineType, types.AsyncGeneratorType, types.GeneratorType, type
+_CHECKED_PER_INSTANCE = (
+    np.void,
+    queue.Queue,
+    io.IOBase,
+    types.CoroutineType,
+    types.AsyncGeneratorType,
+    types.GeneratorType,
+    type,
+)
 """Types for which each instance must be examined, because only some instances are refused or skipped."""
 
 

@@ -70,7 +70,7 @@ def _has_to_be_whole(value: object) -> bool:
     is_ordinary = is_of_program(cls.__module__) and builtin_type(cls) in _KINDS
     if not is_ordinary or issubclass(cls, enum.Enum) or adapter_of(cls).digest:
         return False
-    return (builtin_type(cls) is not object or defines(cls, _METHODS)) and not _is_variable(value)
+    return (builtin_type(cls) is not object or defines(cls, _METHODS)) and not _is_global_or_unreducible(value)
 
 
 def _needs_arguments(cls: type) -> bool:
@@ -93,7 +93,7 @@ def reduce_plain(value: Any) -> tuple[Any, ...] | None:
     return (_bare, (cls,), kinds.OBJECT.content(value), None, None, fill_whole) if is_plain else None
 
 
-def _is_variable(value: object) -> bool:
+def _is_global_or_unreducible(value: object) -> bool:
     """Return whether `value` is pickled as the name of a global variable, or fails to reduce at all."""
     try:
         return isinstance(kinds.reduced(value), str)
