@@ -1,4 +1,8 @@
-"""Keep the data that a program has added to a logger or a thread. A restarted function makes the rest of them again."""
+"""Save the data attributes that a program has added to a logger or a thread.
+
+Loggers and threads are not saved as a whole, because the setup code recreates them after a restart. But a program may
+store its own data on them, as in ``logger.count = 0``, and that data is part of its state.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,11 @@ _DATA = int, float, complex, str, bytes, list, tuple, dict, set, np.ndarray, np.
 
 
 def added_to(value: object) -> dict[str, object]:
-    """Return the added attributes. A thread that may change them right now has none, nor has a class of a library."""
+    """Return the data attributes that the program has added to a logger or a thread.
+
+    The result is empty for an instance of a library's subclass, and for a thread that is running code of the program,
+    since that code may be changing the attributes.
+    """
     cls = type(value)
     is_known = cls in (logging.Logger, logging.RootLogger, threading.Thread) or is_of_program(cls.__module__)
     if not is_known or (isinstance(value, threading.Thread) and value.is_alive() and runs_program(value)):
@@ -27,14 +35,14 @@ def added_to(value: object) -> dict[str, object]:
 
 
 def set_added(value: object, attributes: Mapping[str, object]) -> None:
-    """Replace the added attributes."""
+    """Replace all added attributes of `value` by `attributes`."""
     for name in added_to(value).keys() - attributes.keys():
         del vars(value)[name]
     vars(value).update(attributes)
 
 
 class _WithAdded(Kind):
-    """A logger or a thread."""
+    """The kind of a logger or a thread. Only the added attributes are saved."""
 
     def parts(self, value: Any) -> Parts:
         return named(added_to(value))

@@ -1,4 +1,9 @@
-"""Read and set the attributes of an object without the hooks of its class."""
+"""Read and set the attributes of an object without running code of its class.
+
+Saving or restoring an object must not have side effects, and a partly restored object may not be able to run its own
+methods. So these functions access `__dict__` and slots directly, bypassing `__getattr__`, `__setattr__` and properties.
+Several of them also filter out attributes, such as caches, that may change while the object's meaning stays the same.
+"""
 
 from __future__ import annotations
 
@@ -22,21 +27,24 @@ ATOMS = (
     int, float, complex, str, bytes, bool, type(None), type(Ellipsis), np.generic, np.dtype, range, slice, type,
     types.ModuleType, types.CodeType, types.FrameType, property,
 )  # fmt: skip
-"""Types of objects that never change, or that belong to the program and not to its state."""
+"""The types of *atoms*: objects that are immutable, or that are part of the program's code instead of its state."""
 
 
 def named(attributes: Mapping[str, object]) -> Parts:
-    """Return attributes as parts."""
+    """Return attributes as parts: pairs of a label such as ``.weight`` and the attribute's value."""
     return zip(map(".{}".format, attributes), attributes.values(), strict=True)
 
 
 def attributes_of(value: object) -> dict[str, object]:
-    """Return the attributes of an object itself, including those in slots."""
+    """Return the instance attributes of an object, including those in slots."""
     return attributes_in(value, slots_of(type(value)))
 
 
 def dict_of(value: object) -> dict[str, object]:
-    """Return the `__dict__` of an object without a call of its `__getattr__`, which may need other attributes."""
+    """Return the `__dict__` of an object, or an empty dictionary if it has none.
+
+    This bypasses `__getattr__`, which may depend on attributes that have not been set yet.
+    """
     try:
         found: dict[str, object] = object.__getattribute__(value, "__dict__")
     except AttributeError:
@@ -61,17 +69,18 @@ def slots_of(cls: type) -> list[str]:
 def array_attributes(array: Any) -> dict[str, object]:
     """Return the attributes of an array, which only subclasses have."""
     if type(array) is np.ndarray or isinstance(array, np.memmap):
-        return {}  # those of the latter belong to the file
+        return {}  # the attributes of a memmap only describe its file
     if isinstance(array, np.ma.MaskedArray):
         return {name: getattr(array, name) for name in ("_mask", "_fill_value", "_hardmask")}
     return attributes_of(array)
 
 
 def lasting_attributes(value: object) -> dict[str, object]:
-    """Return the attributes of an object, without what it computes once when it is read.
+    """Return the attributes of an object, except those that may be computed lazily when the object is read.
 
-    These are the results of a `cached_property`, and of libraries caches, and private numbers and text. A sparse matrix
-    notes in this way whether it is sorted.
+    The results of a `cached_property` are always omitted. For a library's object, so are attributes with "cache" in
+    their name, and private attributes that are atoms. For example, a sparse matrix records in a private flag whether it
+    is sorted.
     """
     is_of_user = is_of_program(type(value).__module__)
     return {
@@ -91,7 +100,7 @@ def attributes_without_caches(value: object) -> dict[str, object]:
 
 
 def telling_attributes(value: object) -> dict[str, object]:
-    """Return the attributes that show whether an object has changed: all but its caches and its addresses."""
+    """Return the attributes that show whether an object has changed: all except caches and memory addresses."""
     return {
         name: one
         for name, one in attributes_of(value).items()
@@ -101,7 +110,7 @@ def telling_attributes(value: object) -> dict[str, object]:
 
 
 def has_address(value: object) -> bool:
-    """Return whether an attribute of an object looks like a pointer that is kept as an integer."""
+    """Return whether an object has an integer attribute that looks like a pointer."""
     attributes = attributes_of(value).items()
     return any(type(one) is int and one in _ADDRESSES and not _CACHES.search(name) for name, one in attributes)
 
@@ -111,7 +120,10 @@ _ADDRESSES = range(1 << 32, 1 << 48, 8)
 
 
 def set_attributes(value: object, old: Mapping[str, object], attributes: Mapping[str, object]) -> None:
-    """Give an object these attributes, in this order, without a call of its descriptors or its `__setattr__`."""
+    """Replace the attributes `old` of an object by `attributes`, in their given order.
+
+    This calls neither the properties of the object's class nor its `__setattr__`.
+    """
     cls, own = type(value), dict_of(value)
     fixed = {name for name in {**old, **attributes} if isinstance(getattr(cls, name, None), _FIELDS)}
     for name in fixed:
@@ -124,33 +136,36 @@ def set_attributes(value: object, old: Mapping[str, object], attributes: Mapping
 
 
 _FIELDS = types.MemberDescriptorType, types.GetSetDescriptorType
-"""Attributes that lie in the object itself, and not in its `__dict__`."""
+"""The descriptor types of attributes that are stored in the object itself, such as slots, and not in its `__dict__`."""
 
 
 def class_data(cls: type) -> dict[str, object]:
-    """Return the attributes of a class itself, without methods and other descriptors."""
+    """Return the attributes that a class itself defines, except for methods and other descriptors."""
     if isinstance(cls, enum.EnumMeta):
         return {}  # its members cannot be assigned
     return {
         name: value
-        for name, value in sorted(vars(cls).items(), key=itemgetter(0))  # a loop may delete one and add it again
+        for name, value in sorted(vars(cls).items(), key=itemgetter(0))  # deleting and re-adding changes the order
         if name[:2] != "__" and name[:5] != "_abc_" and not hasattr(type(value), "__get__")
     }
 
 
 def has_attributes(value: object) -> bool:
-    """Return whether a number or text is of a class of the program whose objects have attributes."""
+    """Return whether a value is a number or string of a subclass that the program defines, and has a `__dict__`."""
     cls = type(value)
     return cls.__dictoffset__ != 0 and isinstance(value, int | float | complex | str) and is_of_program(cls.__module__)
 
 
 def is_found_by_name(value: Any) -> bool:
-    """Return whether a value is a module that can be imported. The variables of another one belong to the object."""
+    """Return whether a value is a module that can be imported by its name.
+
+    Any other module object is treated as ordinary state, together with its variables.
+    """
     return issubclass(type(value), types.ModuleType) and sys.modules.get(value.__name__) is value
 
 
 def is_dead_proxy(value: object) -> bool:
-    """Return whether a value is a `weakref.proxy` whose target has ended. Even `isinstance` raises for it."""
+    """Return whether a value is a `weakref.proxy` whose target is gone. Even `isinstance` raises for such a proxy."""
     try:
         return type(value) in weakref.ProxyTypes and value.__class__ is None
     except ReferenceError:
@@ -158,11 +173,11 @@ def is_dead_proxy(value: object) -> bool:
 
 
 def defines(cls: type, names: Iterable[str]) -> bool:
-    """Return whether the program itself, and no library, defines one of these methods of a class."""
+    """Return whether `cls` gets one of the methods `names` from the program, as opposed to a library."""
     owners = (next((base for base in cls.__mro__ if name in vars(base)), object) for name in names)
     return any(is_of_program(owner.__module__) for owner in owners)
 
 
 def builtin_type(cls: type) -> Any:
-    """Return the type whose `__new__` in C makes the objects of a class."""
+    """Return the nearest base class whose `__new__` is written in C, and so allocates the instances of `cls`."""
     return next(base for base in cls.__mro__ if isinstance(vars(base).get("__new__"), types.BuiltinFunctionType))

@@ -1,6 +1,8 @@
-"""Keep what functions with a `functools.cache` have returned, if they would return something else after a restart.
+"""Save the results in a `functools.cache` if recomputing them after a restart could give different values.
 
-A cached method may have computed its result from attributes that are different now, such as the energy at the start.
+A cached method may have computed its result from attributes that have changed since, such as a simulation's initial
+energy. Such a result is part of the state. `functools` offers no access to the entries of a cache, so this module reads
+them through the garbage collector. A self-test (`CACHES`) runs before the first use.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from taskgraph.state.kind import Kind
 
 
 class Result(NamedTuple):
-    """What a cached function has returned, given by its path."""
+    """One entry of a cache: the path of the cached function, the arguments of the call, and its result."""
 
     path: str
     arguments: tuple[Any, ...]
@@ -31,14 +33,14 @@ class Result(NamedTuple):
 
 
 def cached_functions(variables: Mapping[str, object], classes: Mapping[str, type]) -> dict[str, Any]:
-    """Return the functions with a cache among variables and methods, by path."""
+    """Return the cached functions among `variables` and among the methods of `classes`, by path."""
     methods = {f"{path}.{name}": one for path, cls in classes.items() for name, one in vars(cls).items()}
     both = {**variables, **methods}
     return {path: one for path, one in both.items() if isinstance(one, functools._lru_cache_wrapper)}
 
 
 def uses_variables_around(function: Any) -> bool:
-    """Return whether a function with a cache sees variables of the function that has made it, and that may change."""
+    """Return whether a cached function of the program is a closure over variables that may change."""
     inner = function.__wrapped__
     if not isinstance(inner, types.FunctionType) or not is_of_program(inner.__module__):
         return False
@@ -49,7 +51,10 @@ def uses_variables_around(function: Any) -> bool:
 
 
 def results_for(functions: Mapping[str, Any], objects: Container[int] | None) -> list[Result]:
-    """Return all results for arguments among which is one of some objects, given by their ids. None: all results."""
+    """Return the cache entries whose arguments include an object with an id in `objects`, or all if that is None.
+
+    Caches with ``typed=True`` are skipped.
+    """
     return [
         Result(path, *_arguments(key), result)
         for path, function in functions.items()
@@ -61,7 +66,7 @@ def results_for(functions: Mapping[str, Any], objects: Container[int] | None) ->
 
 
 def restore_results(functions: Mapping[str, Any], results: Iterable[Result]) -> None:
-    """Let the functions remember these results again."""
+    """Put saved entries back into the caches of `functions`."""
     for path, arguments, keywords, result in results:
         if path in functions:
             CACHES.require()
@@ -69,7 +74,7 @@ def restore_results(functions: Mapping[str, Any], results: Iterable[Result]) -> 
 
 
 def entries(function: Any) -> Iterable[tuple[Any, Any]]:
-    """Return a key for each call that a function remembers, and its result. The first is the first to be forgotten."""
+    """Return the key and the result of each entry of a function's cache, starting with the next one to be evicted."""
     CACHES.require()
     return _entries(function)
 
@@ -79,12 +84,15 @@ def _entries(function: Any) -> Iterable[tuple[Any, Any]]:
     cache: dict[Any, Any] = next(one for one in referred if type(one) is dict and one is not vars(function))
     if function.cache_parameters()["maxsize"] is None:
         return list(cache.items())
-    link = type(next(iter(cache.values()), None))  # it refers to each key, its result, and the type of the link
+    # A bounded cache stores its entries in a linked list. For each link, `referred` contains the key, the result and
+    # the link's type, in this order.
+    link = type(next(iter(cache.values()), None))
     places = [at for at, one in enumerate(referred) if one is link][: len(cache)]
     return [(referred[at - 2], referred[at - 1]) for at in places]
 
 
 def _reads_and_fills() -> bool:
+    """Return whether reading and inserting cache entries works on this version of Python."""
     for size in None, 2:
         cached = functools.lru_cache(size)(lambda *_, **__: "computed")
         remember(cached, (1, 2), {"key": 3}, "remembered")
@@ -99,9 +107,11 @@ CACHES = Internal("keep the results of a functools.cache", "keep them in a dicti
 
 
 def _arguments(key: Any, *, is_typed: bool = False) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return the arguments of a call. A single number or text is the key itself.
+    """Return the positional and keyword arguments of a call, given its cache key.
 
-    In a longer key, a plain `object` stands before the names and values of keywords. A typed key ends with the types.
+    If the only argument is an integer or a string, the key is that argument. Otherwise the key is a tuple: the
+    positional arguments, and then, if there are keyword arguments, a plain `object` as a separator and their names and
+    values. With ``typed=True``, the tuple ends with the types of all arguments.
     """
     if not isinstance(key, tuple):
         return (key,), {}
@@ -115,7 +125,7 @@ def _arguments(key: Any, *, is_typed: bool = False) -> tuple[tuple[Any, ...], di
 
 
 class _OwnCache(Kind):
-    """A function with a cache whose results depend on the task."""
+    """The kind of a cached function whose results depend on the task, so that each task needs its own entries."""
 
     levels = 4
 
@@ -134,16 +144,16 @@ OWN_CACHE = _OwnCache()
 
 
 class CachedObjects:
-    """What cached functions have returned to the tasks of a process, which share it.
+    """Detects changes to cached results that all tasks of a process share.
 
-    New results may come at any time, but none may change.
+    A cache may gain entries at any time, but no task may modify an object that a cache has returned.
 
     Parameters
     ----------
     shared
-        The objects outside of functions, by path.
+        The module-level objects, by path. The cached functions among them are watched.
     own
-        Tells which functions have a cache for each task.
+        The functions for which each task has its own cache. These are not watched.
     """
 
     def __init__(self, shared: Mapping[str, object], own: Container[object]) -> None:
@@ -156,7 +166,7 @@ class CachedObjects:
         return [(f"{path}(...)", result) for path, one in self._functions.items() for _, result in entries(one)]
 
     def changed(self) -> list[str]:
-        """Return which results have changed since the last call."""
+        """Return the paths of the results, or of their parts, that have changed since the last call."""
         if not self._functions:
             return []
         found: list[str] = []

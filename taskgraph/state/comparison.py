@@ -1,4 +1,8 @@
-"""Compare what an object contains with what it contained before."""
+"""Compare an object's current content with an earlier one, to find out whether the object has changed.
+
+A content (`Kind.content`) consists of newly created containers and array copies, which refer to the program's own
+objects. So the outer levels are compared by value, and the objects within them by identity.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,11 @@ from taskgraph.state.kind import Checked
 
 
 def is_same(one: Any, other: Any, levels: int) -> bool:
-    """Return whether two contents consist of the same objects, given how many levels of containers are made anew."""
+    """Return whether two contents are the same.
+
+    Containers and arrays are compared by value down to a depth of `levels`, and by identity below that depth. Booleans,
+    integers, floats, strings and bytes are compared by value at any depth.
+    """
     if one is other:
         return True
     if type(one) is not type(other):
@@ -19,7 +27,8 @@ def is_same(one: Any, other: Any, levels: int) -> bool:
     if type(one) in (bool, int, str, bytes):
         return bool(one == other)
     if type(one) is float:
-        return bool(one.hex() == other.hex() != "nan")  # -0.0 equals 0.0, and a NaN is known by its identity
+        # Unlike `==`, `hex` distinguishes -0.0 from 0.0. Two NaNs are the same only if they are one object.
+        return bool(one.hex() == other.hex() != "nan")
     if not levels:
         return False
     if isinstance(one, Checked):

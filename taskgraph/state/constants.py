@@ -1,4 +1,8 @@
-"""Pickle the classes and sentinels of libraries by the names of their variables. A copy would be another object."""
+"""Pickle the classes and sentinels of libraries by the names of the variables that hold them.
+
+Libraries compare such objects by identity, as in ``default is dataclasses.MISSING``. An ordinary pickle would load as a
+copy, for which the comparison fails.
+"""
 
 from __future__ import annotations
 
@@ -13,35 +17,39 @@ from taskgraph.state.kind import Reduced
 
 
 def reduce_constant(value: Any) -> Reduced | None:
-    """Return how to make an object again. None: pickle knows how."""
+    """Return a ``__reduce__`` result that looks up a class or sentinel, or None to use ordinary pickling."""
     cls = type(value)
     if id(value) in NAMES and (isinstance(value, type) or is_sentinel(value)):
         return _constant, NAMES[id(value)]
-    if isinstance(value, type) and cls in copyreg.dispatch_table:  # cloudpickle does not ask the metaclass
+    # cloudpickle ignores the reducer that `copyreg` has for a metaclass, so call that reducer here.
+    if isinstance(value, type) and cls in copyreg.dispatch_table:
         found = copyreg.dispatch_table[cls](value)
         return found if isinstance(found, tuple) else None
     return _as_attribute(value) if isinstance(value, type) else None
 
 
 def _as_attribute(cls: type) -> Reduced | None:
-    """Return how to find a class that a class of its library has, although its name does not say so."""
+    """Return a ``__reduce__`` result that looks `cls` up as an attribute of another class of its module, or None.
+
+    This finds nested classes whose qualified names do not show the nesting.
+    """
     owners = (one for one in _variables.get(cls.__module__, {}).values() if isinstance(one, type))
     return next(((getattr, (one, cls.__name__)) for one in owners if vars(one).get(cls.__name__) is cls), None)
 
 
 def is_sentinel(value: object) -> bool:
-    """Return whether an object has nothing but its identity, such as `dataclasses.MISSING`."""
+    """Return whether an object has no state besides its identity, such as `dataclasses.MISSING`."""
     return builtin_type(type(value)) is object and not attributes_of(value)
 
 
 _variables: dict[str, dict[str, object]] = {}
-"""The variables of each module of a library, as they were before any task could assign them."""
+"""The variables of each library module, as they were before any task could assign them."""
 NAMES: dict[int, tuple[str, str]] = {}
-"""The module and the name of each of their values, by its id."""
+"""The module and the variable name of each value in `_variables`, by the id of the value."""
 
 
 def note_constants() -> None:
-    """Note what the libraries that were imported since the last call have at module level."""
+    """Record the module-level variables of the libraries that were imported since the last call."""
     for module in sorted(sys.modules.keys() - _variables.keys()):
         _variables[module] = {} if is_of_program(module) else dict(dict_of(sys.modules[module]))
         for name, value in _variables[module].items():

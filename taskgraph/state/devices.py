@@ -1,8 +1,12 @@
-"""State on a device: each allocation is saved once and as a whole, so that views of it stay views.
+"""Save and restore arrays in the memory of a device, such as a GPU.
 
-Rule 1: nothing is copied on the device. A step may need nearly all of its memory.
-Rule 2: an allocation that the code before the loop makes again, its *home*, is restored in place.
-Rule 3: to load a pickle changes nothing that the program has. A home is written when an array in it is filled.
+Several arrays may be views of one allocation. Each allocation is saved once and as a whole, so that views stay views.
+
+Rule 1: nothing is copied within the device, because a step may need nearly all of the device's memory.
+Rule 2: if the setup code recreates an allocation, the saved bytes are restored into it. That allocation is called the
+*home* of the saved one.
+Rule 3: loading a pickle does not modify the program's objects. A home is overwritten only when one of its arrays is
+restored by `Kind.fill`.
 """
 
 from __future__ import annotations
@@ -22,7 +26,7 @@ from taskgraph.state.packed import ArrayContent
 
 
 class Readable(DeviceMemory):
-    """Memory of a device that may fail while it is read."""
+    """Device memory whose read errors are raised as `DeviceFailed` if they are caused by a fault of the device."""
 
     @abstractmethod
     def _read_into(self, target: NDArray[np.uint8]) -> None: ...
@@ -38,25 +42,29 @@ class Readable(DeviceMemory):
 
 
 class DeviceAllocation(Readable):
-    """The memory that some arrays of a library are views of. An adapter derives a class from this one."""
+    """A block of device memory, of which a library's arrays are views. Adapters subclass this class."""
 
     @classmethod
     @abstractmethod
     def of(cls, array: Any) -> Self | None:
-        """Return the allocation of an array. None: it is something else, is on no device, or has no bytes."""
+        """Return the allocation of an array, or None if it is of another library, on no device, or empty."""
 
     @classmethod
     @abstractmethod
     def new(cls, device: str, nbytes: int) -> Self:
-        """Allocate memory."""
+        """Allocate `nbytes` on `device`."""
 
     @abstractmethod
     def write(self, source: NDArray[np.uint8]) -> None:
-        """Copy bytes from the host. They have arrived when this returns."""
+        """Copy bytes from the host into this allocation, and wait until the copy is complete."""
 
     @property
     def saved_device(self) -> str:
-        """The name of the device in a snapshot. That of `taskgraph.device` should have one that all processes share."""
+        """The name under which a snapshot records the device.
+
+        Each process may have a different `taskgraph.device`, so that device should get a name that is the same in all
+        processes.
+        """
         return self.device
 
     @classmethod
@@ -66,12 +74,16 @@ class DeviceAllocation(Readable):
 
     @property
     def key(self) -> tuple[str, int]:
-        """What tells this allocation from others."""
+        """A value that identifies this allocation within the process."""
         return self.device, self.address
 
 
 class SavedAllocations:
-    """The allocations of one library within one pickle, given the arrays that the restored program has too."""
+    """Makes sure that one pickle contains each allocation of a library only once.
+
+    `cls` is the library's class of allocations. `known` are the arrays that the setup code recreates, which provide the
+    homes.
+    """
 
     def __init__(self, cls: type[DeviceAllocation], known: Iterable[Any]) -> None:
         self._cls = cls
@@ -80,12 +92,15 @@ class SavedAllocations:
         self._taken: dict[object, None] = {}
 
     def reduce(self, value: object) -> Reduced | None:
-        """Return how to make an `AllocationOf` again, as a `RestoredAllocation`. None: it is something else."""
+        """Return a ``__reduce__`` result that loads an `AllocationOf` as a `RestoredAllocation`.
+
+        Return None for any other object.
+        """
         saved = self.stand_in(value.array) if type(value) is AllocationOf else None
         return None if saved is None else (itself, (saved,))
 
     def stand_in(self, array: Any) -> object | None:
-        """Return what the pickle loads as the `RestoredAllocation` of an array. None: it has none."""
+        """Return an object that unpickles as the `RestoredAllocation` of `array`, or None if it has no allocation."""
         if (memory := self._cls.of(array)) is None:
             return None
         home = self._homes.get(memory.key)
@@ -103,16 +118,17 @@ class _Saved:
 
 
 class RestoredAllocation:
-    """A saved allocation, and the memory that it returns to.
+    """A saved allocation, and the device memory into which it is restored.
 
     Parameters
     ----------
     data
-        Its bytes; or the allocation itself, if the pickle is only tried.
+        The saved bytes. If the pickle is only being loaded as a test, this is the original allocation instead.
     home
-        An array of the program that was a view of it, or None.
+        An array that the setup code has created and that was a view of the saved allocation, or None.
     taken
-        The homes that other allocations have taken. The loop may have separated two arrays that began as views.
+        The keys of the homes that other allocations already use. Two arrays that the setup code creates in one
+        allocation may have separate allocations in the snapshot, and only one of these can be restored into the home.
     """
 
     def __init__(
@@ -130,23 +146,26 @@ class RestoredAllocation:
 
     @property
     def unwritten(self) -> NDArray[np.uint8] | None:
-        """The saved bytes, until they are on the device."""
+        """The saved bytes, or None once they are on the device."""
         return self._data  # type: ignore[no-any-return]
 
     def write(self) -> None:
-        """Copy the bytes to the device, unless that is done."""
+        """Copy the saved bytes to the device, unless they are already there."""
         if self._data is not None:
             self.memory.write(self._data)
             self._data = None
 
 
 class AllocationOf:
-    """Stands for the allocation of an array in a content. `SavedAllocations.reduce` replaces it."""
+    """A placeholder for an array's allocation in the result of `Kind.content`.
+
+    `SavedAllocations.reduce` replaces the placeholder during pickling.
+    """
 
     def __init__(self, array: Any) -> None:
         self.array = array
 
 
 def itself(value: object) -> object:
-    """Return the argument. A pickle calls this to put one object in the place of another."""
+    """Return the argument. A ``__reduce__`` result uses this function to substitute one object for another."""
     return value

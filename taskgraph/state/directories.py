@@ -1,6 +1,8 @@
-"""Let an object save itself into a directory, as the checkpoint files of its library do.
+"""Save objects that can only write their state to files, as with a library's own checkpoints.
 
-The directory lies in memory, and exists only during the call. Its files are state like any other.
+The object writes into a temporary directory, which is in shared memory if possible and exists only during the call. The
+bytes of the files then become the object's content in the snapshot. A restore writes the files out again, and lets the
+object read them. An adapter is *collective* if all ranks must write and read together.
 """
 
 from __future__ import annotations
@@ -19,16 +21,17 @@ from taskgraph.errors import UsageError
 from taskgraph.state.kind import Kind
 
 Files = Mapping[str, bytes]
-"""The content of a directory, by relative names."""
+"""The bytes of each file in a directory, by relative path."""
 
 
 class Ranks:
-    """The ranks that call a collective adapter together. This class is for a process that is alone.
+    """The group of ranks that call a collective adapter together. This base class is for a single process.
 
     Attributes
     ----------
     place
-        A directory in memory that the ranks of this host share, and that ends with the job. None: there is none.
+        A directory in memory that the ranks of this host share, and that is removed when the job ends. None if there is
+        no such directory.
     is_first
         Whether this is the first rank of its host.
     """
@@ -37,22 +40,28 @@ class Ranks:
     is_first = True
 
     def any(self, flag: bool) -> bool:
-        """Wait for all ranks, and return whether one of them has a flag."""
+        """Wait for all ranks, and return whether any of them has passed True."""
         return flag
 
     def for_this_host(self, files: Files) -> Files:
-        """Return the files that this rank has to write so that each host has those of all ranks, given its own."""
+        """Return the files that this rank must write, so that each host ends up with the files of all ranks.
+
+        `files` are the files in this rank's snapshot.
+        """
         return files
 
 
 ranks = [Ranks()]
-"""Its only item are those of this process."""
+"""A list of one item: the `Ranks` of this process. A job with several ranks replaces the item."""
 
 _numbers = itertools.count()
 
 
 class InDirectory(Kind):
-    """An object with `write` and `read`. Only the library knows whether two states are the same."""
+    """The kind of an object that was registered with ``write=`` and ``read=``.
+
+    The files are not compared after a restore, because only the library knows whether two of its states are the same.
+    """
 
     levels = 2
     has_hidden_state = is_given = True
@@ -68,23 +77,25 @@ class InDirectory(Kind):
             return _files_in(directory)
 
     def fill(self, value: Any, content: Files) -> None:
-        """Let the object read these files."""
+        """Restore the object by letting it read the saved files."""
         with _own_directory() as directory:
             _put(content, directory)
             self._read(value, directory)
 
     def hidden(self, value: Any) -> None:
-        """Return nothing."""
+        """Return None, so that the files do not affect any checksum."""
 
 
 class InSharedDirectory(InDirectory):
-    """The same, if all ranks write and read together. The first rank of each host saves what its host has written.
+    """The collective variant of `InDirectory`: all ranks write and read together.
+
+    The first rank of each host saves the files that all ranks of its host have written.
 
     Attributes
     ----------
     written
-        What `write_together` has found, by the id of the object. Nothing else may call the library: a rank may ask for
-        a content at any time.
+        The files from the latest `write_together`, by the id of the object. `content` returns these instead of calling
+        the library, because one rank may call `content` at a time when the others do not.
     """
 
     def __init__(self, write: Callable[[Any, Path], object], read: Callable[[Any, Path], object]) -> None:
@@ -110,7 +121,7 @@ class InSharedDirectory(InDirectory):
 
 
 def _together(call: Callable[[], object]) -> None:
-    """Call a function, and wait until all ranks have. If it fails on one, it does on all."""
+    """Call a function, and wait until all ranks have done so. If the call raises on one rank, all ranks raise."""
     try:
         call()
     except Exception:

@@ -1,7 +1,8 @@
 """Pickle objects without advancing their counters and random generators.
 
-An `itertools.count` cannot be read without drawing from it, so some classes call ``next`` in ``__getstate__``. A job
-pickles its objects at times that depend on the clock, and its result must not depend on how often.
+An `itertools.count` cannot be read without drawing a value from it, so some classes call ``next`` in ``__getstate__``.
+The number of snapshots that a job takes depends on timing, and its result must not depend on that number. So such
+*streams* (counters and random generators) are rewound after the object that holds them has been pickled.
 """
 
 from __future__ import annotations
@@ -30,12 +31,12 @@ STREAMS: dict[type, Kind] = {
     np.random.RandomState: STATEFUL_GENERATOR,
     np.random.Generator: GENERATOR,
 }
-"""The types of the objects that a draw advances, with their kinds."""
+"""The types of streams, each with the kind that saves and restores its position."""
 
 
 @PerType
 def takes_part_in_saving(cls: type) -> bool:
-    """Return whether pickle calls methods of a class, written in Python, to save one of its objects."""
+    """Return whether pickling an instance of `cls` calls a method written in Python, such as ``__getstate__``."""
     methods = (getattr(cls, name, None) for name in ("__getstate__", "__reduce__", "__reduce_ex__"))
     is_asked = cls not in copyreg.dispatch_table and not issubclass(cls, type)
     return is_asked and any(isinstance(method, types.FunctionType) for method in methods)
@@ -48,26 +49,27 @@ def reduce_without_draws(value: Any, protocol: int) -> Any:
     try:
         return value.__reduce_ex__(protocol)
     finally:
-        # An object that assigns an attribute may keep what it has drawn for later, and would then use it twice.
+        # Do not rewind if the object has assigned an attribute. It may have stored the drawn value there for later use,
+        # and a rewound stream would produce that value a second time.
         if positions and all(map(operator.is_, before.values(), attributes_of(value).values())):
             for kind, stream, position in positions:
                 kind.fill(stream, position)
 
 
 class RewindingPickler(pickle.Pickler):
-    """Writes the same bytes as `pickle.Pickler`, and undoes the draws."""
+    """A pickler that writes the same bytes as `pickle.Pickler`, but rewinds the streams that pickling advances."""
 
     def __init__(self, file: Any, protocol: int, buffer_callback: Callable[[Any], object] | None = None) -> None:
         super().__init__(file, protocol, buffer_callback=buffer_callback)
         self._protocol = protocol
 
     def reducer_override(self, value: Any) -> Any:
-        """Return how to make an object again, or ``NotImplemented``."""
+        """Return the ``__reduce__`` result for `value`, or ``NotImplemented`` to use ordinary pickling."""
         return reduce_without_draws(value, self._protocol) if takes_part_in_saving(type(value)) else NotImplemented
 
 
 def plain_pickle(value: object, buffer_callback: Callable[[Any], object] | None = None) -> bytes:
-    """Return what `pickle.dumps` does with protocol 5, and undo the draws."""
+    """Return ``pickle.dumps(value, 5)``, and rewind the streams that pickling has advanced."""
     stream = io.BytesIO()
     RewindingPickler(stream, 5, buffer_callback).dump(value)
     return stream.getvalue()

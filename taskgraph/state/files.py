@@ -1,6 +1,8 @@
-"""Keep how far a program has read a file.
+"""Save and restore the read position of open files.
 
-A restarted function opens the file again before its loop, and goes on where it was. The file itself is not kept.
+A loop may read a little more of an input file in each step. After a restart, the setup code opens the file again, and
+the restore seeks to the saved position. The file's data is not saved. This module also has the kinds for in-memory
+files, and for the readers and writers of `csv`.
 """
 
 from __future__ import annotations
@@ -25,10 +27,10 @@ Place = tuple[int, ...]
 """The position in a file, and the size of the file. Empty if the file is closed."""
 
 _AHEAD = 1 << 14
-"""More characters than a text file holds decoded, which are at most 8 KiB."""
+"""A number of characters that exceeds the read-ahead buffer of a text file, which holds at most 8 KiB."""
 
 _POSITION = (1 << 64) - 1
-"""The part of what `tell` returns for a text file that is a position. The rest is the state of the decoder."""
+"""A mask for the byte offset in the result of a text file's `tell`. The higher bits hold the decoder's state."""
 
 
 STANDARD_STREAMS = {
@@ -36,17 +38,17 @@ STANDARD_STREAMS = {
     for module, name in (("sys", name) for one in ("stdin", "stdout", "stderr") for name in (one, f"__{one}__"))
     if getattr(sys, name) is not None
 }
-"""The streams that each process begins with, by path."""
+"""The standard streams of this process, by path, such as ``sys.stdout``."""
 
 
 STANDARD_IDS = frozenset(map(id, STANDARD_STREAMS.values()))
 
 is_file = PerType(lambda cls: issubclass(cls, io.IOBase))
-"""Returns whether the objects of a class are files, also in memory."""
+"""Returns whether the instances of a class are file objects, including in-memory files."""
 
 
 def is_standard_stream(value: object) -> bool:
-    """Return whether an object is one of these streams."""
+    """Return whether an object is one of `STANDARD_STREAMS`."""
     return id(value) in STANDARD_IDS
 
 
@@ -56,7 +58,7 @@ def is_closed_file(value: object) -> bool:
 
 
 def is_for_reading(value: Any) -> bool:
-    """Return whether an object is a file with a name that was opened only for reading."""
+    """Return whether an object is a regular file that was opened read-only by name, and whose position can be saved."""
     if type(value) is io.TextIOWrapper:
         return _is_stateless(value.encoding) and is_for_reading(value.buffer)
     name = getattr(value, "name", None) if type(value) is io.BufferedReader else None
@@ -65,19 +67,19 @@ def is_for_reading(value: Any) -> bool:
 
 @lru_cache(100)
 def _is_stateless(encoding: str) -> bool:
-    """Return whether text can be decoded from each character on. Otherwise `tell` may crash, as for ISO 2022."""
+    """Return whether decoding can start at any character. If not, as with ISO 2022, `tell` may crash."""
     decoder = codecs.getincrementaldecoder(encoding)()
     decoder.decode("a".encode(encoding))
     return decoder.getstate() == (b"", 0)
 
 
 def path_of(database: sqlite3.Connection) -> str:
-    """Return the path of the file of a database, or an empty string."""
+    """Return the path of a database's file, or an empty string if it has no file."""
     return str(next(database.execute("PRAGMA database_list"))[2])
 
 
 def place_in(file: Any) -> Place:
-    """Return how far a file was read.
+    """Return the read position and the size of a file, or an empty tuple if the file is closed.
 
     Raises
     ------
@@ -92,12 +94,12 @@ def place_in(file: Any) -> Place:
 
 
 def seek(file: Any, place: Place) -> None:
-    """Go on in a file where another one was.
+    """Move `file` to a position that `place_in` has returned, or close it if the saved file was closed.
 
     Raises
     ------
     UsageError
-        It is not the same file any more.
+        The size of the file has changed since the position was saved.
     """
     if not place:
         file.close()
@@ -113,7 +115,7 @@ DIALECT = "delimiter", "doublequote", "escapechar", "quotechar", "quoting", "ski
 
 
 def reduce_reader(reader: Any) -> tuple[Any, ...] | None:
-    """Return how to make a reader of the module `csv` again that the loop has made. None: it is something else."""
+    """Return a ``__reduce__`` result for a `csv.reader` that the loop has created, or None for other objects."""
     if type(reader) is not CSV_READER:
         return None
     ((_, source),) = READER.parts(reader)
@@ -125,13 +127,14 @@ def _reads_rows(source: Any, dialect: dict[str, Any]) -> Any:
 
 
 def reduce_file(file: Any) -> tuple[Any, ...] | None:
-    """Return how to open a file again that the loop has opened. None: it is something else."""
+    """Return a ``__reduce__`` result for a read-only or closed file that the loop has opened, or else None."""
     if not is_for_reading(file):
         return (_closed, (file.name, isinstance(file, io.TextIOWrapper))) if is_closed_file(file) else None
     place, form = place_in(file), {}
     if isinstance(file, io.TextIOWrapper):
         form = {"encoding": file.encoding, "errors": file.errors}
-        if place:  # a file does not tell whether it leaves "\r" in the text
+        # A file object does not expose its `newline` argument, so test whether it leaves "\r" in the text.
+        if place:
             file.seek(0)
             form["newline"] = "" if "\r" in file.read(_AHEAD) else None
             file.seek(place[0])
@@ -139,7 +142,7 @@ def reduce_file(file: Any) -> tuple[Any, ...] | None:
 
 
 def _closed(name: object, is_text: bool) -> Any:
-    """Return a file that was opened to be written, and is closed."""
+    """Return a closed file object with the given name, without touching the file of that name."""
     file = io.FileIO(os.devnull, "w")
     file.name = name
     writer: Any = io.TextIOWrapper(io.BufferedWriter(file)) if is_text else io.BufferedWriter(file)
@@ -154,9 +157,10 @@ def _opened(path: str, mode: str, form: dict[str, Any], place: Place) -> Any:
 
 
 def _tell(file: Any) -> int:
-    """Return the position in a file, also if `next` has read from it. Then `tell` raises an error.
+    """Return the position in a file, even after `next` has been called on it, which disables a text file's `tell`.
 
-    So this reads on, where `tell` knows the position, and counts the bytes back from there.
+    In that case, this function reads past the read-ahead buffer, to a point where `tell` works again. It then subtracts
+    the number of bytes that it has read, and seeks back.
     """
     try:
         return int(file.tell())
@@ -178,7 +182,7 @@ def _tell(file: Any) -> int:
 
 
 def _size(text: str, file: Any) -> int:
-    """Return the number of bytes of a text in a file, without the mark at the beginning of some encodings."""
+    """Return the number of bytes of `text` in the encoding of `file`, without any byte order mark."""
     return len(f".{text}".encode(file.encoding, file.errors)) - len(".".encode(file.encoding))
 
 
@@ -193,7 +197,7 @@ class _FileToRead(Kind):
 
 
 class _MemoryFile(Kind):
-    """A `StringIO` or a `BytesIO`. `sys.stdout` may refer to it too."""
+    """A `StringIO` or a `BytesIO`. It is restored in place, since `sys.stdout` may refer to it too."""
 
     levels = 1
     has_attributes = False
@@ -210,7 +214,7 @@ class _MemoryFile(Kind):
 
 
 class _Reader(Kind):
-    """A reader of the module `csv`. Between two rows it has no state but `line_num`, which begins again."""
+    """A `csv.reader`. Between two rows its only state is `line_num`, which is not restored."""
 
     is_fixed = True
 
@@ -219,7 +223,7 @@ class _Reader(Kind):
 
 
 class _Writer(Kind):
-    """A writer of the module `csv`. It has no state of its own."""
+    """A `csv.writer`. It has no state of its own."""
 
     is_fixed = True
 

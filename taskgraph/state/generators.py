@@ -1,6 +1,8 @@
-"""Copy a generator, which is a function that has stopped at a ``yield``.
+"""Save and restore suspended generators, which pickle refuses.
 
-A restored one continues there, with the same variables. So a program may draw its batches from a generator.
+A program may draw its batches from a generator. So this module reads the generator's frame, which consists of the
+position of its current ``yield`` and its local variables, and writes that frame into another generator of the same
+function. This relies on the internals of CPython, so a self-test (`FRAMES`) runs before the first use.
 """
 
 from __future__ import annotations
@@ -14,11 +16,15 @@ from typing import Any, TypeAlias
 from taskgraph.state.cpython.internal import Internal
 from taskgraph.state.kind import Kind, Parts
 
-with suppress(ImportError):  # the build leaves it out if a new Python does not compile it
+with suppress(ImportError):  # the build omits this extension if it does not compile on a new Python
     from taskgraph._native.state import generator_frames
 
 Frame = tuple[tuple[int, int, int], list[int], list[Any], BaseException | None]
-"""The position of a generator, the places without a value, the values, and the exception that it handles."""
+"""The saved frame of a generator.
+
+It consists of the position in the code, the indices of the frame's entries that are unset, the values of all entries
+(variables and stack), and the exception that is being handled.
+"""
 
 Suspended: TypeAlias = "types.GeneratorType[Any, Any, Any]"
 
@@ -31,6 +37,7 @@ def _sums(terms: tuple[int, ...]) -> Any:
 
 
 def _copies() -> bool:
+    """Return whether copying a sample generator gives the right result on this version of Python."""
     from taskgraph._native.state.generator_frames import frame_of, function_in, set_frame
 
     original, copy = _sums((1000, 2000, 3000)), _sums(())
@@ -43,13 +50,13 @@ FRAMES = Internal("copy a generator", "use a list, or an index", _copies)
 
 
 def frame_of(generator: Suspended) -> Frame | None:
-    """Return where a generator has stopped, and its values. None: it has ended."""
+    """Return the frame of a generator, or None if the generator has finished."""
     FRAMES.require()
     return generator_frames.frame_of(generator)
 
 
 def why_not(generator: Suspended) -> str | None:
-    """Return why a generator cannot be copied now, or None."""
+    """Return why a generator cannot be copied now, or None if it can."""
     if FRAMES.failure:
         return FRAMES.failure
     try:
@@ -60,7 +67,7 @@ def why_not(generator: Suspended) -> str | None:
 
 
 def parts_of(generator: Suspended) -> Iterable[tuple[str, object]]:
-    """Return the position and the values of a generator, each with its addition to the path."""
+    """Yield the position and the variables of a generator, each with the label to append to the generator's path."""
     frame = frame_of(generator)
     if frame is None:
         return
@@ -75,12 +82,12 @@ def parts_of(generator: Suspended) -> Iterable[tuple[str, object]]:
 
 
 def content_of(generator: Suspended) -> tuple[int, Frame | None]:
-    """Return a checksum of the code of a generator, and where it has stopped."""
+    """Return a checksum of a generator's bytecode, and the generator's frame."""
     return zlib.crc32(generator.gi_code.co_code), frame_of(generator)
 
 
 def continue_at(generator: Suspended, content: tuple[int, Frame | None]) -> None:
-    """Let a generator continue where another one of the same function has stopped."""
+    """Make `generator` continue from `content`, which was saved from a generator of the same function."""
     checksum, frame = content
     if frame is not None and checksum != zlib.crc32(generator.gi_code.co_code):
         raise ValueError(f"the code of {generator.__qualname__} has changed since the state was saved")
@@ -89,7 +96,7 @@ def continue_at(generator: Suspended, content: tuple[int, Frame | None]) -> None
 
 
 def reduce_generator(generator: Suspended) -> tuple[Any, ...]:
-    """Return how to make a generator again."""
+    """Return a ``__reduce__`` result for a generator."""
     content = content_of(generator)
     if content[1] is None:
         return _ended, ()
@@ -97,6 +104,7 @@ def reduce_generator(generator: Suspended) -> tuple[Any, ...]:
 
 
 def _begin(function: types.FunctionType) -> Any:
+    """Return a new generator of `function`. Its arguments are placeholders, which `continue_at` overwrites."""
     code = function.__code__
     named = code.co_varnames[code.co_argcount : code.co_argcount + code.co_kwonlyargcount]
     return function(*[None] * code.co_argcount, **dict.fromkeys(named))

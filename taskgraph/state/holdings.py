@@ -1,4 +1,8 @@
-"""Give each task its own of the objects that libraries hold for a program, such as open figures, and keep them."""
+"""Save the objects that libraries hold on behalf of the program, and give each task its own set of them.
+
+For example, pyplot keeps the open figures in a global table, so they are state even if no variable refers to them. An
+adapter describes such a table by a `taskgraph.state.adapter.Holding`. These functions act on all registered holdings.
+"""
 
 from __future__ import annotations
 
@@ -17,17 +21,20 @@ def take() -> Holdings:
 
 
 def switch_to(holdings: Holdings) -> None:
-    """Let the libraries have these containers."""
+    """Make each library use its container in `holdings`, or a new container if it has none there."""
     for name, one in libraries.holdings.items():
         one.switch_to(holdings.get(name))
 
 
 def variables() -> dict[str, object]:
-    """Return the objects as variables of the loop. No other variable has such a name."""
+    """Return the held objects as additional variables of the loop.
+
+    Each variable is named after its holding, as in "figures of pyplot", so it cannot clash with a real variable.
+    """
     return {name: objects for name, one in libraries.holdings.items() if (objects := one.objects())}
 
 
 def restore(saved: Mapping[str, Any]) -> None:
-    """Let the libraries hold the objects among some restored variables."""
+    """Hand the held objects back to their libraries, given the restored variables of the loop."""
     for name, one in libraries.holdings.items():
         one.restore(saved.get(name, {}))

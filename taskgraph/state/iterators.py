@@ -1,4 +1,8 @@
-"""Let an iterator of Python itself go back to an earlier position."""
+"""Roll Python's own iterators, such as those of `builtins` and `itertools`, back to an earlier position.
+
+These iterators cannot be rewound, but they can describe how to create an equivalent iterator (`Position`). To restore
+one in place, `go_to` creates that equivalent and swaps the memory of the two objects.
+"""
 
 from __future__ import annotations
 
@@ -14,19 +18,19 @@ from taskgraph.state.cpython.itertools_fields import HAVE_PICKLES, reduce_iterat
 from taskgraph.state.kind import Kind, Parts
 
 _MANY: tuple[Any, ...] = itertools.groupby, itertools._tee  # type: ignore[attr-defined]
-"""These share a position with others."""
+"""Iterators that share their position with other iterators, and so cannot be restored on their own."""
 
 
 _CALLS: type = type(iter(int, 1))
-"""The iterator that calls a function again and again. One of a library may have its state in the function."""
+"""The type of ``iter(function, sentinel)``. If the function is compiled, it may hold state that cannot be saved."""
 
 
 _WRAPPERS: tuple[Any, ...] = enumerate, zip, map, filter, itertools.islice
-"""To make one of these calls `__iter__` of the iterators that it takes its elements from."""
+"""Iterators whose constructors call `__iter__` on the iterators that they wrap."""
 
 
 class _Continued:
-    """Hands on the elements of an iterator whose `__iter__` must not be called again, since that may rewind it."""
+    """A proxy for an iterator whose `__iter__` must not be called again, because that call may rewind it."""
 
     def __init__(self, iterator: Any) -> None:
         self.iterator = iterator
@@ -39,17 +43,17 @@ class _Continued:
 
 
 def _may_rewind(value: object) -> bool:
-    """Return whether an object is an iterator that has no `__iter__`, or one that does more than to return it."""
+    """Return whether an object is an iterator whose `__iter__` is missing, or does more than ``return self``."""
     begin = getattr(type(value), "__iter__", None)
     does_more = isinstance(begin, types.FunctionType) and begin.__code__.co_code != _Continued.__iter__.__code__.co_code
     return hasattr(type(value), "__next__") and (begin is None or does_more)
 
 
 class Position(NamedTuple):
-    """How to make an iterator again that continues at the same element.
+    """A recipe for creating an iterator that continues at the same element.
 
-    Another iterator that it takes its elements from, as in a ``zip``, is a part of it, and has a position of its own.
-    Checkpoints have checksums of its `repr`, so the names of the class and its fields must stay.
+    If the iterator wraps other iterators, as a ``zip`` does, these are among its parts and have their own positions.
+    Checkpoints contain checksums of this tuple's `repr`, so the names of the class and its fields must not change.
     """
 
     make: Callable[..., Any]
@@ -58,7 +62,7 @@ class Position(NamedTuple):
 
 
 def is_of_python(value: object) -> bool:
-    """Return whether `position_of` knows an iterator."""
+    """Return whether an object is one of Python's own iterators, and `go_to` can restore its position."""
     cls: Any = type(value)
     if cls.__module__ not in ("builtins", "itertools") or not hasattr(cls, "__next__") or cls in _MANY:
         return False
@@ -68,12 +72,12 @@ def is_of_python(value: object) -> bool:
         position = position_of(value)
         function = position.arguments[0] if cls is _CALLS else None
         return type(_made(position)) is cls and not isinstance(function, types.BuiltinFunctionType)
-    except TypeError:  # it has no position
+    except TypeError:  # the iterator does not support pickling
         return False
 
 
 def position_of(iterator: Any) -> Position:
-    """Return the position of an iterator. It stays the same when the iterator goes on."""
+    """Return the current position of an iterator. The result does not change when the iterator advances."""
     if not HAVE_PICKLES and (type(iterator).__module__ == "itertools" or isinstance(iterator, itertools.count)):
         make, arguments = reduce_iterator(iterator)
         return Position(make, arguments, ())
@@ -91,21 +95,24 @@ def _arguments(position: Position) -> tuple[Any, ...]:
 
 
 def reduce_wrapper(value: Any) -> tuple[Any, ...] | None:
-    """Return how to make an iterator such as an `enumerate` again without rewinding another. None: pickle can."""
+    """Return a ``__reduce__`` result for a wrapper such as `enumerate` that does not rewind the wrapped iterator.
+
+    Return None if ordinary pickling is safe.
+    """
     if type(value) not in _WRAPPERS or not any(map(_may_rewind, (position := position_of(value)).arguments)):
         return None
     return position.make, _arguments(position), *position.state
 
 
 def _copied(state: Any) -> Any:
-    """Return a state with copies of its lists. A `cycle` has one to which it adds the elements."""
+    """Return `state` with its lists copied. The state of a `cycle` includes a list to which it keeps appending."""
     if type(state) is not tuple:
         return state
     return tuple(list(one) if type(one) is list else one for one in state)
 
 
 def _made(position: Position) -> Any:
-    """Return a new iterator."""
+    """Return a new iterator at `position`."""
     made = position.make(*_arguments(position))
     for state in position.state:
         with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
@@ -114,22 +121,23 @@ def _made(position: Position) -> Any:
 
 
 def go_to(iterator: Any, position: Position) -> None:
-    """Let an iterator continue at a position that it had before."""
+    """Move an existing iterator to a saved position."""
     made = _made(position)
-    if type(iterator).__dictoffset__:  # of a class derived from `itertools.count`
+    # A subclass of `itertools.count` has attributes, so its memory cannot be swapped. Advance it instead.
+    if type(iterator).__dictoffset__:
         now, step = (*position_of(iterator).arguments, 1)[:2]
         collections.deque(itertools.islice(iterator, round((position.arguments[0] - now) / step)), maxlen=0)
     elif type(made) is type(iterator):
         exchange(iterator, made)
-    else:  # it was at the end of a list, which it has forgotten then
+    else:  # the saved iterator was exhausted, and such an iterator is recreated with another type
         collections.deque(iterator, maxlen=0)
 
 
 class _Iterator(Kind):
-    """An iterator of Python, such as an `itertools.count`. What it iterates over is a part of it."""
+    """One of Python's own iterators, such as an `itertools.count`. The object that it iterates over is a part."""
 
     levels = 4
-    order = 2  # after what it iterates over
+    order = 2  # filled after the container that it iterates over
     has_hidden_state = True
 
     def parts(self, value: Any) -> Parts:

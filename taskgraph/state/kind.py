@@ -1,4 +1,15 @@
-"""What all kinds of objects have in common (`kinds`)."""
+"""The interface through which objects of any type are saved, and restored in place.
+
+After a failure, the setup code runs again and recreates the program's objects. Other objects may refer to them, so a
+restore writes the saved state into these objects instead of replacing them. How to do that depends on the type.
+
+- A *kind* is an instance of `Kind`, and knows how to save and restore some types. `taskgraph.state.kinds` has the kinds
+  for the types of Python and NumPy, and adapters add more.
+- The *content* of an object is the state that its kind saves, such as the items of a list. To *fill* an object is to
+  restore a content in place.
+- The *parts* of an object are the objects that it refers to. Each has a *label*, such as ``.weight`` or ``[3]``, which
+  is appended to the object's path to give the path of the part.
+"""
 
 from __future__ import annotations
 
@@ -9,13 +20,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 Parts = Iterable[tuple[str, object]]
+"""The objects that an object refers to, as pairs of a label and an object."""
 
 Reduced = tuple[Any, ...]
 """What ``__reduce__`` returns: a function and its arguments."""
 
 
 class Hooks(NamedTuple):
-    """One kind of hooks of an object. The handle of a hook refers to `table`, so that has to stay the same object."""
+    """The hooks of one type that are registered on a tensor.
+
+    The handle that removes a hook refers to `table`, so a restore must refill that dictionary instead of replacing it.
+    """
 
     name: str
     table: dict[int, Any]
@@ -23,23 +38,24 @@ class Hooks(NamedTuple):
 
 
 class Checked(NamedTuple):
-    """A content that is compared by its checksum."""
+    """A copy of an object's content, with a checksum. Comparisons use the checksum instead of the copy."""
 
     checksum: int
     copy: Any
 
 
 class Memory(NamedTuple):
-    """The numbers in an object, for those who read a checkpoint.
+    """The elements of an array-like object, in the form that readers of a checkpoint get.
 
     Attributes
     ----------
     array
-        The numbers. It is no copy.
+        The elements, as a NumPy array that shares the object's memory.
     type, element
-        As in the table of a checkpoint (`taskgraph.core.checkpoints.values`).
+        The names of the object's type and of its element type, as recorded in the table of a checkpoint
+        (`taskgraph.core.checkpoints.values`).
     whole
-        All memory of which they are a part, if a snapshot may contain a copy of that.
+        The larger array of which `array` is a view, if a snapshot may contain a copy of that larger array.
     """
 
     array: NDArray[Any]
@@ -49,7 +65,10 @@ class Memory(NamedTuple):
 
 
 class DevicePlace(NamedTuple):
-    """Where the numbers of an object lie on a device: the key of their allocation, and their form there, in bytes."""
+    """The location of an array on a device: the key of its allocation, and its layout within the allocation.
+
+    `offset` and `strides` are in bytes.
+    """
 
     key: tuple[str, int]
     offset: int
@@ -61,15 +80,15 @@ class DevicePlace(NamedTuple):
 
 
 class Shard(NamedTuple):
-    """The part that this rank has of a distributed array.
+    """The part of a distributed array that this rank holds.
 
     Attributes
     ----------
     local, shape
-        The array of this rank, and the shape of the whole.
+        This rank's array, and the shape of the whole distributed array.
     indices, ranks
-        The indices of `local` in each dimension of the whole, and the ranks that have the whole together. Each is a
-        list of the arguments of `range`.
+        The indices that `local` covers in each dimension of the whole array, and the ranks that together hold the whole
+        array. Each set of numbers is given as a list of ``(start, stop, step)`` ranges.
     """
 
     local: object
@@ -81,28 +100,36 @@ class Shard(NamedTuple):
 class Kind:
     """How objects of some types are saved and restored. The base class saves nothing.
 
+    The *content* of an object is the state that is saved, and its *parts* are the objects that it refers to.
+
     Attributes
     ----------
     levels
-        How many levels of containers `content` makes anew. 0: each task of a process cannot have a content of its own.
+        How many levels of nested containers `content` creates on each call. Two contents are compared by value down to
+        this depth, and mostly by identity below it. 0 means that the tasks of a process cannot each have their own
+        content of a shared object.
     has_attributes
-        Whether the content contains the attributes of an object. If not, its `__dict__` is another part of it.
+        Whether the content includes the object's attributes. If not, the object's `__dict__` is treated as an
+        additional part.
     has_hidden_state
-        Whether the state shows only in the content, and not in the parts.
+        Whether the object has state that shows only in its content and not in its parts, such as an iterator's
+        position.
     has_names
-        Whether the content consists of variables, by name.
+        Whether the content is a mapping from names to variables, as for a module.
     is_fixed
-        Whether the object only refers to others, or its content does not matter.
+        Whether the object's own content can be ignored when looking for changes, because the object only refers to
+        other objects, or its content does not matter.
     is_made_again
-        Whether a restarted function makes the content again, so that it is not saved.
+        Whether the program recreates the content when it restarts, so that the content need not be saved.
     is_tensor
-        Whether the object has hooks, and may share its memory with arrays.
+        Whether the object is a tensor, which has hooks and may share its memory with arrays.
     is_generator
-        Whether it is a generator of random numbers, which `seed` gives a new stream.
+        Whether the object is a random number generator, which `seed` can reseed.
     is_given
-        Whether the program has said what belongs to the object, so that nothing else looks into it.
+        Whether the program or an adapter has defined what the object's state is. Nothing else then inspects the object.
     order
-        Objects of a higher order are filled later. The hash of a key may depend on its attributes.
+        Objects with a higher order are filled later. For example, a dictionary is filled after its keys, because the
+        hash of a key may depend on the key's attributes.
     """
 
     levels = 0
@@ -117,67 +144,76 @@ class Kind:
     order = 0
 
     def parts(self, value: Any) -> Parts:
-        """Return the objects that this one refers to, each with its addition to the path."""
+        """Return the objects that `value` refers to, each with the label to append to the path of `value`."""
         return ()
 
     def content(self, value: Any) -> Any:
-        """Return the state to save, which may refer to other objects, or None."""
+        """Return the state to save, or None if there is none. The state may refer to other objects."""
         return None
 
     def borrow(self, value: Any) -> Any:
-        """Return the same as `content`, or something for `fill` that is valid only until the object changes."""
+        """Return the content, if possible without copying. The result is valid only until `value` changes."""
         return self.content(value)
 
     def hidden(self, value: Any) -> object:
-        """Return what the checksum of a hidden state is computed from."""
+        """Return the data from which the checksum is computed if `has_hidden_state` is set."""
         return self.content(value)
 
     def has(self, value: Any, content: Any) -> bool:
-        """Return True if an object surely has a content, and that is quick to tell."""
+        """Return True if a quick test proves that `value` still has this content. False means unknown."""
         return False
 
     def fill(self, value: Any, content: Any) -> None:
         """Restore a saved state in place."""
 
     def memory(self, value: Any) -> Memory | None:
-        """Return the numbers of an object that is an array of some sort, or None."""
+        """Return the elements of an array-like object without copying them, or None for other objects."""
         return None
 
     def is_on_device(self, value: Any) -> bool:
-        """Return whether the numbers of an object lie on a device. A boundary does not read them for a checksum."""
+        """Return whether the object's data is on a device. Snapshots do not read such data for a checksum."""
         return False
 
     def some_elements(self, value: Any, count: int) -> Memory | None:
-        """Return a copy of at most so many numbers of an object on a device, or None. It allocates nothing there."""
+        """Return a copy of at most `count` elements of an object on a device, or None.
+
+        This must not allocate memory on the device.
+        """
         return None
 
     def place_on_device(self, value: Any) -> DevicePlace | None:
-        """Return where on a device the numbers of an object lie, or None."""
+        """Return the location of the object's data on a device, or None."""
         return None
 
     def shard(self, value: Any) -> Shard | None:
-        """Return which part of a distributed array an object has, or None."""
+        """Return which part of a distributed array the object holds, or None."""
         return None
 
     def detached(self, content: Any) -> object:
-        """Return an object with the numbers of a saved content, or None. The program's own memory stays as it is."""
+        """Return a separate array-like object with the data of a saved content, or None.
+
+        Unlike `fill`, this does not modify the memory of the program's objects.
+        """
         return None
 
     def numbers(self, value: Any) -> NDArray[Any] | None:
-        """Return the numbers of an array of some sort, on the host, or None. They need not be a copy."""
+        """Return the elements of an array-like object in host memory, or None. The result need not be a copy."""
         return None
 
     def set_numbers(self, value: Any, numbers: NDArray[Any]) -> None:
-        """Give an array such numbers. One that the loop has made may get another shape."""
+        """Assign `numbers` to the elements of an array. An array that the loop has created may change its shape."""
 
     def seed(self, value: Any, seed: int) -> None:
-        """Let a generator begin a new stream, given a number of 128 bits."""
+        """Reseed a random number generator with a 128-bit `seed`."""
 
     def check(self, path: str, value: Any) -> None:
-        """Raise `Unkeepable` if the content of an object outside of the function means nothing in another process."""
+        """Raise `Unkeepable` if the content of a module-level object would be meaningless in another process."""
 
     def items(self, value: Any) -> object:
-        """Return the object that tells quickly whether the content has changed (`Seen`). None: there is none."""
+        """Return the object that the compiled class `Seen` can watch to detect changes of the content quickly.
+
+        None means that there is no such shortcut.
+        """
         return None
 
     def hooks(self, value: Any) -> list[Hooks]:
@@ -185,8 +221,11 @@ class Kind:
         return []
 
     def set_hooks(self, value: Any, hooks: Iterable[Hooks]) -> None:
-        """Give a tensor these hooks, and no others."""
+        """Replace all hooks of a tensor by `hooks`."""
 
     def set_aside(self, value: Any) -> Callable[[], None]:
-        """Return a function that restores what a task has of a tensor apart from its content."""
+        """Return a function that restores a tensor's per-task state other than its content, such as its hooks.
+
+        The tasks of a process may share a tensor, so this is called whenever another task is about to run.
+        """
         return lambda: None

@@ -1,4 +1,9 @@
-"""How objects of each type are saved, and restored in place."""
+"""How objects of each type are saved, and restored in place.
+
+This module has the *kinds* for the types of Python and NumPy, and `kind_of`, which chooses the kind of an object.
+`taskgraph.state.kind` defines the interface and its terms. An object without a kind cannot be restored in place. It is
+pickled along with the object that refers to it, so a restore replaces it by a copy.
+"""
 
 from __future__ import annotations
 
@@ -69,14 +74,17 @@ IDENTITIES = (
     futures.Executor, ContextVar, struct.Struct, np.lib.npyio.NpzFile, ctypes.CDLL,
     ctypes._CFuncPtr,  # type: ignore[attr-defined]
 )  # fmt: skip
-"""Types of objects without a state to restore. The restarted function has made an equal one."""
+"""Types of objects that have no state to restore. After a restart, the setup code creates equivalent objects."""
 
 BASE = "(base)"
-"""Ends the path of an array that only its view leads to. Of this array the program sees no more than the view."""
+"""The label of a view's base array.
+
+A path ends with this label if the array is reachable only through a view, so the program sees only the viewed elements.
+"""
 
 
 def may_be_address(value: object) -> TypeGuard[int]:
-    """Return whether a value may be the address of an object, as `id` returns it. A smaller number is none."""
+    """Return whether a value is an integer that is large enough to be an address, as returned by `id`."""
     return type(value) is int and value > LOWEST_ADDRESS
 
 
@@ -85,7 +93,10 @@ LOWEST_ADDRESS = 1 << 32
 
 
 class _Array(Kind):
-    """An array. A subclass may have attributes."""
+    """A NumPy array. An instance of a subclass may also have attributes.
+
+    The content of a view contains no data, because the data is saved with the base array.
+    """
 
     levels = 2
 
@@ -105,7 +116,8 @@ class _Array(Kind):
 
     def borrow(self, value: Any) -> Any:
         if type(value) is np.ndarray and value.nbytes < LARGE and value.flags.owndata and value.base is None:
-            return value.copy(order="K"), {}  # as `content`, for each of thousands of records
+            # This gives the same result as `content`, but faster. A state may have thousands of small arrays.
+            return value.copy(order="K"), {}
         return (ArrayContent(value), {}) if is_large(value) and value.flags.writeable else self.content(value)
 
     def fill(self, value: Any, content: Any) -> None:
@@ -194,7 +206,7 @@ class _Memory(Kind):
 
 
 class _MemoryView(Kind):
-    """A `memoryview`. The object behind it may be of any type, so the memory is part of the state too."""
+    """A `memoryview`. The underlying object may be of any type, so the viewed bytes are saved with the view."""
 
     def parts(self, value: Any) -> Parts:
         return [(".obj", value.obj)]
@@ -227,18 +239,18 @@ class _Set(Kind):
 
 
 def _elements(value: Any) -> list[object]:
-    """Return the elements of a container in their order, also if a subclass has another one."""
+    """Return the elements of a container in their stored order, ignoring any `__iter__` of a subclass."""
     return list(_builtin(value, (list, set, collections.deque)).__iter__(value))
 
 
 def label_of_item(key: object, at: int) -> str:
-    """Return what the item of a dictionary adds to its path, given its key and its position."""
+    """Return the label of a dictionary item: its key if that is short and plain, or else its position `at`."""
     is_plain = isinstance(key, (str, int, float, bytes, tuple)) and len(repr(key)) < 40 and not may_be_address(key)
     return f"[{key!r}]" if is_plain else f"[#{at}]"
 
 
 class _Dict(Kind):
-    """A dictionary. Its attributes may be its items, after ``self.__dict__ = self``."""
+    """A dictionary. After ``self.__dict__ = self`` its attributes are its items, and are saved as None."""
 
     levels = 2
     order = 1
@@ -271,11 +283,14 @@ class _Dict(Kind):
 
     @staticmethod
     def _builtin(value: Any) -> Any:
-        """Return the type whose methods know the order of the items. A `dict` knows nothing of `move_to_end`."""
+        """Return the built-in type whose methods preserve the item order. Those of `dict` ignore `move_to_end`."""
         return _builtin(value, (collections.OrderedDict, dict))
 
     def _copy(self, value: Any) -> dict[object, object]:
-        """Return a plain dictionary with the same items. The end of an object may remove an item from the other one."""
+        """Return a plain dictionary with the same items.
+
+        Iterating over the original is unsafe, because a finalizer or a weak reference's callback may remove an item.
+        """
         is_plain = self._builtin(value) is dict
         return dict.copy(value) if is_plain else dict(collections.OrderedDict.items(value))
 
@@ -295,13 +310,14 @@ class _Tuple(Kind):
 
 
 class _Function(Kind):
-    """A function. Only those that the restarted function makes get their default arguments back."""
+    """A function. Default arguments are saved and restored only for the program's own nested functions."""
 
     is_fixed = True
 
     def parts(self, value: Any) -> Parts:
         for name, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
-            if name != "__classdict__":  # for annotations, since Python 3.14; the class itself has all of it
+            # Python 3.14 adds this cell for annotations. It only repeats the attributes of the class.
+            if name != "__classdict__":
                 yield f" closure {name}", cell
         yield from ((f" default {at}", one) for at, one in enumerate(value.__defaults__ or ()))
         yield from ((f" default {name}", one) for name, one in (value.__kwdefaults__ or {}).items())
@@ -338,7 +354,7 @@ class _Cell(Kind):
 
 
 class _Method(Kind):
-    """A method of an object. If the object is pickled, so is the method (`kind_of`)."""
+    """A bound method. If its object is pickled instead of restored in place, so is the method (see `kind_of`)."""
 
     is_fixed = True
 
@@ -364,7 +380,7 @@ class _Partial(Kind):
 
 
 class _DictView(Kind):
-    """What `keys`, `values` or `items` of a dictionary has returned, or a `MappingProxyType`."""
+    """The result of a dictionary's `keys`, `values` or `items`, or a `MappingProxyType`."""
 
     is_fixed = True
 
@@ -373,7 +389,11 @@ class _DictView(Kind):
 
 
 def reduced(value: Any) -> Any:
-    """Return how pickle copies an object. Python 3.12 deprecates it for `itertools`, and 3.14 has removed it."""
+    """Return the result of an object's ``__reduce_ex__``, which describes how pickle copies the object.
+
+    This also works for the iterators of `itertools`, whose pickle support was deprecated in Python 3.12 and removed in
+    3.14.
+    """
     if not HAVE_PICKLES and type(value).__module__ == "itertools":
         return reduce_iterator(value)
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
@@ -381,7 +401,7 @@ def reduced(value: Any) -> Any:
 
 
 class _Cached(Kind):
-    """A function with a cache. `LoopState` keeps its results."""
+    """A function decorated with `functools.cache`. `LoopState` saves the cached results separately."""
 
     has_attributes = False
     is_fixed = True
@@ -405,7 +425,7 @@ class _Event(Kind):
 
 
 class _ThreadLocal(Kind):
-    """A `threading.local`. The settings of a thread have the values of one at module level (`settings.take`)."""
+    """A `threading.local`. If it is at module level, `settings.take` saves its values with the thread's settings."""
 
     is_fixed = True
 
@@ -421,7 +441,7 @@ class _ThreadLocal(Kind):
 
 
 class _Variable(Kind):
-    """A `ContextVar`. The settings of a thread have its value (`settings.take`), and it refers to its default."""
+    """A `ContextVar`. `settings.take` saves its value, so this kind only exposes its default as a part."""
 
     is_fixed = True
 
@@ -430,7 +450,10 @@ class _Variable(Kind):
 
 
 class _Future(Kind):
-    """A call in a thread of the program, such as one that loads the next batch. Its result is part of the state."""
+    """The future of a call in another thread, such as one that loads the next batch.
+
+    The result is part of the state, so `parts` waits for it.
+    """
 
     def parts(self, value: Any) -> Parts:
         try:
@@ -444,7 +467,7 @@ _PATIENCE_S = 60.0
 
 
 class _Decimals(Kind):
-    """The precision of `decimal` and its other settings. The program may hold those of the thread."""
+    """A `decimal.Context`, with its precision and other settings. It may be the thread's current context."""
 
     levels = 2
 
@@ -458,10 +481,13 @@ class _Decimals(Kind):
 
 
 class _Opaque(Kind):
-    """An object that is pickled with what refers to it. Its content here is only a checksum."""
+    """An object that cannot be restored in place, and is pickled along with the object that refers to it.
+
+    Its content is only a checksum, which serves to detect changes.
+    """
 
     def content(self, value: Any) -> Any:
-        if digest := adapter_of(type(value)).digest:  # the pickle of a table changes when it is read
+        if digest := adapter_of(type(value)).digest:  # merely reading a table can change its pickle
             return digest(value)
         found = xxhash.xxh3_64()
         with warnings.catch_warnings(action="ignore"), contextlib.suppress(Exception):
@@ -471,7 +497,7 @@ class _Opaque(Kind):
 
 
 def _progress_of(value: Any) -> bytes:
-    """Return what shows that an object has changed which pickle refuses: a checksum, a database, a compressor."""
+    """Return bytes that change when an unpicklable object changes, such as a hash, database or compressor."""
     if isinstance(value, sqlite3.Connection) and files.path_of(value):
         return b""  # the changes are in its file
     if hasattr(value, "digest"):
@@ -482,7 +508,11 @@ def _progress_of(value: Any) -> bytes:
 
 
 class _Caller(Kind):
-    """An object that calls functions of the program, which may have given it attributes that are numbers or text."""
+    """A wrapper that calls functions of the program, such as an `np.vectorize`.
+
+    Its parts are these functions. Its content is its attributes that are numbers or strings, since the program may set
+    some.
+    """
 
     levels = 1
     is_fixed = True
@@ -519,7 +549,7 @@ class _Names(Kind):
         now = self.content(value)
         for name in now.keys() - content.keys():
             delattr(value, name)
-        assign: Any = type.__setattr__ if isinstance(value, type) else setattr  # not that of a metaclass
+        assign: Any = type.__setattr__ if isinstance(value, type) else setattr  # bypasses any metaclass
         for name, one in content.items():
             if name not in now or now[name] is not one:
                 assign(value, name, one)
@@ -577,7 +607,7 @@ class _Object(Kind):
 
 
 class _Record(_Object):
-    """A tuple with attributes, such as an object of a class derived from a named tuple."""
+    """A tuple that also has attributes, such as an instance of a subclass of a named tuple."""
 
     def parts(self, value: Any) -> Parts:
         yield from _items(tuple.__iter__(value))
@@ -591,13 +621,14 @@ class _Reduced(Kind):
         return reduce_without_draws(value, 4)[2]
 
     def fill(self, value: Any, content: Any) -> None:
-        # A library may not restore all of an object, and may refuse to assign a constant.
+        # Call `__setstate__` only if the state has changed. A library's method may restore the object incompletely, or
+        # may refuse to assign to a constant object.
         if not is_same(self.content(value), content, _DEEP):
             value.__setstate__(content)
 
 
 _DEEP = 8
-"""So many levels of containers in a state are compared."""
+"""The number of levels of nested containers that `_Reduced.fill` compares."""
 
 
 class _Scratch(Kind):
@@ -610,7 +641,10 @@ AS_IT_IS, MEMORY, CALLER, SCRATCH = Kind(), _Memory(), _Caller(), _Scratch()
 LOCK, OPAQUE, METHOD, NAMES, DECIMALS = Kind(), _Opaque(), _Method(), _Names(), _Decimals()
 SEQUENCE, SET, DICT, TUPLE = _Sequence(), _Set(), _Dict(), _Tuple()
 HANDLERS = _Sequence(is_made_again=True)
-"""The handlers of a logger. A restarted function adds them again (`side_effects.LogHandlers`)."""
+"""The kind of a logger's lists of handlers and filters.
+
+They are not saved, because a restarted function adds them again (`taskgraph.loops.run.sandbox.kept_files.LogHandlers`).
+"""
 
 _KINDS: tuple[tuple[Any, Kind], ...] = (
     (ContextVar, _Variable()),
@@ -647,17 +681,18 @@ _KINDS: tuple[tuple[Any, Kind], ...] = (
     (types.ModuleType, NAMES),
 )
 HANDLE = Adapter(SCRATCH, is_given=True)
-"""For objects that the code before the loop makes again, such as a communicator."""
+"""The adapter for objects that the setup code recreates and that are not saved, such as a communicator."""
 OBJECT, REDUCED, RECORD = _Object(), _Reduced(), _Record()
 
 
 def kind_of(value: object) -> Kind | None:
-    """Return how to restore an object in place. None: it is pickled with the object that refers to it."""
+    """Return the kind that restores an object in place, or None if it is pickled with the object that refers to it."""
     if id(value) in SCRATCH_OBJECTS:
         return SCRATCH
     known = kind_of_type(type(value))
     if known is METHOD:
-        owner = getattr(value, "__self__", None)  # if it is pickled, it is another one after a restart
+        # A restore replaces a pickled owner by a copy. The method must then be pickled too, to be bound to the copy.
+        owner = getattr(value, "__self__", None)
         return METHOD if isinstance(owner, _WITH_LASTING_METHODS) or kind_of(owner) is not None else None
     if known is not _DEPENDS:
         return None if known is _REPLACED else known
@@ -669,7 +704,8 @@ def kind_of(value: object) -> Kind | None:
         return FILE_TO_WRITE
     if id(value) in files.STANDARD_IDS or (files.is_file(type(value)) and files.is_closed_file(value)):
         return AS_IT_IS
-    if isinstance(value, files.CSV_READER):  # of other iterators the position would be lost
+    # A CSV reader can be restored in place only if its source can. Otherwise the position would be lost.
+    if isinstance(value, files.CSV_READER):
         return files.READER if all(kind_of(source) is not None for _, source in files.READER.parts(value)) else None
     steps = getattr(type(value), "__next__", None)
     if steps is not None and not isinstance(steps, types.FunctionType):
@@ -679,21 +715,23 @@ def kind_of(value: object) -> Kind | None:
     if _says_its_state(value):
         copy = reduce_without_draws(value, 4)
         state = copy[2] if isinstance(copy, tuple) and len(copy) > 2 else None
-        return None if state is None or state == {} else REDUCED  # an exception has {} once somebody has looked at it
+        # An empty state counts as none: the state of an exception becomes {} as soon as its `__dict__` is accessed.
+        return None if state is None or state == {} else REDUCED
     if consists_of_lists(value):
         return OBJECT
     if adapter_of(type(value)).by_attributes and not is_at_module_level(type(value)):
-        return OBJECT  # its class is generated, so its own pickle would make an object of another class
+        # The class is generated at run time, so the object's own pickle would create an instance of another class.
+        return OBJECT
     if isinstance(type(value).__reduce__, types.FunctionType) and not any(reduce_without_draws(value, 4)[2:]):
-        return None  # it is made from its arguments, and has no other state
+        return None  # it is rebuilt from constructor arguments, and has no other state
     return OBJECT if attributes_of(value) or hasattr(value, "__dict__") else None
 
 
 def _is_filled_once(cls: type) -> bool:
-    """Return whether the `__setstate__` of a compiled class is only made for new objects.
+    """Return whether the `__setstate__` of a compiled class is safe to call only on a new object.
 
-    With pybind11, nanobind and Boost this method constructs the object. In other compiled libraries it may add to the
-    old content instead of replacing it.
+    With pybind11, nanobind and Boost, this method constructs the object. In other compiled libraries, it may add to the
+    old content instead of replacing it, so it is trusted only for the packages in `Libraries.in_place`.
     """
     method = inspect.getattr_static(cls, "__setstate__", None)
     if not isinstance(method, types.MethodDescriptorType):
@@ -706,13 +744,17 @@ is_filled_once = PerType(_is_filled_once)
 
 
 _WITH_LASTING_METHODS = *ATOMS, io.IOBase, type(datetime.datetime_CAPI)
-"""The last one is what the functions of a library in C++ belong to."""
+"""Types whose bound methods stay valid after a restore.
+
+The last one is the type of capsules: the functions of a C++ extension are bound to a capsule.
+"""
 
 _DEPENDS, _REPLACED = Kind(), Kind()
+"""Special results of `_kind_of_type`: the kind depends on the object, or a restore replaces the object by a copy."""
 
 
 def _kind_of_type(cls: type) -> Kind:
-    """Return how to restore all objects of a type, or `_DEPENDS` if that depends on the object."""
+    """Return the kind of all objects of a type, or one of the special values `_DEPENDS` and `_REPLACED`."""
     adapter = adapter_of(cls)
     if adapter.is_given:
         return adapter.kind or _REPLACED
@@ -726,7 +768,7 @@ def _kind_of_type(cls: type) -> Kind:
     if adapter.kind is not None:
         return adapter.kind
     if cls is object or full_name(cls) == "mpi4py.MPI.Op":
-        return AS_IT_IS  # a program compares it by `is`, or only calls it
+        return AS_IT_IS  # a program only compares such an object by identity, or calls it
     own = any(hasattr(cls, name) for name in ("__setstate__", "__next__"))
     is_ordinary = not own and getattr(cls, "__reduce__") is getattr(object, "__reduce__")  # noqa: B009
     return OBJECT if is_ordinary and (cls.__dictoffset__ or slots_of(cls)) else _DEPENDS
@@ -748,7 +790,7 @@ def size_of_data(value: object) -> int:
 
 @PerType
 def _is_copied_by_program(cls: type) -> bool:
-    """Return whether the program defines how to copy objects of a class. Their copies may lack some attributes."""
+    """Return whether the program defines its own pickling for a class. Such a pickle may omit some attributes."""
     return builtin_type(cls) is object and adapter_of(cls).digest is None and defines(cls, _COPYING)
 
 
@@ -756,9 +798,10 @@ _COPYING = "__getstate__", "__setstate__", "__reduce__", "__reduce_ex__"
 
 
 def consists_of_lists(value: object) -> bool:
-    """Return whether an object of a library is a container made of lists, such as a `SortedList`.
+    """Return whether an object is a library's container that is built from lists, such as a `SortedList`.
 
-    Pickle would make it from its items, and so compare items whose attributes are restored only later.
+    Such a container is restored by its attributes. Its own pickle would rebuild it from its items, and so would compare
+    items whose attributes have not been restored yet.
     """
     cls: Any = type(value)
     is_container = cls.__hash__ is None and isinstance(cls.__reduce__, types.FunctionType)
@@ -772,7 +815,7 @@ _OF_CONTAINERS = *ATOMS, list, set, types.FunctionType, types.MethodType, types.
 
 def is_refused_by_pickle(value: Any) -> bool:
     """Return whether an object can neither be restored in place nor be copied, such as an open file."""
-    is_proxy = type(value) in weakref.ProxyTypes  # which seems to be of the type of its target
+    is_proxy = type(value) in weakref.ProxyTypes  # `isinstance` would see the type of the proxy's target
     if (
         is_proxy
         or issubclass(type(value), ATOMS)
@@ -784,7 +827,7 @@ def is_refused_by_pickle(value: Any) -> bool:
 
 
 def can_be_pickled(value: object, dump: Callable[[Any], object] = plain_pickle) -> bool:
-    """Return whether a function that pickles accepts an object. Classes refuse by exceptions of any type."""
+    """Return whether ``dump(value)`` succeeds. A class may refuse to be pickled with any type of exception."""
     try:
         with warnings.catch_warnings(action="ignore"):
             dump(value)
@@ -794,13 +837,17 @@ def can_be_pickled(value: object, dump: Callable[[Any], object] = plain_pickle) 
 
 
 def _says_its_state(value: object) -> bool:
-    """Return whether `__setstate__` restores an object, and its attributes do not suffice."""
+    """Return whether an object must be restored by `__setstate__`, instead of by assigning its attributes."""
     has = hasattr(type(value), "__setstate__") and hasattr(value, "__reduce_ex__")
     return has and not adapter_of(type(value)).by_attributes
 
 
 def _builtin(value: object, types_: tuple[Any, ...]) -> Any:
-    """Return the built-in type of a container. Subclasses change its methods: `Counter.update` adds."""
+    """Return the one of `types_` that a container derives from.
+
+    Callers use the methods of that type, because a subclass may change their meaning: `Counter.update` adds to the
+    values.
+    """
     return type(value) if type(value) in types_ else next(one for one in types_ if isinstance(value, one))
 
 
