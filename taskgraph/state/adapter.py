@@ -1,7 +1,12 @@
-"""What the program and its libraries have taught taskgraph, and when the adapter of a library is loaded.
+"""The registry of adapters, which tell taskgraph how to save objects that its general rules cannot handle.
 
-Rule 1: what the program has registered comes first, then what other packages have, then what we have.
-Rule 2: an adapter is loaded when its library has been imported completely, and never imports another one.
+An `Adapter` describes the instances of one class, and `libraries` holds the settings that apply to whole libraries.
+Both come from the program, from other packages, and from taskgraph's own adapter modules. This module also decides when
+an adapter module is loaded.
+
+Rule 1: the program's registrations take precedence over those of other packages, which take precedence over ours.
+Rule 2: an adapter module is loaded once its library has been imported completely. It never imports another adapter
+module.
 """
 
 from __future__ import annotations
@@ -26,50 +31,55 @@ from taskgraph.state.entry_points import entry_points_of
 from taskgraph.state.kind import Kind, Reduced
 
 ENTRY_POINTS = "taskgraph.adapters"
-"""The group in which a package offers adapters. The name of an entry point is the module that it waits for."""
+"""The entry point group in which packages offer adapters. Each entry point is named after the module that it adapts."""
 
 USE_STEPS = "To use the communicators of MPI or of a library, write `for step in tg.steps(n)` without tg.run"
-"""Ends each refusal of a program for its communicator."""
+"""The advice at the end of each error that rejects a program because of the communicator it uses."""
 
 
 class Adapter(NamedTuple):
-    """How the objects of a class take part in the state. Each field may be left out.
+    """How the instances of a class are saved, restored and compared. All fields are optional.
 
     Attributes
     ----------
     kind, outside
-        How one is restored in place, and how if it lies outside of the function.
+        The `Kind` that restores an instance in place, and the one to use instead if the instance is reached from module
+        level and not from the loop's variables.
     reduce
-        Returns how to make one again that the loop has made, or None if pickle knows that. Its second argument says
-        whether the object belongs to a state, and not to a result or a message.
+        Returns a ``__reduce__`` result for an instance that the loop has created, or None to use ordinary pickling. The
+        second argument is True for a snapshot, and False for a result or a message.
     refuse
-        Returns what an object is and what to write instead, if it cannot be kept.
+        If an instance cannot be saved, returns a description of it and a remedy. Otherwise returns None.
     named_state
-        Returns what readers of a checkpoint get in place of its attributes.
+        Returns the values that readers of a checkpoint get in place of an instance's attributes.
     digest, size
-        For a tensor or a table: return a checksum of its data, and the number of its bytes.
+        For a tensor or a table: return a checksum of its data, and its size in bytes.
     growth
-        Returns how many bytes one gains in the next step, such as a new optimizer.
+        Returns how many bytes an instance will gain in the next step, as a new optimizer does.
     shared
-        Returns the objects that are the same in all tasks because of one, given it and all objects of the state.
+        Returns the objects that an instance keeps identical in all tasks, such as a replicated model's parameters. The
+        arguments are the instance and all objects of the state.
     data_parts
         Returns the arrays and labels of a table, without copying them.
     arrays
-        For a tensor: returns copies of its numbers.
+        For a tensor: returns copies of its data as NumPy arrays.
     source
-        For a compiled function that keeps the first values of its global variables: returns the function of Python.
+        For a compiled function that freezes the values of its global variables when it is compiled: returns the
+        original Python function.
     lacks_position
-        For an iterable with a `state_dict`: returns why a loop cannot resume from that, or None if it can.
+        For an iterable with a `state_dict`: returns why a loop cannot resume from that state, or None if it can.
     covers
-        The packages whose objects are saved with one, if it leads to them.
+        Names of packages. Objects of these packages that are reachable from an instance count as part of the instance's
+        saved state, and are not saved separately.
     is_whole
-        Whether it is pickled with all that it refers to, and not compared after a restart.
+        Whether an instance is pickled with everything it refers to, and is not compared after a restart.
     by_attributes
-        Whether its attributes restore it in place, although its class has ``__setstate__``.
+        Whether an instance is restored in place by assigning its attributes, although its class has ``__setstate__``.
     is_constant
-        Whether it never changes, so that one which the restarted function has made stays as it is.
+        Whether instances never change, so that a restore leaves those that the setup code has created as they are.
     is_given
-        Whether `taskgraph.register` has made the adapter. Nothing else looks into the object then, or refuses it.
+        Whether the adapter alone defines an instance's state, as with `taskgraph.register`. No other code then inspects
+        the instance or rejects it.
     """
 
     kind: Kind | None = None
@@ -96,74 +106,80 @@ class Generators(Protocol):
     """A library's global random number generator."""
 
     def objects(self) -> dict[str, object]:
-        """Return the objects by which the program may refer to it, by path."""
+        """Return the objects through which the program can refer to the generator, by path."""
 
     def take(self) -> Any:
         """Return the state."""
 
     def restore(self, state: Any) -> None:
-        """Set the state. None: the task has not met the library yet."""
+        """Set the state. It is None if the task had not used the library yet."""
 
     def is_seeded(self) -> bool:
-        """Return whether the script has seeded it."""
+        """Return whether the script has seeded the generator."""
 
     def seeded(self, seed: int) -> Any:
-        """Return the state that follows from a seed."""
+        """Return the state that the generator would have after being seeded with `seed`."""
 
 
 class GeneratorsOfDevices(Protocol):
-    """What `Generators` may also have if they are several, or if their state holds more than random numbers."""
+    """Optional further methods of `Generators`.
+
+    They are for a library that has several generators, or whose saved state includes more than the generators.
+    """
 
     def seed(self, seed: int) -> None:
-        """Seed all of them."""
+        """Seed all generators."""
 
     def positions(self) -> dict[str, object]:
-        """Return something that changes with each draw, for each generator by its name."""
+        """Return a value that changes with each draw, for each generator by its name."""
 
 
 class ThreadGenerators(NamedTuple):
-    """What `taskgraph.adapters.register_thread_generators` was given."""
+    """The arguments of a call of `taskgraph.adapters.register_thread_generators`."""
 
     memory: Callable[[], dict[str, Any]]
     seed: Callable[[bytes], None]
 
 
 class Holding(Protocol):
-    """Objects that a library holds for the program, such as open figures. `label` names one of them."""
+    """Objects that a library holds for the program, such as open figures. Their paths begin with `label`."""
 
     label: str
 
     def take(self) -> Any:
-        """Return the container in which the library has them now."""
+        """Return the container in which the library currently keeps the objects."""
 
     def switch_to(self, container: Any) -> None:
-        """Let the library use a container. None: a new one."""
+        """Make the library use `container`, or a new container if the argument is None."""
 
     def objects(self) -> dict[Any, object]:
         """Return the objects, by their keys."""
 
     def restore(self, objects: Mapping[Any, Any]) -> None:
-        """Let the library hold these objects."""
+        """Replace the objects that the library holds by `objects`."""
 
 
 class SharedMemory(Protocol):
-    """Lets the tensors of a library share their memory with each other and with arrays, within one pickle."""
+    """Preserves, within one pickle, the memory that a library's tensors share with each other and with arrays."""
 
     def is_shared(self, array: NDArray[Any]) -> bool:
         """Return whether an array shares the memory of a tensor."""
 
     def reduce(self, value: Any, is_state: bool) -> Reduced | None:
-        """Return how to make a tensor or an array again. None: it is something else."""
+        """Return a ``__reduce__`` result for a tensor or an array, or None for any other object."""
 
 
 class Cursor(Protocol):
     """Saves a `taskgraph.steps` loop's position in an iterable, so that a resume does not fetch items again."""
 
     def place(self, items: Iterator[Any]) -> bytes:
-        """Return where the iterator of the loop is."""
+        """Return the current position of the loop's iterator `items`."""
 
     def resume(self, step: int, place: bytes) -> Iterator[Any] | None:
-        """Return an iterator at a place. None: the items have to be drawn again, and the user has been told."""
+        """Return an iterator that continues at the saved position `place`.
+
+        Return None if the earlier items must be fetched again instead, after reporting that to the user.
+        """
 
 
 class OpenFile(NamedTuple):
@@ -174,10 +190,10 @@ class OpenFile(NamedTuple):
     flush
         Flushes the file for a snapshot, and returns what `reopen` needs. Raising `UsageError` postpones the snapshot.
     is_log
-        Whether it only grows, so that it can be cut to an earlier size.
+        Whether the file is only appended to, so that truncating it rolls it back.
     close, reopen
-        Called before and after the file is rolled back. `reopen` gets the file's path at the snapshot, and what `flush`
-        returned then.
+        Called before and after the file is rolled back. `reopen` gets the path that the file had at the snapshot, and
+        the result of `flush` for that snapshot.
     needs_inode
         Whether the library cannot close the file, so that it must be rolled back in place.
     """
@@ -191,7 +207,7 @@ class OpenFile(NamedTuple):
 
 
 def instances_of(cls: type) -> list[Any]:
-    """Return the objects of a class that is written in Python, and of its subclasses."""
+    """Return all instances of `cls` and of its subclasses. The class must be written in Python."""
     classes = [cls]
     for one in classes:
         classes += type.__subclasses__(one)
@@ -205,52 +221,53 @@ class Tracker(Protocol):
         """Return the id of the run."""
 
     def leave(self) -> None:
-        """Give up the run that the code before the loop has started again. Files go back after this."""
+        """Abandon the new run that the setup code has started after a restart. Files are rolled back afterwards."""
 
     def resume(self, run: str) -> None:
-        """Go on in an earlier run."""
+        """Continue the earlier run with the id `run`."""
 
 
 @dataclass
 class Libraries:
-    """What adapters say about their libraries as a whole.
+    """The settings that adapters make for whole libraries, as opposed to single classes.
 
     Attributes
     ----------
     adapted
         The packages whose adapters have been loaded.
     globals, on_global
-        What `taskgraph.register_global` was given, by path, and what a job wants to be called after each.
+        The registrations of `taskgraph.register_global`, by path, and the callbacks to run after each new registration.
     generators, holdings
-        By a name that checkpoints contain.
+        Global random generators, and the objects that libraries hold, each by the name under which checkpoints store
+        it.
     thread_generators
-        The generators that each thread has for itself.
+        The thread-local random generators.
     shared_memory
-        Make a `SharedMemory`, given the arrays and tensors that the restored function has too.
+        Functions that create a `SharedMemory`, given the arrays and tensors that the setup code recreates.
     in_place
-        Packages whose compiled classes have a ``__setstate__`` that also restores an old object.
+        Packages whose compiled classes have a ``__setstate__`` that also works on an object that is already in use.
     compilers
-        Packages whose closures hold only what they can make again.
+        Packages whose closures hold only compiled code and caches, which the package can recreate.
     parts
-        Return the objects that are saved with one, by the name of its class.
+        By class name, a function that returns the objects whose state is saved along with an instance.
     bars
-        Whether modules show how far the program is, and do no more than to pass on the steps, by the start of the name.
+        By prefix of a module name, whether the module is a progress bar, which only passes a loop's items through.
     open_files
-        Return the files that the library holds open for writing, for `taskgraph.steps`.
+        Functions that return the files that a library holds open for writing. Only for `taskgraph.steps`.
     trackers
-        For `taskgraph.steps`, by a name that checkpoints contain.
+        Experiment trackers, by the name under which checkpoints store them. Only for `taskgraph.steps`.
     cursors
-        Return a `Cursor` for the iterable of a loop that is about to begin, or None.
+        Functions that return a `Cursor` for the iterable of a loop that is about to begin, or None.
     layouts, shards
-        What `taskgraph.state.layouts` was told of classes, by their names.
+        By class name, how instances are distributed over the ranks (see `taskgraph.state.layouts`).
     batchings
-        Return the `taskgraph.state.position.Batching` of a loader, or None.
+        Functions that return the `taskgraph.state.position.Batching` of a data loader, or None.
     on_disk
-        Return whether an object is a writable array in a file.
+        Functions that return whether an object is a writable array in a file.
     uses_devices
-        Return whether this process computes on devices, which ranks cannot share.
+        Functions that return whether this process computes on devices, which ranks cannot share.
     select_device
-        What `register_devices` was given, by library.
+        The `select` argument of `register_devices`, by library.
     """
 
     adapted: set[str] = field(default_factory=set)
@@ -290,13 +307,19 @@ _NONE = Adapter()
 
 
 def adapt(classes: str | Callable[[type], bool], adapter: Adapter) -> None:
-    """Add an adapter of ours, for a class and its subclasses or for all that a function accepts. The first counts."""
+    """Add a built-in adapter. If several match a class, the one that was added first applies.
+
+    `classes` is the name of a class, which also matches its subclasses, or a predicate on classes.
+    """
     _rules.append((classes, adapter))
     forget_all()
 
 
 def begin_steps() -> None:
-    """Let the adapters for `taskgraph.steps` count, before the others. There all ranks run the code before the loop."""
+    """Activate the adapters that are only for `taskgraph.steps`, and give them precedence over other declarations.
+
+    They may rely on all ranks running the setup code together after a failure, which holds only for `taskgraph.steps`.
+    """
     global _is_for_steps
     _is_for_steps = True
     forget_all()
@@ -310,7 +333,7 @@ def is_for_steps() -> bool:
 
 
 at_first_loop: list[Callable[[], object]] = []
-"""What `begin_steps` calls."""
+"""The callbacks that `begin_steps` runs."""
 
 
 def when_steps_begin(call: Callable[[], object]) -> None:
@@ -322,7 +345,7 @@ def when_steps_begin(call: Callable[[], object]) -> None:
 
 
 def give(cls: type | str, adapter: Adapter, *, steps_only: bool = False) -> None:
-    """Add an adapter that `taskgraph.register` has made."""
+    """Add an adapter from `taskgraph.register`. It counts as the program's unless an adapter module is being loaded."""
     table = _of_packages if _loading else _of_program
 
     def add() -> None:
@@ -336,46 +359,46 @@ def give(cls: type | str, adapter: Adapter, *, steps_only: bool = False) -> None
 
 
 def add_rule(classes: str | Callable[[type], bool], adapter: Adapter, *, steps_only: bool, is_ours: bool) -> None:
-    """Add an adapter that `taskgraph.adapters.declare` has made. Those of others come before ours."""
+    """Add an adapter from `taskgraph.adapters.declare`. Declarations from outside taskgraph take precedence."""
     rules = _rules_of_steps if steps_only else _rules
     rules.insert(len(rules) if is_ours else 0, (classes, adapter))
     forget_all()
 
 
 protectors: dict[type | str, Callable[[Any, Any], object]] = {}
-"""What `taskgraph.register` was given as ``protect=``, by class."""
+"""The ``protect=`` arguments of `taskgraph.register`, by class."""
 
 
 def give_protector(cls: type | str, protect: Callable[[Any, Any], object]) -> None:
-    """Add one of these. An adapter does not replace that of the program."""
+    """Add a function to `protectors`. An adapter module does not replace an existing one, such as the program's."""
     if not (_loading and cls in protectors):
         protectors[cls] = protect
 
 
 def protector_of(cls: type) -> Callable[[Any, Any], object] | None:
-    """Return the function that marks the steps of the objects of a class."""
+    """Return the ``protect=`` function that `taskgraph.protect` calls for instances of `cls`, or None."""
     load_adapters()
     return next((one for base in cls.__mro__ for key, one in protectors.items() if _is(base, key)), None)
 
 
 def given(cls: type | str) -> Adapter | None:
-    """Return the adapter that was registered with just this class or name."""
+    """Return the adapter that was registered for exactly this class or name, ignoring base classes."""
     return _of_program.get(cls) or _of_packages.get(cls)
 
 
 def registered_by_program(cls: type) -> type | None:
-    """Return the class, or the base of it, for which the program itself has given the adapter."""
+    """Return `cls` or its nearest base class that the program itself has registered, or None."""
     return next((base for base in cls.__mro__ for key in _of_program if _is(base, key)), None)
 
 
 def parts_saved_with(value: object) -> list[object]:
-    """Return the objects whose state the adapter of an object saves with it."""
+    """Return the objects whose state the adapter of `value` saves along with `value` itself."""
     finders = (find for key, find in libraries.parts.items() if any(_is(base, key) for base in type(value).__mro__))
     return [part for find in finders for part in find(value)]
 
 
 def of_class(table: Mapping[str, Any]) -> PerType[list[Any]]:
-    """Return a function that finds what a table has for a class and its bases, by their names."""
+    """Return a cached function that lists the values in `table` for a class and its bases. The keys are class names."""
     return PerType(lambda cls: [one for base in cls.__mro__ for name, one in table.items() if _is(base, name)])
 
 
@@ -405,7 +428,7 @@ def _adapter_of(cls: type) -> Adapter:
 
 
 adapter_of = PerType(_adapter_of)
-"""Returns the adapter of a class. Most have an empty one."""
+"""Returns the adapter of a class. For most classes, that is an empty `Adapter`."""
 
 
 def within(package: str) -> Callable[[type], bool]:
@@ -414,7 +437,7 @@ def within(package: str) -> Callable[[type], bool]:
 
 
 def is_of_bar(module: object) -> bool:
-    """Return whether a module is among `Libraries.bars`."""
+    """Return whether the module with this name is a progress bar. The longest prefix in `Libraries.bars` decides."""
     start = max(filter(str(module).startswith, libraries.bars), key=len, default=None)
     return start is not None and libraries.bars[start]
 
@@ -422,11 +445,15 @@ def is_of_bar(module: object) -> bool:
 # ---- single objects ----
 
 SCRATCH_OBJECTS: dict[int, object] = {}
-"""What `taskgraph.scratch` was given, by id: a weak reference, or else the object, so that no other gets its id."""
+"""The objects that were passed to `taskgraph.scratch`, by id.
+
+Each value is a weak reference that removes the entry when the object is freed. If the type does not support weak
+references, the value is the object itself, so that its id cannot be reused.
+"""
 
 
 def mark_as_scratch(value: object) -> None:
-    """Add an object to these. Those that nothing else refers to are forgotten."""
+    """Add an object to `SCRATCH_OBJECTS`, and drop the objects that only this table keeps alive."""
     if id(value) in SCRATCH_OBJECTS:
         return
     for key in [key for key in SCRATCH_OBJECTS if _references(SCRATCH_OBJECTS, key) <= _UNUSED]:
@@ -443,6 +470,7 @@ def _references(table: Mapping[int, object], key: int) -> int:
 
 
 _UNUSED = _references({0: []}, 0)
+"""The reference count that `_references` returns for an object that only its table refers to."""
 
 # ---- loading ----
 
@@ -452,23 +480,26 @@ _num_modules = -1
 
 
 def offer(library: str, adapter: str) -> None:
-    """Name a module, or ``module:function``, that is imported or called once a library has been imported."""
+    """Schedule an adapter to be loaded once `library` has been imported.
+
+    `adapter` is the name of a module to import, or ``module:function`` for a function to call.
+    """
     _offers.append((library, adapter))
 
 
 def offer_package(name: str, path: Iterable[str]) -> None:
-    """Offer each module of a package for the library that has its name."""
+    """Offer each module of the package `name` as the adapter for the library with the same name as the module."""
     for module in iter_modules(path):
         offer(module.name, f"{name}.{module.name}")
 
 
 def is_loading() -> bool:
-    """Return whether the caller is an adapter that is being loaded, and not the program."""
+    """Return whether an adapter module is being loaded, which means that the caller is not the program."""
     return bool(_loading)
 
 
 def load_with(library: str) -> None:
-    """Load our adapter of a library as soon as that is imported, and not only when an object needs it."""
+    """Load our adapter for `library` as soon as the library is imported, instead of when an object first needs it."""
     after_import(library, partial(_load, *next(one for one in _offers if one[0] == library)))
 
 
@@ -489,7 +520,7 @@ def load_adapters() -> None:
     _num_modules = len(sys.modules)
     for library, adapter in [one for one in _offers if sys.modules.get(one[0]) is not None]:
         if getattr(getattr(sys.modules[library], "__spec__", None), "_initializing", False):
-            _num_modules = 0  # look again
+            _num_modules = 0  # the library is still being imported, so the next call must check again
         else:
             _offers.remove((library, adapter))
             _load(library, adapter)

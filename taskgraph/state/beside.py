@@ -1,4 +1,8 @@
-"""What the adapter of a library that makes steps may hand to its marker, beside plain state."""
+"""Wrappers for state that is optional, or that is only watched.
+
+If a library owns the loop, its adapter marks the steps with a `taskgraph.Marker`, and passes it the objects to save.
+Besides such ordinary state, the adapter may pass objects wrapped in one of the two classes here.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,9 @@ _REMEDY = "Make it an attribute of the model too. If the result does not depend 
 
 
 class IfPossible:
-    """State that is saved only while it can be, and has at most 64 MiB. Otherwise a restore leaves it as it is.
+    """Optional state, which is saved only while saving succeeds and takes at most 64 MiB.
+
+    If it was not saved, a restore leaves it as it is.
 
     Attributes
     ----------
@@ -29,15 +35,16 @@ class IfPossible:
 
 
 class Unsaved:
-    """Objects that are not saved, such as data sets. If steps change them, the job says ``NOT PROTECTED``.
+    """Objects that are watched but not saved, such as data sets.
 
-    Samples of their attributes are compared at each boundary: containers, arrays, generators of random numbers and
-    objects of the program. What the state contains anyway does not count, nor do caches.
+    If the steps change them, the job reports ``NOT PROTECTED``. Each boundary compares samples of their attributes, and
+    looks into containers, arrays, random number generators and instances of the program's classes. Caches are ignored,
+    and so are objects that the saved state contains anyway.
 
     Parameters
     ----------
     but
-        The types of the attributes that the adapter saves by itself.
+        Attributes of these types are ignored, because the adapter saves them itself.
     """
 
     def __init__(self, objects: Iterable[object], *, but: tuple[type, ...] = ()) -> None:
@@ -45,7 +52,7 @@ class Unsaved:
         self._first: Excerpts | None = None
 
     def changes(self, saved: Container[int]) -> Iterator[Gap]:
-        """Yield a gap for each value that differs from that at the first call, given the ids of what is saved."""
+        """Yield a gap for each value that has changed since the first call. `saved` has the ids of saved objects."""
         now = excerpts_of(dict(self._values(saved)), but=saved)
         self._first = now if self._first is None else self._first
         for path in outermost(changed(self._first, now)):

@@ -1,7 +1,8 @@
-"""Find the variables that hold a time from before a checkpoint.
+"""Find the variables that hold a timestamp from before a checkpoint, so that the user can be warned.
 
-A job may wait for days before it resumes. A program that compares such a variable with the clock then takes the wait
-for its own running time. Variables are told by their values, so it does not matter how the program has read the clock.
+A job may wait for days before it resumes. A program that compares a restored timestamp with the clock then mistakes the
+wait for its own running time. Timestamps are recognized by their values, so it does not matter how the program has read
+the clock.
 """
 
 from __future__ import annotations
@@ -15,38 +16,42 @@ from typing import Any
 
 Time = int | float | datetime
 Times = Mapping[str, Time]
-"""Values that may be times, by path."""
+"""Values that may be timestamps, by path."""
 
 _MOST = 1000
-"""Each snapshot contains the times, so only the first ones count: variables come before attributes."""
+"""The most timestamps to record, since each snapshot contains them. Variables come first, and then attributes."""
 
 _YEAR_S = 365 * 24 * 3600
 
 _LEAST_UPTIME_S = time.monotonic() / 2
-"""`time.monotonic` counts from the start of the machine. A duration that the program has measured is far less."""
+"""The smallest value that is taken for a reading of `time.monotonic`.
+
+That clock counts from the boot of the machine, so its readings are usually far larger than a duration that the program
+has measured.
+"""
 
 _CLOCKS: list[tuple[Callable[[], float], float]] = []
-"""Each clock, and what it showed at the import of taskgraph."""
+"""Each clock, with its reading at the time when taskgraph was imported."""
 
 _WORDS = re.compile(
     r"(w|wall|run|cpu)?tim(es?|ers?|ings?|eit|estamps?)|clock|elapsed|durations?|wall|sec(ond)?s?|ms|ns|perf|monotonic"
     r"|(utc)?now|today|tic|toc|eta|throughput|memory|rss|(get)?rusage|pid"
 )
-"""Words in the names of times, and of what else a process measures of itself."""
+"""Words that occur in the names of times, and of other measurements of the process, such as its memory use."""
 
 
 def read_clocks() -> None:
-    """Let `is_reading` recognize the times that the program reads from now on."""
+    """Record the current reading of each clock, so that `is_reading` recognizes all later readings."""
     _CLOCKS.extend((clock, clock()) for clock in (time.time, time.time_ns, time.monotonic, time.monotonic_ns))
 
 
 def is_name_of_time(name: str) -> bool:
-    """Return whether a name or a path sounds like that of a clock, or of a measured time."""
+    """Return whether a name or a path suggests a clock, a measured time, or another measurement of the process."""
     return any(_WORDS.fullmatch(word.lower()) for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name))
 
 
 def is_reading(value: object) -> bool:
-    """Return whether a value is a time that a clock has shown while this process ran."""
+    """Return whether a value lies between the first and the current reading of one of the clocks."""
     if isinstance(value, datetime) and _is_date(value):
         value = value.timestamp()
     return type(value) in (int, float) and any(first <= value <= clock() for clock, first in _CLOCKS)  # type: ignore[operator]
@@ -67,27 +72,29 @@ def _is_uptime(value: Time) -> bool:
 
 
 def _numbers(values: Mapping[str, Any]) -> Times:
-    return {path: one for path, one in values.items() if issubclass(type(one), Time)}  # a dead proxy has no class
+    # This avoids `isinstance`, which raises for a weak proxy whose target is gone.
+    return {path: one for path, one in values.items() if issubclass(type(one), Time)}
 
 
 def times_among(values: Mapping[str, object]) -> Times:
-    """Return those of some values that may be times."""
+    """Return the items of `values` that may be timestamps."""
     found = ((path, one) for path, one in _numbers(values).items() if _is_date(one) or _is_uptime(one))
     return dict(islice(found, _MOST))
 
 
 def stale(first: Times, fresh: Mapping[str, object], restored: Mapping[str, object], *, is_repeated: bool) -> list[str]:
-    """Return the paths of the times that a checkpoint has brought back.
+    """Return the paths of the variables that hold a timestamp of an earlier run after a checkpoint was restored.
 
     Parameters
     ----------
     first
-        What may be times at the start of the loop, in the run that wrote the checkpoint.
+        The possible timestamps at the start of the loop, in the run that wrote the checkpoint.
     fresh, restored
-        The values at the start of the loop in this run, and after the checkpoint was restored.
+        The values in this run: at the start of the loop, and after the checkpoint was restored.
     is_repeated
-        Whether the code before the loop has read the time of its first run again (`recording`). Then a time has the
-        same value in both runs. Otherwise such a value is a constant.
+        Whether the setup code was given the clock readings of its first run again
+        (`taskgraph.loops.run.sandbox.recording`). If so, even a timestamp is the same in both runs. If not, a value
+        that is the same in both runs is a constant, and is not reported.
     """
     fresh, restored = _numbers(fresh), _numbers(restored)
     moved = [path for path, one in first.items() if fresh.get(path) not in (one, restored.get(path))]

@@ -1,8 +1,11 @@
-"""Notice which files the driver or `init` of a graph empties, and which files the calls of ``on_commit`` write.
+"""Track which files a graph's driver or `init` empties, and which files its ``on_commit`` calls write.
 
-A graph has no journal, and emptying a file is a mistake only if the job continues and has written that file. Neither
-is known at the time of the call. So the old content goes into a temporary file without a name, which leaves nothing
-behind, and `taskgraph.graph.audit.committed_files` decides later.
+The driver and `init` run again when a job resumes. If they open a log with mode "w", they destroy what the earlier
+run's ``on_commit`` calls wrote there, and a graph has no journal to undo that. Emptying a file is only a mistake if the
+job resumes and also writes that file, but neither is known when the file is emptied. So the old content is copied into
+an anonymous temporary file, which leaves nothing behind, and `taskgraph.graph.audit.committed_files` decides later.
+
+Here, to *empty* a file also means to remove it, or to rename another file over it.
 """
 
 from __future__ import annotations
@@ -28,20 +31,20 @@ from taskgraph.state.audit import MOST_FILES
 from taskgraph.state.outlook import may_continue_graph
 
 MOST_KEPT = 256 << 20
-"""The driver, or the builds of one recovery, copy at most this many bytes. Further files are only named."""
+"""The most bytes to copy for the driver, or for all tasks built in one recovery. Other files are recorded uncopied."""
 _CHUNK = 1 << 20
 
 OnCommit = Callable[[str, bool], None]
-"""Gets a file that a call of ``on_commit`` is about to write, and whether that replaces all of its content."""
+"""Called with a file that an ``on_commit`` call is about to write, and whether the write replaces the whole file."""
 
 
 class OldContent:
-    """What a file held when it was emptied.
+    """The content that a file had before it was emptied.
 
     Attributes
     ----------
     left
-        The digest of the file after the code that has emptied it.
+        The digest of the file as the code that emptied it has left it. `committed_files` sets this attribute.
     """
 
     def __init__(self, path: str, size: int, spool: _Spool | None) -> None:
@@ -50,17 +53,21 @@ class OldContent:
         self._spool, self._offset = spool, None if spool is None else spool.add(path, size)
 
     def is_lost(self) -> bool:
-        """Return False if the file begins with this content again, as it does after the same header."""
+        """Return whether the old content is gone.
+
+        It is not gone if the file starts with the same bytes again, for example because the same header was rewritten.
+        """
         with own_work(), suppress(OSError), open(self.path, "rb") as file:
             is_shorter = os.fstat(file.fileno()).st_size < self._size
             return is_shorter or any(file.read(len(chunk)) != chunk for chunk in self._chunks())
         return True
 
     def rescue(self) -> str | None:
-        """Write the content beside its file, and return that path. None: it has not been kept."""
+        """Write the old content to a new file beside the original, and return its path, or None on failure."""
         if self._offset is None:
             return None
-        digest = xxhash.xxh32()  # ranks that have the same content agree on the name, and others never do
+        # The name includes a digest, so that ranks write to the same file only if they have the same content.
+        digest = xxhash.xxh32()
         with own_work(), suppress(OSError):
             for chunk in self._chunks():
                 digest.update(chunk)
@@ -78,7 +85,7 @@ class OldContent:
 
 
 class _Spool:
-    """A temporary file for copies. It is closed with the last `OldContent` that refers to it."""
+    """An anonymous temporary file that holds the copies. It is closed once no `OldContent` refers to it."""
 
     def __init__(self) -> None:
         self.file: BinaryIO = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115
@@ -86,7 +93,10 @@ class _Spool:
         weakref.finalize(self, self.file.close)
 
     def add(self, path: str, size: int) -> int | None:
-        """Copy a file, and return where the copy begins. None: there is no room, or another rank has emptied it."""
+        """Append a copy of a file, and return the offset of the copy.
+
+        Return None if there is not enough space, or if another rank has emptied the file in the meantime.
+        """
         offset, copied = self._size, 0
         if offset + size > MOST_KEPT:
             return None
@@ -102,7 +112,7 @@ class _Spool:
 
 
 class _OfThread(threading.local):
-    """`taskgraph.testing.run` runs ranks as threads."""
+    """The tracking state of one rank. It is thread-local, because `taskgraph.testing.run` runs ranks as threads."""
 
     def __init__(self) -> None:
         self.emptied: dict[str, OldContent] = {}
@@ -119,7 +129,10 @@ _own = _OfThread()
 
 @contextmanager
 def building(*, keeps: bool) -> Iterator[None]:
-    """Note the files that the task builder and `init` empty in this context. `keeps`: the job may have written them."""
+    """Record the files that the task builder and `init` empty within this context.
+
+    `keeps` says whether to copy their old content, which is needed if the job may already have written these files.
+    """
     before, _own.keeps, _own.is_building = _own.keeps, keeps, True
     try:
         yield
@@ -128,25 +141,26 @@ def building(*, keeps: bool) -> Iterator[None]:
 
 
 def take_emptied() -> dict[str, OldContent]:
-    """Return the files that were emptied since the last call, by path."""
+    """Return the files that were emptied since the last call, by path. Afterwards, only `building` makes copies."""
     emptied, _own.emptied, _own.read, _own.spool = _own.emptied, {}, set(), None
-    _own.keeps = False  # the code after a job replaces its results, and copying these would be a waste
+    # The code after a job usually overwrites its result files, and copying those would be a waste.
+    _own.keeps = False
     return emptied
 
 
 def pop_emptied() -> list[OldContent]:
-    """Return the files that were emptied since the last call. Unlike `take_emptied`, go on watching as before."""
+    """Return the files that were emptied since the last call. Unlike `take_emptied`, keep making copies."""
     emptied, _own.emptied = _own.emptied, {}
     return list(emptied.values())
 
 
 def collect_writes(paths: set[str] | None) -> None:
-    """Add the files that this thread writes to a set, as for a call of a pool. None ends that."""
+    """From now on, add each file that this thread writes to `paths`, as for a pool's call. Pass None to stop."""
     _own.written = paths
 
 
 def watch_commits(on_commit: OnCommit | None) -> None:
-    """Report the files that this thread's calls of ``on_commit`` write. None ends that."""
+    """From now on, report each file that this thread's ``on_commit`` calls write. Pass None to stop."""
     _own.on_commit = on_commit
 
 
@@ -162,7 +176,7 @@ def note_open(path: str | bytes | os.PathLike[str], flags: int) -> None:
         elif not is_write and len(_own.read) < MOST_FILES and frame_of_program() is not None:
             _own.read.add(_absolute(path))
     elif is_write and (on_commit := _own.on_commit) is not None and _is_in_commit_call():
-        _own.on_commit = None  # it may write a file itself
+        _own.on_commit = None  # avoids recursion if the callback itself writes a file
         try:
             on_commit(_absolute(path), replaces)
         finally:
@@ -170,13 +184,16 @@ def note_open(path: str | bytes | os.PathLike[str], flags: int) -> None:
 
 
 def hear(event: str, arguments: tuple[Any, ...]) -> None:
-    """Take in an audit event."""
-    with suppress(TypeError, ValueError, OSError, UsageError):  # a descriptor; or the call or the job will complain
+    """Handle an audit event (see `sys.addaudithook`) that may open, truncate, remove or replace a file."""
+    # An error means that the file was given as a descriptor, or that something is wrong which the audited call or the
+    # job will report itself.
+    with suppress(TypeError, ValueError, OSError, UsageError):
         if event == "open":
             note_open(arguments[0], arguments[2])
         elif event == "os.truncate" and not arguments[1]:
             note_open(arguments[0], os.O_WRONLY | os.O_TRUNC)
-        elif event in ("os.remove", "os.rename"):  # the last path is replaced, and may be relative to a directory
+        # The file that is lost is the last path among the arguments. It may be relative to a directory descriptor.
+        elif event in ("os.remove", "os.rename"):
             path, directory = os.fsdecode(arguments[event == "os.rename"]), arguments[-1]
             parent = "" if directory == -1 else os.readlink(f"/proc/self/fd/{directory}")
             note_open(os.path.join(parent, path), os.O_WRONLY | os.O_TRUNC)
@@ -210,7 +227,10 @@ def _absolute(path: str | bytes | os.PathLike[str]) -> str:
 
 
 def _is_in_tempfile() -> bool:
-    """Return whether `tempfile` is removing a file of its own. It may hold the lock that a `_Spool` would wait for."""
+    """Return whether the caller is `tempfile`, which removes files of its own.
+
+    `tempfile` may be holding its internal lock, so creating a `_Spool` at this point could deadlock.
+    """
     frame = sys._getframe().f_back
     while frame is not None and frame.f_globals is not vars(tempfile):
         frame = frame.f_back

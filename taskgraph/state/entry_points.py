@@ -1,4 +1,8 @@
-"""Find the entry points of a group, without `importlib.metadata` where no package has one."""
+"""Find the entry points of a group, without the cost of `importlib.metadata` in the usual case that there are none.
+
+That module imports `email` and parses a file of each installed package, which would slow the startup of every rank. So
+a plain text search for the group's name comes first.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +15,13 @@ def entry_points_of(group: str) -> list[tuple[str, str]]:
     """Return the name and the value of each entry point of a group."""
     if not _may_have(group):
         return []
-    from importlib import metadata  # it imports `email`, and parses a file of each package, on each rank
+    from importlib import metadata  # slow to import
 
     return [(point.name, point.value) for point in metadata.entry_points(group=group)]
 
 
 def _may_have(group: str) -> bool:
-    """Return False if all packages lie in plain directories, and none of them names the group."""
+    """Return False if all packages are installed in plain directories, and no ``entry_points.txt`` names `group`."""
     if any(hasattr(finder, "find_distributions") for finder in sys.meta_path if finder is not PathFinder):
         return True
     return any(_place_may_have(os.fspath(place) or ".", group.encode()) for place in sys.path)

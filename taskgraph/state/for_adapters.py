@@ -1,4 +1,8 @@
-"""What `taskgraph.adapters` offers beside `taskgraph.register`."""
+"""The functions that `taskgraph.adapters` offers to authors of adapters, in addition to `taskgraph.register`.
+
+Most of them record a declaration in the registry, `taskgraph.state.adapter`. The others help an adapter to wrap the
+functions of its library, or to report a problem.
+"""
 
 from __future__ import annotations
 
@@ -43,16 +47,16 @@ log = shared_logger(__name__)
 
 
 class Numbers(NamedTuple):
-    """How to read an object that holds many numbers, as a tensor or a table does.
+    """How to read the data of an array-like object, such as a tensor or a table.
 
     Attributes
     ----------
     checksum, nbytes
-        Return a checksum of its data, and the number of its bytes.
+        Return a checksum of the object's data, and its size in bytes.
     arrays
-        Returns copies of its numbers. Only for a class whose memory an array of NumPy may share.
+        Returns copies of the data as NumPy arrays. Only for a class that may share its memory with a NumPy array.
     parts
-        Returns the arrays and labels that it consists of, without copying them, so that they can be sampled.
+        Returns the arrays and labels that the object consists of, without copying them, so that they can be sampled.
     """
 
     checksum: Callable[[Any], int]
@@ -171,12 +175,13 @@ def declare(
         is_constant=not restored,
         is_given=handle or bool(kind and kind.is_given),
     )
-    is_ours = sys._getframe(1).f_globals.get("__name__", "").startswith("taskgraph.")  # also if a pickle imports it
+    # Check the caller's module instead of `is_loading`, because unpickling may also import one of our adapters.
+    is_ours = sys._getframe(1).f_globals.get("__name__", "").startswith("taskgraph.")
     add_rule(classes, adapter, steps_only=handle or steps_only, is_ours=is_ours)
 
 
 def declare_parts(name: str, parts: Callable[[Any], Iterable[object]]) -> None:
-    """Name the objects that ``save=`` of a registered class includes, such as the layers of a model.
+    """Declare which objects the ``save=`` function of a registered class covers, such as the layers of a model.
 
     The attributes that a program adds to a registered object are saved too, unless they hold such parts.
 
@@ -185,7 +190,7 @@ def declare_parts(name: str, parts: Callable[[Any], Iterable[object]]) -> None:
     name
         The full name of the class. Subclasses are included.
     parts
-        ``parts(obj)`` returns them, in the same order in each process.
+        ``parts(obj)`` returns the covered objects, in the same order in each process.
     """
     libraries.parts[name] = parts
 
@@ -203,12 +208,12 @@ def declare_package(
     Parameters
     ----------
     name
-        Its full name.
+        The full name of the package or module.
     has_own_files
         The files that it opens, such as a cache, are neither inputs nor outputs of the program.
     shows_progress
-        Its generators only pass items through, so they may wrap `taskgraph.steps`. Pass False to exempt one module of
-        such a package.
+        It is a progress bar: its generators only pass items through, so they may wrap `taskgraph.steps`. Pass False to
+        exempt one module of such a package.
     restores_in_place
         The ``__setstate__`` of its compiled classes also restores an object that is in use.
     compiles
@@ -262,14 +267,14 @@ def register_arrays(
     Parameters
     ----------
     shared_memory
-        Called for each pickle, with the arrays that the code before the loop also creates.
+        Returns a `SharedMemory`. It is called for each pickle, with the arrays that the setup code recreates.
     uses_devices
         Returns whether this process computes on devices, which ranks cannot share.
     fault
         Returns the cause of an exception, or None if the library attributes it to the program.
     on_disk
-        Returns whether any object is one of the library's arrays, or groups of them, whose items can be assigned and
-        lie in a file. A graph reports epochs that accumulate into such an array.
+        Takes any object, and returns whether it is a writable array of this library that is stored in a file, or a
+        group of such arrays. A graph reports epochs that accumulate into such an array.
     """
     libraries.on_disk += [on_disk] if on_disk else []
     libraries.shared_memory += [shared_memory] if shared_memory else []
@@ -287,9 +292,11 @@ def register_devices(
     library
         The name of the library's module.
     select
-        Takes the position of a rank among those of its machine. Makes its device the current one, and returns it.
+        Takes the index of a rank among the ranks of its machine. Makes that rank's device the current one, and returns
+        it.
     reducers
-        By type, how to pickle a delayed value or an argument of ``on_commit``, if its own pickle names a device.
+        By type, a function that pickles a delayed value or an argument of ``on_commit``. It is needed if the type's own
+        pickle names a device, since the value may be restored in a process with another device.
     """
     libraries.select_device[library] = select
     portable_reducers.update(reducers or {})
@@ -310,7 +317,7 @@ def register_batching(find: Callable[[Any], Any]) -> None:
 
 
 def lacks_position(iterable: object) -> str | None:
-    """Return what was declared as the reason why a loop cannot resume from the ``state_dict`` of an iterable."""
+    """Return the declared reason why a loop cannot resume from the ``state_dict`` of an iterable, or None."""
     declared = adapter_of(type(iterable)).lacks_position
     return None if declared is None else declared(iterable)
 
@@ -348,7 +355,10 @@ def warn(message: str) -> None:
 
 
 def require(tested: str, obj: object, *names: str) -> None:
-    """Raise `UsageError` unless an object has the attributes that its adapter needs. `tested` has them."""
+    """Raise `UsageError` unless `obj` has all attributes in `names`, which its adapter needs.
+
+    `tested` names a version of the library that has them, for the error message.
+    """
     for name in names:
         if not hasattr(obj, name):
             cls = obj if isinstance(obj, type) else type(obj)
@@ -374,14 +384,15 @@ def announce_files(name: str, files: Callable[..., Iterable[tuple[Any, int]]]) -
     name
         The full name of a function or method. Its module may be imported later.
     files
-        Gets the arguments of a call, and returns each file with its flags. What is no path is ignored.
+        Gets the arguments of a call, and returns each file with its flags as for `os.open`. Files that are not given as
+        paths are ignored.
     """
 
     def announcing(function: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(function)
         def announced(*arguments: Any, **keywords: Any) -> Any:
             opened = []
-            with suppress(TypeError):  # the function itself says what is wrong with its arguments
+            with suppress(TypeError):  # the wrapped function reports wrong arguments itself
                 opened = list(files(*arguments, **keywords))
             for path, flags in opened:
                 if isinstance(path, str | bytes | os.PathLike):
@@ -401,7 +412,7 @@ def announce_files(name: str, files: Callable[..., Iterable[tuple[Any, int]]]) -
 
 
 def compare_by(name: str, content: Callable[[Any], object]) -> None:
-    """Compare the objects of a class, given its full name, by what a function returns for them.
+    """Compare the instances of the class with the full name `name` by ``content(obj)``, instead of by attributes.
 
     A job compares the attributes of its tasks between processes and runs. Use this to leave out locks and lazy caches.
     """
@@ -410,7 +421,7 @@ def compare_by(name: str, content: Callable[[Any], object]) -> None:
 
 
 def wrap(obj: object, name: str, wrapper: Callable[..., Any]) -> None:
-    """Replace a method of one object. `wrapper` gets the method, and then its arguments."""
+    """Replace the method `name` of one object. `wrapper` gets the original method, then the call's arguments."""
     setattr(obj, name, _Wrapped(wrapper, getattr(obj, name)))
 
 
@@ -429,7 +440,7 @@ def wrapped(obj: object, **wrappers: Callable[..., Any]) -> Iterator[None]:
 
 
 class _Wrapped:
-    """A copy of its object, as by `pickle` or `copy.deepcopy`, gets the plain method."""
+    """A method that `wrap` has replaced. If its object is pickled or deep-copied, the copy gets the original method."""
 
     def __init__(self, wrapper: Callable[..., Any], method: Callable[..., Any]) -> None:
         self._wrapper, self.__wrapped__ = wrapper, method

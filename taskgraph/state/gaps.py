@@ -1,4 +1,8 @@
-"""State that a failure would lose, and how every kind of program reports it as ``NOT PROTECTED``."""
+"""Report state that a failure would lose, in the same way for every kind of program.
+
+Such state is called a *gap*. Graphs, loops and the trainer each find gaps by their own means. This module gives their
+findings the label ``NOT PROTECTED``, reports each one once, and turns them into errors in a job with ``strict=True``.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ from taskgraph.errors import UsageError
 log = shared_logger(__name__)
 
 MOST_FINDINGS = 8
-"""A job reports at most this many gaps, and as many questions."""
+"""A job reports at most this many gaps, and at most this many questions (see `GapReporter`)."""
 
 _LABEL = "NOT PROTECTED"
 
@@ -26,13 +30,13 @@ class Gap(NamedTuple):
     subject
         The path of the object, or the name of the file.
     why
-        What it is, with its class, and why it is not saved. It follows the subject and "is".
+        What the subject is, including its class, and why it is not saved. It completes the sentence "<subject> is ...".
     remedy
-        What the user can do, with a line to paste if there is one.
+        What the user can do, if possible with a line of code to paste.
     is_lossy
-        Whether a resume gives a wrong result. If not, it only loses work.
+        Whether a resume would give a wrong result. If not, a failure only costs work.
     stops_resume
-        Whether a resume would end with an error, and not only lack something.
+        Whether a resume would fail with an error, instead of continuing without this state.
     """
 
     subject: str
@@ -58,7 +62,8 @@ def labeled(finding: Gap | str) -> str:
 class GapReporter:
     """Reports the findings of one job in one process, each at most once.
 
-    A *gap* is certain: it has the label, and ends a strict job. A *question* may be harmless, and only warns.
+    A *gap* is a certain finding: it gets the label, and is an error in a strict job. A *question* is a finding that may
+    be harmless, and only causes a warning.
 
     Parameters
     ----------
@@ -70,11 +75,11 @@ class GapReporter:
     Attributes
     ----------
     gaps
-        The reported gaps, by key. Other threads read it, so it is replaced and never changed.
+        The reported gaps, by key. Other threads read this dictionary, so it is replaced instead of modified.
     doubts
-        The subjects of the questions that may be gaps.
+        The subjects of the questions that were asked as a `Gap`, meaning state that is possibly not protected.
     refusal
-        The error that a gap has caused. The program may have caught it.
+        The error that was raised for a gap in a strict job. It is kept because the program may have caught it.
     """
 
     def __init__(self, *, is_strict: bool, warn: Callable[[str, object], None] | None = None) -> None:
@@ -108,7 +113,7 @@ class GapReporter:
             self._warn(labeled(gap), key)
 
     def ask(self, question: Gap | str, key: object) -> None:
-        """Warn of something that may be harmless. Questions have their own limit, so they crowd out no gap."""
+        """Warn about something that may be harmless. Questions have a separate limit, so they never displace a gap."""
         if key not in self._asked and key not in self.gaps and len(self._asked) < MOST_FINDINGS:
             self._asked.add(key)
             if isinstance(question, Gap):
@@ -122,5 +127,5 @@ GAPS: dict[str, Gap] = {}
 
 
 def note_gap(gap: Gap) -> None:
-    """Let the job count as not protected. The first gap of a subject stays."""
+    """Record a gap in `GAPS`, so that the job reports it. Only the first gap of each subject is kept."""
     GAPS.setdefault(gap.subject, gap)

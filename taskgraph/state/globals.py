@@ -1,7 +1,12 @@
-"""Find the variables outside of functions that these use. Every kind of program asks here what its code can reach.
+"""Find the global variables, and other variables outside of functions, that a program's code can reach.
 
-Checkpoints store the paths of these variables, and equal names are numbered in the order of the search. So a new way
-to reach a variable must come after all others, as `Globals.open_wrappers` does.
+State may live outside of a loop's variables or a task's attributes: in modules, class attributes, closures and default
+arguments. `Globals` finds such variables by reading bytecode. It starts from some functions, and follows the names that
+they use. Graphs, loops and the trainer all use this search, and a `Way` selects which references it follows.
+
+Checkpoints store the paths of these variables, and variables with equal names are numbered in the order in which they
+are found. So that existing paths stay valid, any new way to reach a variable must be searched after all others, as
+`Globals.open_wrappers` is.
 """
 
 from __future__ import annotations
@@ -25,41 +30,45 @@ from taskgraph.state.cpython.flow import code_within
 from taskgraph.state.cpython.names import globals_assigned, globals_given_attributes, globals_loaded, modules_imported
 
 Names = dict[str, tuple[Mapping[str, Any], str]]
-"""Objects at module level: for each path the attributes of the module or class, and the name of the object there."""
+"""Module-level variables: for each path, the namespace of the module or class, and the variable's name there."""
 
 MOST_ITEMS = 10_000
-"""The search for functions and classes looks at this many items within one variable. Longer containers hold data."""
+"""How many items within one variable are searched for functions and classes. Longer containers presumably hold data."""
 
 _BY_TEXT = "getattr", "setattr", "vars", "__dict__"
 _IMPORTS = "import_module", "__import__", "modules"
-"""Code that uses one of these names may find a variable of a module, or a module itself, by a text."""
+"""Code that uses one of these names may look up a module (`_IMPORTS`) or its variables (`_BY_TEXT`) by a string."""
 
 
 class Way(enum.Flag):
-    """How a search goes on from a function, besides by the bare names of global variables and functions."""
+    """Which references the search follows from a function, besides the bare names of global variables and functions."""
 
     MODULES = enum.auto()
-    """To the attributes of the program's modules, as in ``schedule.next_rate()``."""
+    """The attributes of the program's modules, as in ``schedule.next_rate()``."""
     CLOSURES = enum.auto()
-    """To the function's enclosing variables, default arguments and attributes."""
+    """The function's closure variables, default arguments and attributes."""
     OBJECTS = enum.auto()
-    """To the items of containers, the classes of objects, and the functions behind properties and other wrappers."""
+    """The items of containers, the classes of objects, and the functions behind properties and other wrappers."""
     CLASSES = enum.auto()
-    """To the attributes and methods of classes at module level."""
+    """The attributes and methods of module-level classes."""
     LOCAL_CLASSES = enum.auto()
-    """To those of the classes that functions have made. A loop saves such a class as an object instead."""
+    """The attributes and methods of classes defined in functions. A loop saves such a class as an object instead."""
     TEXTS = enum.auto()
-    """To each variable whose name the code mentions in any role. This follows `MODULES` too, and finds too much."""
+    """Every variable whose name the code mentions, even as an attribute or in a string for `getattr`.
+
+    This implies `MODULES`, and also finds variables that the code never uses.
+    """
 
 
 OF_LOOPS = ~Way.LOCAL_CLASSES
 
 
 def variables_used(code: types.CodeType, names: Mapping[str, Any]) -> Iterator[tuple[Mapping[str, Any], str, int]]:
-    """Yield the global variables that code reads or assigns: the attributes of their module, their name, and a depth.
+    """Yield the namespace, the name and the depth of each global variable that `code` reads or assigns.
 
-    The depth counts the modules on the way, so it is 0 for a bare name, and 1 for ``schedule.rate``. It is higher
-    for a module that the code imports itself. The trainer's stored digests depend on the order.
+    `names` is the namespace of the code's module. The depth is the number of modules through which the variable is
+    reached: 0 for a bare name, and 1 for ``schedule.rate``. A module that the code itself imports counts twice. The
+    trainer's stored digests depend on the order of the results.
     """
     codes = code, *code_within(code)
     for one in codes:
@@ -88,31 +97,32 @@ def _attributes_used(
 
 
 class Globals:
-    """The objects outside of functions that these use, also as attributes of classes, modules and functions.
+    """The variables outside of functions that some functions use, directly or through the functions they call.
 
-    What belongs to libraries is skipped.
+    This includes attributes of classes, modules and functions. The variables of libraries are skipped.
 
     Parameters
     ----------
     home
-        The module of the function that the job runs. Objects of other modules have the name of theirs in their paths.
+        The name of the module that defines the job's function. Paths of variables in other modules include the module
+        name.
     ways
-        What the search follows.
+        Which references the search follows.
 
     Attributes
     ----------
     shared
-        The objects, without functions, classes and modules.
+        The variables that were found, except for those that hold functions, classes and modules.
     classes
         The classes, by path.
     attributes
         The names of all attributes that the functions use.
     functions
-        The code of the functions, each with the attributes of its module.
+        The code of each function that was found, with the namespace of its module.
     of_libraries
         The paths in `shared` that belong to a library's wrapper around a function of the program.
     modules
-        The modules of the program whose variables these may use, by name.
+        The program's modules whose variables the functions may use, by name.
     """
 
     def __init__(self, home: str, ways: Way = OF_LOOPS) -> None:
@@ -135,12 +145,12 @@ class Globals:
         return not self.attributes.isdisjoint(("writeable", "setflags"))
 
     def values(self) -> dict[str, object]:
-        """Return the present values of `shared`."""
+        """Return the current value of each variable in `shared`, by path."""
         found = {path: names.get(name) for path, (names, name) in self.shared.items()}
         return {path: one for path, one in found.items() if not is_dead_proxy(one)}
 
     def add_code(self, code: types.CodeType, names: Mapping[str, Any]) -> None:
-        """Add what code uses, given the attributes of its module."""
+        """Add everything that `code` uses. `names` is the namespace of its module."""
         self._add_own(code, names)
         self._finish()
 
@@ -168,11 +178,12 @@ class Globals:
             self._add_names(*self._todo.pop())
 
     def add_functions(self, objects: Iterable[object]) -> None:
-        """Add what functions, and the classes of objects, use.
+        """Add everything that the functions among `objects`, and the classes of all `objects`, use.
 
-        Of a module among the objects, all functions may use all variables, as in ``self.model.draw()``.
+        If a module of the program is among the objects, any function may reach it through a variable, as in
+        ``self.model.draw()``. So the names that each function uses are then looked up in that module too.
         """
-        classes = dict[type, None]()  # in the same order in each process
+        classes = dict[type, None]()  # unlike a set, it has the same order in each process
         objects = [one for one in objects if not is_dead_proxy(one)]
         self._add_modules(objects)
         for value in objects:
@@ -181,7 +192,8 @@ class Globals:
                 if is_at_module_level(value):
                     self._add_value(value)
                 self.add_code(value.__code__, value.__globals__)
-                inner = inspect.unwrap(value, stop=lambda one: not is_of_library(one))  # no walk enters such a wrapper
+                # The walk over a state does not enter a library's decorator, so unwrap the program's function here.
+                inner = inspect.unwrap(value, stop=lambda one: not is_of_library(one))
                 if isinstance(inner, types.FunctionType) and is_of_program(inner.__module__):
                     self.add_code(inner.__code__, inner.__globals__)
         for cls in classes:
@@ -189,27 +201,27 @@ class Globals:
         self._finish()
 
     def add_module(self, module: types.ModuleType) -> None:
-        """Add all that a module contains, but not what its functions use elsewhere."""
+        """Add all variables of a module, without following the names that its functions use."""
         if id(module) in self._seen:
             return
         self._seen.add(id(module))
         names = vars(module)
         self.modules[module.__name__] = module
-        for name, value in sorted(names.items()):  # `from numpy import *` has another order in each process
+        for name, value in sorted(names.items()):  # `from numpy import *` defines names in a varying order
             if name[:2] != "__" and not is_found_by_name(value):
                 self._add_value(value)
                 if not issubclass(type(value), types.FunctionType | type):
                     self.shared[self.path(module.__name__) + name] = names, name
 
     def _add_modules(self, objects: Iterable[Any]) -> None:
-        """Let all functions use the variables of the modules among some objects."""
+        """Look up the names that any function uses in each of the program's modules among `objects` too."""
         for value in filter(lambda one: isinstance(one, types.ModuleType), objects):
             if value.__name__ not in self._values and is_of_program(value.__name__):
                 self._values[value.__name__] = value
                 self._todo += [(code, vars(value)) for code in self.functions]
 
     def changed(self) -> set[str]:
-        """Return the names of the global variables that functions assign, or of which they assign an attribute."""
+        """Return the names of the global variables that the functions assign, as in ``x = 1`` or ``x.y = 1``."""
         return self.assigned().union(*map(globals_given_attributes, self._codes()))
 
     def assigned(self) -> set[str]:
@@ -220,11 +232,11 @@ class Globals:
         return [code for function in self.functions for code in (function, *code_within(function))]
 
     def path(self, module: str | None) -> str:
-        """Return what the paths of the objects of a module begin with."""
+        """Return the prefix of the paths of a module's variables."""
         return "global " if module == self._home else f"global {module}."
 
     def _add_names(self, code: types.CodeType, names: Mapping[str, Any]) -> None:
-        """Add the objects that code uses by their names in a module."""
+        """Add the variables of the namespace `names` that `code` uses."""
         if (code, id(names)) in self._seen:
             return
         self._seen.add((code, id(names)))
@@ -244,7 +256,7 @@ class Globals:
         is_value = any(names is vars(module) for module in self._values.values())
         by_text = _BY_TEXT if is_value else ("globals",)  # as in getattr(module, "count"), or globals()["count"]
         for name in (*code.co_names, *(texts if any(one in code.co_names for one in by_text) else ())):
-            value: Any = names.get(name, sys.modules.get(name))  # the function itself may have imported it
+            value: Any = names.get(name, sys.modules.get(name))  # it may be a module that the function imports
             if not is_found_by_name(value):
                 self._add_variable(names, name, value)
             elif is_of_program(value.__name__):
@@ -256,7 +268,7 @@ class Globals:
             self.shared[f"{self.path(names.get('__name__'))}{name}"] = names, name
 
     def add_function(self, function: types.FunctionType) -> None:
-        """Add a function with the variables around it, its default arguments, and its attributes."""
+        """Add a function with its closure variables, its default arguments, and its attributes."""
         if Way.CLOSURES in self._ways:
             self._add_closure(function)
         self._add_own(function.__code__, function.__globals__)
@@ -264,7 +276,8 @@ class Globals:
     def _add_closure(self, function: types.FunctionType) -> None:
         path = f"{self.path(function.__module__)}{function.__qualname__}"
         self._made[path] += 1
-        again = f" ({self._made[path]})" if self._made[path] > 1 else ""  # a decorator makes functions with equal names
+        # A decorator creates several functions with the same name, so number them.
+        again = f" ({self._made[path]})" if self._made[path] > 1 else ""
         for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
             enclosing = f"{name}, a variable around {path.removeprefix('global ')}{again},"
             self.shared[enclosing] = {"": cell}, ""
@@ -292,7 +305,11 @@ class Globals:
                 self._wrappers += [one] * callable(one)
 
     def _within(self, root: object) -> Iterator[object]:
-        """Yield a value, or the items within containers, depth first. None stands for what needs no further look."""
+        """Yield `root`, or the items within it if it is a container, depth first.
+
+        None is yielded in place of each container and each object already seen, so that the caller's limit counts these
+        too.
+        """
         todo: list[Iterator[Any]] = [iter([root])]
         end: Any = object()
         while todo:
@@ -302,7 +319,8 @@ class Globals:
                 yield None
             else:
                 self._seen.add(id(value))
-                # A dictionary with an adapter may be a registry that imports when it is read.
+                # A dictionary with an adapter is not searched: it may be a lazy registry that imports modules on
+                # access.
                 is_dict = isinstance(value, dict) and not adapter_of(type(value)).is_given
                 if is_container := Way.OBJECTS in self._ways and (is_dict or isinstance(value, list | tuple)):
                     todo.append(iter(value.values() if is_dict else value))
@@ -320,7 +338,8 @@ class Globals:
         members = getattr(cls, "_member_map_", {})  # of an enumeration
         self.shared.update((f"{path}.{name}", (members, name)) for name in members)
         for name, one in vars(cls).items():
-            if name in ("__annotate_func__", "__annotations_cache__"):  # of Python 3.14; the first sees all attributes
+            # Python 3.14 adds these two. The closure of the first would lead to all attributes of the class.
+            if name in ("__annotate_func__", "__annotations_cache__"):
                 continue
             is_followed = Way.OBJECTS in self._ways or isinstance(one, staticmethod | classmethod)
             for function in (one, *(functions_of(one) if is_followed else ())):
@@ -335,7 +354,7 @@ def functions_of(descriptor: object) -> Iterator[object]:
 
 
 def wrapped_by(value: Any) -> Iterator[object]:
-    """Yield what a call of an object may call in turn. This runs no code of the object."""
+    """Yield the objects that a call of `value` may call in turn. This runs no code of `value`."""
     if type(value) is types.MethodType:
         yield from (value.__func__, value.__self__)
         return
