@@ -1,7 +1,10 @@
 """Compute digests of the data that a value holds in memory, either completely or from samples of all its parts.
 
-Equal data have equal digests in every process. No lazy data is loaded and no handle is read, and a mapped file counts
-by its name and size. Checkpoints and replays store complete digests, so any change to these needs a new `VERSION`.
+The digests show whether a value, such as an attribute of a task, differs between two processes or two runs. Equal data
+have equal digests in every process. Reading loads no lazy data and reads from no handle, and a memory-mapped file is
+represented by its name and size. A value gets one digest per path within it, so that a difference can be located.
+
+Checkpoints and replays store complete digests, so any change to how these are computed needs a new `VERSION`.
 """
 
 from __future__ import annotations
@@ -37,57 +40,65 @@ from taskgraph.state.own_device import is_own_device
 from taskgraph.state.walk import shortened
 
 VERSION = 4
-"""The current rules. Version 1 cannot tell ``1`` from ``[1]``, or a square matrix from its transpose.
+"""The version of the rules for digests. The earlier versions differ as follows.
 
-Version 2 lacks `COMPARED_BY`, and tells mapped files in the scratch folders of two batch jobs apart. Version 3
-spells out each path, however long.
+- Version 1 cannot distinguish ``1`` from ``[1]``, or a square matrix from its transpose.
+- Up to version 2, `COMPARED_BY` is ignored, and the digest of a mapped file depends on the batch job's temporary
+  directory if the file is in that directory.
+- Up to version 3, long paths are not shortened.
 """
 COMPARED_BY: dict[type, Callable[[Any], object]] = {}
-"""For some classes of libraries, what stands for an object."""
+"""For some classes of libraries, a function whose result is digested in place of an instance (see `compare_by`)."""
 INTERNAL = " (internal)"
-"""Ends the path of what a library's object keeps for itself. That may include padding, an address or a timing."""
+"""The path suffix for the internals of a library's object, which may include padding, addresses or timings."""
 MAX_BYTES, MAX_ITEMS = 16 << 20, 10_000
 """Larger arrays and longer containers are sampled, unless the digest has to be complete."""
 SAMPLE = 4096
 """The approximate number of elements in a sample."""
 _MAX_PATHS, _MAX_NAMED_ITEMS = 10_000, 1000
-"""Beyond this many paths, and in longer containers, parts get no paths. They count toward their holder's digest."""
+"""The limits on the number of paths, and on the length of a container whose items get paths.
+
+A part beyond these limits has no path of its own, and is included in the digest of the object that contains it.
+"""
 _CHUNK_BYTES = 1 << 18
 _CONTAINERS = list, tuple, deque, dict
 _BUFFERS = bytes, bytearray, array.array, memoryview, mmap.mmap, PickleBuffer
 
 _FEW_OBJECTS = 32
-"""A value with no more objects is read again for each task."""
+"""A value with at most this many objects is not worth caching, and is read again for each task."""
 
 Part = tuple[str, object, int]
-"""The path of a part of a value, the part, and a digest of whatever in it has no path of its own."""
+"""A part of a value: its path, the object, and a digest of the object and of all within it that has no path."""
 _Digested = tuple[int, list[object]]
-"""The digest of an object itself, and the parts that it does not cover."""
+"""The digest of an object itself, and the objects within it that this digest does not cover."""
 _Opened = tuple[int, Parts, list[object]]
 """The digest of an object itself, its parts that have paths, and its other parts."""
 
 
 class _Counters(tuple[int, ...]):
-    """The integers that a library's compiled object pickles beside its arrays, such as the statistics of queries."""
+    """The integers that a library's compiled object pickles beside its arrays, such as a search tree's query counts."""
 
 
 class ContentReader:
-    """Reads one value.
+    """Computes the digests of one value. Each value needs a new reader, but readers may share a `cache`.
 
     Parameters
     ----------
     complete
         Whether to read every element of large objects.
     summary
-        Returns the digest of an object that must not be looked into, and None for any other.
+        Returns a substitute digest (a *summary*) for an object that must not be inspected, and None for any other
+        object.
     summarized, summarized_arrays
-        Tables with the ids of all objects that have a summary while others of their type have none. Views, handles
-        and files need not be listed.
+        Collections with the ids of all objects that have a summary although other objects of their type have none. Fast
+        paths and cached results bypass `summary`, and so are not used for these objects. Views, handles and files need
+        not be listed.
     version
-        The rules of the stored digests that the result is compared with. Readers that share a cache need the same.
+        The `VERSION` of the stored digests that the result will be compared with. Readers that share a cache must use
+        the same version.
     marks_internals
-        Whether the internals of libraries' objects get digests of their own, under paths that end in `INTERNAL`.
-        In digests that are not complete, their `_Counters` always do.
+        Whether the internals of libraries' objects get separate digests, under paths that end in `INTERNAL`. If
+        `complete` is False, `_Counters` get such separate digests in any case.
     """
 
     def __init__(
@@ -109,10 +120,10 @@ class ContentReader:
         self._shortcuts: dict[type, Callable[[Any], _Digested | None] | None] = {}
         self._is_in_shared_data = False
         self._exceptions = 0
-        """How many summaries and mapped files this reader has met. What contains any is read for each task."""
+        """The number of summaries and mapped files found so far. A result that includes any is not cached."""
 
     def parts(self, root: object) -> Sequence[Part]:
-        """Return what `by_path` yields. A value that the cache knows gives the very same list again."""
+        """Return the results of `by_path` as a list. For a cached value, the same list object is returned again."""
         how = "parts", self._marks_internals, bool(self._summarized)
         if (known := self._cache.walk(root, how)) is not None and known.avoids(self._listed):
             found: list[Part] = known.result
@@ -123,7 +134,7 @@ class ContentReader:
         return found
 
     def by_path(self, root: object) -> Iterator[Part]:
-        """Yield each part of a value."""
+        """Yield each part of `root` with its path and its digest, breadth first."""
         todo, paths = deque([("", root, False)]), 0
         while todo:
             path, value, is_internal = todo.popleft()
@@ -147,13 +158,14 @@ class ContentReader:
                 yield (path + INTERNAL if is_marked else path), value, digest
 
     def shallow(self, value: object) -> int:
-        """Return a digest of an object and of the numbers and text that it holds directly."""
+        """Return a digest of an object and of the numbers and strings that it holds directly."""
         return self._without_paths(*self._open(value))[0]
 
     def _with_many(self, digest: int, rest: list[object], is_internal: bool) -> dict[bool, int]:
-        """Do the same as `_with_all`, once for all tasks that have these objects.
+        """Return the result of `_with_all`, computed only once for all tasks that share the objects in `rest`.
 
-        An object that was met before counts differently. So the result is reused only if there is none among them.
+        An object that this reader has already visited contributes differently to a digest. So the shared result is used
+        only if it covers no such object.
         """
         how = digest, is_internal, self._marks_internals
         if (known := self._cache.walk(rest, how)) is None:
@@ -172,7 +184,11 @@ class ContentReader:
         return digests
 
     def _with_all(self, digest: int, rest: Iterable[object], is_internal: bool) -> dict[bool, int]:
-        """Combine a digest with those of some objects and of all that they lead to, by whether they are internal."""
+        """Combine `digest` with the digests of the objects in `rest` and of everything reachable from them.
+
+        The result has up to two digests: that of libraries' internals under the key True, and that of all else under
+        False.
+        """
         digests = defaultdict(list, {is_internal: [digest]})
         todo, seen, shortcuts = deque([(rest, is_internal)]), self._seen, self._shortcuts
         special = [ids for ids in (seen, *self._seen_in_cache, *self._listed) if ids or ids is seen]
@@ -196,7 +212,7 @@ class ContentReader:
         return {key: checksum_of_atoms(found) for key, found in digests.items()}
 
     def _find_shortcut(self, value: object) -> Callable[[Any], _Digested | None] | None:
-        """Return a function that reads values of this type as `_open` would, without asking a dozen questions."""
+        """Return a fast path that reads values of this type as `_open` would, or None if there is none."""
         cls = type(value)
         shortcut: Callable[[Any], _Digested | None] | None = None
         if cls is np.ndarray:
@@ -211,6 +227,7 @@ class ContentReader:
         return checksum_of_items([1, *named(attributes)], self._summarized) if attributes else (1, [])
 
     def _without_paths(self, digest: int, parts: Parts, rest: list[object]) -> _Digested:
+        """Fold the atoms among `parts` into `digest`. Return it with the objects that still need to be read."""
         if not parts:
             return digest, rest
         own, inner = checksum_of_items([digest, *parts], self._summarized)
@@ -225,6 +242,7 @@ class ContentReader:
         return opened
 
     def _open(self, value: Any) -> _Opened:
+        """Return the digest of an object itself, and the objects within it that still need to be read."""
         cls = type(value)
         if cls in ProxyTypes or is_ours(value):
             return 0, (), []
@@ -251,7 +269,7 @@ class ContentReader:
         elif is_data(value):
             self._exceptions += is_on_disk(value)
             digest, rest = self._cached(value, self._read_data)
-            if isinstance(value, np.ndarray):  # a view counts without the rest of its base
+            if isinstance(value, np.ndarray):  # a view is digested without the rest of its base array
                 return digest, list(named(array_attributes(value))), rest
             return digest, list((adapter.kind or Kind()).parts(value)), rest
         elif isinstance(value, _BUFFERS):
@@ -259,7 +277,7 @@ class ContentReader:
         elif isinstance(value, set | frozenset):
             return self._open_set(value)
         elif is_of_program(cls.__module__) and builtin_type(cls) is object:
-            kind = OBJECT  # its own way of pickling might load data
+            kind = OBJECT  # read the attributes, because the class's own pickling might load lazy data
         else:
             kind = kind_of(value)
         if kind is None or kind is REDUCED:
@@ -283,7 +301,8 @@ class ContentReader:
     def _open_set(self, value: Collection[object]) -> _Opened:
         if digest := checksum_of_atoms(value):
             return digest, (), []
-        # The order of a set differs between processes, so only elements that their digests can sort are followed.
+        # The order of a set differs between processes, so sort the elements by their shallow digests. Elements with
+        # equal shallow digests have no defined order, and are not read further.
         digests = [self.shallow(element) for element in value]
         counts, elements = Counter(digests), dict(zip(digests, value, strict=True))
         digests.sort()
@@ -347,12 +366,12 @@ def _read_plain_array(array: NDArray[Any]) -> _Digested | None:
 
 @lru_cache(4096)
 def _form_of_array(shape: tuple[int, ...], dtype: np.dtype[Any]) -> bytes:
-    """Return what precedes the elements in the digest of an array, or nothing if they need a closer look."""
+    """Return the bytes that are hashed before an array's elements, or empty bytes if the dtype has no fast path."""
     return f"{shape}{dtype.str}".encode() if dtype.kind in "biufcSU" and dtype.char not in "gG" else b""
 
 
 def _is_plain_record(cls: type) -> bool:
-    """Return True if the objects of a class of the program are nothing but all of their attributes."""
+    """Return True if `cls` is a class of the program whose instances are digested simply by all their attributes."""
     if not is_of_program(cls.__module__) or builtin_type(cls) is not object or issubclass(cls, ATOMS):
         return False
     has_cache = any(isinstance(one, cached_property) for base in cls.__mro__ for one in vars(base).values())
@@ -360,15 +379,16 @@ def _is_plain_record(cls: type) -> bool:
 
 
 def are_internal(paths: Iterable[str]) -> bool:
-    """Return True unless one of some paths leads to more than the internals of a library's object."""
+    """Return True if all `paths` refer to the internals of libraries' objects."""
     return all(path.endswith(INTERNAL) for path in paths)
 
 
 def is_internal_to_library(value: object, is_holder_internal: bool) -> bool:
     """Return whether a value is a library's object, or part of one.
 
-    Tensors, tables and the program's objects never are, even within a model or a data loader. NumPy's arrays are what
-    their holder is, since libraries also use them as workspace.
+    `is_holder_internal` is the answer for the object that contains the value. Tensors, tables and the program's objects
+    are never internal, even within a model or a data loader. Python's own types and NumPy arrays inherit the answer of
+    their container; arrays do so because libraries also use them as workspace.
     """
     cls = type(value)
     if is_standard(cls) or issubclass(cls, (np.ndarray, *ATOMS, *_CONTAINERS)):
@@ -390,7 +410,7 @@ def _items_of(value: Any) -> Iterable[object]:
 
 
 def _items_and_keys(value: Any) -> Parts:
-    """Yield the items and attributes of a dict, and the keys that their labels do not show."""
+    """Yield the items and attributes of a dict as parts, and also each key that its item's label does not show."""
     keys = iter(DICT.content(value)[0])
     for label, part in DICT.parts(value):
         key = next(keys, None)
@@ -400,7 +420,10 @@ def _items_and_keys(value: Any) -> Parts:
 
 
 def _open_as_pickle(value: object, *, splits_counters: bool) -> _Opened:
-    """Split an object as pickle would. Unlike a pickle, the parts can be sampled, and a mapped file is not read."""
+    """Split an object into the parts that its ``__reduce_ex__`` returns.
+
+    Unlike the bytes of a pickle, these parts can be sampled, and a mapped file among them need not be read.
+    """
     try:
         recipe = reduced(value)
     except Exception:  # classes refuse with errors of any type

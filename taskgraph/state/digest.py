@@ -1,7 +1,8 @@
-"""Compute checksums of all objects that a loop can reach.
+"""Compute checksums of all objects that a loop can reach, to verify a restore.
 
 A snapshot contains these checksums, and they are compared after a restore. If the snapshot has missed an object, the
-user gets an error with its name, and not a wrong result.
+user gets an error that names the object, instead of a wrong result. The checksums of a state, by path, are called its
+fingerprint, or *prints* for short.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ Prints = Mapping[str, int]
 """A checksum for each path."""
 
 WITH_ITEMS = " (with its items)"
-"""Ends the path of a container that has one checksum for itself and its records."""
+"""The path suffix for a long container that has a single checksum for itself and its records (`RecordPrints`)."""
 
 _LONG = 64 << 10
 _PLAIN = (int, str, bytes, type(None))
@@ -50,7 +51,9 @@ def fingerprint(
     hashed: Container[str] = (),
     records: RecordPrints | None = None,
 ) -> dict[str, int]:
-    """Return a checksum of each object that can be reached, without the objects that it refers to.
+    """Return a checksum of each object reachable from `roots`, by path.
+
+    Each checksum covers only the object itself, and not the other objects that it refers to.
 
     Parameters
     ----------
@@ -59,16 +62,18 @@ def fingerprint(
     leave_out
         Types of objects to skip.
     arrays
-        Checksums of arrays, by the id of the array. All other arrays count as 0. None: compute those of all arrays, and
-        of the states of iterators and of the program's own generators of random numbers.
+        Known checksums of arrays, by the id of the array. Arrays that are not listed get the checksum 0. If None,
+        checksums are computed for all arrays, and also for the states of iterators and of the program's own random
+        generators.
     shared
-        Whether the objects lie outside of the function (`reach_outside`).
+        Whether the roots are module-level objects instead of variables of the loop (see `reach_outside`).
     known
         Objects to skip.
     hashed
-        With `arrays`, long tensors count as 0 too, except for those with these paths.
+        If `arrays` is given, large tensors and tensors on a device get the checksum 0 too, unless their paths are
+        listed here.
     records
-        With `arrays`, it gives each long container a single checksum, together with the records in it.
+        Only together with `arrays`. If given, each long container gets a single checksum that includes its records.
     """
     atoms = {path: value for path, value in roots.items() if issubclass(type(value), ATOMS)}
     found = {path: checksum(value) for path, value in atoms.items()}
@@ -96,14 +101,17 @@ def fingerprint(
 
 
 class RecordPrints:
-    """The checksums of the long containers of one `fingerprint` (`taskgraph.state.records`).
+    """Computes one checksum per long container for a call of `fingerprint`, instead of one per item.
+
+    The checksum covers the container's *records*: items made of plain data, as defined in `taskgraph.state.records`.
 
     Parameters
     ----------
     leave_out, arrays
         As for `fingerprint`.
     saved
-        The checksums that these will be compared with. Snapshots of earlier releases have one for each record instead.
+        The saved checksums that the result will be compared with. Snapshots of earlier releases have one checksum per
+        record, so a container gets a single checksum only if `saved` has one too.
     """
 
     def __init__(self, leave_out: tuple[type, ...], arrays: Container[int], saved: Prints | None = None) -> None:
@@ -125,7 +133,7 @@ class RecordPrints:
         return rest
 
     def covers(self, array: object) -> bool:
-        """Return whether one of the checksums shows that an array is there."""
+        """Return whether `array` belongs to a record, so that a container's checksum already records its presence."""
         return id(array) in self._sums.arrays
 
 
@@ -134,10 +142,11 @@ def _checksum_of_atom(value: object) -> int:
 
 
 def form_of(value: object, leave_out: tuple[type, ...]) -> int:
-    """Return a checksum of what a loop usually does not change, without objects of the types in `leave_out`.
+    """Return a checksum of the *form* of a value: the properties that a loop usually does not change.
 
-    That is the shapes of arrays, the lengths of containers, and the integers and text among attributes. Other numbers
-    do not count: they may come from `np.empty` or from a clock.
+    These are the shapes and dtypes of arrays, the lengths of containers, and the attributes that are integers or
+    strings. Other numbers are ignored, because they may come from `np.empty` or from a clock. Objects of the types in
+    `leave_out` are skipped.
     """
     found: list[object] = [value] if isinstance(value, _PLAIN) else []
     for path, one, kind in reach({"": value}, leave_out):
@@ -156,7 +165,7 @@ def _is_costly(tensor: Any, kind: Kind) -> bool:
 
 
 def checksum_of_content(value: Any, kind: Kind) -> int:
-    """Return a checksum of all that an object contains itself, without the objects that it refers to."""
+    """Return a checksum of an object's own content, without the other objects that it refers to."""
     if kind is SCRATCH:
         return 0
     if isinstance(value, np.ndarray) and not kind.is_given:
@@ -170,7 +179,11 @@ _WITHOUT_CACHES = Rules(attributes_without_caches)
 
 
 def _checksum_of_array(array: NDArray[Any], shared: bool) -> int:
-    """Return a checksum of an array, without the objects that it refers to: their addresses differ after a restart."""
+    """Return a checksum of an array.
+
+    Unless `shared` is set, the objects in an object array are left out, because their printed addresses differ after a
+    restart.
+    """
     if shared or array.dtype != object:
         return checksum(array)
     return checksum(
@@ -179,7 +192,7 @@ def _checksum_of_array(array: NDArray[Any], shared: bool) -> int:
 
 
 def _checksum_of(value: Any, kind: Kind, shared: bool) -> int:
-    """Return a checksum of the numbers and the text among the parts of an object, or of its type."""
+    """Return a checksum of the atoms among an object's parts, or of the name of its type if there are none."""
     if kind.is_given:
         return checksum(type(value).__name__)
     if kind.is_tensor or (shared and adapter_of(type(value)).digest):
@@ -213,7 +226,7 @@ def checksum_of_data(value: Any) -> int:
 
 
 def checksum(value: Any) -> int:
-    """Return a checksum of an array, or of the printed form of another object."""
+    """Return a checksum of an array's data, or of the `repr` of any other object."""
     if isinstance(value, np.ndarray) and not value.dtype.hasobject:
         lead = repr((value.shape, value.dtype.str)).encode()
         flat = np.ascontiguousarray(value).reshape(-1).view(np.uint8)
@@ -223,10 +236,11 @@ def checksum(value: Any) -> int:
     except ValueError:  # Python refuses to print an integer of more than 4300 digits
         is_sequence = isinstance(value, list | tuple)
         text = repr([checksum(one) for one in value] if is_sequence else pickle.dumps(value))
-    if "dtype('<" in text:  # a pickle forgets that the native order of bytes was spelled out
+    # Normalize dtypes: one whose native byte order was given explicitly prints differently after pickling.
+    if "dtype('<" in text:
         text = re.sub(r"dtype\('(<[a-z]\d+)'\)", lambda found: repr(np.dtype(found[1])), text)
     if "<class 'taskgraph." in text:
         text = re.sub(r"(?<=<class ')[\w.]+", lambda found: name_in_digests(found[0]), text)
     if "<code object " in text:
-        text = re.sub(r"(<code object \S+) at \w+", r"\1", text)  # the address
+        text = re.sub(r"(<code object \S+) at \w+", r"\1", text)  # removes the address
     return xxhash.xxh3_64_intdigest(text.encode(errors="surrogatepass"))

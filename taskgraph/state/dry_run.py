@@ -1,8 +1,12 @@
-"""Try on copies whether the objects of libraries can be restored, so that a failure is not the first to tell.
+"""Test on copies whether the objects of libraries can be restored, to warn before a failure makes it matter.
 
-A resume refuses an object whose pickle does not load, and one whose copy has other checksums than the original. Both
-depend on the class and on what steps have put into the object. So one object of each class is tried before the first
-step, after steps have run, and from then on as often as the budget allows.
+A resume fails if an object's pickle does not load, or if the loaded copy has other checksums than the original. Both
+depend on the object's class, and on what the steps have put into the object. So one object of each class gets a
+*trial*, in which it is pickled, loaded and compared. Trials run before the first step, after some steps, and from then
+on as often as the time budget (`taskgraph.state.budget`) allows.
+
+An object is *old* if it existed when the loop began, so that a resume restores it in place. It is *new* if a step has
+created it, so that a resume replaces it by a copy. A *case* is a pair of a class and whether the object is old.
 """
 
 from __future__ import annotations
@@ -41,24 +45,24 @@ from taskgraph.state.trial_copies import SMALL, TrialPickle, is_plain, made_anew
 from taskgraph.state.walk import Among
 
 MOST_BYTES = 64 << 20
-"""A larger object is not searched for views."""
+"""`views_among` skips objects whose pickles are larger than this."""
 
 _MOST_TRIALS = 8
 
 
 class _History:
-    """What this process has tried, in all its loops.
+    """The trials that this process has made, in all its loops.
 
     Attributes
     ----------
     at_start, after_steps
-        The classes that were tried before a first step, and later. The second has whether the object was an old one.
+        The classes that were tried before the first step of a loop, and the cases that were tried after steps.
     seen
-        The classes that a state had when all its objects were tried after steps.
+        The cases that a state contained when a round of trials after steps was completed.
     refused
-        The classes that have failed.
+        The classes that have failed a trial.
     due_at
-        From when on it pays to try all classes again.
+        The `time.monotonic` from which the budget allows trying all cases again.
     """
 
     def __init__(self) -> None:
@@ -73,12 +77,12 @@ _history = _History()
 
 
 class DryRun:
-    """The trials of one state.
+    """The trials for the state of one loop.
 
     Parameters
     ----------
     paths
-        The objects that are restored in place, by id.
+        The paths of the objects that are restored in place, by id.
     """
 
     def __init__(self, paths: Mapping[int, str]) -> None:
@@ -99,7 +103,11 @@ class DryRun:
                 yield from self._try(entry, has_steps=False)
 
     def after_steps(self, pickled: Iterable[type], entries: Callable[[], Iterable[Entry]]) -> Iterator[Gap]:
-        """Yield a gap for each class that a resume would refuse now, given the classes within the newest snapshot."""
+        """Yield a gap for each class that would make a resume fail now.
+
+        `pickled` are the classes that snapshots have pickled. `entries` returns the entries of the state, and is called
+        only if a trial is due.
+        """
         cases = {(cls, True) for cls in self._at_start} | {(cls, False) for cls in pickled if _is_of_library(cls)}
         is_due = time.monotonic() >= _history.due_at
         if not (cases and (is_due or cases - _history.seen) and BUDGET.has_time()):
@@ -107,7 +115,7 @@ class DryRun:
         began = time.thread_time()
         with BUDGET.spending():
             chosen = self._one_of_each_class(entries())
-        # New cases come first, so that a short budget does not go to the same ones each time.
+        # Untried cases come first, so that a small budget is not spent on the same cases each time.
         for case in sorted(chosen, key=lambda case: case in _history.after_steps):
             if not BUDGET.has_time():
                 return
@@ -119,7 +127,10 @@ class DryRun:
             _history.due_at = time.monotonic() + (time.thread_time() - began) / SHARE
 
     def _one_of_each_class(self, entries: Iterable[Entry]) -> dict[tuple[type, bool], Entry]:
-        """Return the nearest old object and the nearest new one of each class whose code a resume would run."""
+        """Choose one entry for each case in which a resume would run a library's code.
+
+        The first entry wins, which is the one closest to a variable of the loop.
+        """
         chosen: dict[tuple[type, bool], Entry] = {}
         for entry in entries:
             value, is_old = entry.slot.value, id(entry.slot.value) in self._paths
@@ -128,6 +139,7 @@ class DryRun:
         return chosen
 
     def _try(self, entry: Entry, *, has_steps: bool) -> Iterator[Gap]:
+        """Try one object, and yield a gap if it fails. `has_steps` says whether steps have run yet."""
         value, cls, why = entry.slot.value, type(entry.slot.value), None
         effects: list[str] = []
         if cls in _history.refused:
@@ -141,16 +153,19 @@ class DryRun:
                     why = "whose pickle gives an inexact copy, so a resume would fail"
             except _LoadError as error:
                 why = f"that its pickle does not restore: {error}".rstrip(".")
-            except (Untried, Exception):  # only an error of what a resume does too says something about a resume
+            except (Untried, Exception):  # other errors come from the trial itself, and prove nothing
                 pass
-            gc.collect(0)  # copies that refer to each other end before the next object is tried
+            gc.collect(0)  # frees copies with reference cycles before the next trial
         if why is not None:
             _history.refused.add(cls)
             remedy = how_to_save(cls, is_made_in_loop=has_steps and not is_in_place)
             yield Gap(entry.slot.path, f"an object of class {full_name(cls)} {why}", remedy, stops_resume=not effects)
 
     def _is_copied(self, value: object, compares: bool) -> bool:
-        """Return whether an object that a resume replaces by a copy has the same checksums afterwards."""
+        """Try an object that a resume replaces by a copy. Return whether the copy has the same checksums.
+
+        If `compares` is False, only test that the pickle loads.
+        """
         pickled = TrialPickle(value, self._paths)
         others = TrialPickle(pickled.referred, None)
         with trial(pickled, others):
@@ -160,7 +175,11 @@ class DryRun:
             return not (compares and differing(_prints_of(value, pickled.referred), _prints_of(copy, stand_ins)))
 
     def _is_restored(self, value: Any, compares: bool) -> bool:
-        """Return whether ``__setstate__`` gives the state of an object to one like that which the loop began with."""
+        """Try an object that a resume restores in place. Return whether ``__setstate__`` reproduces its checksums.
+
+        The current state is restored into a substitute for the object that the setup code would create, if possible a
+        copy from before the first step. If `compares` is False, only test that the call succeeds.
+        """
         make, arguments, content, *_ = reduced(value)
         pickled, now = TrialPickle(content, self._paths), _prints_of(value)
         others = TrialPickle(pickled.referred, None)
@@ -186,7 +205,7 @@ class DryRun:
 
 
 def _changed_by_pickling(path: str, value: object) -> list[str]:
-    """Return what each further pickle of an object changes: its attributes, or the process's random generators."""
+    """Return the attributes and global random generators that change whenever `value` is pickled."""
     if not takes_part_in_saving(type(value)):
         return []
 
@@ -200,11 +219,12 @@ def _changed_by_pickling(path: str, value: object) -> list[str]:
 
 
 class _LoadError(Exception):
-    """A library has raised an exception that would end a resume."""
+    """A library has raised an exception during a trial that would also end a real resume."""
 
 
 @contextmanager
 def _as_in_a_resume() -> Iterator[None]:
+    """Mark code that a real resume also runs. Its exceptions, except for `MemoryError`, become `_LoadError`."""
     try:
         yield
     except MemoryError:
@@ -215,7 +235,10 @@ def _as_in_a_resume() -> Iterator[None]:
 
 @PerType
 def _is_of_library(cls: type) -> bool:
-    """Return whether a library's code decides what the copies of a class contain. Snapshots try that of the program."""
+    """Return whether a library's own code determines how instances of `cls` are pickled and loaded.
+
+    The program's classes are excluded, because `LoopState` already test-loads the first snapshot that contains them.
+    """
     says_how = takes_part_in_loading(cls) or isinstance(cls.__getstate__, types.FunctionType)
     is_compiled = not is_standard(builtin_type(cls))
     is_foreign = not (is_of_program(cls.__module__) or str(cls.__module__).startswith("taskgraph."))
@@ -223,28 +246,28 @@ def _is_of_library(cls: type) -> bool:
 
 
 def _prints_of(value: object, others: Mapping[str, object] | None = None) -> Prints:
-    """Return the checksums that a resume compares, without those of some other objects."""
+    """Return the checksums of `value` that a resume compares, leaving out the objects in `others`."""
     try:
         return fingerprint({"": value}, (), {}, known=Among({id(one) for one in (others or {}).values()}))
-    except Exception as error:  # a resume would fail too if this is a copy, and a snapshot if it is the original
+    except Exception as error:  # the same error would end a resume (for a copy) or a snapshot (for an original)
         return {f"{type(error).__name__}": 0}
 
 
 def _stand_in_pickle(value: object) -> TrialPickle | None:
-    """Return the pickle of a stand-in for an object, if its attributes can make one."""
+    """Return a pickle that copies `value` attribute by attribute, bypassing its own pickling, or None if impossible."""
     with suppress(Untried):
         return TrialPickle(value, None) if is_plain(type(value)) else None
     return None
 
 
 def _small_pickle(value: object) -> TrialPickle | None:
-    """Do the same for a pickle that is kept for later, and so must not keep much memory alive."""
+    """Return a `_stand_in_pickle` that can be kept for later, or None if it would keep much memory alive."""
     pickled = _stand_in_pickle(value)
     return pickled.frozen() if pickled is not None and pickled.nbytes <= SMALL else None
 
 
 def _blank(value: object, make: Callable[..., object], arguments: tuple[object, ...]) -> Any:
-    """Return another object of the same class that waits for its state."""
+    """Return a new object of the same class as `value`, ready for a call of ``__setstate__``."""
     blank = made_anew(make, arguments)
     if blank is value:
         raise Untried
@@ -252,7 +275,11 @@ def _blank(value: object, make: Callable[..., object], arguments: tuple[object, 
 
 
 def views_among(entries: Collection[Entry]) -> Iterator[Gap]:
-    """Yield a gap for each array that lies within an object which a restore replaces by a copy."""
+    """Yield a gap for each array that is a view into the memory of an object which a restore replaces by a copy.
+
+    After the restore, the array and the copy would no longer share memory. To detect such a view, this function flips a
+    bit of the array, and checks whether the object's pickle changes.
+    """
     views = [one.slot for one in entries if _is_foreign(one.slot.value)][:_MOST_TRIALS]
     owners = [one.slot for one in entries if one.is_opaque and one.kind is None][:_MOST_TRIALS] if views else []
     for owner in owners:
@@ -266,7 +293,7 @@ def views_among(entries: Collection[Entry]) -> Iterator[Gap]:
 
 
 def _is_foreign(value: Any) -> bool:
-    """Return whether a value is an array that can change, in memory that NumPy does not own."""
+    """Return whether a value is a writable array whose memory belongs neither to NumPy nor to a mapped file."""
     if type(value) is not np.ndarray or not (value.size and value.flags.writeable) or value.dtype.hasobject:
         return False
     while isinstance(value, np.ndarray):
@@ -275,7 +302,7 @@ def _is_foreign(value: Any) -> bool:
 
 
 def _pickle_if_changed(value: object, array: NDArray[Any]) -> bytes:
-    """Return the pickle of an object while one bit of an array is another one."""
+    """Return the pickle of `value`, taken while one bit of `array` is temporarily flipped."""
     first = np.atleast_1d(array)[(slice(1),) * max(array.ndim, 1)].reshape(1).view(np.uint8)
     first[0] ^= 1
     try:

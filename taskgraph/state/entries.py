@@ -1,7 +1,8 @@
-"""The state of a loop as a table: each path with its value, and a digest that tells whether the value has changed.
+"""List the state of a loop as a table: each path with its value, and a digest that shows whether it has changed.
 
-An object and a dictionary have an entry for each attribute or item. A list or an array is one entry, and so is any
-other container of numbers and text; the objects within it have entries of their own.
+The table serves code that handles a state value by value, such as a resume after the program was edited. Each row is an
+`Entry`. An object or a dictionary has one entry for each attribute or item. A list or an array is a single entry, and
+so is any other container of numbers and strings. Objects within such a container have entries of their own.
 """
 
 from __future__ import annotations
@@ -27,21 +28,21 @@ from taskgraph.state.kinds import DICT, HANDLE, OBJECT, OPAQUE, REDUCED, SCRATCH
 from taskgraph.state.own_device import is_own_device
 
 MOST_ITEMS = 100
-"""A dictionary of more numbers and texts contains data, and is one entry."""
+"""A dictionary with more items than this, all of them numbers or strings, is treated as data and is a single entry."""
 MOST_ENTRIES = 200_000
-"""The table ends here. What lies deeper counts as unchanged."""
+"""The maximum size of the table. It is filled breadth first, and values beyond the limit are treated as unchanged."""
 
 
 class Slot(NamedTuple):
-    """A place that refers to a value.
+    """A place that refers to a value: a variable, an attribute or an item. It is unrelated to a snapshot's slot.
 
     Attributes
     ----------
     holder, key
-        An object and the name of its attribute, a dictionary and a key, or a frame and the name of its variable. The
-        holder is None if the slot cannot be assigned by itself.
+        The container and the key within it: an object and an attribute name, a dictionary and a key, or a frame and a
+        variable name. `holder` is None if the slot cannot be assigned on its own.
     parent
-        The path of the holder, or empty.
+        The path of the container, or an empty string for a root.
     """
 
     path: str
@@ -57,13 +58,14 @@ class Entry(NamedTuple):
     Attributes
     ----------
     digest
-        A checksum of what the value contains, apart from what has entries of its own.
+        A checksum of the value's content, except for the parts that have entries of their own.
     form
-        What another value must have in common with it to take its place, such as the shape of an array.
+        The properties that another value must share in order to replace this one, such as the dtype and shape of an
+        array.
     kind
-        How its content is restored in place. None: the entry has no content apart from its slot.
+        How the value is restored in place. If None, it can only be restored by assigning to its slot.
     is_opaque
-        Whether the digest is that of a pickle.
+        Whether the digest was computed from the value's pickle.
     """
 
     slot: Slot
@@ -74,18 +76,18 @@ class Entry(NamedTuple):
 
 
 class Shortcuts(NamedTuple):
-    """How to make a table in less time, or of less.
+    """Options that make `entries_of` faster, or restrict what it inspects.
 
     Attributes
     ----------
     summary
-        Returns the digest of an object that is one entry and is not looked into, and None for other objects.
+        Returns a digest for an object that should be a single entry and not be inspected, and None for other objects.
     attributes
-        Returns the attributes of an object that count.
+        Returns the attributes of an object that get entries.
     limit
-        The most entries.
+        The maximum number of entries, instead of `MOST_ENTRIES`.
     stand_in
-        Returns the object that is looked into in place of one. The slot of the entry still has the other.
+        Returns a substitute to inspect in place of an object. The entry's slot still refers to the original.
     """
 
     summary: Callable[[Any], int | None] | None = None
@@ -100,16 +102,17 @@ _NONE = Shortcuts()
 def entries_of(
     roots: Iterable[Slot], paths: Mapping[int, str], *, digests: bool = True, shortcuts: Shortcuts = _NONE
 ) -> dict[str, Entry]:
-    """Return the entries of some variables and of all that they lead to, by path.
+    """Return the entries of the variables `roots` and of everything reachable from them, by path.
 
     Parameters
     ----------
     paths
-        The paths of the objects that the loop began with, by id. What lies within one is always named after this path.
+        The paths of the objects that existed when the loop began, by id. The parts of such an object are always named
+        after this path, even if the object is now reached by another one.
     digests
-        False: arrays, tensors and pickles are not read, and their digests mean nothing.
+        If False, arrays, tensors and pickles are not read, and their digests are meaningless.
     shortcuts
-        What need not be looked at.
+        Options that save time.
     """
     found: dict[str, Entry] = {}
     seen: dict[int, Entry] = {}
@@ -133,8 +136,11 @@ def entries_of(
 
 
 def is_within_library(path: str, entries: Mapping[str, Entry]) -> bool:
-    """Return whether the nearest object around a value is one of a library. Those of Python itself do not count."""
-    for _ in entries:  # paths of objects with several names may form a circle
+    """Return whether the innermost object that contains the value at `path` belongs to a library.
+
+    Containers of Python's own types are skipped in the search for that object.
+    """
+    for _ in entries:  # a bound, since the parents of objects with several paths may form a cycle
         if (path := entries[path].slot.parent) not in entries:
             break
         if not is_standard(cls := type(entries[path].slot.value)):
@@ -145,33 +151,34 @@ def is_within_library(path: str, entries: Mapping[str, Entry]) -> bool:
 def is_ours(value: object) -> bool:
     """Return whether an object belongs to taskgraph, such as `comm` or a request.
 
-    The type of an array of ctypes names the module that has made it first, which may be our unpickler.
+    Arrays of ctypes are excluded: the `__module__` of their type is whichever module created the type first, and that
+    may be our unpickler.
     """
     return is_our_module(type(value).__module__) and not isinstance(value, Missing | ctypes.Array)
 
 
 def is_our_module(name: object) -> bool:
-    """Return whether a module is part of the framework. The trainer is a program like those of users."""
-    # A metaclass may have a descriptor in place of the name.
+    """Return whether a module is part of the framework. The trainer is not: it is treated like a user's program."""
+    # For a metaclass, `__module__` may be a descriptor instead of a string.
     return isinstance(name, str) and name.startswith("taskgraph.") and not name.startswith("taskgraph.training.")
 
 
 class Missing:
-    """Stands for an object that a saved state refers to, and that the program no longer makes."""
+    """A placeholder for an object that a saved state refers to, but that the program no longer creates."""
 
     def __init__(self, path: str) -> None:
         self.path = path
 
 
 class LeftOut(Missing):
-    """Stands for a scratch object that a snapshot does not contain."""
+    """A placeholder for a scratch object that a snapshot does not contain."""
 
 
 adapt(lambda cls: cls is LeftOut, HANDLE)
 
 
 def _entry(slot: Slot, paths: Mapping[int, str], digests: bool, shortcuts: Shortcuts) -> tuple[Entry, list[Slot]]:
-    """Return the entry of an object, and the slots within it, each with its addition to the path."""
+    """Return the entry of an object, and the slots within it, whose paths are relative to the object."""
     value = slot.value
     if isinstance(value, Missing) or adapter_of(type(value)).is_whole or is_of_library(value):
         return Entry(slot, 0, type(value).__name__), []
@@ -193,12 +200,16 @@ def _entry(slot: Slot, paths: Mapping[int, str], digests: bool, shortcuts: Short
         made = [one.path for one in inner if kind.levels and id(one.value) not in paths and _is_in_place(one.value)]
         digest = checksum([digests and checksum_of_content(value, kind), len(parts), made])
         return Entry(slot, digest, "" if kind is SCRATCH else _form(value), kind), inner
-    except Exception:  # of a library outside of the function: a boundary says why an object cannot be kept
+    # This may be a library's object at module level. If an object cannot be saved, the snapshot reports why.
+    except Exception:
         return Entry(slot, 0, type(value).__name__), []
 
 
 def _digest_of_pickle(value: object) -> int:
-    """Return a checksum of a pickle that does not depend on which of its equal parts are the same object."""
+    """Return a checksum of an object's pickle.
+
+    The pickler's memo is disabled, so the result does not depend on whether equal parts are also the same object.
+    """
     if is_own_device(value):
         return 0
     found = xxhash.xxh3_64()
@@ -209,7 +220,7 @@ def _digest_of_pickle(value: object) -> int:
             with warnings.catch_warnings(action="ignore"):
                 pickler.dump(value)
             return found.intdigest()
-    except Exception:  # it refers to itself, or pickle refuses it
+    except Exception:  # the object has a reference cycle, which needs the memo, or cannot be pickled
         pass
     return int(OPAQUE.content(value))
 
@@ -233,7 +244,7 @@ def _form(value: Any) -> str:
 
 
 def assign(holder: Any, key: Any, value: object) -> None:
-    """Assign a slot of a dictionary or an object. Slots of a class stay as they are."""
+    """Assign an item of a dictionary or an attribute of an object. A class's read-only namespace is left as it is."""
     if isinstance(holder, dict):
         holder[key] = value
     elif holder is not None and not isinstance(holder, types.MappingProxyType):
@@ -242,7 +253,7 @@ def assign(holder: Any, key: Any, value: object) -> None:
 
 
 def delete(holder: Any, key: Any) -> None:
-    """Remove a slot from a dictionary or an object."""
+    """Remove an item from a dictionary, or an attribute from an object."""
     if isinstance(holder, dict):
         holder.pop(key, None)
     elif holder is not None and not isinstance(holder, types.MappingProxyType):

@@ -1,4 +1,9 @@
-"""Take a few numbers from each value of a state. Unlike a checksum, they show by how much a value differs."""
+"""Take a small sample of the numbers in each value of a state.
+
+A checksum only shows that two values differ. A sample, called an *excerpt* here, also shows by how much, so a rounding
+error can be distinguished from lost state. Samples are compared when a step is repeated after a failure, and to detect
+changes in objects that are not saved.
+"""
 
 from __future__ import annotations
 
@@ -24,18 +29,18 @@ from taskgraph.state.kind import Kind, Parts
 from taskgraph.state.kinds import DICT, OBJECT, REDUCED, SCRATCH, is_data, kind_of, size_of_data
 
 MOST_ELEMENTS = 128
-"""About so many elements of an array count, and so many of the last items of a list."""
+"""The size of a sample: about this many elements from all over an array, or this many from the end of a list."""
 MOST_ARRAYS, MOST_OBJECTS = 1000, 10_000
-"""The search ends after so many. What is nearer to a variable comes first."""
+"""The search stops after this many arrays or objects. It is breadth first, so values close to a variable come first."""
 _MOST_ENTRIES = MOST_OBJECTS // 10
 """The number of entries of one dict or set that are searched."""
 _MOST_COPIED = 1 << 20
-"""An array that NumPy can read only as a whole counts up to so many bytes."""
+"""The size limit in bytes for sampling an array-like object that NumPy can read only by converting all of it."""
 
 MOST_DIGESTED = 64 << 20
 """A larger array gets no digest, since that would add a pass over all its memory to each snapshot."""
 SAMPLED = -1
-"""Stands in place of the digest of a value of which only the excerpt is known."""
+"""The value of `Excerpt.digest` if the sample omits some elements, and no digest covers them."""
 
 _SEQUENCES = (list, tuple, collections.deque)
 _NUMBERS = frozenset({bool, int, float})
@@ -44,26 +49,30 @@ _BFLOAT16 = 2.0**-7
 
 
 class Excerpt(NamedTuple):
-    """A part of one value.
+    """A sample of one value.
 
     Attributes
     ----------
     form
         The shape of an array, the length of a list, or the checksum of a value without numbers.
     numbers
-        Some of its numbers, as the bytes of floats.
+        The sampled numbers, as the bytes of a float64 array.
     precision
-        The relative distance of two neighbors of their type. 0: they are integers.
+        The machine epsilon of the numbers' original type, or 0 for integers.
     is_array, is_of_library
-        Whether it is an array or a tensor, and whether the nearest object around it is one of a library.
+        Whether the value is an array or a tensor, and whether the innermost object that contains it belongs to a
+        library.
     is_on_device
-        Whether it lies in the memory of a device, such as a GPU.
+        Whether the value is in the memory of a device, such as a GPU.
     digest
-        Covers the elements that `numbers` lacks, or is `SAMPLED`. 0: it lacks none, or no digest was asked for.
+        A checksum of the whole value, which covers the elements that `numbers` omits, or else `SAMPLED`. It is 0 if
+        nothing is omitted, or if no digest was requested.
     is_internal
-        Whether it lies within an object that says itself how to save it. Such an object may rightly leave it out.
+        Whether the value is within an object that defines its own way of being saved. Such an object may have good
+        reason not to save the value.
     has_changed
-        Whether the last step has changed the pickle of a compiled object. Pickles of two processes are not comparable.
+        Whether the last step has changed the pickle of a compiled object. Only this flag is compared, because the
+        pickles of two processes are not comparable.
     """
 
     form: object
@@ -78,7 +87,7 @@ class Excerpt(NamedTuple):
 
     @property
     def values(self) -> NDArray[np.float64]:
-        """The numbers."""
+        """The sampled numbers, as an array."""
         return np.frombuffer(self.numbers)
 
 
@@ -86,22 +95,25 @@ Excerpts = Mapping[str, Excerpt]
 """Excerpts by path."""
 
 UNREAD = Excerpt("unread")
-"""Stands for a scratch object. It may change in a step, and gives no numbers."""
+"""The excerpt of a scratch object, which is deliberately not sampled. A step may change such an object."""
 UNREADABLE = Excerpt("unreadable")
-"""Stands for a saved object of which a part cannot be read."""
+"""The excerpt of an object that is saved, but that cannot be read completely."""
 COPIED = Excerpt("copied")
-"""Stands for such an object of a compiled class, if a resume replaces it by a copy."""
+"""The excerpt of an unreadable instance of a compiled class, if a resume replaces the instance by a copy."""
 
 
 class _Surroundings(NamedTuple):
-    """What the objects around a value say about it: two fields of `Excerpt`."""
+    """The two fields of `Excerpt` that a value inherits from the objects that contain it."""
 
     is_of_library: bool
     is_internal: bool = False
 
 
 def stride_of(size: int, most: int) -> int:
-    """Return a stride that selects about `most` of `size` elements. A factor of the size might miss a column."""
+    """Return a stride that selects about `most` of `size` elements.
+
+    The stride is coprime to `size`. With a common factor, the sample might miss whole columns of a matrix.
+    """
     return next(one for one in count(size // most or 1) if gcd(one, size) == 1)
 
 
@@ -117,19 +129,21 @@ def excerpts_of(
     but: Container[int] | None = None,
     digests: bool = False,
 ) -> dict[str, Excerpt]:
-    """Return excerpts of the values that some variables lead to.
+    """Return samples of all values that are reachable from the variables `roots`, by path.
 
     Parameters
     ----------
     of_libraries
-        The variables that belong to a library.
+        The names in `roots` that belong to a library.
     but
-        The ids of objects to skip. If it is given, the objects of libraries are skipped too, except for their arrays.
+        The ids of objects to skip. If this is given, the objects of libraries are skipped too, except for arrays and
+        tensors.
     digests
         Whether arrays and long containers also get a digest, which shows a difference in any single element.
     """
     todo = collections.deque((path, value, _Surroundings(path in of_libraries)) for path, value in roots.items())
-    internal = collections.deque[tuple[str, object, _Surroundings]]()  # last, since a variable may lead there too
+    # Internal values are visited last: if a variable also reaches one directly, it must not be marked as internal.
+    internal = collections.deque[tuple[str, object, _Surroundings]]()
     found: dict[str, Excerpt] = {}
     seen: dict[int, object] = {}  # keeps the objects alive, so that no id is used twice
     arrays = 0
@@ -162,7 +176,10 @@ def _counting(path: str, parts: Parts, around: _Surroundings) -> Iterator[tuple[
 
 
 def _may_count(value: Any, in_library: bool) -> bool:
-    """Return False for what libraries have many of: empty tables of hooks, flags and names."""
+    """Return False for the uninformative values that abound in libraries' objects.
+
+    These are flags, names, None, and empty containers such as tables of hooks.
+    """
     if not in_library:
         return True
     is_empty = type(value) in (dict, set, collections.OrderedDict) and not value
@@ -172,7 +189,7 @@ def _may_count(value: Any, in_library: bool) -> bool:
 def look_at(
     value: Any, kind: Kind | None, *, is_internal: bool, enters_libraries: bool = True
 ) -> tuple[Excerpt | None, Parts]:
-    """Return the excerpt of an object itself, and the objects that it refers to."""
+    """Return the sample of an object itself, or None if it has none, and the parts to visit next."""
     cls = type(value)
     if issubclass(cls, ATOMS):
         return _of_atom(value), ()
@@ -211,12 +228,12 @@ def look_at(
 
 
 def _is_readable(value: object) -> bool:
-    """Return False for a long string, such as a restart file. It may contain times and addresses."""
+    """Return False for a long string, such as the text of a restart file, since it may contain times and addresses."""
     return not isinstance(value, str | bytes) or len(value) < _LONG_STRING
 
 
 def excerpt_of_data(value: Any, most_digested: int) -> Excerpt | None:
-    """Return the excerpt of an array, a tensor or a table, with a digest if it has at most a number of bytes."""
+    """Return the sample of an array, a tensor or a table, with a digest if it has at most `most_digested` bytes."""
     is_array = isinstance(value, np.ndarray)
     excerpt = _of_array(np.asarray(value)) if is_array else _of_data(value, kind_of(value) or Kind())
     is_digested = size_of_data(value) <= most_digested
@@ -274,7 +291,8 @@ def _digest(value: Any, excerpt: Excerpt) -> int:
         is_cut = len(value) > MOST_ELEMENTS
         return (checksum_of_atoms(list(value)) or SAMPLED) if is_cut else 0
     if isinstance(value, dict | set):
-        # The numbers in a set have no paths, so only a digest shows them. Libraries keep sets of addresses.
+        # The numbers in a set have no paths, so only a digest can show a change. The small sets of libraries get no
+        # digest, because they may hold addresses.
         is_cut, is_own_set = len(value) > _MOST_ENTRIES, type(value) is set and not excerpt.is_of_library
         digest = checksum_of_atoms(value) if is_cut or is_own_set else 0
         return SAMPLED if is_cut and not digest else digest
@@ -295,5 +313,5 @@ def _digest_of_array(value: Any, excerpt: Excerpt) -> int:
 
 
 def changed(before: Excerpts, after: Excerpts) -> list[str]:
-    """Return the paths of the values that differ. A value that only one side has does not count."""
+    """Return the paths of the values whose form or sampled numbers differ. Paths that only one side has are ignored."""
     return differing(before, after, lambda old, new: old[:2] == new[:2], only_common=True)

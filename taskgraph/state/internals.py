@@ -1,8 +1,9 @@
-"""Read what an object holds beyond the parts by which it is saved, or say that this is impossible.
+"""Read the internal state of an object, beyond the parts through which it is saved.
 
-A class's own pickle and a registration may both leave state out, so neither counts as reading the object. Attributes
-do. Memory in compiled code can be read only through its pickle, and that is trusted only if the class belongs to
-Python, to NumPy or to a library with an adapter.
+A class's own pickle, or a registered ``save=`` function, may omit some state. So to check that a resume has restored
+everything, the object must be read independently of both. Python attributes can be read directly. The memory of a
+compiled class can be read only through its pickle, which is trusted to be complete only if the class belongs to Python,
+to NumPy or to a library with an adapter. Any other compiled object is reported as unreadable.
 """
 
 from __future__ import annotations
@@ -31,9 +32,9 @@ _FOREIGN_CODE = ctypes.CDLL, ctypes._CFuncPtr  # type: ignore[attr-defined]
 
 
 def internals_of(value: Any, kind: Kind | None) -> Parts | None:
-    """Return the further parts of an object, or None if it has some that cannot be read.
+    """Return the parts of an object that its `kind` does not list, or None if some of its state cannot be read.
 
-    This calls the pickles of compiled classes, which refuse with exceptions of any type.
+    This calls the pickling methods of compiled classes, which may raise exceptions of any type.
     """
     cls = type(value)
     if issubclass(cls, ATOMS) or kind is SCRATCH:
@@ -44,7 +45,7 @@ def internals_of(value: Any, kind: Kind | None) -> Parts | None:
     if adapter.is_whole or _leads_to_foreign_code(cls):
         return None
     if cls is functools._lru_cache_wrapper and is_of_program(value.__module__):
-        return None  # a resume loses its results, and the function may give different ones the second time
+        return None  # a resume loses the cached results, and recomputing them may give other values
     if isinstance(value, np.ndarray):
         if value.dtype == "S1":  # raw memory, such as the nodes of a tree with their pointers
             return None
@@ -58,7 +59,7 @@ def internals_of(value: Any, kind: Kind | None) -> Parts | None:
     if kind is SEQUENCE or is_data(value):
         return named(telling_attributes(value))
     if kind not in (None, REDUCED, OBJECT) or hasattr(cls, "__dlpack__"):
-        return ()  # the kind was written for this type, and knows all of it
+        return ()  # the kind was written for this type, and covers all its state
     if compiled_bytes(cls) or (adapter.reduce is not None and kind is not OBJECT):
         return _pickled_parts(value)
     return () if kind is OBJECT else named(telling_attributes(value))
@@ -80,35 +81,40 @@ def _pickled_parts(value: object) -> Parts | None:
     if reduce is None and not _has_trusted_pickle(cls):
         return None
     recipe = (reduce(value, True) if reduce else None) or copyreg.dispatch_table.get(cls, reduced)(value)
-    # A copy may have another type, as that of a dict's iterator has. Its parts are then not comparable.
+    # The label includes the type, because a restored copy may have another type, as happens with a dict's iterator. The
+    # parts of the two then have different paths, and are not compared.
     return () if isinstance(recipe, str) else [(f"({cls.__name__})[{at}]", one) for at, one in enumerate(recipe)]
 
 
 @PerType
 def compiled_bytes(cls: type) -> int:
-    """Return how many bytes the objects of a class have beside their attributes. Pickle tells it in the same way."""
+    """Return how many bytes of C-level state an instance of `cls` has, besides its attributes.
+
+    Pickle uses the same calculation to detect objects that it cannot copy.
+    """
     words = len(slots_of(cls)) + (cls.__dictoffset__ > 0) + (cls.__weakrefoffset__ > 0)
     return max(cls.__basicsize__ - object.__basicsize__ - _WORD * words, 0)
 
 
 @PerType
 def has_own_pickle(cls: type) -> bool:
-    """Return whether neither an adapter nor Python itself vouches for the copies of a class."""
+    """Return whether copies of `cls` rely on its own pickling: it has no adapter, and is not from Python or NumPy."""
     return adapter_of(cls) == Adapter() and not is_standard(cls) and not str(cls.__module__).startswith("numpy")
 
 
 @PerType
 def is_foreign_compiled(cls: type) -> bool:
-    """Return whether the objects of a class have compiled memory that may change, and no adapter knows its library."""
+    """Return whether instances of `cls` have mutable C-level state, and no adapter knows their library."""
     is_compiled = has_own_pickle(cls) and not is_standard(builtin_type(cls))
     return is_compiled and not (_is_constant(cls) or packages_of(cls) & _known_packages())
 
 
 @PerType
 def _has_trusted_pickle(cls: type) -> bool:
-    """Return whether the base class that brings the compiled memory comes from a known package."""
+    """Return whether the base class that contributes the C-level state comes from a known package."""
     owner = next(base for base in reversed(cls.__mro__) if compiled_bytes(base) >= compiled_bytes(cls))
-    if owner.__module__ == "builtins":  # also the default of extensions, whose classes are made at run time
+    # Classes of extensions also report this module by default. Unlike Python's own, they are heap types.
+    if owner.__module__ == "builtins":
         return not owner.__flags__ & _HEAP_TYPE
     return packages_of(owner) <= _known_packages()
 

@@ -1,7 +1,8 @@
-"""Keep the code that loads a trial copy from changing the job.
+"""Keep the side effects of loading a trial copy from changing the job.
 
-Loading a pickle runs constructors and ``__setstate__``. These may draw random numbers, print, write files, count their
-objects or enter them into a registry. A job without failures has to give the same result whether or not it was tried.
+`taskgraph.state.dry_run` tests whether objects can be restored by loading their pickles, which runs constructors and
+``__setstate__``. That code may draw random numbers, print, write files, count its instances or add them to a registry.
+A job must give the same result whether or not such a trial has run, so these effects are blocked or undone.
 """
 
 from __future__ import annotations
@@ -30,12 +31,18 @@ _WRITES = os.O_WRONLY | os.O_RDWR | os.O_TRUNC | os.O_CREAT
 
 
 class Untried(BaseException):
-    """A trial would not be safe, or would prove nothing. It is no `Exception`, so that no library catches it."""
+    """Abandons a trial that would be unsafe, or would prove nothing.
+
+    It does not derive from `Exception`, so that a library's ``except Exception`` does not catch it.
+    """
 
 
 @contextmanager
 def isolated(classes: Collection[type]) -> Iterator[None]:
-    """Undo what is done within this context to the generators, counters and registries of some classes.
+    """Suppress the side effects of creating instances of `classes` within this context.
+
+    Standard output and warnings are discarded, and file writes are blocked. On exit, the global random generators are
+    restored, and so are the counters, generators and registries of these classes and their modules.
 
     Raises
     ------
@@ -60,7 +67,7 @@ def _refuse_writing(thread: int, event: str, arguments: tuple[Any, ...]) -> None
 
 
 def _undoers(classes: Collection[type]) -> Iterator[Callable[[], object]]:
-    """Yield what resets the variables of some classes, of their bases, and of their modules."""
+    """Yield callbacks that undo changes to the variables of `classes`, of their bases, and of their modules."""
     bases = {base for cls in classes for base in cls.__mro__ if not is_standard(base)}
     for module in {str(base.__module__) for base in bases}:
         names = dict_of(sys.modules.get(module))
@@ -76,9 +83,12 @@ def _of_variables(
     classes: Collection[type],
     depth: int = 2,
 ) -> Iterator[Callable[[], object]]:
-    """Yield what resets the counters among some values, and puts back the objects that copies have displaced.
+    """Yield callbacks that undo what a trial may do to the variables of one namespace.
 
-    Everything else stays. Emptying a cache or a table whose "loaded" flag is set would break the library.
+    `before` has the variables' values before the trial, and `get` and `assign` access the namespace. The callbacks
+    reset counters and random generators, remove trial copies from lists and dictionaries, and put back objects that
+    copies have replaced. All other changes stay: emptying a cache or a table while its "loaded" flag remains set would
+    break the library.
     """
 
     def reset() -> None:
