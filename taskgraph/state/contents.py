@@ -119,7 +119,7 @@ class ContentReader:
         self._seen_in_cache: list[Seen] = []
         self._shortcuts: dict[type, Callable[[Any], _Digested | None] | None] = {}
         self._is_in_shared_data = False
-        self._exceptions = 0
+        self._num_uncacheable = 0
         """The number of summaries and mapped files found so far. A result that includes any is not cached."""
 
     def parts(self, root: object) -> Sequence[Part]:
@@ -129,7 +129,7 @@ class ContentReader:
             found: list[Part] = known.result
             return found
         found = list(self.by_path(root))
-        if not (self._exceptions or self._seen_in_cache) and len(self._seen) > _FEW_OBJECTS:
+        if not (self._num_uncacheable or self._seen_in_cache) and len(self._seen) > _FEW_OBJECTS:
             self._cache.add_walk(Walk(root, found, self._seen), how)
         return found
 
@@ -169,11 +169,11 @@ class ContentReader:
         """
         how = digest, is_internal, self._marks_internals
         if (known := self._cache.walk(rest, how)) is None:
-            outer, exceptions = (self._seen, self._seen_in_cache), self._exceptions
+            outer, num_uncacheable = (self._seen, self._seen_in_cache), self._num_uncacheable
             self._seen, self._seen_in_cache = {}, []
             known = Walk(rest, self._with_all(digest, rest, is_internal), self._seen)
             self._seen, self._seen_in_cache = outer
-            if self._exceptions == exceptions:
+            if self._num_uncacheable == num_uncacheable:
                 self._cache.add_walk(known, how)
         elif not known.avoids(self._listed):
             return self._with_all(digest, rest, is_internal)
@@ -250,7 +250,7 @@ class ContentReader:
             return checksum_of_atoms((value,)) or checksum(value), (), []
         with suppress(Exception):  # a library may raise anything
             if (summary := self._summary(value)) is not None:
-                self._exceptions += 1
+                self._num_uncacheable += 1
                 return summary, (), []
             if not (adapter_of(cls).is_whole or is_of_library(value) or is_own_device(value)):
                 if self._is_in_shared_data and not is_data(value):
@@ -267,7 +267,7 @@ class ContentReader:
             if kind is None and adapter.named_state:
                 return 0, (), [adapter.named_state(value)]
         elif is_data(value):
-            self._exceptions += is_on_disk(value)
+            self._num_uncacheable += is_on_disk(value)
             digest, rest = self._cached(value, self._read_data)
             if isinstance(value, np.ndarray):  # a view is digested without the rest of its base array
                 return digest, list(named(array_attributes(value))), rest

@@ -280,19 +280,19 @@ def views_among(entries: Collection[Entry]) -> Iterator[Gap]:
     After the restore, the array and the copy would no longer share memory. To detect such a view, this function flips a
     bit of the array, and checks whether the object's pickle changes.
     """
-    views = [one.slot for one in entries if _is_foreign(one.slot.value)][:_MOST_TRIALS]
+    views = [one.slot for one in entries if _has_foreign_memory(one.slot.value)][:_MOST_TRIALS]
     owners = [one.slot for one in entries if one.is_opaque and one.kind is None][:_MOST_TRIALS] if views else []
     for owner in owners:
         with own_work(), suppress(Exception):  # pickle raises errors of any type
             plain = plain_pickle(owner.value)
             if len(plain) <= MOST_BYTES and plain == plain_pickle(owner.value):
-                for view in [one for one in views if _pickle_if_changed(owner.value, one.value) != plain]:
+                for view in [one for one in views if _pickle_with_flipped_bit(owner.value, one.value) != plain]:
                     why = f"a view of the memory of {owner.path}, which a resume replaces by a copy"
                     remedy = f"Take the view within each step, or restore it in place. {how_to_save(type(owner.value))}"
                     yield Gap(view.path, why, remedy)
 
 
-def _is_foreign(value: Any) -> bool:
+def _has_foreign_memory(value: Any) -> bool:
     """Return whether a value is a writable array whose memory belongs neither to NumPy nor to a mapped file."""
     if type(value) is not np.ndarray or not (value.size and value.flags.writeable) or value.dtype.hasobject:
         return False
@@ -301,7 +301,7 @@ def _is_foreign(value: Any) -> bool:
     return value is not None and not isinstance(value, mmap.mmap)
 
 
-def _pickle_if_changed(value: object, array: NDArray[Any]) -> bytes:
+def _pickle_with_flipped_bit(value: object, array: NDArray[Any]) -> bytes:
     """Return the pickle of `value`, taken while one bit of `array` is temporarily flipped."""
     first = np.atleast_1d(array)[(slice(1),) * max(array.ndim, 1)].reshape(1).view(np.uint8)
     first[0] ^= 1

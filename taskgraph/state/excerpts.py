@@ -163,15 +163,15 @@ def excerpts_of(
                 arrays += excerpt.is_array
             if not is_standard(cls):
                 around = _Surroundings(not is_of_program(cls.__module__), around.is_internal)
-            (internal if around.is_internal else todo).extend(_counting(path, parts, around))
+            (internal if around.is_internal else todo).extend(_parts_to_visit(path, parts, around))
             if but is None and (parts := internals_of(value, kind) or ()):
-                internal.extend(_counting(path, parts, around._replace(is_internal=True)))
+                internal.extend(_parts_to_visit(path, parts, around._replace(is_internal=True)))
     if (todo or internal) and digests:
         found["further values"] = Excerpt("not reached", digest=SAMPLED)
     return found
 
 
-def _counting(path: str, parts: Parts, around: _Surroundings) -> Iterator[tuple[str, object, _Surroundings]]:
+def _parts_to_visit(path: str, parts: Parts, around: _Surroundings) -> Iterator[tuple[str, object, _Surroundings]]:
     return ((path + label, one, around) for label, one in parts if _may_count(one, around.is_of_library))
 
 

@@ -36,7 +36,7 @@ def _sums(terms: tuple[int, ...]) -> Any:
         yield total
 
 
-def _copies() -> bool:
+def _can_copy_frames() -> bool:
     """Return whether copying a sample generator gives the right result on this version of Python."""
     from taskgraph._native.state.generator_frames import frame_of, function_in, set_frame
 
@@ -46,7 +46,7 @@ def _copies() -> bool:
     return function_in(original) is _sums and list(copy) == [3000, 6000]
 
 
-FRAMES = Internal("copy a generator", "use a list, or an index", _copies)
+FRAMES = Internal("copy a generator", "use a list, or an index", _can_copy_frames)
 
 
 def frame_of(generator: Suspended) -> Frame | None:

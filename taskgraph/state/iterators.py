@@ -17,11 +17,11 @@ from taskgraph._native.state.interpreter import exchange
 from taskgraph.state.cpython.itertools_fields import HAVE_PICKLES, reduce_iterator
 from taskgraph.state.kind import Kind, Parts
 
-_MANY: tuple[Any, ...] = itertools.groupby, itertools._tee  # type: ignore[attr-defined]
+_WITH_SHARED_POSITION: tuple[Any, ...] = itertools.groupby, itertools._tee  # type: ignore[attr-defined]
 """Iterators that share their position with other iterators, and so cannot be restored on their own."""
 
 
-_CALLS: type = type(iter(int, 1))
+_CALLABLE_ITERATOR: type = type(iter(int, 1))
 """The type of ``iter(function, sentinel)``. If the function is compiled, it may hold state that cannot be saved."""
 
 
@@ -64,13 +64,13 @@ class Position(NamedTuple):
 def is_of_python(value: object) -> bool:
     """Return whether an object is one of Python's own iterators, and `go_to` can restore its position."""
     cls: Any = type(value)
-    if cls.__module__ not in ("builtins", "itertools") or not hasattr(cls, "__next__") or cls in _MANY:
+    if cls.__module__ not in ("builtins", "itertools") or not hasattr(cls, "__next__") or cls in _WITH_SHARED_POSITION:
         return False
     if cls.__weakrefoffset__ or cls.__dictoffset__:  # such as a generator
         return False
     try:
         position = position_of(value)
-        function = position.arguments[0] if cls is _CALLS else None
+        function = position.arguments[0] if cls is _CALLABLE_ITERATOR else None
         return type(_made(position)) is cls and not isinstance(function, types.BuiltinFunctionType)
     except TypeError:  # the iterator does not support pickling
         return False

@@ -457,12 +457,12 @@ class _Future(Kind):
 
     def parts(self, value: Any) -> Parts:
         try:
-            return [(".result()", value.exception(_PATIENCE_S) or value.result())]
+            return [(".result()", value.exception(_FUTURE_TIMEOUT_S) or value.result())]
         except futures.TimeoutError:
-            raise pickle.PicklingError(f"its result did not arrive within {_PATIENCE_S:.0f} s") from None
+            raise pickle.PicklingError(f"its result did not arrive within {_FUTURE_TIMEOUT_S:.0f} s") from None
 
 
-_PATIENCE_S = 60.0
+_FUTURE_TIMEOUT_S = 60.0
 """How long to wait for the result of a future, in seconds."""
 
 
@@ -623,11 +623,11 @@ class _Reduced(Kind):
     def fill(self, value: Any, content: Any) -> None:
         # Call `__setstate__` only if the state has changed. A library's method may restore the object incompletely, or
         # may refuse to assign to a constant object.
-        if not is_same(self.content(value), content, _DEEP):
+        if not is_same(self.content(value), content, _COMPARED_LEVELS):
             value.__setstate__(content)
 
 
-_DEEP = 8
+_COMPARED_LEVELS = 8
 """The number of levels of nested containers that `_Reduced.fill` compares."""
 
 
@@ -712,7 +712,7 @@ def kind_of(value: object) -> Kind | None:
         return None  # `__setstate__` may not restore the position of an iterator
     if is_filled_once(type(value)):
         return None
-    if _says_its_state(value):
+    if _needs_setstate(value):
         copy = reduce_without_draws(value, 4)
         state = copy[2] if isinstance(copy, tuple) and len(copy) > 2 else None
         # An empty state counts as none: the state of an exception becomes {} as soon as its `__dict__` is accessed.
@@ -836,7 +836,7 @@ def can_be_pickled(value: object, dump: Callable[[Any], object] = plain_pickle) 
     return True
 
 
-def _says_its_state(value: object) -> bool:
+def _needs_setstate(value: object) -> bool:
     """Return whether an object must be restored by `__setstate__`, instead of by assigning its attributes."""
     has = hasattr(type(value), "__setstate__") and hasattr(value, "__reduce_ex__")
     return has and not adapter_of(type(value)).by_attributes
