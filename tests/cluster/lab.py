@@ -14,6 +14,8 @@ Needs root, on Debian or Ubuntu. As a program, ``python lab.py shell [HOSTS]`` g
 from __future__ import annotations
 
 import compileall
+import ctypes
+import fcntl
 import os
 import re
 import shutil
@@ -46,6 +48,7 @@ _MEMORY = Path("/sys/fs/cgroup/memory")
 _NET, _NET_WITHOUT_SLURM = "10.77.0", "10.78.0"
 _SBIN = "/usr/local/sbin:/usr/sbin:/sbin"
 _UP_S = 60.0
+_CLONE_NEWNS, _NS_GET_MNTNS_ID = 0x20000, 0x8008B705
 _MOST_WITH_ARP = 10
 """All namespaces share one table of neighbors, which learns at most 1024. More hosts are told of each other."""
 _OWN = ("ps", "munged", "slurmd", "slurmctld", "dropbear")
@@ -451,8 +454,28 @@ def _mount(*words: object) -> None:
     _run("mount", *words)
 
 
+def _take_lowest_mount_namespace() -> None:
+    """Move into a mount namespace whose id is below that of all later ones.
+
+    For a private ``/tmp``, Slurm bind-mounts the job's namespace, which Linux allows only if its id is higher than the
+    host's. Linux 6.18 gives each CPU its own range of ids, so jobs would fail at random with "ns base mount failed".
+    """
+
+    def unshare_on(cpu: int) -> int:
+        os.sched_setaffinity(0, {cpu})
+        assert ctypes.CDLL(None).unshare(_CLONE_NEWNS) == 0
+        with open("/proc/self/ns/mnt", "rb") as namespace, suppress(OSError):  # before Linux 6.11 the ids are in order
+            return int.from_bytes(fcntl.ioctl(namespace, _NS_GET_MNTNS_ID, bytes(8)), sys.byteorder)
+        return 0
+
+    cpus = os.sched_getaffinity(0)
+    unshare_on(min(cpus, key=unshare_on))
+    os.sched_setaffinity(0, cpus)
+
+
 def _init(lab: Path, name: str, hidepid: str) -> None:
     """Be process 1 of a host."""
+    _take_lowest_mount_namespace()
     _run("hostname", name)
     _mount("-t", "proc", "-o", f"hidepid={hidepid}", "proc", "/proc")
     _mount("-t", "tmpfs", "-o", "mode=755", "tmpfs", "/run")
