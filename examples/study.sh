@@ -3,5 +3,4 @@
 #SBATCH --no-kill --requeue --open-mode=append
 #SBATCH --signal=B:USR1@120
 trap '' USR1
-export TASKGRAPH_RESUME="${TASKGRAPH_RESUME:-idempotent}"
 exec taskgraph run --requeue study.py "$@"

@@ -28,16 +28,17 @@ def prepare_process() -> None:
     from taskgraph.adapters.libraries import offer_adapters
     from taskgraph.core.rank import after_job, exit
     from taskgraph.core.rank.threads import script_calls
-    from taskgraph.state import audit, clocks, emptied_files, file_events, program_files, seeds
+    from taskgraph.core.system.file_use import FILE_USE
+    from taskgraph.state import clocks, emptied_files, file_events, seeds
 
     # The last exit handler runs first: those of the program, then the end of its series of jobs, then that of MPI.
     exit.leave_at_exit()
     atexit.register(lambda: after_job.PROGRAM_END.close(exit.status_of_program()))
     exit.before_os_exit.append(after_job.PROGRAM_END.close)
 
-    program_files.read_script()
+    FILE_USE.sources()  # now, since the user may edit the script while it is on its way to its first job
     clocks.read_clocks()
-    audit.watch()
+    file_events.watch()
     seeds.watch()
     offer_adapters()
     script_calls.watch()
@@ -45,4 +46,4 @@ def prepare_process() -> None:
         from taskgraph.loops.outputs.at_import import watch_start
 
         watch_start()
-    audit.listeners += [emptied_files.hear, file_events.hear]
+    file_events.listeners += [emptied_files.hear, file_events.hear]

@@ -89,7 +89,7 @@ _AFTER_D683C4F = {
     **_each("outputs", "state", "emptied_files outlook"),
     **_each("protocol", "launch", "broken_hosts pods"),
     **_each("protocol", "loops.steps", "loop_stride steps_actions steps_member"),
-    **_each("resume", "state", "clocks last_item position program_files"),
+    **_each("resume", "state", "clocks last_item position"),
     **_each("snapshots", "core", "definition replicas"),
     **_each("state", "core.system", "after_import origin"),
     **_each("state", "loops.variables", "by_name covered enclosed large_state"),

@@ -20,7 +20,6 @@ from taskgraph.core.checkpoints import stop_signals
 from taskgraph.core.system import thread_variables
 from taskgraph.core.system.file_use import FILE_USE
 from taskgraph.core.system.processes import clock_of_machine, descendants
-from taskgraph.state import audit
 from taskgraph.testing import spmd
 from tests.helpers import selection
 from tests.helpers.forked import ForkServer
@@ -149,8 +148,6 @@ def forked() -> Iterator[ForkServer]:
 @pytest.fixture(autouse=True)
 def no_files_of_other_tests() -> None:
     """Let each test stand for a new script. The files that earlier ones have opened would count as its inputs."""
-    audit._read.clear()
-    audit._overwritten.clear()
     FILE_USE.clear()
     stop_signals.PENDING_STOP.take()
 

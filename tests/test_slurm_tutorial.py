@@ -6,6 +6,8 @@ The ranks are real, and a shell script stands in for ``scontrol``. ``make cluste
 from __future__ import annotations
 
 import os
+import re
+import runpy
 import shlex
 import signal
 import socket
@@ -19,6 +21,7 @@ import pytest
 from taskgraph.testing import mpirun
 from taskgraph.testing.leftovers import MARKER
 from taskgraph.testing.spmd import RunningJob
+from tests.helpers.pages import ROOT
 from tests.helpers.scripts import LIMIT_S
 from tests.helpers.tutorial_study import BATCH_SCRIPT, STUDY, assert_results_are_those_of_numpy
 
@@ -52,7 +55,7 @@ class BatchJob:
     def requeued(self):
         return (self._slurm / "requeued").read_text().split()
 
-    def start(self):
+    def start(self, **variables):
         (self._slurm / "state").write_text("RUNNING")
         home = Path(tempfile.mkdtemp(prefix="batch-"))
         (home / "tmp").mkdir()
@@ -67,11 +70,13 @@ class BatchJob:
             "TASKGRAPH_SWEEPERS": "0",  # they would call srun, if the machine has one
             "PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe",
             "OMPI_MCA_mpi_yield_when_idle": "1",
+            "TORCHINDUCTOR_CACHE_DIR": str(self._directory),
+            **variables,
         }
         return RunningJob(["bash", "study.sh"], env, home, self._directory)
 
-    def run(self):
-        with self.start() as job:
+    def run(self, **variables):
+        with self.start(**variables) as job:
             return job.finish(LIMIT_S)
 
     def run_until_signal(self, name, number, state):
@@ -103,8 +108,8 @@ def test_at_its_time_limit_the_study_is_requeued_and_then_finishes_where_it_was(
     assert name == "harvest-0.5" and int(epoch) >= 100, second
     assert_results_are_those_of_numpy(tmp_path / "results")
 
-    third = batch_job.run()
-    assert (third.status, third.stdout) == (0, ""), third
+    third = batch_job.run()  # the study has ended, so this submission computes
+    assert third.status == 0 and third.stdout.count(" 0\n") == 4, third
     assert_results_are_those_of_numpy(tmp_path / "results")
 
 
@@ -117,7 +122,31 @@ def test_after_scancel_or_an_exception_the_study_is_not_requeued_and_can_be_subm
     assert (failed.status, batch_job.requeued) == (1, []) and "a bug in the model" in failed.stderr, failed
     assert "spin-up 0\n" not in failed.stdout, failed
 
+    assert "TASKGRAPH_RESUME=require" in failed.stderr, failed
+
     bug.unlink()
-    done = batch_job.run()
+    done = batch_job.run(TASKGRAPH_RESUME="require")
     assert done.status == 0 and "spin-up" not in done.stdout and "harvest-0.2 0\n" not in done.stdout, done
     assert_results_are_those_of_numpy(tmp_path / "results")
+
+
+@pytest.mark.parametrize("kind", ["steps", "run", "pool", pytest.param("trainer", marks=pytest.mark.torch)])
+def test_each_other_kind_of_program_finishes_under_the_same_script_and_a_new_submission_computes(
+    batch_job, tmp_path, kind
+):
+    programs = ROOT / "tests/programs/batch"
+    source = (programs / f"as_{kind}.py").read_text().replace("plain.arguments()", "40, 0.05, 1000")
+    (tmp_path / "study.py").write_text(source)
+    (tmp_path / "plain.py").write_text((programs / "plain.py").read_text().replace("CELLS = 6", "CELLS = 2"))
+    expected = runpy.run_path(str(tmp_path / "plain.py"))["results"](40)
+
+    with batch_job.start(TASKGRAPH_CHECKPOINT="saved") as job:
+        job.wait_for_line("^epoch 10$", LIMIT_S)
+        job.kill(signal.SIGUSR1)
+        first = job.finish(LIMIT_S)
+    assert (first.status, batch_job.requeued) == (75, ["40"]), first
+    second, third = batch_job.run(TASKGRAPH_CHECKPOINT="saved"), batch_job.run(TASKGRAPH_CHECKPOINT="saved")
+    assert (second.status, "epoch 5\n" in second.stdout) == (0, False), second
+    assert (third.status, "epoch 5\n" in third.stdout) == (0, True), third
+    resumed, undisturbed = (frozenset(re.findall("result.*", done.stdout)) for done in (second, third))
+    assert resumed == undisturbed != frozenset() and (kind == "trainer" or resumed == expected)

@@ -146,7 +146,8 @@ def _environment(request: BatchRequest) -> str:
             *(f"module load {shlex.join(modules.split())} || exit" for modules in request.modules),
             f"export OMP_NUM_THREADS={request.threads}",
             *(f"export TASKGRAPH_{option}={shlex.quote(str(value))}" for option, value in options.items() if value),
-            "# A job that has finished does not run again, so it is safe to submit this script again.",
+            "# A job that has finished does not run again, unless taskgraph sees a change in its code or files.",
+            "# It cannot see databases, the network or subprocesses. To compute anyway, set TASKGRAPH_RESUME=auto.",
             'export TASKGRAPH_RESUME="${TASKGRAPH_RESUME:-idempotent}"',
             not checkpoint
             and "# Without TASKGRAPH_CHECKPOINT, or checkpoint= in the driver, another run starts from the beginning.",

@@ -18,8 +18,10 @@ import zlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from importlib.util import find_spec
 
 from taskgraph.config import Config, variable_of
+from taskgraph.core.checkpoints.file_notes import HASHED_BY_EACH
 from taskgraph.core.checkpoints.job_files import JobFiles
 from taskgraph.core.checkpoints.place import locate
 from taskgraph.core.checkpoints.store import CheckpointStore
@@ -27,9 +29,9 @@ from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.protocol.checkpoints import in_order
 from taskgraph.core.protocol.job_facts import JobFacts, LatestRun
-from taskgraph.core.system.driver_source import arguments_of, shows_steps, source_of
-from taskgraph.core.system.file_digests import MOST_HASHED, digest_of_file
-from taskgraph.core.system.fingerprints import fingerprints_of
+from taskgraph.core.system.driver_source import arguments_of, imported_modules, shows_steps, source_of
+from taskgraph.core.system.fingerprints import MOST_HASHED, digest_of_file, fingerprints_of
+from taskgraph.core.system.invocation import without_scratch
 from taskgraph.errors import CheckpointError, UsageError
 from taskgraph.loops.resume.finished import FinishedRun, Origin
 from taskgraph.loops.resume.provenance import describe_command
@@ -66,7 +68,7 @@ class IdempotentCommand:
         origin = {
             "run": run,
             "source": {module: [path, digest_of_file(path)] for module, path in paths.items()},
-            "files": {path: digest for path in named if (digest := digest_of_file(path))},
+            "files": fingerprints_of(named, HASHED_BY_EACH),
         }
         return cls(program, environ, config, origin | describe_command(program, paths.values(), run, environ))
 
@@ -88,14 +90,17 @@ class IdempotentCommand:
             return None  # the program may bring the credentials or the variables that the store needs
         # A job with `taskgraph.steps` ends with its program. After any other, the script may have had more to do,
         # or this may be the next command of a shell loop. The job then decides, as under every launcher.
-        if run is None or not (shows_steps(self.program) or run.has_succeeded(self.program, self.environ)):
+        is_steps, imports = shows_steps(self.program), self._imports()
+        if run is None or not (is_steps or run.has_succeeded(self.program, self.environ)):
             return None
-        driver = self.origin["source"]["__main__"][0]
-        if changes := run.changes(range(run.manifest.num_tasks), self.program, driver, self.environ):
+        if (run.of_command or {}).get("imports", imports) != imports:  # only the program knows what it will import
+            return None
+        tasks, driver = range(run.manifest.num_tasks), {"__main__": self.origin["source"]["__main__"]}
+        if changes := run.changes(tasks, self.program, driver, self.environ, is_steps=is_steps):
             if self._has_code_version():
                 return None
             raise run.refusal(changes)
-        return run if shows_steps(self.program) or self._is_up_to_date(run) else None
+        return run if is_steps or self._is_up_to_date(run) else None
 
     def _has_code_version(self) -> bool:
         keywords = (node.arg for node in self._nodes() if isinstance(node, ast.keyword))
@@ -121,6 +126,14 @@ class IdempotentCommand:
         """Return the options from the environment that may change what a job computes or writes."""
         return {option: self.environ.get(variable_of(option), "") for option in _OPTIONS}
 
+    def _imports(self) -> dict[str, str]:
+        """Return the search path for modules, and where Python would find those that the script imports by name."""
+        found = {"PYTHONPATH": without_scratch(self.environ.get("PYTHONPATH", ""))}
+        for name in {name.partition(".")[0] for name in imported_modules(self._nodes())}:
+            with suppress(ImportError, ValueError):
+                found[name] = without_scratch(str(getattr(find_spec(name), "origin", "")))
+        return found
+
     def note_success(self) -> None:
         """Record beside the checkpoints that the whole command has succeeded."""
         try:
@@ -130,7 +143,8 @@ class IdempotentCommand:
                 paths = sorted(os.path.abspath(text) for text in texts if isinstance(text, str))
                 mentioned = {} if shows_steps(self.program) else fingerprints_of(paths, MOST_HASHED)
                 latest = _digest(ask(run.store, run.store.records.latest_run))
-                run.add_origin({**self.origin, "options": self._options(), "latest": latest, "mentioned": mentioned})
+                more = {"options": self._options(), "imports": self._imports(), "missing": run.missing_outputs()}
+                run.add_origin({**self.origin, **more, "latest": latest, "mentioned": mentioned})
         except (CheckpointError, UsageError) as error:
             log.warning("the job has finished, but 'taskgraph run' cannot record that: %s", error)
 
@@ -149,8 +163,8 @@ def _would_return(store: CheckpointStore) -> bool:
 
 
 def _has_changed(files: JobFiles) -> bool:
-    inputs = files.changed_inputs() or files.changed_driver_files() or files.changed_software({})
-    return bool(inputs or files.lost_outputs() or files.during.incomparable)
+    inputs = files.changed_inputs() or files.changed_driver_files() or files.changed_software()
+    return bool(inputs or files.lost_outputs() or files.during.incomparable or files.during.missing)
 
 
 def _digest(run: LatestRun) -> int:

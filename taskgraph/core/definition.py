@@ -15,6 +15,7 @@ from taskgraph.core.protocol.reasons import ReplayRun
 from taskgraph.core.protocol.stopping import epoch_at
 from taskgraph.core.record.activity import Watched
 from taskgraph.core.snapshots.replica import Replica
+from taskgraph.core.system.file_use import FILE_USE
 from taskgraph.core.system.launcher import hidden_from_children
 from taskgraph.core.tasks.codec import Codec
 from taskgraph.core.tasks.framework import Framework, ReplicatedState
@@ -99,8 +100,12 @@ class JobDefinition:
         return nullcontext()
 
     def files(self) -> dict[str, str]:
-        """Return the digests of the files whose changes a relaunch lists, by path."""
-        return {}
+        """Return the fingerprints of the files whose changes a relaunch lists, by path.
+
+        A loop has only its source here. Its setup code may read the job's own output, and a restore compares what the
+        setup code computes.
+        """
+        return dict(FILE_USE.sources().values())
 
     def identity(self) -> Inputs:
         """Return what new ranks must have in common with these to take over from them."""
@@ -158,11 +163,8 @@ class FactSource(Protocol):
     def facts(self) -> JobFacts:
         """Describe the start of the job."""
 
-    def sources(self) -> Mapping[str, str]:
-        """Return the digests of the program's modules as they were imported, by path."""
-
-    def inherited_inputs(self) -> list[str]:
-        """Return the files that were opened before the job, and that its tasks can read without opening them."""
+    def inherit_files(self) -> list[str]:
+        """Count the files that the tasks can use without opening them as the job's. Return the inputs among them."""
 
     def loaded_code(self, facts: JobFacts) -> list[str]:
         """Return the user's compiled code, and the modules that have been imported since the start of the job."""
@@ -176,8 +178,8 @@ class FactSource(Protocol):
     def watch_driver(self) -> None:
         """Take note of the driver's variables."""
 
-    def incomparable(self, tasks: Sequence[Replica]) -> tuple[str, ...]:
-        """Return the data of some tasks that no digest covers."""
+    def incomparable(self, tasks: Sequence[Replica]) -> tuple[tuple[str, ...], tuple[str, ...]]:
+        """Return what no digest covers of some tasks: `JobNote.incomparable` and `JobNote.unreadable`."""
 
     def effects(self) -> tuple[str, ...]:
         """Return the variables and generators that have changed since `watch_driver`."""

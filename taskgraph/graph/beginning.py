@@ -6,12 +6,13 @@ names the keys, and compares two such descriptions.
 
 Some values differ between two runs of the same job. An attribute that holds one gets further digests without it:
 
-===========================================  ==================================================
+===========================================  ==========================================================
 value                                        two tasks that differ only in it
-===========================================  ==================================================
+===========================================  ==========================================================
 the time, the host's name, a scratch folder  are the same
 the job's number of epochs                   are the same, with a warning: the job is now longer
-===========================================  ==================================================
+padding and addresses in a library's object  are the same in an interrupted series, or with ``inputs=``
+===========================================  ==========================================================
 """
 
 from __future__ import annotations
@@ -24,7 +25,15 @@ from datetime import datetime
 from functools import partial
 from pathlib import PurePath
 
-from taskgraph.core.checkpoints.beginning import ANY_LENGTH, FILE, LINKAGES, STEADY, VERSION_KEY, TaskBeginning
+from taskgraph.core.checkpoints.beginning import (
+    ANY_LENGTH,
+    FILE,
+    LINKAGES,
+    NOISELESS,
+    STEADY,
+    VERSION_KEY,
+    TaskBeginning,
+)
 from taskgraph.core.definition import JobDefinition
 from taskgraph.core.system.invocation import without_scratch
 from taskgraph.core.tasks.framework import Framework
@@ -73,6 +82,12 @@ def beginning_of(
         found = _by_attribute(task, {})
         for name, parts in TaskDigests(task, (), (), replicated, complete=True, version=version).with_values(cache):
             found |= {prefix + name: one for prefix, one in cache.once(parts, "beginning", digests_of).items()}
+        if (quiet := cache.without_noise) is not None:
+            digests = TaskDigests(task, (), (), replicated, complete=True, version=version, skips_noise=True)
+            for name, parts in digests.with_values(quiet):
+                of_name = quiet.once(parts, "beginning", digests_of)
+                if of_name[""] != found[name]:
+                    found[NOISELESS + name] = of_name.get(STEADY, of_name[""])
         return found | surroundings | {VERSION_KEY: version}
 
     def in_older_version(version: int) -> dict[str, int]:

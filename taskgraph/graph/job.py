@@ -16,12 +16,9 @@ from taskgraph import thresholds
 from taskgraph.config import Inputs, Placement, Resuming, from_environment
 from taskgraph.core.base_job import BaseJob
 from taskgraph.core.checkpoints.inputs import describe
-from taskgraph.core.checkpoints.store import CheckpointStore
-from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.definition import (
     Audit,
     Board,
-    Conclude,
     Encoded,
     FactSource,
     JobDefinition,
@@ -30,12 +27,12 @@ from taskgraph.core.definition import (
     UserCode,
 )
 from taskgraph.core.engine.site import conclude
-from taskgraph.core.protocol.checkpoints import Manifest, Name
 from taskgraph.core.protocol.placement import Placed
 from taskgraph.core.protocol.pulse import OwnProgress
 from taskgraph.core.rank.after_job import PROGRAM_END
 from taskgraph.core.snapshots.replica import Replica
-from taskgraph.core.system.file_digests import list_changes
+from taskgraph.core.system.file_use import FILE_USE
+from taskgraph.core.system.fingerprints import MOST_HASHED, fingerprints_of
 from taskgraph.core.system.launcher import Launched
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.system.origin import add_package_of
@@ -43,7 +40,7 @@ from taskgraph.core.tasks.framework import Framework, ReplicatedState, Saved, Sa
 from taskgraph.core.tasks.linkage import Linkage
 from taskgraph.core.tasks.task import Task
 from taskgraph.core.watch.console.reporter import Reporter
-from taskgraph.errors import TaskgraphError, UsageError
+from taskgraph.errors import UsageError
 from taskgraph.graph.audit.audit import GraphAudit
 from taskgraph.graph.driver import DriverVariables
 from taskgraph.graph.objects import ProtectedObjects
@@ -55,7 +52,6 @@ from taskgraph.graph.stored_choice import choose_checkpoints
 from taskgraph.graph.values import GraphCodec
 from taskgraph.ids import ReplicatedId, TaskId
 from taskgraph.state import own_device
-from taskgraph.state.program_files import changed_since, program_files, versions_of
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -309,8 +305,6 @@ class GraphDefinition(JobDefinition):
         self._variables = {} if module is None else vars(module)
         self._board: Board | None = None
         self.user_tasks = self
-        # Now, because any rank may have to build task 0 later, when the files have been edited.
-        self._files = {} if config.checkpoint is None else versions_of(program_files(with_inputs=True))
 
     def user_code(self) -> UserCode:
         linkages = {f"the linkage {name}": linkage for name, linkage in self.linkages.items()}
@@ -322,7 +316,7 @@ class GraphDefinition(JobDefinition):
         return JobEvidence(self.config, self.user_code())
 
     def files(self) -> dict[str, str]:
-        return {one.path: one.digest for one in program_files(with_inputs=True)}
+        return fingerprints_of(FILE_USE.inputs(), MOST_HASHED) | super().files()
 
     def identity(self) -> Inputs:
         """Add the driver's lists of files: with a fixed number of tasks, one more file changes their shares."""
@@ -343,16 +337,6 @@ class GraphDefinition(JobDefinition):
     def place(self, workers: int) -> Placed:
         return Placed() if self._job._placing is None else self._job._placing(workers)
 
-    def resumes(self, store: CheckpointStore, name: Name, tasks: Sequence[TaskId]) -> Callable[[Conclude], None]:
-        """On the rank of task 0, list the files that have changed."""
-        if 0 in tasks and (manifest := ask(store, partial(store.manifest, name))) is not None:
-            if manifest.final and self.config.code_version and self.config.epochs == manifest.epochs:
-                return super().resumes(store, name, tasks)  # they have been named for the whole program
-            with suppress(TaskgraphError):  # the restore of the task says what is wrong with its file
-                began = ask(store, partial(_beginning_of_first_task, store, manifest))
-                list_changes(changed_since(began, program_files(with_inputs=True)), "its checkpoint")
-        return super().resumes(store, name, tasks)
-
     def joined(self, ranks: JoinedRanks) -> None:
         self._board = ranks.board
 
@@ -361,7 +345,7 @@ class GraphDefinition(JobDefinition):
             self._job._stored.evidence.watch_driver()
 
     def audit(self) -> Audit | None:
-        return GraphAudit(self._variables, self, self._board, self._files, self.user_code())
+        return GraphAudit(self._variables, self, self._board, self.user_code())
 
     def recorder(self) -> ReplayRecorder:
         return TaskRecorder(self.config, [*_started[: self._job._position], self._job.config.name])
@@ -405,8 +389,3 @@ class GraphDefinition(JobDefinition):
 
 def _subclasses(cls: type[object]) -> list[type]:
     return [one for child in cls.__subclasses__() for one in (child, *_subclasses(child))]
-
-
-def _beginning_of_first_task(store: CheckpointStore, manifest: Manifest) -> dict[str, int]:
-    with store.open_task(manifest, 0) as reader:
-        return dict(reader.head.began)

@@ -12,7 +12,6 @@ from taskgraph.core.definition import Conclude, FactSource, JobDefinition, UserC
 from taskgraph.core.protocol.checkpoints import Manifest, Name, template_of
 from taskgraph.core.protocol.summary import Summary
 from taskgraph.ids import TaskId
-from taskgraph.state.program_files import program_files
 
 
 class LoopDefinition(JobDefinition):
@@ -25,10 +24,6 @@ class LoopDefinition(JobDefinition):
         from taskgraph.state.evidence import JobEvidence  # only jobs with checkpoints pay for this import
 
         return JobEvidence(self.config, self.code)
-
-    def files(self) -> dict[str, str]:
-        """Return only sources. Setup code may read the job's own output, and a restore compares what it computes."""
-        return {one.path: one.digest for one in program_files(with_inputs=False)}
 
     def resumes(self, store: CheckpointStore, name: Name, tasks: Sequence[TaskId]) -> Callable[[Conclude], None]:
         """Read the summaries of some tasks."""

@@ -14,7 +14,7 @@ from taskgraph.pools import messages, sources
 from taskgraph.pools.program import PoolProgram
 from taskgraph.pools.records import BOUND, FAILED, OUTDATED, SEEDED, CallRecord, RecordedResults
 from taskgraph.pools.traits import differences, names_in
-from taskgraph.state.audit import MOST_FILES
+from taskgraph.state.emptied_files import MOST_FILES
 from taskgraph.state.gaps import Gap, GapReporter
 
 _MOST_TRAITS = 64

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 
 from taskgraph.core.protocol.paths import listed
-from taskgraph.core.system.file_digests import shown
+from taskgraph.core.system.invocation import shown
 from taskgraph.pools.messages import KEY_DIGEST, CallKey, ExecutorSetup
 from taskgraph.state.emptied_files import OldContent, pop_emptied
 from taskgraph.state.gaps import Gap

@@ -39,6 +39,8 @@ class Cache:
     def __init__(self) -> None:
         self._results: dict[tuple[int, Hashable], tuple[object, Any]] = {}
         self._walks: dict[tuple[int, Hashable], Walk] = {}
+        self.without_noise: Cache | None = None
+        """The cache for readers that skip noise (see `ContentReader`). None: no reader has met any."""
 
     def has(self, value: object, how: Hashable) -> bool:
         """Return True if `once` has a cached result for `value` and `how`."""

@@ -99,6 +99,10 @@ class ContentReader:
     marks_internals
         Whether the internals of libraries' objects get separate digests, under paths that end in `INTERNAL`. If
         `complete` is False, `_Counters` get such separate digests in any case.
+    skips_noise
+        Whether to leave out the *noise* in libraries' objects: addresses, and raw memory, which contains addresses and
+        padding. These differ between two processes that have built the same object, such as a ``KDTree``. Any other
+        reader that meets noise creates `Cache.without_noise`, the cache for this kind of reader.
     """
 
     def __init__(
@@ -111,8 +115,9 @@ class ContentReader:
         summarized_arrays: Collection[int] = (),
         version: int = VERSION,
         marks_internals: bool = False,
+        skips_noise: bool = False,
     ) -> None:
-        self._version, self._marks_internals = version, marks_internals
+        self._version, self._marks_internals, self._skips_noise = version, marks_internals, skips_noise
         self._is_complete, self._summary, self._summarized, self._cache = complete, summary, summarized, cache
         self._listed = [*summarized, summarized_arrays]
         self._seen: Seen = {}
@@ -281,9 +286,9 @@ class ContentReader:
         else:
             kind = kind_of(value)
         if kind is None or kind is REDUCED:
-            return _open_as_pickle(value, splits_counters=not self._is_complete)
+            return _open_as_pickle(value, self._filter_noise, splits_counters=not self._is_complete)
         if kind is OBJECT:
-            return 1, list(named(lasting_attributes(value))), []
+            return 1, list(named(self._filter_noise(value, lasting_attributes(value)))), []
         if isinstance(value, _CONTAINERS) and not kind.is_given:
             if len(value) > MOST_ITEMS:
                 self._is_in_shared_data |= self._cache.has(value, bool(self._summarized))
@@ -297,6 +302,14 @@ class ContentReader:
         if self._version > 1:
             digest = checksum_of_atoms((cls.__name__, digest))
         return digest, parts, []
+
+    def _filter_noise(self, value: object, state: Any) -> Any:
+        """Return the attributes or the pickled state of an object, without the noise if this reader skips it."""
+        items = state if type(state) is dict else dict(enumerate(state)) if type(state) is tuple else {}
+        if not (self._is_complete and any(map(_is_noise, items.values())) and is_internal_to_library(value, False)):
+            return state
+        self._cache.without_noise = self._cache.without_noise or Cache()
+        return {key: item for key, item in items.items() if not _is_noise(item)} if self._skips_noise else state
 
     def _open_set(self, value: Collection[object]) -> _Opened:
         if digest := checksum_of_atoms(value):
@@ -419,7 +432,12 @@ def _items_and_keys(value: Any) -> Parts:
             yield f"{label} key", key
 
 
-def _open_as_pickle(value: object, *, splits_counters: bool) -> _Opened:
+def _is_noise(item: object) -> bool:
+    """Return whether a part of a library's object is raw memory, or lies where Linux puts the heap and mappings."""
+    return (type(item) is np.ndarray and item.dtype == "S1") or (type(item) is int and 1 << 46 <= item < 1 << 48)
+
+
+def _open_as_pickle(value: object, filter_noise: Callable[[object, Any], Any], *, splits_counters: bool) -> _Opened:
     """Split an object into the parts that its ``__reduce_ex__`` returns.
 
     Unlike the bytes of a pickle, these parts can be sampled, and a mapped file among them need not be read.
@@ -431,7 +449,7 @@ def _open_as_pickle(value: object, *, splits_counters: bool) -> _Opened:
     if isinstance(recipe, str):
         return checksum(recipe), (), []
     items = [list(iterator or ()) for iterator in recipe[3:5]]
-    content, counters = list(recipe[1:3]), []
+    content, counters = [recipe[1], *(filter_noise(value, state) for state in recipe[2:3])], []
     if splits_counters and _may_have_counters(value, state := content[-1]):
         content[-1] = [one for one in state if type(one) is not int]
         counters.append(_Counters(one for one in state if type(one) is int))

@@ -27,9 +27,10 @@ from taskgraph.core.system.origin import frame_of_program, own_work
 from taskgraph.core.tasks.on_commit import CommitCalls
 from taskgraph.errors import UsageError
 from taskgraph.state.adapter import is_for_steps
-from taskgraph.state.audit import MOST_FILES
 from taskgraph.state.outlook import may_continue_graph
 
+MOST_FILES = 1000
+"""The most files that each list of written or emptied files holds."""
 MOST_KEPT = 256 << 20
 """The most bytes to copy for the driver, or for all tasks built in one recovery. Other files are recorded uncopied."""
 _CHUNK = 1 << 20

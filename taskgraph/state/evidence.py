@@ -1,4 +1,8 @@
-"""Find out what the results of a job depend on: the code that its tasks reach, and the values that it reads."""
+"""Find out what the results of a job depend on: the code that its tasks reach, and the values that this code reads.
+
+A later run may return a stored job's results, or resume it, only if it is the same computation. This module gathers the
+`JobFacts` that a job stores for that comparison (`taskgraph.core.checkpoints.comparison`).
+"""
 
 from __future__ import annotations
 
@@ -23,14 +27,12 @@ from taskgraph.core.protocol.paths import differing
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.system import invocation, slurm
 from taskgraph.core.system.file_use import FILE_USE, mapped_files, open_files
-from taskgraph.core.system.fingerprints import fingerprints_of
 from taskgraph.core.system.libraries import imported_libraries
 from taskgraph.core.system.origin import is_of_program, own_work
 from taskgraph.core.system.surroundings import environment_of, versions
 from taskgraph.state import random_state
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.attributes import dict_of
-from taskgraph.state.program_files import program_files
 from taskgraph.state.read_code import compiled_code, describe_code
 from taskgraph.state.read_values import ValueReader
 
@@ -46,7 +48,8 @@ class JobEvidence:
     Attributes
     ----------
     mark
-        The file of the program's series. None: the program is never taken for interrupted.
+        The file that exists until the program has ended in order (`taskgraph.core.checkpoints.series`). None: finished
+        jobs of this program are not kept after an interruption.
     """
 
     def __init__(self, config: Config, code: UserCode) -> None:
@@ -60,39 +63,43 @@ class JobEvidence:
     def facts(self) -> JobFacts:
         """Describe the start of the job."""
         batch_job = slurm.job_id(os.environ) if slurm.in_batch_job(os.environ) else ""
-        sources = self.sources()
+        sources = _sources()
         facts = JobFacts(command=_command(sources), batch_job=batch_job, restarts=slurm.restarts(os.environ))
-        if self._config.needs.calls_engine:  # it has rules for edits of its own, and no results to return
+        if self._config.needs.calls_engine:  # `taskgraph.steps` compares its variables when it restores them
             return facts
         surroundings = {f"the version of {name}": version for name, version in versions().items()}
         surroundings |= {f"the option {name}": _digest(getattr(self._config, name)) for name in _OPTIONS}
         surroundings["the working directory"] = _digest(os.getcwd())
         reader = self._read(complete=True)
-        read = [path for path in FILE_USE.earlier.inputs(FILE_USE.of_driver.read) if path not in sources]
+        read = FILE_USE.earlier.inputs(path for path in FILE_USE.of_driver.read if path not in sources)
         return replace(
             facts,
             directory=invocation.without_scratch(os.getcwd()),
             code_version=self._config.code_version,
-            values=reader.values | dict(_command_as_values(reader.mentioned, sources)),
+            values=reader.values | reader.aspects | dict(_command_as_values(reader.mentioned, sources)),
             unread=frozenset(reader.unread),
             code=describe_code(reader.reached),
             surroundings=surroundings,
             libraries=imported_libraries(),
             sources=_stored(sources),
-            files=_stored(fingerprints_of(read, file_notes.HASHED_BY_ONE)),
+            files=_stored(file_notes.fingerprints_of_read(read, file_notes.HASHED_BY_ONE)),
         )
 
-    def sources(self) -> dict[str, str]:
-        """Return the digests of the program's modules, as they were imported."""
-        return _sources()
-
-    def inherited_inputs(self) -> list[str]:
-        """Return the files that were opened before the job, and that are still open, mapped or cached."""
+    def inherit_files(self) -> list[str]:
+        """Find the files that were opened before the job, and are still open, mapped or cached. See `FactSource`."""
         with own_work():
-            held = {*mapped_files(), *(path for path, _ in open_files())}
-            cached = self._read(complete=False).cached if FILE_USE.by_function else set()
-            paths = [path for function in cached for path in FILE_USE.by_function.get(function, ())]
-            paths += [path for real in held for path in FILE_USE.by_real_path.get(real, ())]
+            mapped = mapped_files()
+            reader = self._read(complete=False) if FILE_USE.by_real_path else ValueReader((), complete=False)
+            paths = [path for function in reader.cached for path in FILE_USE.by_function.get(function, ())]
+            for real, is_writable in (dict(open_files()) | dict.fromkeys(mapped, False)).items():
+                for path in FILE_USE.by_real_path.get(real, ()):
+                    paths.append(path)
+                    # A store into a mapping may leave the file's time as it is, and a library's handle buffers its
+                    # writes. So a file that the driver has created for either is an output, whatever its stamp says.
+                    # Writes through Python's own file objects show as `effects` instead.
+                    is_shared, is_new = "rw-s" in mapped.get(real, ""), FILE_USE.earlier.written.get(path)
+                    if is_shared or (is_writable and is_new and reader.incomparable):
+                        FILE_USE.writes(path, os.O_WRONLY if is_new else os.O_RDWR)
             return list(FILE_USE.earlier.inputs(sorted(paths)))
 
     def loaded_code(self, facts: JobFacts) -> list[str]:
@@ -115,10 +122,10 @@ class JobEvidence:
         if any(found[0] in text for text in given):
             return False
         with own_work():
-            return not any(_contains(one.path, found[0]) for one in program_files(with_inputs=True))
+            return not any(_contains(path, found[0]) for path in (*_sources(), *FILE_USE.inputs()))
 
     def watch_driver(self) -> None:
-        """Take note of the driver's variables, once the tasks have been built. A resume builds them too."""
+        """Record the driver's variables after the tasks were built. What `init` changes, a resume changes too."""
         if self._before is None:
             self._before = self._state_of_driver()
 
@@ -126,14 +133,14 @@ class JobEvidence:
         """Return the variables and generators that have changed since `watch_driver`."""
         return tuple(differing(self._before, self._state_of_driver(), only_common=True)) if self._before else ()
 
-    def incomparable(self, tasks: Sequence[Replica]) -> tuple[str, ...]:
-        """Return the data of some tasks that no digest covers."""
+    def incomparable(self, tasks: Sequence[Replica]) -> tuple[tuple[str, ...], tuple[str, ...]]:
+        """See `FactSource`."""
         reader = self._read(complete=False)
         for task in {type(one.task): one.task for one in tasks if is_of_program(type(one.task).__module__)}.values():
             with suppress(Exception):  # the audit reports objects that cannot be read
                 for name, value in dict_of(task).items():
                     reader.add(f"self.{name}", value)
-        return tuple(reader.incomparable)
+        return tuple(reader.incomparable), tuple(reader.unreadable)
 
     def _state_of_driver(self) -> dict[str, object]:
         values = {name: value.exact for name, value in self._read(complete=False).values.items()}
@@ -145,7 +152,7 @@ class JobEvidence:
         try:
             reader.add_reached(self._code.roots, are_parameters=self._code.has_parameters)
             reader.add_indirect(self._code.task_classes)
-        except Exception as error:  # it meets objects of any library
+        except Exception as error:  # the reader meets objects of any library
             reader.incomparable[f"what the tasks read ({type(error).__name__}: {error})"] = None
         return reader
 
@@ -178,7 +185,7 @@ def _contains(path: str, text: str) -> bool:
 
 
 def _sources() -> dict[str, str]:
-    return {one.path: one.digest for one in program_files(with_inputs=False)}
+    return dict(FILE_USE.sources().values())
 
 
 def _stored(digests: Mapping[str, str]) -> dict[str, str]:

@@ -1,10 +1,11 @@
-"""Decide which accesses to files are the program's, and report these to `FILE_USE`.
+"""Watch the file accesses of this process, and report those that the program makes to `FILE_USE`.
 
-The stack tells. Going outward from the access, the first of these frames decides:
+One audit hook sees the accesses of the program, of libraries and of taskgraph. The call stack tells them apart. Going
+outward from the access, the first of these frames decides:
 
-- A function of the program, or our code that runs its `on_commit` calls: it is the program's.
-- Any other code of ours, or an import: it is not.
-- None: a library's thread is working for the program, as in a thread pool or an event loop.
+- A function of the program, or our code that runs its `on_commit` calls: the access is the program's.
+- Any other code of ours, or an import: the access is ignored.
+- Neither, as in a thread pool or an event loop: a library's thread makes the access on behalf of the program.
 
 Some libraries also keep files for themselves, such as fonts. An access through one of them counts only if the
 program has passed it that path.
@@ -14,24 +15,45 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import lru_cache
 from types import FrameType
 from typing import Any
 
-from taskgraph.core.system.file_use import FILE_USE, Caller
+from taskgraph._native.state.interpreter import listen
+from taskgraph.core.system.file_use import FILE_USE, Caller, is_for_update
 from taskgraph.core.system.origin import has_own_files, is_of_program, is_own_work, own_work
 from taskgraph.state import emptied_files
 
+listeners: list[Callable[[str, tuple[Any, ...]], None]] = []
+"""The functions that get the name and the arguments of each audit event. Their exceptions reach the program."""
+
+_STORING = "core.system", "core.etcd", "core.snapshots", "core.replicas", "core.checkpoints", "notices"
+_WITH_ONLY_OWN_FILES = tuple(f"taskgraph.{name}" for name in _STORING)
+"""The modules that open only taskgraph's files, whoever has called them."""
 _FOR_PROGRAM = "taskgraph.core.tasks.on_commit", "taskgraph.loops.run.logs"
+_JOURNALS = "taskgraph.loops.outputs.", "taskgraph.state.emptied_files"
+"""These keep copies of the program's files. They run within its calls, but their own accesses are not the program's."""
 _PASSING_ON = "importlib.resources", "multiprocessing.pool", "taskgraph."
-"""These work for their caller, although their packages have files of their own."""
+"""The modules that access files for their caller, although their packages also have files of their own."""
 _NO_FILES = "/proc/", "/sys/", "/dev/"
 _OF_SYSTEM = "/etc/", "/usr/", "/run/", os.path.expanduser("~/.")
 """Here a library's thread finds settings, certificates and credentials, which change without any effect on results."""
 
 _shared_caller = lru_cache(256)(Caller)
+
+
+def watch() -> None:
+    """Install the audit hook, which calls the `listeners`. Python cannot remove a hook."""
+    listen(_dispatch)
+
+
+def _dispatch(event: str, arguments: tuple[Any, ...]) -> None:
+    if (caller := sys._getframe().f_back) and str(caller.f_globals.get("__name__")).startswith(_WITH_ONLY_OWN_FILES):
+        return  # examining our own files would slow a recovery down
+    for listener in listeners:
+        listener(event, arguments)
 
 
 def note_open(path: str | bytes | os.PathLike[str], flags: int) -> None:
@@ -52,7 +74,7 @@ def note_open(path: str | bytes | os.PathLike[str], flags: int) -> None:
 
 
 def hear(event: str, arguments: tuple[Any, ...]) -> None:
-    """Take in an audit event."""
+    """Report an audit event to `FILE_USE`, if the program has caused it."""
     if is_own_work():
         return
     if event == "open":
@@ -72,10 +94,11 @@ def hear(event: str, arguments: tuple[Any, ...]) -> None:
 def _opened(path: str, flags: int) -> None:
     if (caller := _caller(path)) is None:
         return
-    if flags & (os.O_ACCMODE | os.O_TRUNC):
-        FILE_USE.writes(path, flags)
-    else:
+    may_write = flags & (os.O_ACCMODE | os.O_TRUNC)
+    if not may_write or is_for_update(flags):
         FILE_USE.reads(path, caller)
+    if may_write:
+        FILE_USE.writes(path, flags)
 
 
 def _renamed(old: str, new: str) -> None:
@@ -90,7 +113,7 @@ def _renamed(old: str, new: str) -> None:
 
 
 def _absolute(path: Any, directory: int = -1) -> str:
-    """Return the absolute path of a file, or an empty text for a descriptor, a device or a mistake."""
+    """Return the absolute path of a file, or an empty string for a descriptor, a device or a bad argument."""
     with suppress(TypeError, ValueError, OSError):
         parent = "" if directory == -1 else os.readlink(f"/proc/self/fd/{directory}")
         found = os.path.abspath(os.path.join(parent, os.fsdecode(path)))
@@ -106,7 +129,7 @@ def _frames(frame: FrameType | None) -> Iterator[tuple[str, FrameType]]:
 
 
 def _caller(path: str) -> Caller | None:
-    """Return how the program has come to access a file, or None if it has not."""
+    """Return the code through which the program is accessing a file, or None if the access is not the program's."""
     if not path:
         return None
     modules, entry = set(), None
@@ -117,7 +140,7 @@ def _caller(path: str) -> Caller | None:
         if module.startswith("importlib._bootstrap"):
             if frame.f_code.co_name != "get_data":  # which `pkgutil` calls too
                 return None
-        elif module.startswith("taskgraph.") and has_own_files(module):
+        elif module.startswith(_JOURNALS) or (module.startswith("taskgraph.") and has_own_files(module)):
             return None
         elif not module.startswith(_PASSING_ON):
             modules.add(module)

@@ -1,6 +1,6 @@
 """Save the objects that libraries hold on behalf of the program, and give each task its own set of them.
 
-For example, pyplot keeps the open figures in a global table, so they are state even if no variable refers to them. An
+For example, a plotting library keeps its open figures in a table, so they are state even without a variable. An
 adapter describes such a table by a `taskgraph.state.adapter.Holding`. These functions act on all registered holdings.
 """
 
@@ -29,7 +29,7 @@ def switch_to(holdings: Holdings) -> None:
 def variables() -> dict[str, object]:
     """Return the held objects as additional variables of the loop.
 
-    Each variable is named after its holding, as in "figures of pyplot", so it cannot clash with a real variable.
+    Each variable is named after its holding and its library, so it cannot clash with a real variable.
     """
     return {name: objects for name, one in libraries.holdings.items() if (objects := one.objects())}
 

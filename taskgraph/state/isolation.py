@@ -20,7 +20,7 @@ from functools import partial
 from typing import Any
 
 from taskgraph.core.system.origin import is_standard, own_work
-from taskgraph.state import audit, random_state
+from taskgraph.state import file_events, random_state
 from taskgraph.state.attributes import dict_of
 from taskgraph.state.iterators import ITERATOR
 from taskgraph.state.kinds import kind_of
@@ -54,8 +54,8 @@ def isolated(classes: Collection[type]) -> Iterator[None]:
         stack.enter_context(random_state.preserved())
         for undo in _undoers(classes):
             stack.callback(undo)
-        audit.listeners.insert(0, guard)
-        stack.callback(audit.listeners.remove, guard)
+        file_events.listeners.insert(0, guard)
+        stack.callback(file_events.listeners.remove, guard)
         yield
 
 

@@ -61,7 +61,7 @@ def opaque_among(found: Found) -> Iterator[Gap]:
 
 
 def _has_handle(value: object) -> bool:
-    """Return whether `value` has a cffi or ctypes handle, and no adapter. Its pickle may omit the data behind that."""
+    """Return whether `value` has a handle of an FFI, and no adapter. Its pickle may omit the data behind that."""
     return adapter_of(type(value)) == Adapter() and any(
         type(one).__module__ == "_cffi_backend" or (isinstance(one, ctypes.c_void_p | ctypes._Pointer) and bool(one))
         for one in attributes_of(value).values()

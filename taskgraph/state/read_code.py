@@ -51,7 +51,7 @@ def compiled_code() -> Iterator[str]:
     """
     here = os.path.realpath(os.path.dirname(sys.argv[0]) if sys.argv else ""), os.getcwd()
     environments = tuple(f"{os.path.realpath(one)}/" for one in ("/usr", "/lib", sys.prefix, sys.base_prefix, _OURS))
-    for path in (path for path, is_code in mapped_files().items() if is_code and os.path.isfile(path)):
+    for path in (path for path, modes in mapped_files().items() if "x" in modes and os.path.isfile(path)):
         if is_installed(path):
             is_own = not is_of_installed_library(path)
         elif path.startswith(environments) or os.path.basename(path).startswith(("mca_", "pmix_mca_")):

@@ -1,4 +1,8 @@
-"""Describe the values of the driver that some code can reach: global variables, closures and default arguments."""
+"""Describe the values of the driver that some code can reach: global variables, closures and default arguments.
+
+A job's result depends on these values, so a job stores a `ReadValue` for each, and a later run compares them. The
+digests are stored without a version, so a change to how a value is digested would make stored jobs compute again.
+"""
 
 from __future__ import annotations
 
@@ -17,20 +21,21 @@ from typing import Any
 import numpy as np
 
 from taskgraph.core.checkpoints.stamped_paths import earlier_text, stamp_of_today
-from taskgraph.core.protocol.job_facts import ReadValue
+from taskgraph.core.protocol.job_facts import NOISY, ORDER, ReadValue
 from taskgraph.core.protocol.paths import is_within
 from taskgraph.core.system.invocation import batch_job_ids, without_scratch
 from taskgraph.core.system.origin import is_of_program, is_standard
 from taskgraph.core.tasks.task import Task
-from taskgraph.state.adapter import SCRATCH_OBJECTS
+from taskgraph.state.adapter import SCRATCH_OBJECTS, Adapter, adapter_of
 from taskgraph.state.attributes import builtin_type, class_data, lasting_attributes
 from taskgraph.state.clocks import is_reading
 from taskgraph.state.content_cache import Cache
 from taskgraph.state.contents import INTERNAL, VERSION, ContentReader
-from taskgraph.state.cpython.flow import code_within
+from taskgraph.state.cpython.flow import code_within, sets_in
 from taskgraph.state.digest import checksum
 from taskgraph.state.entries import is_ours
 from taskgraph.state.globals import Globals, Way, variables_used
+from taskgraph.state.internals import compiled_bytes
 from taskgraph.state.kinds import is_data, reduced
 from taskgraph.state.reopened import can_be_reopened
 
@@ -54,8 +59,10 @@ class ValueReader:
     ----------
     values
         What has been read, by the expression that leads to it.
-    incomparable
-        The paths of objects whose data no digest covers, such as a data set in an open file.
+    aspects
+        Further entries like `values`, for what their digests omit: the order of a dict, and the sets in a lambda.
+    incomparable, unreadable
+        The paths of the objects that no digest covers, as in `JobNote`.
     reached, mentioned
         The code, and the names and texts in it.
     cached
@@ -64,7 +71,9 @@ class ValueReader:
 
     def __init__(self, ignored: Iterable[object], *, complete: bool) -> None:
         self.values: dict[str, ReadValue] = {}
+        self.aspects: dict[str, ReadValue] = {}
         self.incomparable: dict[str, None] = {}
+        self.unreadable: dict[str, None] = {}
         self._ignored, self._is_complete = set(map(id, ignored)), complete
         self.reached = Globals("__main__", ~Way.TEXTS)
         self.mentioned: set[object] = set()
@@ -99,10 +108,10 @@ class ValueReader:
         if not self.mentioned.isdisjoint(("vars", "getattr", "__dict__", "asdict", "astuple", "format")):
             return []
         options = [path for path, name in self._options.items() if name not in self.mentioned]
-        return [path for path in self.values if any(is_within(path, option) for option in options)]
+        return [path for path in self.values | self.aspects if any(is_within(path, option) for option in options)]
 
     def moved_output(self, path: str, old: ReadValue, outputs: Collection[str]) -> str | None:
-        """Return what a value was and is, if it differs only in its stamp, and files were named after the old one."""
+        """Describe a value whose time stamp or job id differs from `old`, if `outputs` were named after the old one."""
         if path not in self._texts:
             is_in_path = old.stable == "varies" and any(old.exact in one for one in outputs)
             return f"{path} is {self.values[path].exact} and was {old.exact}" if is_in_path else None
@@ -118,7 +127,7 @@ class ValueReader:
                 self.add(path, value, is_parameter=are_parameters)
 
     def _meet(self, value: Any) -> None:
-        """Remember the program's code that a value stands for."""
+        """Queue the function or class of a value for `add_indirect`, if the program defines it."""
         cls = type(value)
         if hasattr(cls, "cache_info") and type(function := getattr(value, "__wrapped__", None)) is FunctionType:
             self.cached.add(function.__code__)
@@ -143,17 +152,23 @@ class ValueReader:
             )
         elif (name := _name_of_code(value)) is not None:
             self._note(path, name, is_parameter)
+            if cls is FunctionType and value.__name__ == "<lambda>" and (sets := sets_in(value.__code__)):
+                self.aspects[f"{path}.__code__"] = ReadValue(_digest(sets), _digest(sets), is_parameter)
         elif depth < _DEEPEST and len(self.values) < _MOST_VALUES and (parts := _parts(value)) is not None:
             self._note(path, (cls.__name__, sorted(parts)), is_parameter and cls in (list, tuple, dict))
+            if cls is dict and len(parts) > 1:
+                self.aspects[path + ORDER] = ReadValue(order := _digest(list(parts)), order, False)
             for label, part in parts.items():
                 is_read = label[0] == "[" or label[1:] in self.mentioned  # the tasks may use few of the options
                 if not is_read:
                     self._options[path + label] = label[1:]
                 self.add(path + label, part, is_parameter=is_parameter and is_read, depth=depth + 1)
         else:
-            self._note(
-                path, self._contents(path, value), is_parameter and (is_data(value) or cls in (list, tuple, set))
-            )
+            is_parameter = is_parameter and (is_data(value) or cls in (list, tuple, set))
+            exact = stable = self._contents(path, value, self._cache)
+            if self._cache.without_noise and (quiet := self._contents(path, value, self._cache.without_noise)) != exact:
+                stable = NOISY + quiet
+            self.values[path] = ReadValue(exact, stable, is_parameter)
 
     def _note(self, path: str, description: object, is_parameter: bool) -> None:
         self.values[path] = ReadValue(_digest(description), _digest(description), is_parameter)
@@ -162,13 +177,18 @@ class ValueReader:
         is_listed = id(value) in SCRATCH_OBJECTS or id(value) in self._ignored
         return is_listed or issubclass(type(value), Task | Future) or is_ours(value)
 
-    def _contents(self, path: str, value: object) -> list[tuple[str, int]]:
+    def _contents(self, path: str, value: object, cache: Cache) -> str:
         self._path, tables = path, [ids for ids in (SCRATCH_OBJECTS, self._ignored) if ids]
-        version = 3 if self._is_complete else VERSION  # the facts of a job store the former, and no number for it
+        version = 3 if self._is_complete else VERSION  # complete digests are stored, and must stay comparable
         reader = ContentReader(
-            complete=self._is_complete, summary=self._summary, summarized=tables, cache=self._cache, version=version
+            complete=self._is_complete,
+            summary=self._summary,
+            summarized=tables,
+            cache=cache,
+            version=version,
+            skips_noise=cache is not self._cache,
         )
-        return [(label, digest) for label, _, digest in reader.by_path(value) if not label.endswith(INTERNAL)]
+        return _digest([(label, one) for label, _, one in reader.by_path(value) if not label.endswith(INTERNAL)])
 
     def _summary(self, value: Any) -> int | None:
         if self._is_left_out(value):
@@ -178,6 +198,8 @@ class ValueReader:
             return checksum(value.tell())
         if _is_handle_of_data(value):
             self.incomparable[self._path] = None
+        elif _is_unreadable(value):
+            self.unreadable[self._path] = None
         return None
 
 
@@ -186,12 +208,26 @@ def _is_handle_of_data(value: object) -> bool:
     cls = type(value)
     if is_of_program(cls.__module__) or is_data(value):
         return False
+    is_container = hasattr(cls, "__getitem__") and not is_standard(cls)
+    return (is_container and _refuses_pickle(value)) or hasattr(cls, "cursor") or hasattr(cls, "fetchone")
+
+
+def _is_unreadable(value: object) -> bool:
+    """Return whether a library's object has memory in compiled code that it refuses to pickle, as ``SuperLU`` does."""
+    cls = type(value)
+    adapter = adapter_of(cls)
+    # A compiled class that does not name its module claims to be a builtin.
+    is_of_library = not is_standard(cls) or (cls.__module__ == "builtins" and adapter != Adapter())
+    is_read = adapter.is_whole or is_data(value) or _name_of_code(value) is not None
+    return is_of_library and not is_read and compiled_bytes(cls) > 0 and _refuses_pickle(value)
+
+
+def _refuses_pickle(value: object) -> bool:
     try:
-        if hasattr(cls, "__getitem__") and not is_standard(cls):
-            reduced(value)
+        reduced(value)
     except Exception:  # classes refuse with errors of any type
         return True
-    return hasattr(cls, "cursor") or hasattr(cls, "fetchone")
+    return False
 
 
 def _variables(reached: Globals) -> Iterator[tuple[str, object]]:
@@ -224,7 +260,7 @@ def _parts(value: Any) -> dict[str, object] | None:
 
 
 def _name_of_code(value: Any) -> str | None:
-    """Return what tells a function, a class or a module from others. The sources tell whether it has been edited."""
+    """Return a name for a function, class or module, and None for any other value. Edits are detected elsewhere."""
     cls = type(value)
     if cls is FunctionType and value.__name__ == "<lambda>":
         code = value.__code__
@@ -234,7 +270,7 @@ def _name_of_code(value: Any) -> str | None:
     if issubclass(cls, FunctionType | type | ModuleType | np.ufunc):
         return str(value.__name__)
     is_wrapper = callable(value) and cls is not MethodType and "__wrapped__" in getattr(value, "__dict__", ())
-    return _name_of_code(value.__wrapped__) if is_wrapper else None  # its own state is a cache
+    return _name_of_code(value.__wrapped__) if is_wrapper else None  # the wrapper's own state is only a cache
 
 
 def _varies(number: Any) -> bool:

@@ -19,7 +19,7 @@ from taskgraph.core.protocol.paths import listed, outermost
 from taskgraph.core.protocol.verdict import Assurance, CheckResult, Facts, ResumeVerdict
 from taskgraph.core.record.words import counted
 from taskgraph.core.system.driver_source import arguments_of, shows_steps, source_of
-from taskgraph.core.system.file_digests import digest_of_file
+from taskgraph.core.system.fingerprints import digest_of_file
 from taskgraph.errors import TaskgraphError
 from taskgraph.loops.outputs.places import remove_if_empty
 from taskgraph.loops.outputs.records import HOME

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakKeyDictionary
 
-from taskgraph.core.checkpoints.beginning import FILE, POSITION
+from taskgraph.core.checkpoints.beginning import POSITION
 from taskgraph.core.checkpoints.same_name import JobNumber, identity_of
 from taskgraph.core.definition import Audit, Encoded, JoinedRanks, ReplayRecorder, UserCode
 from taskgraph.core.engine.site import conclude
@@ -173,8 +173,7 @@ class TrainerDefinition(GraphDefinition):
     def replica_of(self, task: Task, framework: Framework) -> Replica:
         """Return a new task with its protected state."""
         replica = super().replica_of(task, framework)
-        files = {FILE + role: version for role, version in self._files.items()}
-        replica.began = self._began | files if replica.id == 0 else self._began
+        replica.began = self._began
         replica.read_checkpoint = self._resumer.restore
         return replica
 

@@ -23,7 +23,7 @@ import torch
 from taskgraph.core.system.invocation import without_scratch
 from taskgraph.core.system.origin import is_of_program
 from taskgraph.core.system.processes import Process
-from taskgraph.state.cpython.flow import code_within, digest_of_code
+from taskgraph.state.cpython.flow import code_within, digest_of_code, sets_in
 from taskgraph.state.digest import checksum
 from taskgraph.training.holders import ArrayCopy, Elements, GlobalVariable, Holder, StreamPosition
 from taskgraph.training.scan import Scan
@@ -31,6 +31,7 @@ from taskgraph.training.scan import Scan
 _VALUES = "values"
 _CODE = f"code in Python {sys.version_info.major}.{sys.version_info.minor}"
 """The bytecode of another version cannot be compared."""
+_SETS = f"sets of the {_CODE}"
 _LENGTH = "length "
 """Precedes the path of an integer that may grow with the job."""
 _LARGEST_NUMBER = 1e9
@@ -91,6 +92,7 @@ class Fingerprint:
         functions = [function for function in scan.functions if function.__name__ not in _NOT_OF_STEPS]
         self._rules, self._words = rules, _words_in(functions)
         self._code = checksum(sorted({digest_of_code(one.__code__) for one in functions if rules.has_code}))
+        self._sets = checksum(sorted(sets for one in functions if rules.has_code and (sets := sets_in(one.__code__))))
         self._texts = {("", repr(extra))}
         self._lengths: dict[str, int] = {}
         values = [*roots.items(), *(item for holder in scan.holders for item in self._values_in(holder))]
@@ -126,6 +128,7 @@ class Fingerprint:
     def digests(self) -> dict[str, int]:
         """Return what a checkpoint stores."""
         digests = {_VALUES: checksum((sorted(self._texts), sorted(self._lengths))), _CODE: self._code}
+        digests[_SETS] = self._sets
         return digests | {_LENGTH + path: value for path, value in self._lengths.items()}
 
     def matches(self, saved: Mapping[str, int], more_steps: MoreSteps) -> bool:

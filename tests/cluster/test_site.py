@@ -22,7 +22,7 @@ from test_own_script import (
 )
 
 import taskgraph as tg
-from tests.helpers import study
+from tests.helpers import study, tutorial_study
 from tests.programs.batch import plain
 
 PRTERUN = {"OMPI_PRTERUN": str(Path(sys.executable).with_name("taskgraph-prterun"))}
@@ -181,3 +181,42 @@ def test_without_no_kill_the_recommended_script_finishes_that_study_after_a_requ
     assert (job.finish(240), restarts(lab, job)) == ("COMPLETED", 1), job.text()
     assert re.search(r"checkpoint [1-9].* job 'spin-up'", job.text()), job.text()
     study.assert_results_are_right(script.directory / "results")
+
+
+@pytest.mark.timeout(900)
+def test_the_tutorials_study_keeps_its_finished_jobs_through_a_time_limit_a_lost_first_host_and_scancel(lab, script):
+    (script.directory / "study.py").write_text(tutorial_study.STUDY)
+    (script.directory / "study.sh").write_text(tutorial_study.BATCH_SCRIPT)
+    names = ["spin-up", "harvest-0.2", "harvest-0.5", "harvest-0.8"]
+    slow = [script.directory / f"slow {name}" for name in names[1:]]
+    for file in slow:
+        file.touch()
+    directives = re.findall(r"--\S+", " ".join(re.findall("#SBATCH.*", tutorial_study.BATCH_SCRIPT)))
+
+    def submit():
+        return script.submit("exec bash study.sh", *directives, env={"TASKGRAPH_CHECKPOINT_EVERY": "auto"})
+
+    first = submit()
+    first.wait_for_line("^harvest-0.2 110$")
+    lab.admin(HEAD, "scontrol", "update", f"jobid={first.number}", "timelimit=2")  # Slurm's warning is due at once
+    first.wait_for_line("requeuing Slurm job")
+    lab.admin(HEAD, "scontrol", "update", f"jobid={first.number}", "timelimit=60")
+    slow[0].unlink()
+
+    first.wait_for_line("^harvest-0.5 110$")
+    lab.power_off("n1", silently=False)
+    lab.wait_for(lambda: restarts(lab, first) == 2 and lab.state(first.number) == "PENDING", "it is requeued", 180)
+    slow[1].unlink()
+    lab.reboot("n1")
+
+    first.wait_for_line("^harvest-0.8 110$")
+    lab.run(HEAD, "scancel", first.number)
+    assert first.finish() == "CANCELLED", first.text()
+    slow[2].unlink()
+    second = submit()
+    assert second.finish() == "COMPLETED", second.text()
+    tutorial_study.assert_results_are_those_of_numpy(script.directory / "results")
+    assert re.findall(r"(?m)^(\S+) 0$", first.text() + second.text()) == names
+
+    third = submit()
+    assert (third.finish(), re.findall(r"(?m)^(\S+) 0$", third.text())) == ("COMPLETED", names), third.text()

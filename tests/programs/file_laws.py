@@ -33,7 +33,7 @@ from taskgraph.loops.outputs.files import OutputFiles
 from taskgraph.loops.outputs.records import HOME
 from taskgraph.loops.outputs.start import ProgramStart
 from taskgraph.notices import say
-from taskgraph.state import audit
+from taskgraph.state import file_events
 
 STEPS, LIVES, LAG, LIMIT_S = 24, 9, 2, 60
 KILLED, STOPPED, FAILED = 9, 75, 3
@@ -53,7 +53,7 @@ def begin(name, arguments, before_the_loop, *, resumes, attempt=0):
     os.environ.pop("TG_JOURNAL", None)  # the model has imported taskgraph too, but a life is not its child
     program = ProgramStart()
     program.listen()
-    audit.listeners[:] = [program.hear]
+    file_events.listeners[:] = [program.hear]
     files = OutputFiles(program)
     result = before_the_loop()
     files.configure(Config(name=name, num_tasks=1, supervised=supervised))

@@ -22,7 +22,7 @@ from taskgraph.loops.outputs.files import OutputFiles
 from taskgraph.loops.outputs.records import HOME
 from taskgraph.loops.outputs.start import ProgramStart
 from taskgraph.notices import say
-from taskgraph.state import audit
+from taskgraph.state import file_events
 
 STEPS, KILLED = 30, 9
 NAMES = ["a", "b c", "d/e", "d/f;\n%", "g/e", "g/h"]
@@ -111,7 +111,7 @@ def live(seed, life, store):
     trace.hook = lambda point, subject: die(0.05)
     program = ProgramStart()
     program.listen()
-    audit.listeners[:] = [program.hear]
+    file_events.listeners[:] = [program.hear]
     files = OutputFiles(program)
     held = before_the_loop(seed)
     states = pickle.loads(store.read_bytes()) if store.exists() else []

@@ -110,7 +110,7 @@ def test_the_files_that_the_program_reads_and_overwrites_are_known(tmp_path):
         import json, os, tomllib
         import numpy as np
         import taskgraph as tg
-        from taskgraph.state import audit
+        from taskgraph.core.system import file_use
         import module
 
         tomllib.load(open("deck.toml", "rb"))
@@ -121,19 +121,21 @@ def test_the_files_that_the_program_reads_and_overwrites_are_known(tmp_path):
         os.remove("removed")
         os.replace("new", "replaced")
 
+        found = []
         def program(comm):
             open("in_function").close()
+            found.append(file_use.FILE_USE.inputs())
             for _ in comm.steps(2):
                 pass
 
         tg.run(program, name="files", checkpoint="checkpoints")
-        found = [audit.files_read(), audit.files_overwritten()]
-        audit.MOST_FILES = 3
-        open("unused", "r+").close()
-        print(json.dumps([*found, audit.files_read(), audit.files_overwritten()]))
+        found = [found[0], file_use.FILE_USE.overwritten()]
+        file_use._MOST_STORED = 3
+        open("unused", "w").close()
+        print(json.dumps([*found, file_use.FILE_USE.overwritten()]))
     """
     read, overwritten, *bounded = output_of(code, tmp_path)
     place = os.path.realpath(tmp_path)
     assert read == [f"{place}/{name}" for name in ("deck.toml", "table.txt", "in_function")]
     assert overwritten == [f"{place}/{name}" for name in ("emptied", "appended", "removed", "new", "replaced")]
-    assert bounded == [read, overwritten]
+    assert bounded == [overwritten]

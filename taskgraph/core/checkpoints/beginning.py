@@ -15,9 +15,9 @@ POSITION = "its position"
 """The key of how many jobs of its name the program had started. That does not count as a difference."""
 FILE = "the file "
 """Precedes the name of a file that `init` has read. Its version may explain a difference, but is none by itself."""
-STEADY, ANY_LENGTH = "steady ", "any length "
-"""These precede the name of an attribute that has further digests: one without the values that differ in each run, such
-as clocks, and one that also leaves out the job's number of epochs."""
+STEADY, ANY_LENGTH, NOISELESS = "steady ", "any length ", "noiseless "
+"""The prefixes for further digests of an attribute. The first leaves out the values that differ in each run, such as
+clocks. The second also leaves out the job's number of epochs, and the third the padding and addresses of libraries."""
 
 
 class TaskDifferences(NamedTuple):
@@ -51,18 +51,23 @@ class TaskBeginning(dict[str, int]):
 
 def identity(began: Mapping[str, int]) -> dict[str, int]:
     """Return the digests that decide whether two tasks began alike."""
-    keys = (key for key in began if not key.startswith((FILE, STEADY, ANY_LENGTH)) and key != POSITION)
+    keys = (key for key in began if not key.startswith((FILE, STEADY, ANY_LENGTH, NOISELESS)) and key != POSITION)
     return {key: began.get(STEADY + key, began[key]) for key in keys}
 
 
-def differences(own: Mapping[str, int], saved: Mapping[str, int]) -> TaskDifferences:
-    """Compare a new task with the beginning that a checkpoint has saved."""
+def differences(own: Mapping[str, int], saved: Mapping[str, int], *, counts_noise: bool = False) -> TaskDifferences:
+    """Compare a new task with the beginning that a checkpoint has saved.
+
+    What looks like noise may be data, such as a DNA sequence in an array of characters. So a caller passes
+    `counts_noise` if nothing else says that the two tasks belong to the same job.
+    """
     version = saved.get(VERSION_KEY, 1 if LINKAGES in saved else 0)
     if isinstance(own, TaskBeginning) and version < own[VERSION_KEY]:
         own = own.in_version(version)
     names, lengths = list[str](), list[str]()
     for key in differing(identity(saved), identity(own)):
-        if own.get(key) != saved.get(key):
+        is_noise = NOISELESS + key in own and own[NOISELESS + key] == saved.get(NOISELESS + key)
+        if own.get(key) != saved.get(key) and (counts_noise or not is_noise):
             is_length = ANY_LENGTH + key in own and own[ANY_LENGTH + key] == saved.get(ANY_LENGTH + key)
             (lengths if is_length else names).append(key if key == LINKAGES else f"self.{key}")
     files = [key for key in differing(saved, own, only_common=True) if key.startswith(FILE)]

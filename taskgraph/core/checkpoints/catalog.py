@@ -94,6 +94,8 @@ class ResumePoint:
         """Say where `newest` is, and why the job starts from it."""
         final = "" if self.verdict.action is StartAction.RESUME else ", the final state of a finished run"
         returns = ", so it returns the results of that run" if self.verdict.action is StartAction.RETURN else ""
+        if returns and self.verdict.remedy:
+            returns += f". To compute it anyway, pass resume={self.verdict.remedy!r}"
         return f"{without_login(str(config.checkpoint))}{final}: job {config.name!r} {self.verdict.why}{returns}"
 
 

@@ -12,9 +12,10 @@ from taskgraph.core.checkpoints.beginning import identity
 from taskgraph.core.checkpoints.inputs import ARGUMENTS, command_line, differences, is_only_longer
 from taskgraph.core.checkpoints.job_files import JobFiles
 from taskgraph.core.protocol.checkpoints import Manifest, inputs_of
-from taskgraph.core.protocol.job_facts import MIXED, JobFacts, change_of, grows_with_epochs
+from taskgraph.core.protocol.job_facts import MIXED, NOISY, ORDER, JobFacts, change_of, grows_with_epochs
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.protocol.stored_jobs import StoredJob
+from taskgraph.core.system.invocation import with_scratch
 
 _OLDER = "an earlier version of taskgraph has written it"
 
@@ -42,6 +43,13 @@ def compare_facts(job: StoredJob, config: Config, now: JobFacts, ignored: Contai
         return replace(job, changes=(_OLDER,))
     pairs = {name: (old, now.values[name]) for name, old in then.values.items() if name in now.values}
     changed = {name: (old, new) for name, (old, new) in pairs.items() if old.exact != new.exact and name not in ignored}
+    is_interrupted = is_of_series(job.manifest, now)
+    if is_interrupted or declares_inputs(config.inputs):
+        changed = {
+            name: (old, new) for name, (old, new) in changed.items() if new.differs_from(old) or NOISY not in new.stable
+        }
+    reordered = [name for name in changed if name.endswith(ORDER) and name not in now.unread]
+    changed = {name: pair for name, pair in changed.items() if not name.endswith(ORDER)}
     lasting = {name: (old, new) for name, (old, new) in changed.items() if new.differs_from(old)}
     edited = {
         name: pair
@@ -67,21 +75,25 @@ def compare_facts(job: StoredJob, config: Config, now: JobFacts, ignored: Contai
         job,
         position=then.position,
         values=tuple(parameters),
-        numbers=tuple(text for text, (old, new) in parameters.items() if None not in (old.number, new.number)),
+        numbers=tuple(text for text, (old, new) in plain.items() if None not in (old.number, new.number)),
         edits=tuple(plain),
         has_other_objects=has_other_objects and job.manifest.epochs == config.epochs,
         changes=tuple(changes),
         surroundings=tuple(surroundings if then.directory else [_OLDER, *surroundings]),
         has_other_command=then.command != now.command,
-        has_other_data=any(name not in now.unread for name in changed),
-        is_interrupted=bool(then.series) and then.series == now.series,
+        has_other_data=bool(reordered) or any(name not in now.unread for name in changed),
+        unsure=tuple(f"{name.removesuffix(ORDER)} has another order" for name in reordered),
+        is_interrupted=is_interrupted,
     )
 
 
-def compare_files(
-    job: StoredJob, config: Config, now: JobFacts, files: JobFiles, loaded: Mapping[str, str]
-) -> StoredJob:
-    """Add the comparison of the files, the code and the notes. `loaded` is as in `JobFiles.changed_software`."""
+def is_of_series(manifest: Manifest, now: JobFacts | None) -> bool:
+    """Return whether an interrupted run of the current command has written a checkpoint."""
+    return bool(now and now.series and manifest.facts and manifest.facts.series == now.series)
+
+
+def compare_files(job: StoredJob, config: Config, now: JobFacts, files: JobFiles) -> StoredJob:
+    """Add the comparison of the files, the code and the notes."""
     then, note = job.manifest.facts or JobFacts(), files.during
     job = replace(job, is_mixed=MIXED in note.incomparable)
     if not job.is_finished:
@@ -95,17 +107,27 @@ def compare_files(
     code = [
         f"the code of {name} has changed"
         for name, old in then.code.items()
-        if (now.code[name].digest != old.digest if name in now.code else files.is_edited(old.source, loaded))
+        if (now.code[name].digest != old.digest if name in now.code else files.is_edited(old.source))
+    ]
+    # Likewise, one that is reached only now may be in a module that they had imported late, which is among their files.
+    known = {old.digest for old in then.code.values()}
+    code += [
+        f"the tasks now use {name}"
+        for name, new in now.code.items()
+        if then.code and not (name in then.code or new.digest in known or with_scratch(new.source) in note.files)
     ]
     changes = code + ["its end was not recorded"] * (note.status is None)
     unknown = [f"{name} cannot be compared" for name in note.incomparable if name != MIXED]
-    surroundings = files.changed_software(loaded)
+    unreadable = () if declares_inputs(config.inputs) else note.unreadable
+    surroundings = files.changed_software()
     (surroundings if declares_inputs(config.inputs) else changes).extend(unknown)
     return replace(
         job,
         files=tuple(files.changed_inputs()),
         driver_files=tuple(files.changed_driver_files()),
-        outputs=tuple(files.lost_outputs()),
+        outputs=tuple(dict.fromkeys([*files.lost_outputs(), *(() if config.resume == "changed" else note.missing)])),
+        is_cleared=files.are_outputs_cleared(),
+        unsure=(*job.unsure, *(f"{name} cannot be compared" for name in unreadable)),
         code=tuple(code),
         changes=(*job.changes, *changes),
         surroundings=(*job.surroundings, *surroundings),

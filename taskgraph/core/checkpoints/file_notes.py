@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 
 from taskgraph.core.protocol.job_facts import JobNote
 from taskgraph.core.system.file_use import FILE_USE, MOST_FILES, Accesses, names_in, open_files
-from taskgraph.core.system.fingerprints import fingerprints_of, stamp_of
+from taskgraph.core.system.fingerprints import ABSENT, Stamp, fingerprints_of, stamp_of
 from taskgraph.core.system.invocation import without_scratch
 from taskgraph.core.system.origin import is_installed
 
@@ -21,10 +21,11 @@ _CHANGED_MEANWHILE = "changed"
 
 def note_of_outputs(accesses: Accesses, before: Accesses | None = None) -> JobNote:
     """Describe what a stretch has written, and what it and the one `before` have needed of earlier jobs."""
+    accesses.settle()
     written = {path: replaces for path, replaces in accesses.written.copy().items() if not is_installed(path)}
     stretches = [accesses] if before is None else [before, accesses]
     return JobNote(
-        outputs=dict.fromkeys(written, "") | fingerprints_of(written),
+        outputs=dict.fromkeys(written, ABSENT) | fingerprints_of(written),
         replaced=frozenset(path for path, replaces in written.items() if replaces),
         updated=frozenset(accesses.updated.copy()),
         used=frozenset(path for one in stretches for path in one.read.copy() if not is_installed(path)),
@@ -32,10 +33,19 @@ def note_of_outputs(accesses: Accesses, before: Accesses | None = None) -> JobNo
     )
 
 
+def fingerprints_of_read(
+    read: Mapping[str, tuple[Stamp | None, object]], budget: int, further: Iterable[str] = ()
+) -> dict[str, str]:
+    """Return the fingerprints of some `Accesses.inputs`. A file that the program has tried in vain must stay absent."""
+    absent = {path: ABSENT for path, (stamp, _) in read.items() if stamp is None and not os.path.isdir(path)}
+    return absent | fingerprints_of([*read, *further], budget)
+
+
 def with_inputs(note: JobNote, accesses: Accesses, further: Iterable[str], budget: int) -> JobNote:
     """Add what a stretch has read and listed to its note, and some further files."""
-    stamps = {path: stamp for path, (stamp, _) in accesses.inputs().items()}
-    files = fingerprints_of([*stamps, *(path for path in further if path not in note.outputs)], budget)
+    read = accesses.inputs()
+    stamps = {path: stamp for path, (stamp, _) in read.items()}
+    files = fingerprints_of_read(read, budget, (path for path in further if path not in note.outputs))
     # A subprocess or another rank may have made these for the job, and will do so again.
     transient = {
         path for path in stamps.keys() & files.keys() if not (one := stamps[path]) or one.changed > accesses.began

@@ -1,10 +1,11 @@
-"""Compare the files and libraries of a stored job with those that are there now.
+"""Compare the files and libraries of a stored job with those that exist now.
 
-A job does this before it returns its results, and ``taskgraph run`` before it skips a script.
+A job does this before it resumes or returns its results, and ``taskgraph run`` does it before it skips a script.
 
-The program itself may have changed a job's files afterwards, as when each job overwrites ``latest.npy``. If that made
-the job compute again, a long study would never get past it. So the notes of each job name the next one, and a
-difference is judged by the first thing that the program did with the file after the job:
+The program itself may have changed a job's files after the job, as when each job overwrites ``latest.npy``. If that
+made the job compute again, a long study would never get past it. So the notes of each job link to the next job, and a
+difference is judged by the first thing that the program did with the file after the job. A *lost* output makes the job
+compute again. A *forgone* output does not, and `FileUse` raises an error if the program then tries to read it.
 
 =============================  ===================================  ===========================================
 afterwards the program has     an output that differs               a file that the driver has read or named
@@ -27,29 +28,35 @@ from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.protocol.checkpoints import Manifest
 from taskgraph.core.protocol.job_facts import JobFacts, JobLink, JobNote, merged
-from taskgraph.core.system.file_digests import shown
 from taskgraph.core.system.file_use import FILE_USE, is_listed, names_in
 from taskgraph.core.system.fingerprints import FileFingerprint, is_still_there, is_unchanged, stamp_of
-from taskgraph.core.system.invocation import with_scratch, without_scratch
+from taskgraph.core.system.invocation import shown, with_scratch, without_scratch
 from taskgraph.core.system.libraries import has_build
+
+Digests = Mapping[str, str] | None
 
 
 class JobFiles:
-    """The files of a stored job. The methods return phrases for the user, and raise the errors of the store.
+    """The files of a stored job. Most methods return one phrase for the user per difference, and raise store errors.
 
     Parameters
     ----------
     directory
-        The working directory that takes the place of the job's, since a study may have been moved or copied.
+        The current working directory. It replaces the job's in all paths, since a study may have been moved or copied.
+    loaded
+        The digests of the modules that this process has imported, by path.
 
     Attributes
     ----------
     during, after
-        What the ranks have noted of the job, and what the driver has done up to the next one. Their paths are today's.
+        The merged notes on the job itself, and on what the driver did between this job and the next. Their paths are
+        translated to the current working directory and scratch directory.
     """
 
-    def __init__(self, store: CheckpointStore, notes: Iterable[JobNote], facts: JobFacts, directory: str) -> None:
-        self._store, self._facts = store, facts
+    def __init__(
+        self, store: CheckpointStore, notes: Iterable[JobNote], facts: JobFacts, directory: str, loaded: Digests = None
+    ) -> None:
+        self._store, self._facts, self._loaded = store, facts, loaded or {}
         self._place = partial(_today, old=facts.directory, new=directory)
         self.during, self.after = _split(
             one.with_paths(partial(_today, old=one.directory, new=directory)) for one in notes
@@ -57,40 +64,60 @@ class JobFiles:
         self._later, self._seen = [self.after], set[str]()
 
     @classmethod
-    def of(cls, store: CheckpointStore, manifest: Manifest, directory: str) -> JobFiles:
+    def of(cls, store: CheckpointStore, manifest: Manifest, directory: str, loaded: Digests = None) -> JobFiles:
         """Read the notes of the job that has written a checkpoint."""
         notes = ask(store, partial(store.records.notes, manifest.origin))
-        files = cls(store, notes, manifest.facts or JobFacts(), directory)
-        files._seen.add(manifest.origin)  # a later run may have had the jobs in another order
+        files = cls(store, notes, manifest.facts or JobFacts(), directory, loaded)
+        files._seen.add(manifest.origin)  # the links may form a cycle, if a later run had another order of jobs
         return files
 
-    def changed_inputs(self, *, with_transient: bool = True) -> list[str]:
-        """Compare what the tasks have read or listed, and the files that ``inputs=`` names."""
+    def changed_inputs(self, *, with_transient: bool = True, since: float = 0.0) -> list[str]:
+        """Compare the files that the tasks have read or listed, and those that ``inputs=`` names.
+
+        If a time is given, a difference counts only if the file exists and was changed `since` then.
+        """
         note = self.during
         ignored = {*note.outputs, *(() if with_transient else note.transient)}
         paths = _changed({path: one for path, one in note.files.items() if path not in ignored})
         paths += [path for path in _changed(note.named) if not self._is_written(path)]
-        return _phrases(paths) + list(self._changed_listings())
+        changes = dict.fromkeys(paths, "has changed") | dict(self._changed_listings())
+        return [f"{shown(path)} {change}" for path, change in changes.items() if not since or _is_newer(path, since)]
 
     def changed_driver_files(self) -> list[str]:
-        """Compare the files that were read before the job."""
-        paths = _changed({self._place(path): one for path, one in self._facts.files.items()})
-        return _phrases(path for path in paths if not self._is_written(path))
+        """Compare the files that the driver has read before the job."""
+        return _phrases(self._changed_driver_paths)
 
-    def changed_software(self, loaded: Mapping[str, str]) -> list[str]:
-        """Compare sources and libraries. `loaded` has the digests of the sources as this process has imported them."""
+    def changed_software(self) -> list[str]:
+        """Compare the program's modules and the libraries."""
         libraries = {**self.during.libraries, **self._facts.libraries}
         others = [f"the library {name} differs" for name, one in libraries.items() if not has_build(name, *one)]
-        return _phrases(self._place(path) for path in self._facts.sources if self.is_edited(path, loaded)) + others
+        return _phrases(map(self._place, filter(self.is_edited, self._facts.sources))) + others
 
-    def is_edited(self, source: str, loaded: Mapping[str, str]) -> bool:
-        """Return whether one of the job's sources has changed, given its stored path."""
-        path, digest = self._place(source), self._facts.sources.get(source, "")
+    def edited_paths(self) -> list[str]:
+        """Return the paths of the modules and of the driver's input files that have changed."""
+        return [*map(self._place, filter(self.is_edited, self._facts.sources)), *self._changed_driver_paths]
+
+    def is_edited(self, source: str) -> bool:
+        """Return whether one of the job's modules has changed, given its stored path."""
+        path, digest, loaded = self._place(source), self._facts.sources.get(source, ""), self._loaded
+        if path not in loaded:  # it may have been imported from another checkout
+            others = {loaded[one] for one in loaded if _module_file(one) == _module_file(path)}
+            if others := others - {one for name, one in self._facts.sources.items() if name != source}:
+                return digest not in others
         return loaded.get(path, digest) != digest or not is_unchanged(path, digest)
+
+    @cached_property
+    def _changed_driver_paths(self) -> list[str]:
+        paths = _changed({self._place(path): one for path, one in self._facts.files.items()})
+        return [path for path in paths if not self._is_written(path)]
 
     def lost_outputs(self) -> list[str]:
         """Name the outputs without which the job cannot return."""
         return _losses(path for path, is_lost in self._differing_outputs.items() if is_lost)
+
+    def are_outputs_cleared(self) -> bool:
+        """Return whether this process has removed or replaced one of the `lost_outputs`."""
+        return any(is_lost and FILE_USE.earlier.written.get(path) for path, is_lost in self._differing_outputs.items())
 
     def forgone_outputs(self) -> list[str]:
         """Return the paths of the outputs that are gone, and that the program has not needed."""
@@ -99,8 +126,8 @@ class JobFiles:
     def removed_outputs(self) -> list[str]:
         """Name the outputs of an unfinished job that someone has removed or cut short.
 
-        The job may have gone on after its last note. So a file that it replaces may have any content, and may even be
-        missing if the job could be one that keeps only its latest files.
+        The job may have run on after it stored its last note. So a file that the job replaces may have any content.
+        Such a file may even be missing, if the job may be one that deletes its older outputs.
         """
         note, found = self.during, []
         keeps_all = len(note.outputs) > 1 and all(note.outputs.values())
@@ -116,7 +143,7 @@ class JobFiles:
         return {path: is_lost for path in differing if (is_lost := self._is_lost(path)) is not None}
 
     def _is_lost(self, path: str) -> bool | None:
-        """Apply the table to an output that differs. Return None if it is there, within a file that has grown."""
+        """Apply the module's table to an output that differs: True if lost, False if forgone, None if it is there."""
         size, is_used = None, False
         for note in self._afterwards():
             is_used = is_used or path in note.used or any(is_listed(path, listing) for listing in note.listed)
@@ -129,12 +156,12 @@ class JobFiles:
             return None
         return is_used or not _is_in_scratch(path)
 
-    def _changed_listings(self) -> Iterator[str]:
+    def _changed_listings(self) -> Iterator[tuple[str, str]]:
         for listing, names in self.during.listings.items():
             for name in sorted(set(names).symmetric_difference(names_in(listing))):
                 path = os.path.join(os.path.dirname(listing), name)
                 if not (f"{self._store.path}/".startswith(f"{path}/") or self._is_written(path)):
-                    yield f"{shown(path)} {'is gone' if name in names else 'is new'}"
+                    yield path, "is gone" if name in names else "is new"
 
     def _is_written(self, path: str) -> bool:
         """Return whether the job or the rest of its program has written to a file, or into a directory."""
@@ -162,12 +189,21 @@ def _split(notes: Iterable[JobNote]) -> tuple[JobNote, JobNote]:
 
 
 def _today(stored: str, old: str, new: str) -> str:
-    """Return where a stored path leads now, given the working directory of then and of now."""
+    """Translate a stored path to this run, given the `old` and the `new` working directory."""
     path, old = with_scratch(stored), with_scratch(old)
     if old in ("", new) or not os.path.isabs(path):
         return path
     moved = os.path.normpath(os.path.join(new, relative := os.path.relpath(path, old)))
     return moved if not relative.startswith("../") or os.path.exists(moved) else path
+
+
+def _module_file(path: str) -> str:
+    """Return the end of a source file's path that names its module."""
+    return "/".join(path.split("/")[-2 if path.endswith("/__init__.py") else -1 :])
+
+
+def _is_newer(path: str, time: float) -> bool:
+    return (stamp := stamp_of(path)) is not None and stamp.changed > time * 1e9
 
 
 def _is_in_scratch(path: str) -> bool:

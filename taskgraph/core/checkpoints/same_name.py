@@ -22,12 +22,13 @@ from taskgraph.core.checkpoints.comparison import (
     compare_files,
     compare_options,
     declares_inputs,
+    is_of_series,
     parameters_of,
 )
 from taskgraph.core.checkpoints.heartbeat import wait_for_rescue
 from taskgraph.core.checkpoints.job_files import JobFiles
 from taskgraph.core.checkpoints.place import anchored
-from taskgraph.core.checkpoints.series import why_requeued
+from taskgraph.core.checkpoints.series import StoreMark, read_repeats, repeats_mark, why_requeued
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.definition import Conclude, FactSource
@@ -35,6 +36,7 @@ from taskgraph.core.protocol.checkpoints import Manifest, Name, Survey, in_order
 from taskgraph.core.protocol.job_facts import JobFacts, JobNote, LatestRun, ReadValue
 from taskgraph.core.protocol.stored_jobs import StoredJob, choose_number, resembles_another
 from taskgraph.core.system import invocation
+from taskgraph.core.system.file_use import FILE_USE
 from taskgraph.core.system.supervised import SupervisedAttempt
 from taskgraph.errors import CheckpointUnavailable, TaskgraphError
 from taskgraph.ids import TaskId
@@ -104,6 +106,8 @@ class JobNumber:
         What the manifests of the job will have. None: its kind of program supplies none.
     why_new
         Why the job leaves the stored job at its position alone, if it does. Only the root knows that.
+    repeats
+        The origin of that stored job, if this series has finished it with the same inputs.
     files
         Those of the stored job, once the root has compared them.
     """
@@ -117,7 +121,7 @@ class JobNumber:
         self._evidence: FactSource | None = None
         self._other_tasks: dict[Name, tuple[str, ...]] = {}
         self.facts: JobFacts | None = None
-        self.why_new = ""
+        self.why_new = self.repeats = ""
         self.files: JobFiles | None = None
 
     @property
@@ -125,6 +129,21 @@ class JobNumber:
         """The options of the job, with the number in its name."""
         name = self.name(self._number)
         return self._given if name == self._given.name else replace(self._given, name=name)
+
+    @property
+    def has_skipped(self) -> bool:
+        """Whether the driver has left out the first jobs of this name. Only the root knows that."""
+        return self._jobs.has_skipped
+
+    @property
+    def place_in_program(self) -> str:
+        """A key for the job that is the same in each run of its command, whatever number the job gets."""
+        return " ".join([self._given.name, str(self._position), *(self.facts or JobFacts()).command.values()])
+
+    @property
+    def repeats_mark(self) -> StoreMark:
+        """The file with the `Repeats` of this program."""
+        return repeats_mark(anchored(str(self._given.checkpoint), os.getcwd()), (self.facts or JobFacts()).series)
 
     def name(self, number: int) -> str:
         """Return the name of the job with a number."""
@@ -171,7 +190,9 @@ class JobNumber:
             own = beginning_of(task)
             first = first or dict(own)
             for number in undecided:
-                if (saved := self.beginning(number, manifests[number], task)) and any(new := differences(own, saved)):
+                saved = self.beginning(number, manifests[number], task)
+                is_vouched = declares_inputs(self._given.inputs) or is_of_series(manifests[number], self.facts)
+                if saved and any(new := differences(own, saved, counts_noise=not is_vouched)):
                     found[number] = new
 
         def choose(of_ranks: list[dict[int, TaskDifferences]]) -> tuple[int, int]:
@@ -215,8 +236,12 @@ class JobNumber:
         if then is not None and then.batch_job == self.facts.batch_job and then.restarts < self.facts.restarts:
             job = replace(job, is_requeued=bool(why_requeued(str(self._given.checkpoint))))
         if then is not None and job.is_of_use(self._given) and not needs.calls_engine:
-            self.files = JobFiles.of(store, job.manifest, os.getcwd())
-            job = compare_files(job, self._given, self.facts, self.files, self._evidence.sources())
+            self.files = JobFiles.of(store, job.manifest, os.getcwd(), dict(FILE_USE.sources().values()))
+            job = compare_files(job, self._given, self.facts, self.files)
+            if job.outputs:
+                origin, repeats = job.manifest.origin, ask(store, partial(read_repeats, self.repeats_mark))
+                is_recomputed = repeats.for_outputs.get(store.job, origin) != origin
+                job = replace(job, is_cleared=job.is_cleared or repeats.is_cleared, is_recomputed=is_recomputed)
             stamped = _with_other_stamps(then, self.facts)
             if stamped and self.files.during.outputs and not needs.saves_process:  # a loop restores its paths
                 job = replace(job, moved=tuple(self._evidence.moved_outputs(stamped, self.files.during.outputs)))
@@ -282,14 +307,15 @@ class JobNumber:
         choice = choose_number(self._given, self._position, jobs, taken)
         if choice.kept is not None:
             self.why_new = f"it differs from job {self.name(choice.kept)!r}, which is kept: {choice.why}"
-            if not jobs[choice.kept].is_finished or jobs[choice.kept].is_shorter_than(self._given):
+            if (kept := jobs[choice.kept]).is_finished and kept.is_interrupted and not kept.inputs:
+                self.repeats = kept.manifest.origin
+            if not kept.is_finished or kept.is_shorter_than(self._given):
                 own = f"{self._store(choice.number).url}/{self.name(choice.number)}"
                 self.why_new += f". To continue that job instead, delete {own} and pass resume='changed'"
-            if choice.kept in self._own and not jobs[choice.kept].is_finished:
+            if choice.kept in self._own and not kept.is_finished:
                 with suppress(TaskgraphError):
                     store = self._store(choice.kept)
-                    origin = jobs[choice.kept].manifest.origin
-                    ask(store, partial(store.records.put_note, origin, "passed", JobNote(is_passed=True)))
+                    ask(store, partial(store.records.put_note, kept.manifest.origin, "passed", JobNote(is_passed=True)))
         goes_on = choice.number in jobs and choice.number in self._own
         return choice.number, self._own[choice.number].position if goes_on else self._position
 

@@ -8,19 +8,20 @@ its file belongs to an interrupted program.
 
     <url>/.unfinished.<command>     the id of the series
     <url>/.requeued.<batch job>     the restart for which taskgraph has requeued a Slurm job, and why
-    <url>/.repeated.<batch job>     the finished jobs that it has computed again since it last did new work
+    <url>/.repeated.<series>        the finished jobs that were computed again; after a requeue, <batch job>
 
 Sweepers use this module too, so it does not import NumPy.
 """
 
 from __future__ import annotations
 
-import json
 import os
 from contextlib import suppress
 from typing import NamedTuple
 
 from taskgraph.core.checkpoints.place import locate
+from taskgraph.core.protocol import typed_json
+from taskgraph.core.protocol.stored_jobs import Repeats
 from taskgraph.core.system import slurm
 
 
@@ -74,24 +75,22 @@ def why_requeued(url: str) -> str:
     return why if restart == str(restarts) else ""
 
 
-def is_stalled(url: str, job: str, *, is_repeat: bool) -> bool:
-    """Note that a job is about to compute. Return True if requeues have brought the program back to the same point.
+def series_repeats_mark(url: str, series: str) -> StoreMark:
+    """Return the file with the `Repeats` of a series. Its name is empty if the program has no series."""
+    return StoreMark(url, series and f".repeated.{series}")
 
-    Parameters
-    ----------
-    is_repeat
-        Whether the job starts afresh although it has finished before.
-    """
-    if not slurm.in_batch_job(os.environ) or not (restart := slurm.restarts(os.environ)):
-        return False
-    mark, repeated = StoreMark(url, f".repeated.{slurm.job_id(os.environ)}"), {}
+
+def repeats_mark(url: str, series: str) -> StoreMark:
+    """Return the file with the `Repeats` of this run. A requeued batch job has one for all of its commands."""
+    is_requeued = slurm.in_batch_job(os.environ) and slurm.restarts(os.environ)
+    return series_repeats_mark(url, slurm.job_id(os.environ) if is_requeued else series)
+
+
+def read_repeats(mark: StoreMark) -> Repeats:
+    """Return the content of such a file."""
     with suppress(ValueError):
-        repeated = json.loads(mark.read())
-    if job not in repeated and is_repeat:
-        mark.write(json.dumps(repeated | {job: restart}))
-    elif job not in repeated:
-        mark.remove()
-    return is_repeat and repeated.get(job, restart) < restart
+        return typed_json.loads(Repeats, mark.read() if mark.name else "")
+    return Repeats()
 
 
 def _requeue_mark(url: str) -> StoreMark:

@@ -36,6 +36,7 @@ from taskgraph.core.protocol.checkpoints import Name
 from taskgraph.core.protocol.ending import Ending, JobEnded
 from taskgraph.core.protocol.etcd_keys import StopRequested
 from taskgraph.core.protocol.inventory import NO_END
+from taskgraph.core.protocol.on_disk import longest_interval_s
 from taskgraph.core.protocol.pacing import Pace
 from taskgraph.core.replicas import Replicas
 from taskgraph.core.snapshots.replica import Replica
@@ -84,7 +85,7 @@ class SingleProcessCheckpoints(NoSnapshots):
         self._schedule = CheckpointSchedule(config, clock)
         self._schedule.begin()
         self._thread: threading.Thread | None = None
-        self._progress_at = 0.0
+        self._progress_at, self._saved_at = 0.0, clock()
         self._last: tuple[Name, Tasks] | None = None
         self._to_mark: list[TaskId] | None = None
         """The tasks with callbacks, once the final state has been written from the live one."""
@@ -102,7 +103,7 @@ class SingleProcessCheckpoints(NoSnapshots):
         self._num_signals = 0
         self._stop: stopping.Stop | None = None
         self._amend: stopping.Amend = stopping.as_it_is
-        self._prepare: Callable[[], None] = lambda: None
+        self._prepare: list[Callable[[], None]] = []
         self._asked_for: Epoch | None = None
         self._watcher: threading.Thread | None = None
         self._forced: Ending | None = None
@@ -121,11 +122,11 @@ class SingleProcessCheckpoints(NoSnapshots):
 
     def amend_stops(self, amend: stopping.Amend) -> None:
         """See `Requests`."""
-        self._amend = amend
+        self._amend = stopping.in_turn(self._amend, amend)
 
     def before_each(self, prepare: Callable[[], None]) -> None:
         """See `Requests`."""
-        self._prepare = prepare
+        self._prepare.append(prepare)
 
     def ask(self, boundary: Epoch, *, goes_on: bool = False) -> None:
         """See `Requests`."""
@@ -289,6 +290,7 @@ class SingleProcessCheckpoints(NoSnapshots):
                 name.boundary,
                 self._catalog.store.url,
             )
+        self._saved_at = self._clock()
         if self._ends(order) and self._catalog.newest == name:
             self._to_mark = [one.id for one in replicas.primaries if one.calls or one.overrides_committed]
 
@@ -338,6 +340,9 @@ class SingleProcessCheckpoints(NoSnapshots):
     def _is_due(self, boundary: Epoch) -> bool:
         every = self._config.checkpoint_every
         if boundary == self._asked_for or self._schedule.is_last_call(boundary):
+            return True
+        limit_s = self._config.max_lost_s if self._config.snapshots == "disk" and not self._schedule.failures else None
+        if limit_s and self._clock() >= self._saved_at + longest_interval_s(limit_s, self._schedule.cost_s or 0.0):
             return True
         if every == "auto" or self._schedule.failures or self._stop is not None:
             return self._clock() >= self._schedule.due
@@ -402,7 +407,8 @@ class SingleProcessCheckpoints(NoSnapshots):
                 loan.give_back()
 
     def _write_files(self, name: Name, tasks: Tasks, *, final: bool = False, loan: Loan | None = None) -> None:
-        self._prepare()
+        for prepare in self._prepare:
+            prepare()
         store = self._catalog.store
         base = None if self._catalog.newest == name else self._catalog.base(final=final)
         store.prepare(name)

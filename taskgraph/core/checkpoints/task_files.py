@@ -68,7 +68,7 @@ class TaskFiles:
         self.handed_over: Mapping[TaskId, HandedOver] = {}
         self.is_needed: Callable[[], bool] = bool
         self._reader = CheckpointReader(store, num_tasks, accepts_edits=accepts_edits)
-        self.before_write: Callable[[], None] = lambda: None
+        self.before_write: list[Callable[[], None]] = []
         self.called, self.url = self._reader.called, store.url
 
     def declare(self, replica: Replica) -> None:
@@ -94,7 +94,8 @@ class TaskFiles:
 
     def prepare(self, name: Name) -> None:
         """Get ready to write files of a checkpoint."""
-        self.before_write()
+        for prepare in self.before_write:
+            prepare()
         self._store.expect(name)
 
     def are_whole(self, boundary: Epoch, tasks: Iterable[TaskId]) -> bool:
@@ -342,14 +343,15 @@ class CheckpointReader:
 
 
 def record_callbacks(
-    store: CheckpointStore, name: Name, progress: CallbackProgress, prepare: Callable[[], None]
+    store: CheckpointStore, name: Name, progress: CallbackProgress, before_write: Iterable[Callable[[], None]]
 ) -> None:
     """Record beside a checkpoint how far the callbacks of this process have come, or warn that this has failed.
 
-    `prepare` is what precedes the files of a checkpoint. It has to cover the output of these callbacks too.
+    `before_write` precedes the files of a checkpoint. It has to cover the output of these callbacks too.
     """
     try:
-        if of_tasks := progress.by_task():
+        of_tasks = progress.by_task()
+        for prepare in before_write if of_tasks else ():
             prepare()
         for task, called in of_tasks.items():
             store.mark_called(name, task, called)

@@ -36,7 +36,7 @@ from taskgraph.core.protocol.checkpoints import Name
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.protocol.history import History
-from taskgraph.core.protocol.stopping import Amend, after_signal, saved_before_error
+from taskgraph.core.protocol.stopping import Amend, after_signal, in_turn, saved_before_error
 from taskgraph.core.snapshots.commit_record import CommitRecords
 from taskgraph.core.snapshots.slots import SlotDir
 from taskgraph.core.system.host_directory import HostDir
@@ -193,11 +193,11 @@ class CheckpointThread:
 
     def amend_stops(self, amend: Amend) -> None:
         """See `Requests`."""
-        self._rounds.wishes.amend = amend
+        self._rounds.wishes.amend = in_turn(self._rounds.wishes.amend, amend)
 
     def before_each(self, prepare: Callable[[], None]) -> None:
         """See `Requests`."""
-        self._files.before_write = prepare
+        self._files.before_write.append(prepare)
 
     def ask(self, boundary: Epoch, *, goes_on: bool = False) -> None:
         """See `Requests`."""

@@ -1,4 +1,9 @@
-"""What a job stores about itself, so that a later run can tell whether it is the same job."""
+"""What a job stores about itself, so that a later run can tell whether it is the same job.
+
+`JobFacts` describe the start of a run, and are part of each checkpoint's manifest. What a rank learns later, such as
+the files that its tasks open, goes into a `JobNote`, a small file beside the checkpoints. An *origin* is the id of the
+run that began a job; all runs that resume the job store their notes under that id.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +14,11 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 EDITED, MIXED = "edited", "its work before an edit"
-"""The name of the note which says that a job has resumed across a change, and the entry of `incomparable` in it."""
+"""A job that resumes across a change stores a note named `EDITED`, with `MIXED` in its `JobNote.incomparable`."""
+NOISY = "~"
+"""The prefix of `ReadValue.stable` for a value that contains padding or addresses of a library's object."""
+ORDER = ".keys()"
+"""The suffix of the name under which the order of a dict is stored."""
 
 
 class ReadCode(NamedTuple):
@@ -20,7 +29,7 @@ class ReadCode(NamedTuple):
 
 
 class JobLink(NamedTuple):
-    """Where the notes of a job are. An empty place is that of the job that refers to it."""
+    """The location of a job's notes. An empty `place` means the same checkpoint directory as the referring job."""
 
     place: str
     job: str
@@ -33,9 +42,9 @@ class ReadValue(NamedTuple):
     Attributes
     ----------
     exact
-        A number as text. Of anything else only a digest is stored, since it may be large or secret.
+        A number as text. Any other value is stored as a digest, since it may be large or secret.
     stable
-        The same without time stamps, job ids and temporary directories, which differ in each run.
+        Like `exact`, but without what differs in each run: time stamps, job ids, temporary directories and noise.
     is_parameter
         Whether it tells jobs apart. Other values only keep a finished job from returning its results.
     """
@@ -52,28 +61,28 @@ class ReadValue(NamedTuple):
         return None
 
     def differs_from(self, other: ReadValue) -> bool:
-        """Return whether the two differ in more than what differs in each run."""
+        """Return whether two values differ, also when what differs in each run is ignored."""
         return self.exact != other.exact and self.stable != other.stable
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobFacts:
-    """How a run of a job began. Each of its manifests has this.
+    """How a run of a job began. Each manifest that the run writes contains these facts.
 
     Attributes
     ----------
     position
-        Its position among the jobs of its name in its program, from 1.
+        The job's position among the jobs of its name in its program, from 1.
     values
-        By the expression that leads to each, such as ``args.rate``.
+        The driver's values that the tasks can reach, each under the expression that leads to it, such as ``args.rate``.
     unread
-        Those of `values` that are options which the code of the tasks does not mention.
+        The names in `values` that are attributes of a namespace, and that the tasks' code does not mention.
     code, code_version
-        That code by name, and the option.
+        The functions and classes that the tasks can reach, by name, and the job's ``code_version=``.
     directory
-        The working directory. Empty: a release has stored the job that did not record all of its files.
+        The working directory. It is empty in jobs of early releases, which did not record all files.
     libraries
-        The main file and the build of each, by name.
+        The main file of each imported library and a digest of its build, by the library's name.
     command
         Digests of the command line, and of the environment variables that the source names.
     surroundings
@@ -104,37 +113,42 @@ class JobFacts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JobNote:
-    """What is learned about a job after its start, mostly by one of its ranks.
+    """What has been learned about a job since its start. Each rank stores its own note, and `merged` combines them.
 
     Attributes
     ----------
     status
-        The status of the job. Only the rank of task 0 gives it.
+        The status of the job. Only the note of task 0's rank has it.
     files, named, outputs
-        The fingerprints of the files that were read, that ``inputs=`` names, and that were written, by path. An output
-        that was removed has an empty one.
+        The fingerprints of the files that were read, that ``inputs=`` names, and that were written, by path. A missing
+        file has an empty fingerprint.
     transient
-        Those of `files` that were made during the job, as by a subprocess.
+        The paths in `files` that were created during the job, as by a subprocess.
     replaced, updated
-        Those of `outputs` whose old content was discarded, and those that were changed in place.
+        The paths in `outputs` whose old content was discarded, and the ones that were changed in place.
     listings
         The names that were found in directories, by patterns such as ``/data/*.nc``.
     used, listed
-        The files and the patterns for which the output of an earlier job had to be there.
+        All files that were read, and all patterns that were listed. An earlier job's output among these is needed.
     libraries
-        Those that were imported during the job, as in `JobFacts`.
+        The libraries that were imported during the job, as in `JobFacts`.
     effects
         The variables and generators of the driver that its epochs have changed.
     incomparable
-        The data of the tasks that no digest covers.
+        The tasks' data that no digest covers and that may change by itself, such as a database.
+    unreadable
+        The tasks' objects whose compiled memory cannot be read. The driver has computed them from things that can be
+        compared, so they count as changed only if any of these has changed.
+    missing
+        A phrase for each output that was lost when the job resumed or returned without computing it again.
     is_passed
         Whether the job has failed, and its program has gone on to another job of its name.
     resumed_by
         The Slurm job that has resumed it last, and its restarts. That run may have failed without a checkpoint.
     is_after, next
-        Whether this note is on what the driver has done after the job, and then the job that followed.
+        Whether this note describes what the driver did after the job; if so, the job that the program ran next.
     time, directory
-        When it was stored, and the working directory of the job.
+        When the note was stored, and the working directory of the job.
     """
 
     status: int | None = None
@@ -150,6 +164,8 @@ class JobNote:
     libraries: Mapping[str, tuple[str, str]] = field(default_factory=dict)
     effects: tuple[str, ...] = ()
     incomparable: tuple[str, ...] = ()
+    unreadable: tuple[str, ...] = ()
+    missing: tuple[str, ...] = ()
     is_passed: bool = False
     resumed_by: tuple[str, int] | None = None
     is_after: bool = False
@@ -169,13 +185,13 @@ _SETS = "transient", "replaced", "updated", "used", "listed"
 
 
 def merged(notes: Iterable[JobNote]) -> JobNote:
-    """Return what some notes say together about a job's results. The latest to see a file knows it best."""
+    """Combine the notes on a job into one. If several notes describe a file, the latest wins."""
     ordered, found = sorted(notes, key=lambda note: note.time), dict[str, Any]()
     for name in (*_BY_PATH, "libraries"):
         found[name] = {key: one for note in ordered for key, one in getattr(note, name).items()}
     for name in _SETS:
         found[name] = frozenset(path for note in ordered for path in getattr(note, name))
-    for name in ("effects", "incomparable"):
+    for name in ("effects", "incomparable", "unreadable", "missing"):
         found[name] = tuple(dict.fromkeys(one for note in ordered for one in getattr(note, name)))
     status = max((note.status for note in ordered if note.status is not None), default=None)
     return JobNote(**found, status=status, next=ordered[-1].next if ordered else None)
@@ -183,16 +199,16 @@ def merged(notes: Iterable[JobNote]) -> JobNote:
 
 @dataclass(frozen=True, slots=True)
 class LatestRun:
-    """What the latest run of a program has meant by a job's name.
+    """The stored jobs that a job's name stood for in the latest run of its program.
 
     Attributes
     ----------
     jobs
-        The names under which its jobs of that name are stored, in the program's order.
+        The names under which the run's jobs of that name are stored, in the program's order.
     has_skipped
-        Whether it has left out the first ones, as a script may do with finished trials.
+        Whether the run has left out the first of these jobs, as a script may do with finished trials.
     program
-        All that its main process has read and written, once it has ended under ``taskgraph run``.
+        All files that the main process has read and written, once the run has ended under ``taskgraph run``.
     """
 
     jobs: tuple[str, ...] = ()

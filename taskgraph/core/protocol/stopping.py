@@ -93,6 +93,11 @@ Amend: TypeAlias = Callable[[Ending, Epoch], Ending]
 """Returns the ending of a job that stops early, given the usual one and the boundary of its checkpoint."""
 
 
+def in_turn(first: Amend, second: Amend) -> Amend:
+    """Return a function that applies two amendments."""
+    return lambda ending, boundary: second(first(ending, boundary), boundary)
+
+
 def as_it_is(ending: Ending, boundary: Epoch) -> Ending:
     """Amend nothing."""
     return ending

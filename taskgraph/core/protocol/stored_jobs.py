@@ -1,11 +1,12 @@
-"""What a job does with the stored runs of its name. These rules serve every kind of program and every launcher.
+"""Decide whether a job resumes, returns stored results or starts afresh, for every kind of program and launcher.
 
-The store keeps the jobs of one name apart by numbers. `choose_number` says which of them a job is, and `decide` what it
-does with that one's newest checkpoint. Their evidence is a `StoredJob`, which compares the stored job with the new one.
+The store numbers the jobs that share a name. `choose_number` finds the stored job that corresponds to the new one, and
+`decide` says what the new job does with its newest checkpoint. Both work on a `StoredJob`, which lists the differences
+between the two. `Repeats` makes sure that an interrupted program does not compute the same jobs forever.
 
 A job's *parameters* are its seed, its number of tasks, its ``inputs=``, and how its tasks begin. Without ``inputs=``
-they include the plain values that the code of its tasks reads. What we infer in this way may keep jobs apart, or be
-named in a warning, but never makes a job fail. In doubt a job computes again: a stale result is worse than that.
+they include the plain values that the code of its tasks reads. Such inferred parameters may keep jobs apart, or be
+named in a warning, but never make a job fail. In doubt a job computes again, since a stale result would be worse.
 
 `decide` takes the first row that applies:
 
@@ -25,7 +26,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterable, Mapping, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -34,6 +35,7 @@ from taskgraph.core.protocol.checkpoints import Manifest
 from taskgraph.core.protocol.paths import differing, listed
 
 _INSISTING = ("require", "changed")
+_REQUIRED = "has resume='require'"
 _AFRESH = "start from scratch with resume='never'"
 
 
@@ -44,31 +46,34 @@ class StoredJob:
     Attributes
     ----------
     manifest
-        Its newest checkpoint.
+        The stored job's newest checkpoint.
     position
-        Its position among the jobs of its name in its program.
+        The stored job's position among the jobs of its name in its program.
     misfit
         A difference that no option can accept, such as another number of tasks.
     inputs, tasks, values
         The parameters that differ: declared ones, attributes of tasks, and values that their code reads.
     numbers
-        Those of `values` that are numbers.
+        The entries of `edits` that are numbers.
     lengths
         The attributes of tasks that differ, but equal the number of epochs in both jobs.
     edits, has_other_objects
-        The plain values that differ, also those that ``inputs=`` keeps from being parameters; and whether others do.
+        The plain values that differ, even if ``inputs=`` keeps them from being parameters; whether other values differ.
     is_vouched
         Whether ``code_version=`` vouches for `driver_files` and `surroundings`.
+    unsure
+        The tasks' values that a change in `driver_files` or `surroundings` may have affected, whatever
+        ``code_version=`` says: an object that cannot be read, or a dict in another order, which a set may also cause.
     is_mixed
-        Whether it has resumed across a change that the user has not confirmed.
+        Whether the stored job has resumed across a change that the user has not confirmed.
     command_line
         How the command line differs, if the job has no ``inputs=``.
     has_other_command, has_other_data
         Whether anything at all differs in the command, or in what the code of the tasks can reach.
     why_other
-        The evidence that it is another job and not an earlier version of this one, if its parameters differ.
+        The evidence that a stored job with other parameters is a different job, and not this one before an edit.
     is_interrupted
-        Whether its program has not ended in order since.
+        Whether the stored job belongs to the current series: its program has not ended in order since.
     is_relaunched, is_requeued
         Whether taskgraph itself has started the program again since: by its supervisor, or through Slurm.
     can_reopen
@@ -76,17 +81,20 @@ class StoredJob:
     files, driver_files
         The input files that have changed: those of the tasks, and those that only the driver has read.
     outputs
-        The files that it wrote, and that are no longer there.
+        The files that the stored job has written, and that are no longer there or were lost while it was unfinished.
+    is_cleared, is_recomputed
+        Whether the program itself removes outputs before their jobs, and whether this job has already been computed
+        again for lost outputs in this series.
     moved
-        The values that have another time stamp now, and after which it has named files.
+        The values that have another time stamp now, and after which the stored job has named files.
     code
-        Those of `changes` that are edits of the code of the tasks.
+        The entries of `changes` that are edits of the tasks' code.
     changes, surroundings
-        All else that may make the results of a finished job stale: what concerns its tasks, and the rest.
+        All other reasons why a finished job may be stale: those within its tasks, and those in the rest of the program.
     effects
-        What its epochs have changed in the driver. A resume does not repeat that.
+        The driver's variables that the stored job's epochs have changed. A resume does not change them again.
     status
-        The status with which it has finished.
+        The exit status of the stored job.
     """
 
     manifest: Manifest
@@ -101,6 +109,7 @@ class StoredJob:
     edits: tuple[str, ...] = ()
     has_other_objects: bool = False
     is_vouched: bool = False
+    unsure: tuple[str, ...] = ()
     is_mixed: bool = False
     command_line: str = ""
     has_other_command: bool = False
@@ -113,6 +122,8 @@ class StoredJob:
     files: tuple[str, ...] = ()
     driver_files: tuple[str, ...] = ()
     outputs: tuple[str, ...] = ()
+    is_cleared: bool = False
+    is_recomputed: bool = False
     moved: tuple[str, ...] = ()
     code: tuple[str, ...] = ()
     changes: tuple[str, ...] = ()
@@ -126,13 +137,13 @@ class StoredJob:
         return *filter(None, [self.misfit]), *self.inputs, *self.values, *self.tasks
 
     def is_shorter_than(self, config: Config) -> bool:
-        """Return whether it has finished by its number of epochs, and the new job has more."""
+        """Return whether the stored job has completed all its epochs, and the new job has more."""
         last = self.manifest
         ran_out = last.final and not last.was_shut_down and last.epochs == last.name.boundary
         return ran_out and (config.epochs or 0) > last.name.boundary
 
     def is_of_use(self, config: Config) -> bool:
-        """Return whether the new job would do anything but replace it, if the two are the same job."""
+        """Return whether the new job could resume, continue or return the stored job, if the two are the same job."""
         may_return = self.is_interrupted or config.resume == "require" or keeps_finished_jobs(config)
         return not self.is_finished or may_return or self.is_shorter_than(config)
 
@@ -146,7 +157,7 @@ def keeps_finished_jobs(config: Config) -> bool:
 
 
 class NumberChoice(NamedTuple):
-    """The number of a job, and that of a job at its position which it leaves alone, with the reason."""
+    """The number that a job takes. If it leaves a stored job at its position alone, also that number and the reason."""
 
     number: int
     kept: int | None = None
@@ -154,7 +165,7 @@ class NumberChoice(NamedTuple):
 
 
 def choose_number(config: Config, position: int, jobs: Mapping[int, StoredJob], taken: Set[int]) -> NumberChoice:
-    """Choose among the stored jobs that a job may take, by number. `taken` has the numbers that it may not.
+    """Choose a job's number, given the stored `jobs` that it may take and the numbers in use (`taken`).
 
     1. A job with the same parameters wins. Among several the position decides, and at one position unfinished work.
     2. Otherwise the program may have been edited, and the job takes the one at its position.
@@ -171,12 +182,12 @@ def choose_number(config: Config, position: int, jobs: Mapping[int, StoredJob], 
         return is_unlike, job.position < position, job.position, job.is_finished, job.has_other_command, age
 
     matches: list[int] = []
-    if any(job.is_of_use(config) for job in jobs.values()):  # otherwise all names stay in the program's order
+    if any(job.is_of_use(config) for job in jobs.values()):  # otherwise the numbers follow the program's order
         matches = [number for number, job in free.items() if not job.differences]
         if not matches and here and all(jobs[number].inputs or jobs[number].tasks for number in here):
-            # The tasks tell these jobs apart, so a value that differs too may be one that differs in each run.
+            # These jobs differ in their inputs or tasks, so a differing global value may be mere noise, like a seed.
             matches = [number for number, job in free.items() if job.differences == job.values]
-    if any(jobs[number].is_interrupted for number in matches):  # and not what an older run has left at this position
+    if any(jobs[number].is_interrupted for number in matches):  # prefer these to jobs of older runs at this position
         matches = [number for number in matches if jobs[number].is_of_use(config)]
     unused = next(one for one in itertools.count(position) if one not in jobs and one not in taken)
     number = min(matches or here, key=preference, default=unused)
@@ -193,7 +204,7 @@ def _why_kept(job: StoredJob, config: Config) -> str:
     if job.why_other and (differences := job.differences + job.lengths):
         return f"{job.why_other}, and {_listed(differences)}"
     if job.is_shorter_than(config) and config.resume != "never":
-        return _listed(job.differences if config.resume == "idempotent" else job.inputs + job.numbers)
+        return _listed(dict.fromkeys((job.differences if config.resume == "idempotent" else job.inputs) + job.numbers))
     if job.is_finished and config.resume == "idempotent":
         is_other_command = job.has_other_command and (job.has_other_data or not job.is_vouched)
         return _listed(job.differences) or ("the command differs" if is_other_command else "")
@@ -201,9 +212,9 @@ def _why_kept(job: StoredJob, config: Config) -> str:
 
 
 def resembles_another(own: Mapping[str, int], stored: Mapping[str, int], others: Iterable[Mapping[str, int]]) -> bool:
-    """Return whether a job's parameters match those of another job better than those of a stored one.
+    """Return whether the parameters `own` match one of `others` better than they match `stored`.
 
-    A parameter that differs in each run differs from both, so it does not matter.
+    A parameter that changes in each run differs from both, so it does not affect the answer.
     """
     from_stored = set(differing(own, stored, only_common=True))
     return any(from_stored <= one.keys() and set(differing(own, one, only_common=True)) < from_stored for one in others)
@@ -233,8 +244,14 @@ class StartVerdict(NamedTuple):
         For a job that returns its results: its status, and the changes that ``code_version=`` covers.
     is_mixed
         Whether the result will mix two computations, so that it must not be returned later.
-    is_repeat
-        Whether the job computes again although its results were asked for.
+    missing
+        The outputs without which the job goes on or returns.
+    repeats, is_for_outputs, is_cleared
+        The origin of the stored run whose work the job discards and does again; whether the only reason is that its
+        outputs were lost; and whether the program itself has removed them.
+    remedy
+        For a job that computes again, the option that would keep its stored run. For one that returns because the
+        user has asked for that, the option that makes it compute.
     """
 
     action: StartAction = StartAction.AFRESH
@@ -243,13 +260,17 @@ class StartVerdict(NamedTuple):
     status: int = 0
     vouched: tuple[str, ...] = ()
     is_mixed: bool = False
-    is_repeat: bool = False
+    missing: tuple[str, ...] = ()
+    repeats: str = ""
+    is_for_outputs: bool = False
+    is_cleared: bool = False
+    remedy: str = ""
 
 
 def decide(job: StoredJob, config: Config) -> StartVerdict:
     """Return what a job does with its stored run."""
     if config.resume == "never" and not (job.is_relaunched or job.is_requeued):
-        return StartVerdict(StartAction.AFRESH, "it has resume='never'")
+        return StartVerdict(StartAction.AFRESH, "it has resume='never'", repeats=job.manifest.origin, remedy="auto")
     if job.is_shorter_than(config):
         obstacle = job.misfit or ("" if config.resume in _INSISTING else _listed(job.inputs + job.numbers))
         if not obstacle:
@@ -273,8 +294,10 @@ def _go_on(job: StoredJob, config: Config, action: StartAction, why: str) -> Sta
     if job.command_line and config.strict and not job.is_relaunched and config.resume != "changed":
         why = f"is not used. The job is strict, so it will not resume: {_doubts(job, config)}"
         return StartVerdict(StartAction.REFUSE, why)
+    if job.outputs and job.is_recomputed and config.strict and config.resume not in _INSISTING:
+        return _refuse_without_outputs(job)
 
-    is_reopened = job.is_finished and not job.is_shorter_than(config)  # by resume="require", which asks for it as it is
+    is_reopened = job.is_finished and not job.is_shorter_than(config)  # resume="require" takes the run as it is
     is_confirmed, doubts, warnings = config.resume == "changed", _doubts(job, config), []
     if doubts and not (is_confirmed or job.is_relaunched or (is_reopened and config.needs.saves_process)):
         warnings.append(f"the job resumes, although {doubts}")
@@ -289,9 +312,18 @@ def _go_on(job: StoredJob, config: Config, action: StartAction, why: str) -> Sta
             "have the old name. Move them, or use a name that is the same in each run"
         )
     has_other_tasks = job.tasks and config.needs.takes_other_task_count == "never"  # a trainer applies its edits
-    is_changed = bool(doubts or job.outputs or job.has_other_objects or has_other_tasks)
+    is_changed = bool(doubts or job.has_other_objects or has_other_tasks)
     is_mixed = not is_confirmed and (job.is_mixed or (is_changed and not is_reopened))
-    return StartVerdict(action, why, ". Also, ".join(warnings), is_mixed=is_mixed)
+    missing = () if is_confirmed else job.outputs
+    return StartVerdict(action, why, ". Also, ".join(warnings), is_mixed=is_mixed, missing=missing)
+
+
+def _refuse_without_outputs(job: StoredJob) -> StartVerdict:
+    return StartVerdict(
+        StartAction.REFUSE,
+        f"is not used. The job has already been computed again for lost files, and now {_listed(job.outputs)}. It is "
+        "strict, so it will not go on without them. Keep these files between runs, and run the same command again",
+    )
 
 
 def _doubts(job: StoredJob, config: Config) -> str:
@@ -337,13 +369,13 @@ def _reopen(job: StoredJob, config: Config) -> StartVerdict:
             f"on from it, pass the new end in inputs=. To get its results, pass epochs={job.manifest.name.boundary}",
         )
     action = StartAction.RETURN if has_epochs else StartAction.CONTINUE
-    return _go_on(job, config, action, "has resume='require'")._replace(status=job.status)
+    return _go_on(job, config, action, _REQUIRED)._replace(status=job.status)
 
 
 def _return_or_repeat(job: StoredJob, config: Config) -> StartVerdict:
     is_idempotent = keeps_finished_jobs(config)
     if config.needs.calls_engine and is_idempotent and not job.is_relaunched:
-        # Such a job ends with its program, which would have exited by now if it had been able to read the final state.
+        # A `taskgraph.steps` program exits earlier if it can read its final state, so that state is unreadable.
         why = "is of a finished run, which resume='idempotent' keeps"
         return StartVerdict(StartAction.REFUSE, f"{why}: give this job another name=, or replace it with resume='auto'")
     if config.needs.calls_engine or not (job.is_interrupted or is_idempotent):
@@ -351,17 +383,37 @@ def _return_or_repeat(job: StoredJob, config: Config) -> StartVerdict:
         way = "To continue that run, pass resume='require'" if config.needs.saves_process else way
         is_other = job.has_other_command and not config.needs.calls_engine
         other = ", and had other arguments or environment variables" if is_other else ""
-        return StartVerdict(StartAction.AFRESH, f"its last run has finished{other}. {way}")
+        repeats = "" if job.has_other_command or job.differences else job.manifest.origin
+        return StartVerdict(
+            StartAction.AFRESH, f"its last run has finished{other}. {way}", repeats=repeats, remedy="idempotent"
+        )
 
     effects = f"its epochs change {listed(job.effects)}, which a resume does not restore" if job.effects else ""
-    if why := _why_stale(job, config):
-        return StartVerdict(StartAction.AFRESH, why, is_repeat=True)
-    if effects and not is_idempotent:
-        why = f"{effects}. If the driver does not need that, pass resume='idempotent'"
-        return StartVerdict(StartAction.AFRESH, why, is_repeat=True)
-    why = f"has resume={config.resume!r}" if is_idempotent else "had finished when its program was interrupted"
-    warning = effects and f"job {config.name!r} runs no epoch, although {effects}"
-    return StartVerdict(StartAction.RETURN, why, warning, job.status, vouched=job.driver_files + job.surroundings)
+
+    def why_not_return(job: StoredJob) -> str:
+        way = "If the driver does not need that, pass resume='idempotent'"
+        return _why_stale(job, config) or (f"{effects}. {way}" if effects and not is_idempotent else "")
+
+    # Whatever has removed the outputs, such as the batch script, may do so before each run. So lost outputs make a job
+    # compute again only once in a series. A driver that removes them asks for them anew, so then the job always does.
+    is_for_outputs = bool(job.outputs) and not (job.is_cleared or why_not_return(replace(job, outputs=())))
+    if (why := why_not_return(job)) and not (is_for_outputs and job.is_recomputed):
+        can_be_required = _reopen(job, replace(config, resume="require")).why == _REQUIRED
+        repeats, remedy = "" if job.inputs else job.manifest.origin, "require" if can_be_required else ""
+        verdict = StartVerdict(StartAction.AFRESH, why, repeats=repeats, remedy=remedy)
+        return verdict._replace(is_for_outputs=is_for_outputs, is_cleared=job.is_cleared)
+    if job.outputs and config.strict:
+        return _refuse_without_outputs(job)
+    warning = listed(filter(None, [effects, *job.outputs]), "; ")
+    return StartVerdict(
+        StartAction.RETURN,
+        f"has resume={config.resume!r}" if is_idempotent else "had finished when its program was interrupted",
+        warning and f"job {config.name!r} runs no epoch, although {warning}",
+        job.status,
+        vouched=job.driver_files + job.surroundings,
+        missing=job.outputs,
+        remedy=("never" if job.is_interrupted else "auto") if is_idempotent else "",
+    )
 
 
 def _why_stale(job: StoredJob, config: Config) -> str:
@@ -378,7 +430,48 @@ def _why_stale(job: StoredJob, config: Config) -> str:
         if not (config.needs.returns_from_exit or config.needs.saves_process):
             way = "To reuse the results of its calls, pass resume='require'"
         return f"its finished run may be out of date: {_listed(changes)}. {way}"
+    if changes and job.unsure:
+        way = "Pass what the result depends on in inputs=, or build such values in the tasks"
+        return f"its finished run may be out of date: {_listed(changes)}, and {_listed(job.unsure)}. {way}"
     return "" if job.can_reopen else "its results cannot be restored from the last checkpoint of its finished run"
+
+
+# ---- Does the program get further? ----
+
+
+@dataclass(frozen=True, slots=True)
+class Repeats:
+    """The finished jobs that an interrupted program has computed again.
+
+    Each entry has the origin of the run that the job discarded first. A job that later discards a run with another
+    origin has thus lost the work of its repeat too, whereas one that was killed before its first checkpoint has not.
+
+    Attributes
+    ----------
+    since_progress
+        The jobs that it has repeated since it last did new work, by a key for their place in the program.
+    for_outputs
+        The jobs that it has repeated for lost outputs, by their stored names. Each does so once, so this is progress.
+    is_cleared
+        Whether the driver was seen to remove outputs. The next run cannot see that again for the jobs that this run
+        does not reach, since their files are gone by then.
+    """
+
+    since_progress: Mapping[str, str] = field(default_factory=dict)
+    for_outputs: Mapping[str, str] = field(default_factory=dict)
+    is_cleared: bool = False
+
+    def after(self, key: str, name: str, verdict: StartVerdict, *, has_skipped: bool) -> Repeats:
+        """Return the record once a job computes. A driver that `has_skipped` jobs by itself is getting further."""
+        if verdict.is_for_outputs:
+            return replace(self, since_progress={}, for_outputs={name: verdict.repeats, **self.for_outputs})
+        is_progress = has_skipped or not (verdict.repeats or key in self.since_progress)
+        repeated = {} if is_progress else {key: verdict.repeats, **self.since_progress}
+        return Repeats(repeated, self.for_outputs, self.is_cleared or verdict.is_cleared)
+
+    def is_stalled(self, key: str, verdict: StartVerdict) -> bool:
+        """Return whether a job starts afresh for the second time since the program last did new work."""
+        return bool(verdict.repeats) and self.since_progress.get(key, verdict.repeats) != verdict.repeats
 
 
 def _listed(phrases: Iterable[str]) -> str:

@@ -17,12 +17,13 @@ from functools import partial
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.candidates import can_reopen
 from taskgraph.core.checkpoints.place import without_login
-from taskgraph.core.checkpoints.series import StoreMark
+from taskgraph.core.checkpoints.series import StoreMark, series_repeats_mark
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.checkpoints.time_limits import LIST_S, ask, within
 from taskgraph.core.protocol.checkpoints import in_order
 from taskgraph.core.protocol.ending import STOPPED_EARLY, Ending
 from taskgraph.core.protocol.job_facts import JobNote
+from taskgraph.core.protocol.paths import listed
 from taskgraph.core.rank.program_trail import Visit, note_of_program
 from taskgraph.core.system.once import is_first_on_host
 from taskgraph.errors import TaskgraphError
@@ -35,7 +36,7 @@ class ProgramEnd:
     Attributes
     ----------
     finished
-        The options of the last job, if it has finished and has checkpoints.
+        The options of the last job with checkpoints that has finished.
     unread
         Whether this process received the results because rank 0 died, and the program has not read them yet.
     last_job
@@ -46,6 +47,8 @@ class ProgramEnd:
         Whether any job of this script has started from a checkpoint.
     vouched
         The changes that ``code_version=`` has allowed, and that have already been reported to the user.
+    missing
+        The lost outputs without which jobs have resumed or returned.
     """
 
     def __init__(self) -> None:
@@ -54,18 +57,19 @@ class ProgramEnd:
         self.last_job: Visit | None = None
         self.record_program: Callable[[JobNote], None] | None = None
         self.vouched: set[str] = set()
+        self.missing: list[str] = []
         self._series: set[StoreMark] = set()
-        self._is_interrupted, self._has_results = False, True
+        self._is_interrupted, self._has_results, self._has_failed = False, True, False
         self._pid = 0
 
     def begin_job(self) -> None:
         """Note that a job is about to start."""
-        self.finished, self._has_results, self._pid = None, True, os.getpid()
+        self._has_failed, self._has_results, self._pid = False, True, os.getpid()
 
-    def add_series(self, mark: StoreMark) -> bool:
-        """Register the marker file of a series, to be removed when the program ends. Return whether it is new."""
+    def add_series(self, mark: StoreMark, series: str) -> bool:
+        """Register the files of a series, to be removed when the program ends. Return whether the series is new."""
         is_new = mark not in self._series
-        self._series.add(mark)
+        self._series |= {mark, series_repeats_mark(mark.url, series)}
         return is_new
 
     def end_job(self, ending: Ending, *, is_main: bool) -> None:
@@ -75,7 +79,8 @@ class ProgramEnd:
         can be the last to exit.
         """
         self._is_interrupted |= ending.is_cut_short or ending.status == STOPPED_EARLY
-        self._has_results = is_main or bool(ending.message)
+        self._has_failed = bool(ending.message)
+        self._has_results = is_main or self._has_failed
 
     def close(self, status: int) -> None:
         """Close the series and print any advice, because the program ends with `status`.
@@ -95,12 +100,18 @@ class ProgramEnd:
                 within(LIST_S, mark.remove, "the store did not respond")
             if self.last_job is not None and self._has_results:
                 within(LIST_S, partial(self._record, self.last_job, bool(error or status)), "the store did not respond")
-            if error and self.finished is not None and is_first_on_host("after the job"):
+            if (error or self._has_failed) and self.finished is not None and is_first_on_host("after the job"):
                 say(*_advice(self.finished))
         if self.unread and not status:
             say(
                 "the results of the job were never read: rank 0 has died, so another rank had them. Use "
                 "'if job.is_main:' in place of a test for rank 0"
+            )
+        if self.missing and self._has_results and not (status or error):
+            say(
+                f"OUTPUT IS MISSING, because jobs went on without files that were lost between runs "
+                f"({listed(self.missing, '; ')}). To get these files, run the same command again, and do not remove "
+                "them until it has finished"
             )
 
     def _record(self, last_job: Visit, has_failed: bool) -> None:

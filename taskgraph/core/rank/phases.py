@@ -40,7 +40,7 @@ from taskgraph.core.rank.threads.agreement import JobThreads
 from taskgraph.core.rank.warning_claims import WarningClaims
 from taskgraph.core.snapshots.slot_space import room_of_host
 from taskgraph.core.system import ucx
-from taskgraph.core.system.file_digests import list_changes
+from taskgraph.core.system.fingerprints import is_unchanged, list_changes
 from taskgraph.core.system.launcher import warn_of_lost_daemons, warn_of_mortality
 from taskgraph.core.system.mpi import may_use_uct, require_threads
 from taskgraph.core.system.network import lost_to_ulfm
@@ -90,8 +90,9 @@ class RankStart:
         definition, site = self.definition, self.site
         if site.attempt is not None and site.rank == site.machines.index(site.home):
             site.attempt.defined(definition.identity())
-            files = definition.files()
-            list_changes(differing(site.attempt.last_files(), files, only_common=True), "its previous launch")
+            files, last = definition.files(), site.attempt.last_files()
+            changed = (path for path in differing(last, files, only_common=True) if not is_unchanged(path, last[path]))
+            list_changes(changed, "its previous launch")
             site.attempt.runs_files(files)
         self._threads = until_end.enter_context(closing(JobThreads(definition, self.communicator, site)))
         if self.stored is not None:

@@ -1,4 +1,9 @@
-"""Record the course of a program through its stored jobs: which ones it has run, and what its driver did in between."""
+"""Record the order in which a program has run its jobs, and which files its driver has used between them.
+
+Whether a job needs an output that is gone depends on what the program did with that file after the job
+(`taskgraph.core.checkpoints.job_files`). So each job gets a note on the driver's code that followed it, with a link to
+the next job.
+"""
 
 from __future__ import annotations
 
@@ -13,10 +18,9 @@ from taskgraph.core.checkpoints.place import anchored, without_login
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.protocol.job_facts import JobLink, JobNote
 from taskgraph.core.protocol.paths import listed
-from taskgraph.core.system.file_digests import shown
 from taskgraph.core.system.file_use import FILE_USE, Accesses
 from taskgraph.core.system.fingerprints import stamp_of
-from taskgraph.core.system.invocation import without_scratch
+from taskgraph.core.system.invocation import shown, without_scratch
 from taskgraph.core.system.libraries import imported_libraries
 from taskgraph.core.system.origin import source_files
 from taskgraph.notices import say
@@ -26,7 +30,7 @@ AFTER = "after"
 
 
 class Visit(NamedTuple):
-    """A job that this program has started, and the note on what followed it in the run whose results it returns."""
+    """A job that this program has started. If it returns stored results, `after` is the stored run's `AFTER` note."""
 
     store: CheckpointStore
     place: str
@@ -46,7 +50,7 @@ class Visit(NamedTuple):
             self._put_after(between, JobLink(place, following.store.job, following.origin))
 
     def end_program(self, *, has_failed: bool) -> None:
-        """Record that the program has ended after this job. If it has failed, it may yet go on as it did before."""
+        """Record that the program has ended after this job. A failed program keeps its old link to the next job."""
         self._put_after(FILE_USE.turn(), self.after.next if has_failed else None)
         others = [path for path, (_, stamp) in FILE_USE.forgone.items() if stamp and stamp == stamp_of(path)]
         if others and not has_failed:
@@ -57,7 +61,7 @@ class Visit(NamedTuple):
 
     def _put_after(self, accesses: Accesses, link: JobLink | None) -> None:
         note = file_notes.note_of_outputs(accesses)
-        # A driver that tidies up has found nothing to remove this time.
+        # A driver that deletes the job's files finds none if the job has returned. Keep them listed as removed.
         removed = {path for path in self.after.replaced if not self.after.outputs.get(path) and not stamp_of(path)}
         note = replace(note, replaced=note.replaced | removed, next=link)
         if note != JobNote() or self.after != JobNote():

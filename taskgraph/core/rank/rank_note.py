@@ -1,7 +1,7 @@
 """Keep a rank's note on a job up to date in the store.
 
-What the tasks read, write and change is known only to their ranks. A job may take many runs, so each rank renews its
-note with every checkpoint. A rank that has seen nothing writes none.
+Only a task's own rank knows which files the task reads and writes, so each rank stores its own `JobNote`. A job may be
+interrupted at any time, so each rank rewrites its note with every checkpoint. An empty note is not written.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class RankNote:
     Parameters
     ----------
     before
-        What this process has done between the program's previous job and this one, if there was one.
+        The driver's file accesses between the program's previous job and this job. None: this is the first job.
     named
         The paths in ``inputs=``. Only the root gets them.
     """
@@ -54,16 +54,17 @@ class RankNote:
     ) -> None:
         self._config, self._evidence, self._store, self._origin, self._facts = config, evidence, store, origin, facts
         self._accesses, self._before = FILE_USE.current, before
-        self._name, self._directory = secrets.token_hex(4), os.getcwd()
+        # The setup code of `taskgraph.steps` may have changed the directory, so its paths are stored as they are.
+        self._name, self._directory = secrets.token_hex(4), "" if config.needs.calls_engine else os.getcwd()
         # A named file that the program writes after the job is an output, unless it was also written for the job.
         self._named = file_notes.regular_inputs(named)
-        self._further = evidence.inherited_inputs() + [path for path in self._named if path in FILE_USE.earlier.written]
+        self._further = evidence.inherit_files() + [path for path in self._named if path in FILE_USE.earlier.written]
         self._stored, self._is_final = JobNote(), False
         self._postponed: list[Callable[[], None]] = []
         self._turn = threading.RLock()
 
     def postpone(self, write: Callable[[], None]) -> None:
-        """Let something else be stored with the first renewal."""
+        """Call `write` when the note is next stored."""
         self._postponed.append(write)
 
     def renew(self) -> None:
@@ -73,18 +74,19 @@ class RankNote:
                 self._put(self._describe(file_notes.HASHED_BY_EACH))
 
     def finish(self, tasks: Sequence[Replica], status: int) -> None:
-        """Store the complete note, before the tasks exit. A job that returns its results calls ``exit`` again."""
+        """Store the complete note, before the tasks' ``exit``, which also runs when a job returns its results."""
         config, first = self._config, next((task for task in tasks if task.id == 0), None)
         self._is_final = True
         self._further = self._further + self._evidence.loaded_code(self._facts)
         note = self._describe(file_notes.HASHED_BY_EACH if first is None else file_notes.HASHED_BY_ONE)
         effects = () if config.needs.saves_process else self._evidence.effects()
-        note = replace(note, effects=effects, incomparable=note.incomparable + self._evidence.incomparable(tasks))
+        incomparable, unreadable = self._evidence.incomparable(tasks)
+        note = replace(note, effects=effects, incomparable=note.incomparable + incomparable, unreadable=unreadable)
         if first is not None:
             note = replace(note, status=status, libraries=imported_libraries(known=self._facts.libraries))
         try:
             ask(self._store, partial(self._put, note))
-            if first is not None:
+            if first is not None and not config.needs.calls_engine:
                 parameters = parameters_of(config.num_tasks, inputs_of(config), self._facts, first.began)
                 add = partial(self._store.records.add_to_history, parameters | {"epochs": config.epochs or 0})
                 ask(self._store, add)
@@ -102,7 +104,7 @@ class RankNote:
         return replace(note, named=fingerprints_of(self._named, budget))
 
     def _put(self, note: JobNote) -> None:
-        with self._turn:  # the main thread never takes it itself, since a renewal may hang in the store
+        with self._turn:  # a renewal may hang while it holds the lock, so the main thread comes here only through `ask`
             for write in self._postponed:
                 write()
             self._postponed = []

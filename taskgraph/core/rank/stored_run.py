@@ -1,4 +1,8 @@
-"""A job's dealings with the stored runs of its name, from the choice of its number to the end of its program."""
+"""Keep the records by which later runs decide whether they can resume a job or return its results.
+
+`taskgraph.core.protocol.stored_jobs` decides what a job does with its stored run; the result is the *verdict*. This
+module carries the verdict out: it reports it, records it in the store, and starts the notes on the job's files.
+"""
 
 from __future__ import annotations
 
@@ -14,27 +18,31 @@ from taskgraph.core.checkpoints.catalog import ResumePoint
 from taskgraph.core.checkpoints.job_files import JobFiles
 from taskgraph.core.checkpoints.place import without_login
 from taskgraph.core.checkpoints.same_name import JobNumber
-from taskgraph.core.checkpoints.series import is_stalled
+from taskgraph.core.checkpoints.series import read_repeats
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.definition import Conclude, JobDefinition
+from taskgraph.core.protocol import typed_json
 from taskgraph.core.protocol.checkpoint_requests import Requests
 from taskgraph.core.protocol.ending import STOPPED_EARLY, Ending
 from taskgraph.core.protocol.job_facts import EDITED, MIXED, JobFacts, JobNote
 from taskgraph.core.protocol.paths import listed
-from taskgraph.core.protocol.stored_jobs import StartAction
+from taskgraph.core.protocol.stored_jobs import StartAction, StartVerdict
 from taskgraph.core.rank.after_job import PROGRAM_END
 from taskgraph.core.rank.program_trail import AFTER, Visit
 from taskgraph.core.rank.rank_note import RankNote
 from taskgraph.core.snapshots.log_file import CsvLog
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.system import invocation
-from taskgraph.core.system.file_use import FILE_USE, names_in
-from taskgraph.core.system.fingerprints import fingerprints_of, stamp_of
+from taskgraph.core.system.file_use import FILE_USE, Accesses, names_in
+from taskgraph.core.system.fingerprints import ABSENT, fingerprints_of, list_changes, stamp_of
 from taskgraph.errors import TaskgraphError
 from taskgraph.ids import Epoch
 
 log = logging.getLogger(__name__)
+
+_MISSING = "missing"
+"""The name of the note with `JobNote.missing`."""
 
 
 class StoredRun:
@@ -48,11 +56,13 @@ class StoredRun:
 
     def __init__(self, definition: JobDefinition, named: Collection[str]) -> None:
         self._definition, self._named = definition, [os.path.abspath(path) for path in named]
-        self._of_driver = FILE_USE.turn()
+        # With `taskgraph.steps` the whole program is the job, including its setup code.
+        self._of_driver = Accesses() if definition.config.needs.calls_engine else FILE_USE.turn()
         self._of_job = FILE_USE.current
         self._store: CheckpointStore | None = None
         self._note: RankNote | None = None
-        self._why_stalled = FILE_USE.log = ""
+        self._stalled: StartVerdict | None = None
+        FILE_USE.log = ""
         self._is_first_on_root = False
         self.number = JobNumber(definition.config)
         self.evidence = definition.evidence()
@@ -63,16 +73,20 @@ class StoredRun:
         self.number.describe(self.evidence, conclude)
 
     def begin(self, point: ResumePoint, store: CheckpointStore, *, is_root: bool) -> ResumePoint:
-        """Act on the verdict. Return the resume point with the facts that checkpoints shall store."""
+        """Carry out the verdict. Return the resume point with the facts that the job's checkpoints will store."""
         config, facts, mark = self._definition.config, self.number.facts, self.evidence.mark
         assert facts is not None
         self._store, self._is_first_on_root = store, is_root and point.newest is None
         PROGRAM_END.has_found_checkpoint |= point.newest is not None and not invocation.is_interactive()
-        if mark is not None and PROGRAM_END.add_series(mark) and is_root:
+        if mark is not None and PROGRAM_END.add_series(mark, facts.series) and is_root:
             self._try(lambda: mark.read() == facts.series or mark.write(facts.series))
+        PROGRAM_END.missing += [f"job {config.name!r}: {phrase}" for phrase in point.verdict.missing]
+        self._definition.before_exit = self._before_exit
         if is_root:
             self._announce(point)
-        if config.needs.calls_engine:  # it has no results to return
+            self._try(partial(self._record_repeats, point.verdict))
+        if config.needs.calls_engine:  # no other job follows, and `FinishedRun` takes the place of returned results
+            self._note = RankNote(config, self.evidence, store, point.origin, facts, None, self._named * is_root)
             return replace(point, facts=facts)
 
         files = self.number.files if point.newest is not None else None
@@ -81,7 +95,6 @@ class StoredRun:
         visit = Visit.of(config, store, point.origin, files.after if files and is_returned else JobNote())
         may_be_skipped = config.supervised is not None and config.resume == "idempotent"
         PROGRAM_END.last_job, PROGRAM_END.record_program = visit, self.number.recorder() if may_be_skipped else None
-        self._definition.before_exit = self._before_exit
         if not is_returned and (own_log := CsvLog.of_job(config)) is not None:
             FILE_USE.forgone.pop(str(own_log.path), None)
         if not point.is_over:
@@ -97,15 +110,15 @@ class StoredRun:
         return replace(point, facts=facts)
 
     def use_checkpoints(self, checkpoints: Requests) -> None:
-        """Take note of what writes the job's checkpoints, and tell the program."""
+        """Register with the job's checkpoints, and pass them on to the program."""
         self._definition.use_checkpoints(checkpoints)
         if self._note is not None:
             checkpoints.before_each(self._note.renew)
-        if self._why_stalled:
-            checkpoints.amend_stops(self._without_requeue)
+        if self._stalled is not None:
+            checkpoints.amend_stops(partial(self._as_failure, self._stalled))
 
     def end(self, status: int | None) -> None:
-        """Note how the job has ended. None: with an exception."""
+        """Record how the job has ended. `status` is None if it has raised an exception."""
         if FILE_USE.current is self._of_job:
             FILE_USE.turn(ends_job=True)
         if self._note is not None and FILE_USE.log:
@@ -126,27 +139,41 @@ class StoredRun:
     def _before_exit(self, tasks: Sequence[Replica], status: int) -> None:
         if self._note is not None:
             self._note.finish(tasks, status)
-        if FILE_USE.current is self._of_job:  # ``exit`` runs each time, so it counts with the driver
+        if FILE_USE.current is self._of_job:  # a job that returns calls ``exit`` too, so its files are the driver's
             FILE_USE.turn(ends_job=True)
 
     def _try(self, access: Callable[[], object]) -> None:
-        """Access the store. If that fails, so will the job's checkpoints, and say so."""
+        """Access the store, and ignore a failure: the job's checkpoints will fail too, and report it."""
         assert self._store is not None
         with suppress(TaskgraphError):
             ask(self._store, access)
 
-    # ---- the root's part of the beginning ----
+    # ---- what the root rank does at the start of the job ----
 
     def _announce(self, point: ResumePoint) -> None:
-        verdict, name = point.verdict, self.number.config.name
+        verdict, config, files = point.verdict, self.number.config, self.number.files
         if verdict.warning:
             log.warning("%s", verdict.warning)
         if not point.decision.boundary and (why := self.number.why_new or verdict.why):
-            log.warning("job %r starts from the beginning, because %s", name, why)
+            log.warning("job %r starts from the beginning, because %s", config.name, why)
         if news := [change for change in verdict.vouched if change not in PROGRAM_END.vouched]:
             PROGRAM_END.vouched.update(news)
-            version = self._definition.config.code_version
+            version = config.code_version
             log.warning("code_version=%r keeps the finished jobs, although %s", version, listed(news, "; ", most=20))
+        if point.newest is not None and files is not None and not (verdict.vouched or config.needs.saves_process):
+            list_changes(files.edited_paths(), "its checkpoint")  # a loop lists the files of all its ranks itself
+
+    def _record_repeats(self, verdict: StartVerdict) -> None:
+        number, mark = self.number, self.number.repeats_mark
+        if verdict.action is StartAction.RETURN or not mark.name:
+            return
+        if verdict.action is StartAction.AFRESH and number.repeats:
+            verdict = StartVerdict(why=number.why_new, repeats=number.repeats)
+        old, key = read_repeats(mark), number.place_in_program
+        new = old.after(key, number.config.name, verdict, has_skipped=number.has_skipped)
+        if new != old:
+            mark.write(typed_json.dumps(new).decode())
+        self._stalled = verdict if new.is_stalled(key, verdict) else None
 
     def _record_verdict(self, store: CheckpointStore, point: ResumePoint, facts: JobFacts) -> None:
         config, verdict = self._definition.config, point.verdict
@@ -157,18 +184,17 @@ class StoredRun:
             put_note(EDITED, JobNote(incomparable=(MIXED,)))
         elif config.resume == "changed" and point.newest is not None:
             put_note(EDITED, JobNote())
+        if verdict.missing or (config.resume == "changed" and point.newest is not None):
+            put_note(_MISSING, JobNote(missing=verdict.missing))
 
-        if verdict.action is not StartAction.RETURN:
-            if is_stalled(str(config.checkpoint), store.job, is_repeat=verdict.is_repeat):
-                self._why_stalled = verdict.why
-        elif point.is_over and config.code_version and config.resume != "require" and point.newest is not None:
+        if point.is_over and config.code_version and config.resume != "require" and point.newest is not None:
             final = store.manifest(point.newest)
             if final is not None and final.facts is not None and not final.facts.code_version:
                 adopted = replace(final.facts, code_version=config.code_version, code=facts.code)
                 store.complete(replace(final, facts=adopted))
 
     def _take_over(self, store: CheckpointStore, point: ResumePoint, files: JobFiles) -> None:
-        """Go on answering for the files of the stored job."""
+        """Carry the stored job's notes over to this run, which remains responsible for the files that they list."""
         action, note = point.verdict.action, files.during
         for path in note.outputs:
             FILE_USE.forgone.pop(path, None)
@@ -180,9 +206,10 @@ class StoredRun:
         if action is not StartAction.RETURN:  # changed inputs have been named or confirmed, and count from here on
             budget = file_notes.HASHED_BY_ONE
             inputs, named = fingerprints_of(note.files, budget), fingerprints_of(note.named, budget)
+            inputs = {path: ABSENT for path, one in note.files.items() if one == ABSENT} | inputs
             note = replace(note, files=inputs, named=named, listings={one: names_in(one) for one in note.listings})
         incomparable = tuple(name for name in note.incomparable if name != MIXED)
-        note = replace(note, status=None, effects=(), incomparable=incomparable)
+        note = replace(note, status=None, effects=(), incomparable=incomparable, missing=())
         if note != JobNote():
             self._put_edit(store, point, "earlier", file_notes.dated(note, os.getcwd()))
         if action is StartAction.RETURN:
@@ -190,16 +217,23 @@ class StoredRun:
             store.records.put_note(point.origin, AFTER, file_notes.dated(after, os.getcwd()))
 
     def _put_edit(self, store: CheckpointStore, point: ResumePoint, name: str, note: JobNote) -> None:
-        """Store a note on the changes with which the job resumes. A loop may yet refuse them, so it does that later."""
+        """Store a note on the changes with which the job resumes.
+
+        A loop may still refuse to resume when it compares its variables, so its note waits for the first checkpoint.
+        """
         put = partial(store.records.put_note, point.origin, name, note)
         if self._note and self._definition.config.needs.saves_process and point.verdict.action is StartAction.RESUME:
             self._note.postpone(put)
         else:
             put()
 
-    def _without_requeue(self, ending: Ending, boundary: Epoch) -> Ending:
+    def _as_failure(self, verdict: StartVerdict, ending: Ending, boundary: Epoch) -> Ending:
+        """Turn a stop into a failure, so that neither a requeue nor the user's loop repeats the command in vain."""
+        option = f", or keep the stored jobs with TASKGRAPH_RESUME={verdict.remedy}" if verdict.remedy else ""
         why = (
             f"The program has come no further since it last computed job {self.number.config.name!r} again, so it must "
-            f"not be requeued. That job repeats because {self._why_stalled}"
+            f"not be requeued. That job repeats because {verdict.why}. Remove that cause, or ask for enough time to "
+            f"run the whole script{option}"
         )
-        return replace(ending, status=1, message=f"{ending.message}. {why}")
+        saved = ending.message.partition("; run the same command")[0]
+        return replace(ending, status=1, message=f"{saved}. {why}")

@@ -77,7 +77,7 @@ def source_of(program: Sequence[str]) -> dict[str, list[ast.AST]]:
             open(path, "rb") as file,
         ):
             nodes = source[path] = list(ast.walk(ast.parse(file.read())))
-            found = (_file_of(name, [os.path.dirname(files[0]) or "."]) for name in _imported(nodes))
+            found = (_file_of(name, [os.path.dirname(files[0]) or "."]) for name in imported_modules(nodes))
             files += [one for one in dict.fromkeys(found) if one and one not in files][: MOST_FILES - len(files)]
     return source
 
@@ -168,7 +168,8 @@ def _file_of(module: str, places: Sequence[str] | None) -> str | None:
     return spec.origin if spec and spec.origin and spec.origin.endswith(".py") else None
 
 
-def _imported(nodes: Sequence[ast.AST]) -> Iterator[str]:
+def imported_modules(nodes: Sequence[ast.AST]) -> Iterator[str]:
+    """Yield the names in the import statements of some source that may be modules, apart from those of taskgraph."""
     for node in nodes:
         if isinstance(node, ast.Import):
             yield from (one.name for one in node.names if not one.name.startswith("taskgraph"))

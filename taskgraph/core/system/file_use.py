@@ -1,4 +1,7 @@
-"""Which files the program has read, listed and written: during the current job, and before it.
+"""Record which files the program has read, listed and written, during the current job and before it.
+
+A stored job is valid only while its files are unchanged. `FILE_USE` is the process's only record of these files, for
+every kind of program. It divides the run into *stretches*, which alternate between the driver and its jobs.
 
 `taskgraph.state.file_events` reports the accesses, from any thread. Each of them adds or replaces single entries of
 dictionaries, so a reader needs no lock, but has to iterate over a copy.
@@ -9,18 +12,24 @@ from __future__ import annotations
 import fnmatch
 import os
 import re
+import sys
+import threading
 import time
+import zlib
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from types import CodeType
 from typing import NamedTuple
 
-from taskgraph.core.system.fingerprints import Stamp, stamp_of
-from taskgraph.core.system.origin import has_own_files, is_of_installed_library
+from taskgraph.core.system.fingerprints import Stamp, digest_of_file, stamp_of
+from taskgraph.core.system.invocation import is_interactive
+from taskgraph.core.system.origin import has_own_files, is_of_installed_library, own_work, source_files
 from taskgraph.errors import UsageError
 
 MOST_FILES = 20_000
 """How many files of each kind a process remembers of one stretch."""
+_MOST_STORED = 1000
+"""The limit on the lists of files that become part of each snapshot."""
 _NO_DATA = re.compile(r"\..*|__pycache__|slurm-[\d_]+\.out|nohup\.out", re.DOTALL)
 _LISTDIR = os.listdir  # `taskgraph.run` replaces it
 
@@ -38,13 +47,16 @@ class Accesses:
     Attributes
     ----------
     read
-        The files that it has read before it wrote to them, if it ever did, as they were at the first time.
+        The files that it has tried to read before writing to them, each with its stamp at that time (None: missing).
     listed
         Directories, each joined with the pattern of the names that were asked for.
     written
         The files that it has changed, each with whether it has discarded the old content.
     updated
-        Those that it has opened to change them in place, and not to append.
+        The files in `written` that it has changed in place, and not by appending.
+    writable
+        The files that it has opened for both reading and writing, with their stamps. `np.memmap` does that by default,
+        so such a file is an input until `settle` finds that its stamp has changed.
     is_full
         Whether it has read more files than are remembered.
     began
@@ -57,9 +69,19 @@ class Accesses:
         self.read: dict[str, tuple[Stamp | None, Caller]] = {}
         self.listed: dict[str, None] = {}
         self.written: dict[str, bool] = {}
+        self.writable: dict[str, Stamp] = {}
+
+    def settle(self) -> None:
+        """Count the `writable` files that have changed by now as written."""
+        for path, stamp in self.writable.copy().items():
+            if stamp_of(path) != stamp:
+                self.written.setdefault(path, False)
+                self.updated.add(path)
+                self.writable.pop(path, None)
 
     def inputs(self, among: Iterable[str] | None = None) -> dict[str, tuple[Stamp | None, Caller]]:
-        """Return the data that was only read. What is a library's own business may be known only by now."""
+        """Return the files that were only read. Libraries' own files are left out now that their adapters are known."""
+        self.settle()
         read = self.read.copy() if among is None else {path: self.read[path] for path in among if path in self.read}
         return {
             path: (stamp, caller)
@@ -85,8 +107,8 @@ class FileUse:
     of_driver
         The earlier stretches of the driver alone.
     by_function, by_real_path
-        The files that `earlier` has read: by the program's functions that were running, and by their real paths. With
-        these a job need not go through the files of all jobs before it.
+        Indexes of `earlier`, so that a job need not search the files of all jobs before it: the files that each of the
+        program's functions has read, and the paths under which each real path was opened.
     forgone
         Outputs without which a job has returned, because its earlier run did not need them. Each has the job's name,
         and the stamp of whatever lies in its place.
@@ -101,16 +123,21 @@ class FileUse:
         """Begin anew, as if this were another program."""
         self.current, self.earlier, self.of_driver = Accesses(), Accesses(), Accesses()
         self.by_function: dict[CodeType, list[str]] = {}
-        self.by_real_path: dict[str, list[str]] = {}
+        self.by_real_path: dict[str, set[str]] = {}
         self.forgone: dict[str, tuple[str, Stamp | None]] = {}
         self.log = ""
+        self._overwritten: dict[str, None] = {}
+        self._sources: dict[str, str] = {}
+        self._versions: dict[int, dict[str, int]] = {}  # by thread
 
     def turn(self, *, ends_job: bool = False) -> Accesses:
         """Begin the next stretch. Return the one that ends."""
         ended, self.current = self.current, Accesses()
+        ended.settle()
+        for path in {*ended.read.copy(), *(() if ends_job else ended.written.copy())}:
+            self.by_real_path.setdefault(os.path.realpath(path), set()).add(path)
         for path, (_, caller) in ended.read.copy().items():
             if path not in self.earlier.read:
-                self.by_real_path.setdefault(os.path.realpath(path), []).append(path)
                 for function in caller.functions:
                     self.by_function.setdefault(function, []).append(path)
         self.earlier.add(ended)
@@ -118,9 +145,37 @@ class FileUse:
             self.of_driver.add(ended)
         return ended
 
-    def is_of_earlier_job(self, path: str) -> bool:
-        """Return True if a file has been read, but only by the tasks of jobs that are over."""
-        return path in self.earlier.read and path not in self.of_driver.read and path not in self.current.read
+    def inputs(self) -> list[str]:
+        """Return the existing files that the driver or the current job has read, and not written."""
+        found = self.of_driver.inputs() | self.current.inputs()
+        return [path for path, (stamp, _) in found.items() if stamp and path not in self.current.written]
+
+    def overwritten(self) -> list[str]:
+        """Return the first files that the program has changed or removed, and that existed at that time."""
+        self.current.settle()
+        return [
+            path for path in list(self._overwritten) if path in self.current.written or path in self.earlier.written
+        ]
+
+    def sources(self) -> dict[str, tuple[str, str]]:
+        """Return the path and the digest of each module of the program, by name.
+
+        The first digest of a file stands, since a later edit does not change the code that this process runs. Only an
+        interactive session may have executed the file again.
+        """
+        with own_work():
+            paths = dict(source_files(list(sys.modules)))
+            for path in paths.values() if is_interactive() else paths.values() - self._sources.keys():
+                self._sources[path] = digest_of_file(path)
+        return {name: (path, self._sources[path]) for name, path in paths.items() if self._sources[path]}
+
+    @contextmanager
+    def versions_read(self) -> Iterator[dict[str, int]]:
+        """Collect the files that this thread reads within the context, each with a checksum of its size and time."""
+        try:
+            yield self._versions.setdefault(threading.get_ident(), {})
+        finally:
+            self._versions.pop(threading.get_ident(), None)
 
     def reads(self, path: str, caller: Caller) -> None:
         """Note that a file is about to be read."""
@@ -129,6 +184,10 @@ class FileUse:
             current.is_full = len(current.read) >= MOST_FILES
             if not current.is_full:
                 current.read[path] = stamp_of(path), caller
+        versions = self._versions.get(threading.get_ident())
+        is_wanted = versions is not None and len(versions) < _MOST_STORED and not is_of_installed_library(path)
+        if versions is not None and is_wanted and (stamp := stamp_of(path)):
+            versions[path] = zlib.crc32(f"{stamp.size} {stamp.modified}".encode())
         self._refuse_forgone(path)
 
     def lists(self, directory: str, pattern: str) -> None:
@@ -143,7 +202,12 @@ class FileUse:
     def writes(self, path: str, flags: int = os.O_TRUNC) -> None:
         """Note that a file is about to be opened with some flags for a change. To remove it is to truncate it."""
         written, replaces = self.current.written, bool(flags & os.O_TRUNC)
-        if len(written) < MOST_FILES:
+        stamp = None if path in written and path in self._overwritten else stamp_of(path)
+        if stamp and len(self._overwritten) < _MOST_STORED:
+            self._overwritten[path] = None
+        if stamp and is_for_update(flags) and path not in written:
+            self.current.writable.setdefault(path, stamp)
+        elif len(written) < MOST_FILES:
             written[path] = replaces or written.get(path, False)
             if not flags & (os.O_TRUNC | os.O_APPEND):
                 self.current.updated.add(path)
@@ -160,6 +224,11 @@ class FileUse:
 
 
 FILE_USE = FileUse()
+
+
+def is_for_update(flags: int) -> bool:
+    """Return whether the flags of `os.open` are those of the mode ``"r+"``, which may or may not change the file."""
+    return flags & (os.O_ACCMODE | os.O_TRUNC | os.O_APPEND) == os.O_RDWR
 
 
 def is_listed(path: str, listing: str) -> bool:
@@ -184,11 +253,11 @@ def open_files() -> Iterator[tuple[str, bool]]:
             yield os.readlink(link), bool(os.lstat(link).st_mode & 0o200)
 
 
-def mapped_files() -> dict[str, bool]:
-    """Return the real path of each file that this process has mapped, and whether it has been loaded as code."""
-    found: dict[str, bool] = {}
+def mapped_files() -> dict[str, str]:
+    """Return the real path of each mapped file, with the permissions of all its mappings, such as ``r--pr-xp``."""
+    found: dict[str, str] = {}
     with open("/proc/self/maps", errors="surrogateescape") as lines:
         for fields in (line.rstrip("\n").split(maxsplit=5) for line in lines):
             if (path := fields[-1]).startswith("/"):
-                found[path] = found.get(path, False) or "x" in fields[1]
+                found[path] = found.get(path, "") + fields[1]
     return found

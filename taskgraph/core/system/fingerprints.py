@@ -3,6 +3,8 @@
 Like Git's index, a fingerprint has a file's size and times, and the content is read only if these differ. The times of
 a file that has only just been written prove nothing, since a second write may fall into the same tick of the file
 system's clock: https://git-scm.com/docs/racy-git
+
+``taskgraph run`` compares files too, so this module must not import NumPy.
 """
 
 from __future__ import annotations
@@ -16,8 +18,14 @@ from typing import NamedTuple
 
 import xxhash
 
-from taskgraph.core.system.file_digests import MOST_HASHED, digest_of_file
+from taskgraph.core.protocol.paths import listed
+from taskgraph.core.system.invocation import shown
+from taskgraph.notices import say
 
+MOST_HASHED = 64 << 20
+"""The largest file that `digest_of_file` reads, in bytes."""
+ABSENT = ""
+"""The fingerprint of a file that does not exist."""
 _SAMPLES, _SAMPLE_BYTES = 64, 16 << 10
 _TICK_NS = 2 * 10**9
 """The coarsest resolution of a file's times. Lustre has one second."""
@@ -83,11 +91,29 @@ def fingerprints_of(paths: Iterable[str], budget: int = 0) -> dict[str, str]:
     return found
 
 
+def digest_of_file(path: str, most_hashed: int = MOST_HASHED) -> str:
+    """Return a digest that is the same for each copy of a file, such as a module, or `ABSENT`.
+
+    A file of more than `most_hashed` bytes is not read, and is described by its size and modification time.
+    """
+    with suppress(OSError):
+        if (stamp := stamp_of(path)) and stamp.size > most_hashed:
+            return f"{stamp.size} bytes at {stamp.modified}"
+        if stamp:
+            with open(path, "rb") as file:
+                return xxhash.xxh3_128_hexdigest(file.read())
+    return ABSENT
+
+
 def is_unchanged(path: str, stored: str, *, is_copy: bool = False) -> bool:
-    """Return whether an input has its old content. If that was not read whole, only a copy may have another time."""
+    """Return whether an input still has the content that a fingerprint or a `digest_of_file` describes.
+
+    If the content was not read whole, the modification time must be the same too, unless the file `is_copy`.
+    """
     old, stamp = FileFingerprint.decode(stored), stamp_of(path)
     if old is None:
-        return stored == digest_of_file(path, 0 if " " in stored else MOST_HASHED)
+        now = digest_of_file(path, 0 if " " in stored else MOST_HASHED)
+        return now == stored or (is_copy and now.partition(" at ")[0] == stored.partition(" at ")[0])
     if stamp is None or stamp.size != old.stamp.size or stamp == old.stamp:
         return stamp == old.stamp
     if not old.samples:
@@ -110,6 +136,12 @@ def is_still_there(path: str, stored: str) -> bool:
     with suppress(OSError):
         return stamp == old.stamp or _sampled(path, old.stamp.size) == old.samples
     return False
+
+
+def list_changes(paths: Iterable[str], since: str) -> None:
+    """Report the files that have changed, if there are any."""
+    if names := [shown(path) for path in dict.fromkeys(paths)]:
+        say(f"the job continues with files that have changed since {since}: {listed(names)}")
 
 
 def _fingerprint(path: str, stamp: Stamp, *, is_whole: bool) -> FileFingerprint:

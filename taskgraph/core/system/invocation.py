@@ -93,3 +93,8 @@ def working_directory() -> str:
         return os.getcwd()
     except FileNotFoundError:
         return "/"
+
+
+def shown(path: str) -> str:
+    """Return an absolute path for a message: relative to the working directory, if the file lies there."""
+    return path.removeprefix(f"{working_directory()}/")

@@ -16,7 +16,7 @@ from importlib.machinery import PathFinder
 
 import xxhash
 
-from taskgraph.core.system.file_digests import digest_of_file
+from taskgraph.core.system.fingerprints import digest_of_file
 from taskgraph.core.system.invocation import with_scratch, without_scratch
 from taskgraph.core.system.origin import is_of_program, own_work
 

@@ -20,6 +20,7 @@ from taskgraph._native.memory.aligned import call_with_zeros
 from taskgraph.core.definition import Board, JobDefinition, UserCode
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.snapshots.replica import Replica
+from taskgraph.core.system.file_use import FILE_USE
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.tasks.framework import Framework
 from taskgraph.core.tasks.own_context import set_context
@@ -45,7 +46,6 @@ from taskgraph.graph.replicated import ReplicatedObject, replicated_of
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.state import own_device, random_state, seeds
 from taskgraph.state.adapter import load_adapters
-from taskgraph.state.audit import versions_read
 from taskgraph.state.content_cache import Cache
 from taskgraph.state.emptied_files import building
 from taskgraph.state.gaps import Gap, GapReporter
@@ -88,8 +88,6 @@ class GraphAudit:
     ----------
     variables
         The global variables of the program.
-    program
-        The versions of the program's files, which become part of the beginning of task 0.
     code
         What leads to the tasks' code.
     """
@@ -99,11 +97,9 @@ class GraphAudit:
         variables: Mapping[str, object],
         definition: JobDefinition,
         board: Board | None,
-        program: Mapping[str, int],
         code: UserCode,
     ) -> None:
-        self._definition, self._program = definition, program
-        self._variables = variables
+        self._definition, self._variables = definition, variables
         self._generators: SharedGenerators | None = None
         self._shared = SharedValues((), variables, only_names=True)
         self._board, self._driver = board, DriverVariables(variables, definition.build)
@@ -144,7 +140,7 @@ class GraphAudit:
         config = self._definition.config
         may_continue = self._has_begun or config.checkpoint is not None or config.supervised is not None
         since = time.monotonic()
-        with versions_read() as files, building(keeps=may_continue):
+        with FILE_USE.versions_read() as files, building(keeps=may_continue):
             replica = call_with_zeros(make)  # or what `np.empty` returns would differ between copies of the task
         replica.check_first_epoch = FirstEpochCheck(replica)
         with self._harmless():
@@ -270,8 +266,7 @@ class GraphAudit:
         load_adapters()
         # Under a supervisor, the beginning tells this job from the other jobs of its program after a relaunch.
         if config.checkpoint is not None or config.supervised is not None:
-            versions = {**files, **self._program} if replica.id == 0 else files
-            replica.began = beginning_of(self._definition, replica.framework, replica.task, versions, cache, since)
+            replica.began = beginning_of(self._definition, replica.framework, replica.task, files, cache, since)
         if self._inits is not None:
             self._inits.built(replica.id, digests_of(replica, of_init=True).of_unprotected(cache), files, cache)
 

@@ -12,10 +12,10 @@ from collections.abc import Iterable
 
 from taskgraph.core.definition import Board
 from taskgraph.core.protocol.paths import listed
-from taskgraph.core.system.file_digests import digest_of_file, shown
+from taskgraph.core.system.fingerprints import digest_of_file
+from taskgraph.core.system.invocation import shown
 from taskgraph.ids import Epoch
-from taskgraph.state.audit import MOST_FILES
-from taskgraph.state.emptied_files import OldContent, take_emptied, watch_commits
+from taskgraph.state.emptied_files import MOST_FILES, OldContent, take_emptied, watch_commits
 from taskgraph.state.gaps import Gap
 
 _SUBJECT = "files"

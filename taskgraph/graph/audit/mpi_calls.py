@@ -12,7 +12,7 @@ from functools import partial, wraps
 from types import FrameType
 from typing import Any
 
-from taskgraph.core.system.file_digests import shown
+from taskgraph.core.system.invocation import shown
 from taskgraph.core.system.once import shared_logger
 from taskgraph.state import patches
 from taskgraph.state.patches import When

@@ -48,7 +48,7 @@ class TaskDigests:
     complete
         Whether to read every element of large objects, and not a sample. Only complete digests can be compared with
         those of another copy of the task.
-    version, marks_internals
+    version, marks_internals, skips_noise
         See `ContentReader`.
 
     Attributes
@@ -67,8 +67,9 @@ class TaskDigests:
         complete: bool = False,
         version: int = VERSION,
         marks_internals: bool = False,
+        skips_noise: bool = False,
     ) -> None:
-        self._version, self._marks_internals = version, marks_internals
+        self._version, self._marks_internals, self._skips_noise = version, marks_internals, skips_noise
         self._task, self._is_complete = task, complete
         # The views keep their arrays alive. A further reference would hide that the task has dropped one.
         self._views, self._arrays = arrays, {id(array.base) for array in arrays if array.base is not None}
@@ -201,6 +202,7 @@ class TaskDigests:
             cache=cache,
             version=self._version,
             marks_internals=self._marks_internals,
+            skips_noise=self._skips_noise,
         )
 
     def _summary(self, value: Any) -> int | None:

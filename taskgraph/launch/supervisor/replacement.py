@@ -15,7 +15,8 @@ from taskgraph.core.protocol import etcd_keys
 from taskgraph.core.protocol.paths import listed
 from taskgraph.core.protocol.pulse import Pulse
 from taskgraph.core.protocol.strength import Plan, changes, gain_s, load_of
-from taskgraph.core.system.file_digests import digest_of_file, shown
+from taskgraph.core.system.fingerprints import is_unchanged
+from taskgraph.core.system.invocation import shown
 from taskgraph.core.system.launcher import has_lost_rank
 from taskgraph.core.system.memory import available_memory
 from taskgraph.launch.supervisor import requests
@@ -119,7 +120,7 @@ class Replacement:
     def _refuses_edits(self) -> bool:
         """Keep the old ranks for good if new ones would run another program, as after an edit for the next case."""
         files = self._running.attempt.latest_job().last_files()
-        if edited := [shown(path) for path, digest in files.items() if digest_of_file(path) != digest]:
+        if edited := [shown(path) for path, digest in files.items() if not is_unchanged(path, digest)]:
             self._say(f"new ranks would use edited files: {listed(edited)}. The job continues on its old ranks")
             self.cancel()
             self._try_at = math.inf

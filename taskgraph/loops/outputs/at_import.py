@@ -26,7 +26,7 @@ from taskgraph.loops.outputs.run_twice import why_not_twice
 from taskgraph.loops.outputs.start import ProgramStart
 from taskgraph.notices import say
 from taskgraph.state.adapter import at_first_loop, load_adapters
-from taskgraph.state.audit import listeners
+from taskgraph.state.file_events import listeners
 
 program_start = ProgramStart()
 

@@ -2,7 +2,7 @@
 
 An open file has state outside the file system: buffered data, an offset, or a library's caches. So it must be flushed
 at each boundary, and after a rollback it must continue at the saved position. A file can be held open in three ways: by
-a plain descriptor (a *stream*), by a memory mapping, or by a library such as h5py, whose adapter flushes, closes and
+a plain descriptor (a *stream*), by a memory mapping, or by a library for HDF5 files, whose adapter flushes, closes and
 reopens it. The runs of experiment trackers are closed and resumed along with the files.
 """
 

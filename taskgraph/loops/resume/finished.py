@@ -8,24 +8,28 @@ from __future__ import annotations
 
 import json
 import os
+import tempfile
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.heartbeat import find_live, first_heartbeat
+from taskgraph.core.checkpoints.job_files import JobFiles
 from taskgraph.core.checkpoints.reading import read_summary
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.protocol.checkpoints import Manifest, in_order
+from taskgraph.core.protocol.job_facts import JobFacts, JobNote, merged
 from taskgraph.core.protocol.paths import differing, listed
 from taskgraph.core.system.driver_source import arguments_of
-from taskgraph.core.system.file_digests import digest_of_file, is_same_content
-from taskgraph.core.system.invocation import command_directory, moves_since, with_moves
+from taskgraph.core.system.invocation import command_directory, moves_since, shown, with_moves
 from taskgraph.core.system.surroundings import environment_of
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
+from taskgraph.loops.resume.provenance import edited_sources
 
 Origin = Mapping[str, Any]
 
@@ -79,35 +83,61 @@ class FinishedRun:
         return bool(origin) and not any(_changes_of_command(origin, program, environ, moves))
 
     def changes(
-        self, tasks: Iterable[TaskId], program: Sequence[str], driver: str | None, environ: Mapping[str, str]
+        self,
+        tasks: Sequence[TaskId],
+        program: Sequence[str],
+        loaded: Mapping[str, Sequence[str]],
+        environ: Mapping[str, str],
+        *,
+        is_steps: bool,
     ) -> list[str]:
         """Return a phrase for each difference between a command and this run.
+
+        An input counts only if it was changed after the run had ended, since compiled code or a subprocess of the run
+        may have written it. A missing input does not count, since it is usual to clean up after a run.
 
         Parameters
         ----------
         tasks
             The tasks whose source and input files to compare.
-        program, driver, environ
-            The words of the command, the file that it runs, and its environment.
+        program, loaded, environ
+            The words of the command, the path and digest of those of its modules that are known, and its environment.
+        is_steps
+            Whether the program uses `taskgraph.steps`. Any other job compares its notes itself, when it starts.
         """
         summaries = [read_summary(self.store, self.manifest, task) for task in tasks]
         origins = [summary.origin for summary in summaries if summary is not None and "source" in summary.origin]
-        ended = self.manifest.written
-        if self.of_command is not None:
-            origins, ended = [self.of_command, *origins], self.of_command["ended"]
+        origins = [*filter(None, [self.of_command]), *origins]
         if not origins:  # a checkpoint of format 2
             return []
         moves = moves_since(origins[0].get("temporary", {}), environ)
+        notes = [_as_note(origin, moves) for origin in origins] + (self._notes() if is_steps and 0 in tasks else [])
+        files = JobFiles(self.store, notes, JobFacts(), command_directory())
+        missing = set(self.missing_outputs() if is_steps and 0 in tasks else ()) - set(origins[0].get("missing", ()))
         return [
             *_changes_of_command(origins[0], program, environ, moves),
-            *(f"{path} has changed" for path in _edited_source(origins, driver, moves)),
-            *(f"{path} has changed" for path in _changed_inputs(origins, ended, moves)),
+            *(f"{shown(path)} has changed" for origin in origins for path in edited_sources(origin, loaded, moves)),
+            *files.changed_inputs(since=origins[0].get("ended", self.manifest.written)),
+            *(f"its output {shown(path)} is missing" for path in sorted(missing)),
         ]
+
+    def missing_outputs(self) -> list[str]:
+        """Return the files that the run has left, and that are gone. Temporary files may have been on another host."""
+        temporary, here = (f"{tempfile.gettempdir()}/", "/dev/shm/", "$"), f"{command_directory()}/"
+        outputs = (path for path, fingerprint in merged(self._notes()).outputs.items() if fingerprint)
+        lasting = (path for path in outputs if not path.startswith(temporary) or path.startswith(here))
+        return [path for path in lasting if not os.path.lexists(path)]
+
+    def _notes(self) -> list[JobNote]:
+        return ask(self.store, partial(self.store.records.notes, self.manifest.origin))
 
     def describe(self) -> str:
         """Return the message for a command that has nothing to do."""
         when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(self.manifest.written))
-        return f"job {self.store.job!r} has finished (on {when}) and does not run again: see {self.store.url}"
+        return (
+            f"job {self.store.job!r} has finished (on {when}) and does not run again: see {self.store.url}. To compute "
+            "it anyway, pass resume='auto' or TASKGRAPH_RESUME=auto"
+        )
 
     def refusal(self, changes: Sequence[str]) -> UsageError:
         """Return the error for a command that differs."""
@@ -116,6 +146,12 @@ class FinishedRun:
             f"{listed(dict.fromkeys(changes), '; ')}. resume='idempotent' keeps its results. Give this job another "
             "name=, add steps to the finished run with resume='require', or replace it with resume='auto'"
         )
+
+
+def _as_note(origin: Origin, moves: Mapping[str, str]) -> JobNote:
+    """Return the input files of an origin as a note. A run of an early release has no other record of its files."""
+    outputs = dict.fromkeys((with_moves(path, moves) for path in origin.get("written", ())), "")
+    return JobNote(files={with_moves(path, moves): one for path, one in origin["files"].items()}, outputs=outputs)
 
 
 def _changes_of_command(
@@ -132,30 +168,3 @@ def _changes_of_command(
     then = launch.get("environment", now)
     for name in sorted(differing(then, now)):
         yield f"the environment variable {name} differs"
-
-
-def _edited_source(origins: Sequence[Origin], driver: str | None, moves: Mapping[str, str]) -> list[str]:
-    digests = set()
-    for origin in origins:
-        for module, (path, digest) in origin["source"].items():
-            is_driver = module == "__main__" and driver is not None
-            digests.add((os.path.abspath(str(driver)) if is_driver else with_moves(path, moves), digest))
-    return sorted(path for path, digest in digests if digest_of_file(path) != digest)
-
-
-def _changed_inputs(origins: Sequence[Origin], ended: float, moves: Mapping[str, str]) -> Iterator[str]:
-    """Yield the input files that differ, and were changed after the end.
-
-    The digests are from the start of the run, which may have written these files itself, also in compiled code. A file
-    that is gone shows no other case: it is usual to clean up after a run.
-    """
-    written = {path for origin in origins for path in origin.get("written", ())}
-    digests = {path: digest for origin in origins for path, digest in origin["files"].items() if path not in written}
-    for path, digest in digests.items():
-        path_now = with_moves(path, moves)
-        try:
-            is_newer = os.stat(path_now).st_ctime > ended
-        except OSError:
-            continue
-        if is_newer and not is_same_content(digest, digest_of_file(path_now), is_copy=path_now != path):
-            yield path_now

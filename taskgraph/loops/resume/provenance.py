@@ -4,15 +4,17 @@ Each task's checkpoint has an *origin*: a JSON object, whose keys must stay read
 
 ===============  ======================================================================================
 ``run``          identifies the run, through all of its relaunches. It also salts ``environment``
-``code``         a digest of the job's function
+``code``         a digest of the job's function. ``sets`` has its set literals
 ``source``       the path and the digest of each module of the program, by name
 ``command``      the working directory, followed by the arguments
-``files``        the digests of the files that the arguments name, or that were read before the loop
+``files``        the fingerprints of the files that the arguments name, or that were read before the loop
 ``environment``  digests of the environment variables that the source names
 ``versions``     those of the imported libraries
 ``launch``       the directory, arguments and environment as the user gave them (`describe_command`)
 ``temporary``    the scratch folders of the batch job. The next one has others, with copies of the files
 ===============  ======================================================================================
+
+The files and modules come from `FILE_USE`. Early releases stored a `digest_of_file` in place of each fingerprint.
 
 At a resume, each process compares the origins of its own tasks with what it sees. The root combines their findings
 into one `Edit` (`taskgraph.loops.resume.run_edit`).
@@ -26,14 +28,17 @@ import secrets
 import sys
 import types
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from itertools import islice
 from typing import Any
 
 from taskgraph.config import Config
+from taskgraph.core.checkpoints.file_notes import HASHED_BY_EACH
 from taskgraph.core.definition import Conclude
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.protocol.summary import Summary
 from taskgraph.core.system.driver_source import arguments_of
-from taskgraph.core.system.file_digests import digest_of_file, is_same_content, list_changes
+from taskgraph.core.system.file_use import FILE_USE
+from taskgraph.core.system.fingerprints import fingerprints_of, is_unchanged, list_changes
 from taskgraph.core.system.invocation import (
     command_directory,
     inherited_environment,
@@ -41,13 +46,13 @@ from taskgraph.core.system.invocation import (
     temporary_directories,
     with_moves,
 )
-from taskgraph.core.system.origin import own_work, source_files
+from taskgraph.core.system.origin import own_work
 from taskgraph.core.system.supervised import SupervisedAttempt
 from taskgraph.core.system.surroundings import environment_of, upgrades, versions
 from taskgraph.ids import TaskId
 from taskgraph.loops.resume.run_edit import Edit, TaskChanges, TaskFinding, combine
-from taskgraph.state.audit import files_overwritten, files_read
-from taskgraph.state.cpython.flow import digest_of_code
+from taskgraph.state.adapter import load_adapters
+from taskgraph.state.cpython.flow import digest_of_code, sets_in
 
 MOST_FILES = 1000
 """Only so many input files are compared."""
@@ -79,29 +84,32 @@ class Provenance:
         self._config, self._written_by_job = config, written_by_job
         attempt = SupervisedAttempt.of(config.supervised)
         self._run = secrets.token_hex(8) if attempt is None else attempt.supervisor_id
-        self._code = digest_of_code(function.__code__)
+        self._code = {"code": digest_of_code(function.__code__), "sets": sets_in(function.__code__)}
         # With `taskgraph.steps` a directory that the program has changed into is state, and no input.
         self._command = [command_directory() if config.needs.calls_engine else os.getcwd(), *sys.argv[1:]]
-        self._digests: dict[str, str] = {}
-        self._modules: dict[str, str] = {}
-        self._num_modules = 0
+        self._inputs: dict[str, str] = {}
+        self._sources, self._num_modules = FILE_USE.sources(), len(sys.modules)
         named = [*(word.rpartition("=")[2] for word in sys.argv[1:]), *_paths_among(arguments)]
         self._named = self._files(os.path.abspath(name) for name in named if "\0" not in name)
-        self._source()  # now, before somebody edits the files
         self._edit = Edit()
         self._times: dict[TaskId, int] = {}
 
     def describe(self, read: Iterable[str]) -> dict[str, Any]:
         """Return the origin of a task that begins its first loop, given the files that it has read."""
-        files = self._named | self._files([*read, *files_read()])
-        source = {name: [path, self._digest(path)] for name, path in self._source().items()}
-        origin = {"run": self._run, "code": self._code, "source": source, "command": self._command, "files": files}
-        origin |= describe_command(sys.orig_argv, self._source().values(), self._run, inherited_environment())
-        return origin | {"environment": environment_of(self._source().values(), self._run), "versions": versions()}
+        load_adapters()  # they know which files a library reads for itself
+        paths, files = self._source_paths(), self._named | self._files([*read, *FILE_USE.inputs()])
+        origin = {"run": self._run, **self._code, "source": self._sources, "command": self._command, "files": files}
+        origin |= describe_command(sys.orig_argv, paths, self._run, inherited_environment())
+        return origin | {"environment": environment_of(paths, self._run), "versions": versions()}
+
+    def _source_paths(self) -> list[str]:
+        if len(sys.modules) != self._num_modules:
+            self._sources, self._num_modules = FILE_USE.sources(), len(sys.modules)
+        return [path for path, _ in self._sources.values()]
 
     def written(self) -> list[str]:
         """Return the files that this process has overwritten. They are no inputs."""
-        return files_overwritten()
+        return FILE_USE.overwritten()
 
     def edit_of(self, task: TaskId, time: int) -> Edit:
         """Return how this run differs from the one that saved a state of a task, given when it did so."""
@@ -140,27 +148,19 @@ class Provenance:
         if task == 0 and (upgraded := upgrades(origin.get("versions", {}))):
             log.warning("libraries have changed since the checkpoint: %s", "; ".join(upgraded))
         moves = moves_since(origin.get("temporary", {}), os.environ) if self._config.needs.calls_engine else {}
-        environment = environment_of(self._source().values(), origin["run"])
+        environment = environment_of(self._source_paths(), origin["run"])
         return TaskChanges(
-            has_other_code=origin["code"] != self._code,
-            sources=self._changed_sources(origin["source"], moves),
+            has_other_code=any(origin.get(key, own) != own for key, own in self._code.items()),
+            sources=edited_sources(origin, self._sources, moves),
             files=self._changed_files(origin["files"], moves),
             command=self._changes_of_command([with_moves(word, moves) for word in origin["command"]]),
             environment=sorted(differing(origin.get("environment", environment), environment)),
         )
 
-    def _changed_sources(self, saved: Mapping[str, Sequence[str]], moves: Mapping[str, str]) -> list[str]:
-        """Compare each module where this run has imported it from, or else where it was."""
-        imported = self._source()
-        digests = {imported.get(name, with_moves(path, moves)): digest for name, (path, digest) in saved.items()}
-        return [path for path, digest in digests.items() if self._digest(path) != digest]
-
     def _changed_files(self, saved: Mapping[str, str], moves: Mapping[str, str]) -> list[str]:
-        changed = []
-        for path, digest in saved.items():
-            path_now = with_moves(path, moves)
-            if not is_same_content(digest, self._digest(path_now), is_copy=path_now != path):
-                changed.append(path)
+        now = {path: with_moves(path, moves) for path in saved}
+        with own_work():
+            changed = [path for path in saved if not is_unchanged(now[path], saved[path], is_copy=now[path] != path)]
         outputs = self._written_by_job(changed) if changed else ()
         return [path for path in changed if path not in outputs]
 
@@ -173,27 +173,13 @@ class Provenance:
             sentences.append(f"the command line arguments are {arguments} and were {old_arguments}")
         return sentences
 
-    # ---- digests: the first one of a file counts, since a later edit does not change what this process has read ----
-
-    def _source(self) -> dict[str, str]:
-        """Return the files of the program's modules, by their names."""
-        if len(sys.modules) != self._num_modules:
-            self._num_modules = len(sys.modules)
-            for name, path in source_files([name for name in list(sys.modules) if name not in self._modules]):
-                self._modules[name] = path
-                self._digest(path)
-        return self._modules
-
     def _files(self, paths: Iterable[str]) -> dict[str, str]:
-        own = set(self._modules.values())
-        found = {path: self._digest(path) for path in list(paths)[:MOST_FILES] if path not in own}
-        return {path: digest for path, digest in found.items() if digest}
-
-    def _digest(self, path: str) -> str:
-        if path not in self._digests:
-            with own_work():
-                self._digests[path] = digest_of_file(path)
-        return self._digests[path]
+        """Return the fingerprints of input files. The first one stands, since the process has read the file by then."""
+        sources = {path for path, _ in self._sources.values()}
+        paths = [path for path in islice(paths, MOST_FILES) if path not in sources]
+        with own_work():
+            self._inputs |= fingerprints_of((path for path in paths if path not in self._inputs), HASHED_BY_EACH)
+        return {path: self._inputs[path] for path in paths if path in self._inputs}
 
 
 def _paths_among(values: Iterable[object], depth: int = 2) -> Iterable[str]:
@@ -205,6 +191,18 @@ def _paths_among(values: Iterable[object], depth: int = 2) -> Iterable[str]:
             yield from _paths_among(value[:MOST_FILES], depth - 1)
         elif depth and (isinstance(value, dict) or hasattr(value, "__dict__")):
             yield from _paths_among(list((value if isinstance(value, dict) else vars(value)).values()), depth - 1)
+
+
+def edited_sources(
+    origin: Mapping[str, Any], loaded: Mapping[str, Sequence[str]], moves: Mapping[str, str]
+) -> list[str]:
+    """Return the paths of an origin's modules that differ: from the `loaded` one of that name, or else on disk."""
+    edited = []
+    for name, (path, digest) in origin["source"].items():
+        path, now = loaded.get(name) or (with_moves(path, moves), None)
+        with own_work():
+            edited += [path] * (not is_unchanged(path, digest) if now is None else now != digest)
+    return list(dict.fromkeys(edited))
 
 
 def describe_command(

@@ -5,7 +5,6 @@ The code before the loop has run by then, so the output files go back to the end
 
 from __future__ import annotations
 
-import os
 import sys
 from functools import partial
 
@@ -13,6 +12,7 @@ from taskgraph.config import Config
 from taskgraph.core.checkpoints.inputs import differences
 from taskgraph.core.protocol.attempts import are_of_one_run
 from taskgraph.core.protocol.checkpoints import inputs_of, template_of
+from taskgraph.core.system.file_use import FILE_USE
 from taskgraph.core.system.invocation import inherited_environment
 from taskgraph.core.system.mpi import open_communicator
 from taskgraph.core.system.supervised import SupervisedAttempt
@@ -52,8 +52,7 @@ def end_program(run: FinishedRun, config: Config, files: OutputFiles) -> BaseExc
         say(*files.restore(state.outputs, state.files, meet, is_edited=False))
         files.finish()
     files.leave()
-    driver = getattr(sys.modules["__main__"], "__file__", None)
-    changes = run.changes([template], sys.orig_argv, driver and os.path.abspath(driver), inherited_environment())
+    changes = run.changes([template], sys.orig_argv, FILE_USE.sources(), inherited_environment(), is_steps=True)
     changes += differences(run.manifest.inputs, inputs_of(config))
     has_changed_anywhere = meet("at the end of a finished job", len(changes)) > 0
     if changes:

@@ -16,6 +16,8 @@ from typing import Any
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.protocol.verdict import Assurance, CheckResult, Facts, ResumeEvidence, ResumeVerdict, Unseen
+from taskgraph.core.system.file_use import FILE_USE
+from taskgraph.core.system.fingerprints import digest_of_file
 from taskgraph.core.system.invocation import inherited_environment
 from taskgraph.core.system.origin import own_work
 from taskgraph.core.system.supervised import SupervisedAttempt
@@ -24,7 +26,6 @@ from taskgraph.launch.check_line import check_line
 from taskgraph.loops.resume.facts import of_command, of_files, of_libraries
 from taskgraph.loops.resume.provenance import Provenance
 from taskgraph.loops.steps.meetings import Meetings
-from taskgraph.state.audit import files_overwritten
 
 
 class Verification:
@@ -64,8 +65,9 @@ class Verification:
         """Return the facts of this launch. Files that the job writes itself are no inputs."""
         origin = self._origin or Provenance(self._function, (), self.config).describe(())
         environ, files = inherited_environment(), origin["files"]
-        written, overwritten = self._written_by_job(list(files)) if files else (), set(files_overwritten())
-        inputs = {path: digest for path, digest in files.items() if not (path in written or path in overwritten)}
+        written, overwritten = self._written_by_job(list(files)) if files else (), set(FILE_USE.overwritten())
+        with own_work():  # a fingerprint has the times of its file, and so would not be the same fact for a copy
+            inputs = {path: digest_of_file(path) for path in files if not (path in written or path in overwritten)}
         return {
             **of_command(sys.orig_argv, self.config.num_tasks, environ),
             **of_files(dict(origin["source"].values()) | inputs, environ),

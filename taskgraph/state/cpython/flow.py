@@ -192,8 +192,17 @@ def code_within(code: CodeType) -> Iterator[CodeType]:
             yield from code_within(one)
 
 
+def sets_in(code: CodeType) -> list[list[str]]:
+    """Return the set literals of a function, sorted, since the order of their elements differs between processes."""
+    constants = (value for one in (code, *code_within(code)) for value in one.co_consts)
+    return [sorted(map(ascii, value)) for value in constants if isinstance(value, frozenset)]
+
+
 def digest_of_code(code: CodeType) -> str:
-    """Return a digest of a function that does not depend on where it is written. One from a notebook has no file."""
+    """Return a digest of a function that does not depend on where it is written. One from a notebook has no file.
+
+    Checkpoints store this digest. It omits the set literals, so compare `sets_in` too.
+    """
     found = xxhash.xxh3_128()
     for one in (code, *code_within(code)):
         constants = [value for value in one.co_consts if not isinstance(value, CodeType | frozenset)]

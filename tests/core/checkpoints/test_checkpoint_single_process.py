@@ -9,12 +9,14 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import fsspec
 import numpy as np
 import pytest
 
 import taskgraph as tg
+from taskgraph.config import Config
 from taskgraph.core.checkpoints.single_process import SingleProcessCheckpoints
 from taskgraph.core.checkpoints.store import CheckpointStore
 from tests.helpers.program_runs import end_program
@@ -334,3 +336,14 @@ def test_in_a_notebook_a_cell_that_has_failed_resumes_after_an_edit(tmp_path, ri
     assert job(tmp_path, fails_in=None).start() == 0
     assert "the job goes on at epoch" in capfd.readouterr().err
     assert right == RESULTS
+
+
+def test_with_snapshots_on_disk_max_lost_s_makes_a_checkpoint_due(tmp_path):
+    now = [0.0]
+    config = Config(name="due", num_tasks=1, checkpoint=str(tmp_path), snapshots="disk", max_lost_s=2)
+    catalog = SimpleNamespace(store=CheckpointStore(str(tmp_path), "due"))
+    checkpoints = SingleProcessCheckpoints(config, "0" * 16, catalog, 0, clock=lambda: now[0])
+    due = []
+    for now[0] in (1.0, 2.0):
+        due.append(checkpoints._is_due(1))
+    assert due == [False, True]

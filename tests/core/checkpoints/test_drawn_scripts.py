@@ -3,6 +3,7 @@
 Their results and their files are always those of plain NumPy.
 """
 
+import math
 import shutil
 import signal
 import tempfile
@@ -12,7 +13,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from hypothesis import Phase, given, settings
+from hypothesis import Phase, assume, given, settings
 from hypothesis import strategies as st
 
 from tests.helpers.installed import install
@@ -31,7 +32,7 @@ WAYS = {  # how the rate reaches a task: the argument of its class, and the expr
     "file": ("float(Path('rate.txt').read_text())", "self.given"),
 }
 DRIVER = """
-import os, shutil, sys, time, types
+import os, shutil, signal, sys, time, types
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 import numpy as np
@@ -52,6 +53,11 @@ def tick(what):
         file.write(what)
     if os.path.lexists(due := f"due{{os.path.getsize('ticks')}}"):
         os.kill(os.getpid(), int(os.readlink(due)))
+    if what == "e" and os.path.exists("spent"):  # the test has given this allocation a number of epochs
+        with open("spent", "a") as file:
+            file.write(what)
+        if os.path.lexists(f"limit{{os.path.getsize('spent')}}"):
+            os.kill(os.getpid(), signal.SIGUSR1)
 
 def constant(value):
     return lambda: value
@@ -264,5 +270,42 @@ def test_the_same_command_again_finishes_the_whole_script(forked, examples):
     def check(script, interruptions, edited_after, changes):
         with tempfile.TemporaryDirectory() as directory:
             check_submissions(forked, Path(directory), script, interruptions, edited_after, changes)
+
+    check()
+
+
+def finish_in_allocations(forked, script, directory, epochs_each, clears):
+    """Requeue a script whose allocations have time for some epochs, within the promised number of them."""
+    script.write(directory)
+    (directory / "spent").touch()
+    needed = math.ceil(len(script.rates) * script.stages * EPOCHS / epochs_each)
+    batch_job, said = next(BATCH_JOBS), []
+    for restart in range(2 * needed + 1):
+        if clears:  # as a batch script may do
+            shutil.rmtree(directory / "frames", ignore_errors=True)
+        (directory / f"limit{(directory / 'spent').stat().st_size + epochs_each}").symlink_to("spent")
+        for rates in [[rate] for rate in script.rates] if script.is_shell_loop else [script.rates]:
+            done = forked.run(directory / "driver.py", *rates, SLURM_JOB_ID=batch_job, SLURM_RESTART_COUNT=restart)
+            said.append(f"--- {rates}: {done.status}\n{done.stderr}")
+            assert done.status in (0, 75), "".join(said)
+            if done.status:
+                break
+        else:
+            return {path.stem: np.load(path).tolist() for path in directory.glob("result*")}
+    raise AssertionError(f"the work needs {needed} allocations:\n{''.join(said)}")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(3600)
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize("examples", [8, scaled(100)], ids=["few", "many"])
+def test_an_unchanged_script_finishes_within_twice_the_allocations_that_it_needs_plus_one(forked, examples):
+    @settings(max_examples=examples, phases=[Phase.generate])
+    @given(SCRIPTS, st.integers(2, 2 * EPOCHS), st.booleans())
+    def check(script, epochs_each, clears):
+        assume(script.keeps_finished_jobs)
+        with tempfile.TemporaryDirectory() as directory:
+            results = finish_in_allocations(forked, script, Path(directory), epochs_each, clears)
+        assert results == {name: values for name, values in script.plain().items() if name.startswith("result")}
 
     check()

@@ -1,5 +1,6 @@
 """A study of two jobs is submitted again after a change. It repeats only the jobs that the change affects."""
 
+import os
 import shutil
 import subprocess
 
@@ -16,6 +17,7 @@ pytestmark = pytest.mark.slow
 STUDY = """
 import argparse, ctypes, functools, glob, os, shutil, signal, socket, subprocess, sys, time
 from concurrent.futures import ThreadPoolExecutor
+from configparser import ConfigParser
 from pathlib import Path
 import numpy as np
 import taskgraph as tg
@@ -50,7 +52,7 @@ class Cell(tg.Task):
         return int(self.u)
 
 for rate in args.rates:
-    job = tg.Job({name}, 2, epochs=4, checkpoint="saved", inputs=[rate, {inputs}])
+    job = tg.Job({name}, 2, epochs=4, checkpoint="saved", inputs=[rate, {inputs}] if {declares} else None)
     job.set_task_builder(lambda task_id: Cell(rate))
     if status := job.start():
         sys.exit(status)
@@ -62,6 +64,7 @@ for rate in args.rates:
 PARTS = dict.fromkeys(["before", "init", "step", "inputs", "after", "end"], "") | {
     "gain": "args.gain",
     "name": "f'r{rate}'",
+    "declares": True,
 }
 FRAMES = "ctx.on_commit(np.save, f'results/{rate}-{ctx.epoch}', self.u)"
 LATEST = "ctx.on_commit(np.save, 'results/latest', self.u)"
@@ -119,6 +122,8 @@ READERS = {
     "thread": {"gain": "ThreadPoolExecutor().submit(np.loadtxt, 'gain.txt').result()"},
     "cache": {"before": "load = functools.cache(lambda: np.loadtxt('gain.txt'))", "gain": "load()"},
     "mapping": {"before": "data = np.load('gain.npy', mmap_mode='r')", "gain": "data[0]"},
+    "writable mapping": {"before": "data = np.load('gain.npy', mmap_mode='r+')", "gain": "data[0]"},
+    "optional file": {"gain": "(5 if ConfigParser().read('4.part') else 1)"},
     "listing": {"gain": "len(glob.glob('*.part'))"},
     "h5py": {"before": "import h5py", "gain": "h5py.File('gain.h5')['gain'][0]"},
     "netCDF4": {"before": "import netCDF4", "gain": "(lambda file: int(file['gain'][0]))(netCDF4.Dataset('gain.h5'))"},
@@ -164,6 +169,22 @@ def test_a_result_that_mixes_old_and_new_data_is_kept_only_if_confirmed(study, t
     assert study(TASKGRAPH_RESUME=resume) == ([1], [20, 16])
     assert resume == "changed" or "although" in study.said
     assert study() == later
+
+
+def test_a_settings_file_that_the_driver_has_not_found_counts_once_it_is_there(study, tmp_path):
+    study.write(name="'fit'", before="args.gain = 5 if ConfigParser().read('4' + '.part') else 1")
+    assert [study.supervised(), study.supervised()] == [COMPUTED, ([], [])]
+    assert "To compute it anyway, pass resume='auto'" in study.said
+    put_data(tmp_path, 5)
+    assert study.supervised() == WITH_GAIN_5
+
+
+def test_a_longer_job_with_another_number_starts_afresh_although_its_inputs_are_the_same(study):
+    study.write()
+    study()
+    study.write(before="args.gain = 5")
+    study.path.write_text(study.path.read_text().replace("epochs=4", "epochs=8"))
+    assert study() == ([1, 2], [40, 80])
 
 
 def test_what_the_program_writes_is_no_input(study, tmp_path):
@@ -234,6 +255,35 @@ def test_a_version_does_not_vouch_for_what_the_tasks_reach(study, parts):
         assert study(**VERSION) == outcome
 
 
+FACTORS = "from scipy.sparse import eye, linalg; factors = linalg.splu(eye(1, format='csc') / GAIN)"
+
+
+@pytest.mark.parametrize(
+    "parts",
+    [
+        {"before": "from gainGAIN import gain", "gain": "gain()"},
+        {"before": "gains = {GAIN: 0, 6 - GAIN: 0}", "gain": "next(iter(gains))"},
+        {"before": "is_high = lambda x: x in {GAIN, 9}", "gain": "(5 if is_high(5) else 1)"},
+        {"before": FACTORS, "gain": "round(factors.solve(np.ones(1))[0])", "declares": False},
+    ],
+    ids=["other module", "order of a dict", "set in a lambda", "unreadable object"],
+)
+def test_nor_for_what_the_driver_has_put_in_its_place(study, tmp_path, parts):
+    for gain, outcome in [(1, COMPUTED), (1, RETURNED), (5, WITH_GAIN_5)]:
+        (tmp_path / f"gain{gain}.py").write_text(f"def gain(): return {gain}")
+        study.write(**{name: str(text).replace("GAIN", str(gain)) for name, text in parts.items()})
+        assert study(**VERSION) == outcome
+
+
+def test_the_supervisor_starts_a_script_whose_module_comes_from_another_checkout(study, tmp_path):
+    study.write(name="'fit'", before="import model", gain="model.gain()")
+    for gain, outcome in [(1, COMPUTED), (5, WITH_GAIN_5)]:
+        (checkout := tmp_path / f"checkout{gain}").mkdir()
+        (checkout / "model.py").write_text(f"def gain(): return {gain}")
+        path = os.pathsep.join([str(checkout), *filter(None, [os.getenv("PYTHONPATH")])])
+        assert study.supervised(env={"PYTHONPATH": path}) == outcome
+
+
 def test_with_a_version_a_study_can_grow_and_move(study, tmp_path, tmp_path_factory):
     install(tmp_path, "plots", "")
     study.write(before="import plots", step=FRAMES)
@@ -262,6 +312,15 @@ def test_the_advice_after_a_failed_plot_finishes_the_whole_script(study):
     study.write(after="1 / 0")
     study()
     assert "TASKGRAPH_RESUME=require" in study.said
+    study.write()
+    assert study(TASKGRAPH_RESUME="require") == ([2], [4, 8])
+
+
+@pytest.mark.parametrize("launch", ["__call__", "supervised"])
+def test_so_does_the_advice_after_a_later_job_has_failed(study, launch):
+    study.write(step="assert rate == 1")
+    getattr(study, launch)()
+    assert study.status == 1 and "after job 'r1' had finished" in study.said and "RESUME=require" in study.said
     study.write()
     assert study(TASKGRAPH_RESUME="require") == ([2], [4, 8])
 
@@ -310,6 +369,14 @@ def test_a_job_returns_only_while_its_files_are_there(study, tmp_path, writer):
     shutil.rmtree("results")
     assert study() == COMPUTED
     assert {path: path.stat().st_size for path in tmp_path.glob("results/*")} == sizes != {}
+
+
+@pytest.mark.parametrize(("mode", "again"), [("'w+'", COMPUTED), ("'r+' if os.path.exists('all') else 'w+'", RETURNED)])
+def test_an_array_that_the_driver_has_mapped_is_an_output_of_the_jobs_that_fill_it(study, mode, again):
+    fill = "frames = np.memmap('all', 'f8', MODE, shape=3)\ndef fill(rate): frames[rate] = rate; frames.flush()"
+    study.write(before=fill.replace("MODE", mode), step="ctx.on_commit(fill, rate)")
+    assert [study(), study()] == [COMPUTED, again]
+    assert np.fromfile("all").tolist() == [0, 1, 2]
 
 
 def test_so_does_a_loop_even_after_it_has_returned_once(study, tmp_path):
@@ -385,6 +452,85 @@ def test_so_does_a_job_whose_log_was_emptied_and_its_result_is_not_kept(study, t
     (tmp_path / "log2").write_text("")
     assert study() == RETURNED and "its output log2 has changed" in study.said
     assert study() == ([2], [4, 8])
+
+
+# ---- an interrupted script gets further ----
+
+TREE = "from scipy.spatial import KDTree\npoints = args.gain + np.random.default_rng(0).random((200, 1))\n"
+TREES = {
+    "attribute": {"before": TREE, "init": "self.tree = KDTree(points)", "gain": "int(self.tree.query([0])[0])"},
+    "global": {"before": TREE + "tree = KDTree(points)", "gain": "int(tree.query([0])[0])"},
+}
+
+
+def in_new_process(study, *words, **environ):
+    """Run the study with other addresses than before, which the forks of one process would not have."""
+    return study.outcome(scripts.run(study.path, *words, ranks=None, env=environ))
+
+
+@pytest.mark.parametrize("place", TREES)
+@pytest.mark.parametrize("declares", [False, True], ids=["interrupted", "with inputs"])
+def test_the_padding_and_addresses_of_a_tree_do_not_count_but_its_points_do(study, tmp_path, place, declares):
+    parts = TREES[place] | {"declares": declares}
+    parts["before"] = (
+        "args.gain = int(open('gain.txt').read())\n" + parts["before"] + "\ndel points" * (place == "global")
+    )
+    options = {"TASKGRAPH_CODE_VERSION": "1", "TASKGRAPH_RESUME": "idempotent" if declares else "auto"}
+    study.write(**parts, end="" if declares else "os.kill(os.getpid(), signal.SIGKILL)")
+    for gain, outcome in [(1, COMPUTED), (1, RETURNED), (5, WITH_GAIN_5)]:
+        put_data(tmp_path, gain)
+        assert in_new_process(study, **options) == outcome
+
+
+@pytest.mark.parametrize("strict", [0, 1])
+def test_a_job_computes_again_for_lost_files_only_once_and_the_last_line_names_them(study, tmp_path, strict):
+    study.write(step="print(rate, file=open(f'log{rate}', 'a'))")
+    study.stopped(2)
+    (tmp_path / "log1").unlink()
+    study.path.with_name("stop1").touch()
+    assert (study()[0], study.status) == ([1], 75)
+    study.path.with_name("stop1").unlink()
+    (tmp_path / "log1").unlink()
+    if strict:
+        assert study(TASKGRAPH_STRICT=1) == ([], []) and study.status == 1 and "log1 is missing" in study.said
+    else:
+        assert study() == RETURNED and "MISSING" in (last := study.said.splitlines()[-1]) and "log1" in last
+        assert study() == ([1], [4, 8]) and "MISSING" not in study.said
+
+
+@pytest.mark.parametrize(
+    ("parts", "remedy"),
+    [
+        ({"step": FRAMES, "before": "shutil.rmtree('results'); os.mkdir('results')"}, "require"),
+        ({"init": "self.noise = os.urandom(8)"}, None),
+    ],
+    ids=["driver removes outputs", "unseeded task"],
+)
+@pytest.mark.parametrize("resume", ["auto", "idempotent"])
+def test_without_a_batch_system_a_script_that_only_repeats_itself_fails_too(study, parts, remedy, resume):
+    study.write(**parts, after="os.path.exists('between') and os.kill(os.getpid(), signal.SIGKILL)")
+    statuses, between = [], study.path.with_name("between")
+    for _ in range(2):
+        between.touch()
+        study(TASKGRAPH_RESUME=resume)
+        between.unlink()
+        statuses.append(study.stopped(1, TASKGRAPH_RESUME=resume))
+    assert statuses == [75, 1] and "has come no further" in study.said
+    if remedy:
+        assert f"TASKGRAPH_RESUME={remedy}" in study.said
+        assert study(TASKGRAPH_RESUME=remedy) == ([2], [4, 8])
+
+
+def test_a_requeued_shell_loop_without_idempotent_is_told_to_set_it(study):
+    study.write()
+    statuses = []
+    for restart in (1, 3):
+        study(1, SLURM_JOB_ID=7, SLURM_RESTART_COUNT=restart - 1, TASKGRAPH_RESUME="auto")
+        study.path.with_name("stop1").touch()
+        study(1, SLURM_JOB_ID=7, SLURM_RESTART_COUNT=restart, TASKGRAPH_RESUME="auto")
+        study.path.with_name("stop1").unlink()
+        statuses.append(study.status)
+    assert statuses == [75, 1] and "TASKGRAPH_RESUME=idempotent" in study.said
 
 
 def test_requeues_end_once_they_only_repeat_finished_jobs(study):

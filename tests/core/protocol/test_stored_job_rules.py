@@ -59,13 +59,21 @@ files                                  | auto strict        | RESUME mixed   | <
 files is_relaunched                    | auto               | RESUME mixed   |
 edits files is_mixed                   | changed            | RESUME         |
 command_line                           | auto strict        | REFUSE         | <command_line>
-outputs                                | auto               | RESUME mixed   | <outputs>
+outputs                                | auto               | RESUME missing | <outputs>
+outputs                                | changed            | RESUME         | <outputs>
+outputs is_recomputed                  | auto strict        | REFUSE         | <outputs>
 finished                               | auto               | AFRESH         | resume='idempotent'
 finished                               | changed            | AFRESH         |
 finished is_vouched                    | auto version       | AFRESH         |
 finished is_interrupted                | auto               | RETURN         |
 finished                               | idempotent         | RETURN         |
 finished is_interrupted outputs        | auto               | AFRESH         | <outputs>
+finished outputs is_recomputed         | idempotent         | RETURN missing | <outputs>
+finished outputs is_recomputed         | idempotent strict  | REFUSE         | <outputs>
+finished outputs is_recomputed is_cleared | idempotent      | AFRESH         | <outputs>
+finished outputs is_recomputed files   | idempotent         | AFRESH         | <files>
+finished unsure                        | idempotent         | RETURN         |
+finished is_vouched unsure driver_files | idempotent version | AFRESH        | <unsure>
 finished is_interrupted effects        | auto               | AFRESH         | <effects>
 finished effects                       | idempotent         | RETURN         | <effects>
 finished is_mixed                      | idempotent         | AFRESH         | not confirmed
@@ -79,11 +87,11 @@ finished is_vouched changes            | changed version    | AFRESH         | <
 finished is_vouched outputs            | idempotent version | AFRESH         | <outputs>
 finished is_vouched tasks              | idempotent version | AFRESH         | <tasks>
 finished changes surroundings          | require            | RETURN         |
-finished outputs                       | require            | RETURN         | <outputs>
+finished outputs                       | require            | RETURN missing | <outputs>
 finished inputs                        | require            | REFUSE         | <inputs>
 finished lengths                       | idempotent longer  | CONTINUE       |
 finished code                          | auto longer        | CONTINUE mixed | <code>
-finished outputs                       | auto longer        | CONTINUE mixed | <outputs>
+finished outputs                       | auto longer        | CONTINUE missing | <outputs>
 finished is_mixed                      | auto longer        | CONTINUE mixed |
 finished numbers                       | auto longer        | AFRESH         | resume='changed'
 finished numbers                       | changed longer     | CONTINUE       |
@@ -96,7 +104,7 @@ finished shutdown surroundings         | require            | REFUSE         | e
 @pytest.mark.parametrize(("job", "options", "outcome", "said"), rows(DECISIONS))
 def test_what_a_job_does_with_its_stored_run(job, options, outcome, said):
     verdict = decide(stored(job), new(options))
-    assert verdict.action.name + " mixed" * verdict.is_mixed == outcome
+    assert verdict.action.name + " mixed" * verdict.is_mixed + " missing" * bool(verdict.missing) == outcome
     assert said in " ".join([verdict.why, verdict.warning, *verdict.vouched])
     assert said or not verdict.warning
 

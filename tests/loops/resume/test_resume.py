@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import linecache
 import os
 import runpy
@@ -12,8 +13,10 @@ import numpy as np
 import pytest
 
 import taskgraph as tg
+from taskgraph.config import Config
 from taskgraph.core.protocol.ending import STOPPED_EARLY
-from taskgraph.state import audit
+from taskgraph.core.system.file_use import FILE_USE
+from taskgraph.loops.resume.provenance import Provenance
 from tests.helpers.program_runs import end_program
 
 PROGRAM = """
@@ -69,7 +72,7 @@ def run(tmp_path, monkeypatch):
         (tmp_path / "job.py").write_text(source)
         (tmp_path / "deck.json").write_text(deck)
         linecache.clearcache()
-        audit._overwritten.clear()  # the user has edited the files, and not the job
+        FILE_USE.clear()  # the user has edited the files, and not the job
         monkeypatch.setenv("TASKGRAPH_RESUME", resume)
         end_program()
         return runpy.run_path("job.py", run_name="__main__")["found"]
@@ -79,6 +82,13 @@ def run(tmp_path, monkeypatch):
         run()
     os.environ.pop("STOP", None)
     return run
+
+
+def test_an_edit_of_a_set_literal_is_an_edit_of_the_function_although_no_file_shows_it():
+    config = Config(name="sets", num_tasks=1)
+    old, new = (Provenance(eval(f"lambda x: x in {{1, {last}}}"), (), config) for last in (2, 3))
+    origin = json.loads(json.dumps(old.describe(()))) | {"run": "earlier"}
+    assert (old._changes(1, origin).has_other_code, new._changes(1, origin).has_other_code) == (False, True)
 
 
 def assert_went_on(found, steps=6):

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 
+import h5py
 import pytest
 from click.testing import CliRunner
 
@@ -64,7 +66,7 @@ def test_an_idempotent_command_starts_resumes_and_then_leaves_its_files_alone(tm
     assert "the environment variable RATE differs" in refusal(env={"RATE": "2"})
     (tmp_path / "input").write_text("2")
     script.write_text(script.read_text().replace("rate, total = 1", "rate, total = 2"))
-    assert f"script.py has changed; {tmp_path}/input has changed" in refusal()
+    assert "script.py has changed; input has changed" in refusal()
     assert times() == before
 
 
@@ -83,6 +85,43 @@ def test_a_program_that_computes_its_options_ends_at_its_loop_and_gets_its_files
     refused = run(script, "saved", "more", ranks=ranks)
     assert refused.status == 1 and "the command line arguments are ['saved', 'more']" in refused.stderr, refused
     assert (tmp_path / "log.txt").read_text() == finished
+
+
+@pytest.mark.parametrize("ranks", [1, None], ids=["supervised", "alone"])
+def test_a_finished_job_is_not_skipped_once_its_input_its_module_or_its_output_has_changed(tmp_path, ranks):
+    source = """
+    import h5py, model, subprocess
+    forcing = h5py.File("forcing.h5")["f"][0]
+    for step in tg.steps(10):
+        open(f"frame{step}", "w").close()
+        stop_at(5, step)
+        time.sleep(0.2 if step >= 5 and "JOB_STOPS" in os.environ else 0)
+    subprocess.run(["rm", "frame9"])
+    """
+    for checkout, text in [("old", ""), ("new", "CORRECTED = True")]:
+        (tmp_path / checkout).mkdir()
+        (tmp_path / checkout / "model.py").write_text(text)
+    script = write(tmp_path, source)
+
+    def submit(checkout="old", **env):
+        path = os.pathsep.join([str(tmp_path / checkout), *filter(None, [os.getenv("PYTHONPATH")])])
+        done = run(script, ranks=ranks, checkpoint="saved", resume="idempotent", env=env | {"PYTHONPATH": path})
+        return done.status, done.stderr
+
+    def force(value):
+        with h5py.File(tmp_path / "forcing.h5", "w") as file:
+            file["f"] = [value]
+
+    force(1)
+    assert [submit(**STOPS)[0], submit()[0]] == [75, 0]
+    status, said = submit()
+    assert status == 0 and "To compute it anyway, pass resume='auto'" in said, said
+    status, said = submit("new")
+    assert status == 1 and "new/model.py has changed" in said, said
+    force(2)
+    (tmp_path / "frame0").unlink()  # the first of the two runs has written it
+    status, said = submit()
+    assert status == 1 and "forcing.h5 has changed; its output frame0 is missing." in said, said
 
 
 def test_a_finished_job_whose_checkpoints_are_damaged_is_not_replaced(tmp_path):

@@ -34,7 +34,7 @@ from taskgraph.core.system.origin import frame_of_program, own_work
 from taskgraph.ids import TaskId
 from taskgraph.loops.run.sandbox.file_times import made_at
 from taskgraph.loops.run.sandbox.undone_files import is_hidden, is_hiding, make_again, place_of
-from taskgraph.state import audit, patches
+from taskgraph.state import file_events, patches
 from taskgraph.state.patches import When
 
 T = TypeVar("T")
@@ -461,4 +461,4 @@ _OWN: dict[str, Any] = {
     "datetime.date.today": _clock(date, "today"),
 }
 
-audit.listeners.append(_on_audit_event)
+file_events.listeners.append(_on_audit_event)

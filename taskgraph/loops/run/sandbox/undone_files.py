@@ -20,7 +20,7 @@ from taskgraph.core.system.once import shared_logger
 from taskgraph.core.system.origin import frame_of_program
 from taskgraph.errors import UsageError
 from taskgraph.loops.run.sandbox.file_times import made_here_at
-from taskgraph.state import audit, patches
+from taskgraph.state import file_events, patches
 from taskgraph.state.patches import When
 
 log = shared_logger(__name__)
@@ -222,4 +222,4 @@ def look_at(path: Any, *, changes: bool, adds: bool = True) -> None:
         )
 
 
-audit.listeners.append(_on_audit_event)
+file_events.listeners.append(_on_audit_event)
