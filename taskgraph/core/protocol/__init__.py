@@ -1,5 +1,5 @@
-"""The decisions of a job, as pure functions and state machines.
+"""The decision logic of a job, as pure functions and state machines.
 
-Nothing here does I/O, so the simulator can run the same rules as a job. It may import only the files at the top of the
-package. Read `member.py` first.
+Nothing in this package does I/O, so the simulator can run the same rules as a real job. It may import only the modules
+at the top level of `taskgraph`. Read `member.py` first.
 """

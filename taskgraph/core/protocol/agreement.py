@@ -1,13 +1,18 @@
-"""How the ranks that hold replicas of one object check each other before a snapshot.
+"""Check that all replicas of a replicated object are equal before any of them is saved in a snapshot.
 
-Rule 1: no rank writes a snapshot of a boundary before all replicas have the same digests there (`may_save`). So a
-boundary at which they differ is never safe, restored or written to a checkpoint, and no other rule needs to know.
-Rule 2: if they differ, the job goes back to its newest snapshots. If they differ again before they have agreed at that
-boundary or a later one, the cause is no accident, and the job ends (`is_repeated`).
-Rule 3: replicas are compared once their epoch is committed. A wrong graph makes them differ too, and has to be named.
+Each rank that runs tasks of the object's group has its own replica. If a faulty replica were saved, a restore or a
+checkpoint could spread it.
 
-The digests travel up a tree of the ranks that run tasks of the object's group, and the agreement comes down. To the
-rest of the protocol, a rank that waits for it looks like one that waits for a free slot.
+Rule 1: no rank takes a snapshot of a boundary until all replicas have the same digests at that boundary (`may_save`). A
+boundary at which the replicas differ therefore never becomes safe, is never restored and never reaches a checkpoint, so
+the rest of the protocol can ignore disagreements.
+Rule 2: if the replicas differ, the job rolls back to its newest snapshots. If they differ again before they have agreed
+at the disputed boundary or a later one, the cause is not transient, and the job ends (`is_repeated`).
+Rule 3: replicas are compared only after their epoch is committed. An invalid graph also makes replicas differ, and the
+commit has to detect it first, so that the error names the real cause.
+
+The digests travel up a tree of the ranks that have a replica, and the confirmation that they agree travels back down.
+To the rest of the protocol, a rank that waits for the confirmation looks like a rank that waits for a free slot.
 """
 
 from __future__ import annotations
@@ -27,24 +32,28 @@ from taskgraph.ids import Epoch, Rank, ReplicatedId, TaskId
 
 
 class Variant(NamedTuple):
-    """The digest of each value within an object, by path, and the ranks whose replicas have these."""
+    """One state of a replicated object: the digest of each value in it, by path, and the ranks that have this state."""
 
     digests: Mapping[str, int]
     ranks: list[Rank]
 
 
 def may_save(boundary: Epoch, agreed: Epoch) -> bool:
-    """Return True if a snapshot of a boundary may be written, given the newest one at which the replicas agreed."""
+    """Return True if a snapshot of `boundary` may be taken. `agreed` is the newest boundary with equal replicas."""
     return boundary <= agreed
 
 
 def is_repeated(disputed: Epoch, agreed: Epoch) -> bool:
-    """Return True if a disagreement ends the job, given the boundaries of the last one and of the last agreement."""
+    """Return True if a new disagreement ends the job, because the job has not got past the previous disagreement.
+
+    `disputed` is the boundary of the previous disagreement, or -1. `agreed` is the newest boundary at which the
+    replicas were equal.
+    """
     return agreed < disputed
 
 
 def not_replicated(task: TaskId, replicated: object) -> UsageError:
-    """Return the error for a task that belongs to the group of an object, and has not asked for it."""
+    """Return the error for a task that is in an object's group but has not called ``framework.replicated`` for it."""
     return UsageError(
         f"the replicated state {replicated} is missing in task {task}: call framework.replicated in the init of each "
         "task of the group, with the same among=, or leave this task out of among="
@@ -52,7 +61,7 @@ def not_replicated(task: TaskId, replicated: object) -> UsageError:
 
 
 def describe(variants: Sequence[Variant], decision: Decision) -> str:
-    """Say which values differ, and where. Only a majority tells which replicas are wrong."""
+    """Describe which values differ, and on which ranks. Ranks are blamed only if a majority agrees against them."""
     usual, *others = sorted(variants, key=lambda variant: -len(variant.ranks))
     paths = dict.fromkeys(
         path
@@ -74,7 +83,7 @@ def describe(variants: Sequence[Variant], decision: Decision) -> str:
 
 
 class _Comparison:
-    """The part of one rank for one object."""
+    """One rank's share of the work of comparing the replicas of one object."""
 
     def __init__(self, replicated: ReplicatedId, decision: Decision, rank: Rank) -> None:
         self.id, self._decision = replicated, decision
@@ -84,7 +93,9 @@ class _Comparison:
         self._variants: list[Variant] = []
         self._reports = 0
 
-        # A task with a snapshot of the resume boundary proves that the replicas agreed there, and takes no other.
+        # If any task of the group is restored from a snapshot, the replicas agreed at the resume boundary (rule 1).
+        # They could not be compared there again, because that task takes no new snapshot of the boundary. Only if the
+        # whole group is rebuilt is the boundary still to be compared.
         is_rebuilt = frozenset(decision.rebuild).issuperset(replicated.group)
         self.agreed = decision.boundary - is_rebuilt
 
@@ -92,7 +103,11 @@ class _Comparison:
         return Send(rank, topic, json.dumps([self.key, *content]).encode())
 
     def report(self, boundary: Epoch, variants: Iterable[Variant]) -> list[RankAction]:
-        """Add the variants of this rank or of a child's subtree, and pass all on once they are complete."""
+        """Add the variants of this rank or of a child's subtree.
+
+        Once this rank and all its children have reported, send the variants to the parent. At the root of the tree,
+        confirm the agreement or raise a `Dispute` instead.
+        """
         for variant in variants:
             if (known := next((one for one in self._variants if one.digests == variant.digests), None)) is None:
                 self._variants.append(variant)
@@ -115,7 +130,7 @@ class _Comparison:
 
 
 class ReplicaAgreement:
-    """The comparisons of one rank in one generation, given the objects of the tasks that it runs."""
+    """One rank's comparisons in one generation, one for each of the replicated `objects` that its tasks use."""
 
     def __init__(self, decision: Decision, rank: Rank, objects: Iterable[ReplicatedId] = ()) -> None:
         self._rank, self._live = rank, decision.live
@@ -127,9 +142,11 @@ class ReplicaAgreement:
         return bool(self._comparisons)
 
     def announce(self) -> list[RankAction]:
-        """Tell the neighbors which objects they must have. A rank that lacks one would leave the others waiting.
+        """Return messages that announce each object to this rank's neighbors in the tree of that object.
 
-        Such a rank does not know the group and does not listen to it, so these messages follow the commit tree.
+        A neighbor that lacks the object raises an error, instead of leaving the others waiting for its digests. Such a
+        neighbor does not know the group and receives nothing from its ranks, so these messages are relayed along the
+        commit tree.
         """
         return [
             one.send(next_hop(self._live, self._rank, rank), Topic.REPLICATES, rank, one.first_tasks[rank])
@@ -138,17 +155,17 @@ class ReplicaAgreement:
         ]
 
     def awaited(self, boundary: Epoch) -> list[ReplicatedId]:
-        """Return the objects that keep this rank from taking its snapshots of a boundary."""
+        """Return the objects whose replicas must still agree before this rank may take its snapshots of `boundary`."""
         return [one.id for one in self._comparisons.values() if not may_save(boundary, one.agreed)]
 
     def report(self, boundary: Epoch, digests: Mapping[ReplicatedId, Mapping[str, int]]) -> list[RankAction]:
-        """Take the digests of the `awaited` objects on this rank."""
+        """Submit this rank's digests of the `awaited` objects for comparison."""
         self.reported = boundary
         own = [one for one in self._comparisons.values() if one.id in digests]
         return [action for one in own for action in one.report(boundary, [Variant(digests[one.id], [self._rank])])]
 
     def receive(self, topic: Topic, data: bytes) -> list[RankAction]:
-        """Handle a message of a neighbor. Raises UsageError if this rank lacks its object."""
+        """Handle a message of a neighbor. Raises UsageError if it announces an object that this rank lacks."""
         (name, number), *content = json.loads(data)
         comparison = self._comparisons.get((name, number))
         if topic is Topic.REPLICATES:

@@ -1,17 +1,20 @@
-"""When an epoch is finished on all ranks, and when a boundary is safe.
+"""Agree on when an epoch is finished on all ranks, and on when a boundary is safe.
 
-Each rank reports a finished epoch up a tree of ranks (`Contribution`). The root answers down the tree: the epoch is
-committed (`Commit`). Both carry two watermarks: the newest safe boundary, and how far ``committed`` has been called. If
-a rank may be waiting for a watermark, it is also sent between two commits (`Watermarks`). Both also carry the vote on
-the next snapshot (`taskgraph.core.protocol.snapshot_plan`).
+The ranks form a tree, the *commit tree*. Each rank reports a finished epoch up the tree (`Contribution`), and the root
+answers down the tree that the epoch is committed (`Commit`). Both messages carry two watermarks: the newest safe
+boundary, and the boundary up to which the tasks' ``committed`` methods have been called. If a rank may be waiting for a
+watermark, the watermarks are also sent between two commits (`Watermarks`). Contributions and commits also carry the
+vote on the next snapshot (`taskgraph.core.protocol.snapshot_plan`).
 
-The commit also checks the graph. An epoch that all ranks have finished has no cycle, and no in channel without its out
-channel: such an epoch blocks. An out channel without its in channel is found by `Contribution.balance`. Then the epoch
-is not committed, and the root looks for the channel (`ExplainMismatch`).
+The commit also validates the graph. A cycle, or an in channel without its out channel, blocks the epoch, so an epoch
+that all ranks have finished has neither. An out channel without its in channel does not block, and is detected by the
+checksum `Contribution.balance`. The epoch is then not committed, and the root looks for the channel
+(`ExplainMismatch`).
 
 With a lookahead, a contribution and a commit cover a stride of several epochs (`taskgraph.core.protocol.strides`).
 
-Contributions and commits are tuples, not dataclasses: every rank makes some in every epoch.
+Contributions and commits are tuples, which are cheaper than dataclasses, because every rank creates some in every
+epoch.
 """
 
 from __future__ import annotations
@@ -33,8 +36,8 @@ from taskgraph.core.protocol.tree import tree_place
 from taskgraph.errors import GraphError
 from taskgraph.ids import Epoch, Rank
 
-# `taskgraph._native.commits.fast_commit` has the first two layouts as C structs. A rank on the fast path exchanges
-# messages with ranks that are not, so change both together.
+# `taskgraph._native.commits.fast_commit` repeats the first two of these formats as C structs. A rank on the fast path
+# exchanges messages with ranks that are not on it, so change both files together.
 _CONTRIBUTION = struct.Struct("<qQ?BQqqBB?")
 _COMMIT = struct.Struct("<q?BqqBB?")
 _WATERMARKS = struct.Struct("<qq")
@@ -43,29 +46,33 @@ _WATERMARKS = struct.Struct("<qq")
 class Contribution(NamedTuple):
     """The report that a rank, or a subtree of ranks, has finished an epoch.
 
+    Below, "the tasks" are the tasks of that rank or subtree.
+
     Attributes
     ----------
     epoch
         The finished epoch, or the first one of the finished stride.
     idle
-        A bit for each epoch of the stride, from the lowest: whether none of its tasks composed anything in it.
+        A bit mask with one bit per epoch of the stride, lowest bit first. A bit is set if none of the tasks composed a
+        processor in that epoch.
     last
-        Whether one of its tasks has asked for the end of the job.
+        Whether one of the tasks has asked to end the job.
     status
-        The highest status that a task has asked the job to end with.
+        The highest exit status with which one of the tasks has asked to end the job.
     balance
-        The sum of the keys of its in channels, minus that of its out channels, modulo 2**64. For all ranks together it
-        is 0 if every channel has both ends.
+        The sum of the numeric keys of the tasks' in channels, minus the sum for their out channels, modulo 2**64. The
+        total over all ranks is 0 if every channel has both ends.
     safe
-        The newest boundary that is safe for its tasks.
+        The newest boundary that is safe for the tasks.
     committed_called
-        ``committed`` has returned for all epochs below, on all of its tasks.
+        ``committed`` has returned for all epochs below this one, on all of the tasks.
     vote
         The highest `Vote` on a snapshot at the end of the next stride.
     length
-        The number of epochs of the stride. If the job ends within it, only a rank without tasks reports all of them.
+        The number of epochs of the stride that were run. If the job ends in the middle of the stride, ranks with tasks
+        stop there, and only ranks without tasks report the full length.
     needs_lockstep
-        Whether one of the ranks has found state that is not protected.
+        Whether one of the ranks has found unprotected state, so that the job must stop running ahead.
     """
 
     epoch: Epoch
@@ -117,9 +124,9 @@ class Commit(NamedTuple):
     epoch
         The committed epoch, or the first one of the committed stride.
     last
-        Whether the job ends after it.
+        Whether the job ends after this epoch or stride.
     status
-        The status of the job if `last`, else 0.
+        The exit status of the job if `last`, else 0.
     safe, committed_called
         The lowest watermarks of all ranks.
     vote
@@ -148,7 +155,10 @@ class Commit(NamedTuple):
 
 
 class Watermarks(NamedTuple):
-    """The watermarks of a rank, a subtree or the whole job, as in a `Contribution`. Also sent between two commits."""
+    """The two watermarks of a rank, a subtree or the whole job. The fields are as in `Contribution`.
+
+    This tuple is also the message that carries the watermarks between two commits.
+    """
 
     safe: Epoch
     committed_called: Epoch
@@ -169,7 +179,7 @@ NONE_SENT = Watermarks(-1, -1)
 class Reduction:
     """Combines the contributions of this rank and its children, epoch by epoch.
 
-    A child may be one epoch ahead of a rank that has not received the commit yet, never two.
+    A child may report one epoch ahead of this rank while this rank has not received the commit yet, but never two.
     """
 
     def __init__(self, children: Iterable[Rank]) -> None:
@@ -184,14 +194,14 @@ class Reduction:
         return bool(self._contributions)
 
     def own(self, contribution: Contribution) -> Contribution | None:
-        """Add the contribution of this rank. Return that of the subtree if it is complete."""
+        """Add the contribution of this rank. Return the merged contribution of the subtree if none is missing."""
         if not self._children:
             return contribution
         self._own = contribution
         return self._complete(contribution.epoch)
 
     def child(self, rank: Rank, contribution: Contribution) -> Contribution | None:
-        """Add the contribution of a child. Return that of the subtree if it is complete."""
+        """Add the contribution of a child. Return the merged contribution of the subtree if none is missing."""
         self.update(rank, Watermarks(contribution.safe, contribution.committed_called))
         self._contributions.setdefault(contribution.epoch, {})[rank] = contribution
         return self._complete(contribution.epoch)
@@ -203,7 +213,7 @@ class Reduction:
         self._watermarks[rank] = watermarks
 
     def lowest(self, own: Watermarks) -> Watermarks:
-        """Return the lowest watermarks of the subtree."""
+        """Return the lowest watermarks of the subtree, given the watermarks of this rank as `own`."""
         safe, committed_called = zip(own, *self._watermarks.values(), strict=True)
         return Watermarks(min(safe), min(committed_called))
 
@@ -217,7 +227,7 @@ class Reduction:
 
 
 def commit_of(merged: Contribution, epochs: int | None) -> Commit | None:
-    """Return the commit of an epoch, given the contribution of all ranks. Called on the root.
+    """Return the commit of an epoch, given the merged contribution of all ranks. Called on the root.
 
     Returns None if the epoch must not be committed, because a channel has only one end.
 
@@ -253,14 +263,16 @@ def commit_of(merged: Contribution, epochs: int | None) -> Commit | None:
 
 
 class CommitTree:
-    """The messages of a rank to its parent and its children in the commit tree.
+    """Produces the messages that a rank sends to its parent and its children in the commit tree.
+
+    Methods with an `actions` parameter send a message by appending a `Send` to that list.
 
     Attributes
     ----------
     place
-        Its neighbors.
+        The parent and the children of the rank.
     is_root, is_leaf
-        Whether it has no parent, or no children.
+        Whether the rank has no parent, and whether it has no children.
     """
 
     def __init__(self, decision: Decision, rank: Rank) -> None:
@@ -279,7 +291,7 @@ class CommitTree:
         return self._reduction.is_partial
 
     def catch_up(self, sent: Watermarks, children: Mapping[Rank, tuple[Epoch, Epoch]]) -> None:
-        """Take over from the fast path the watermarks that it sent last, and the newest ones of the children."""
+        """Take over from the fast path the watermarks that it last `sent`, and the newest ones of the `children`."""
         self._sent = sent
         for child, watermarks in children.items():
             self._reduction.update(child, Watermarks(*watermarks))
@@ -305,20 +317,21 @@ class CommitTree:
         self.down(topic, data, actions)
 
     def contribute(self, own: Contribution, actions: list[RankAction]) -> Contribution | None:
-        """Add the contribution of this rank. Return that of all ranks if this is the root and it is complete."""
+        """Add this rank's contribution. At the root, return the merged contribution once all ranks have reported."""
         merged = self._reduction.own(own)
         return None if merged is None else self._pass_up(merged, Watermarks(own.safe, own.committed_called), actions)
 
     def contributed(
         self, source: Rank, contribution: Contribution, own: Callable[[], Watermarks], actions: list[RankAction]
     ) -> Contribution | None:
-        """Add the contribution of a child. Return that of all ranks if this is the root and it is complete."""
+        """Add a child's contribution. At the root, return the merged contribution once all ranks have reported."""
         merged = self._reduction.child(source, contribution)
         return None if merged is None else self._pass_up(merged, own(), actions)
 
     def _pass_up(self, merged: Contribution, own: Watermarks, actions: list[RankAction]) -> Contribution | None:
-        # The watermarks may have risen since the children contributed. Older ones would replace those that the parent
-        # has been sent meanwhile, and nobody would send them again.
+        # The watermarks may have risen since the children contributed, so use the current values. Older values would
+        # overwrite the newer ones that the parent has received in the meantime, and nobody would send the newer ones
+        # again.
         watermarks = self._reduction.lowest(own)
         merged = merged._replace(safe=watermarks.safe, committed_called=watermarks.committed_called)
         if self.is_root:
@@ -356,19 +369,20 @@ class CommitProgress:
     Attributes
     ----------
     committed
-        All epochs below are committed.
+        The boundary below which all epochs are committed.
     safe, committed_called
         The newest watermarks of the job that this rank has received.
     end_boundary, exit_status
-        The boundary at which the job ends, and its status. -1 and `NO_END` until that is decided.
+        The boundary at which the job ends, and its exit status. They are -1 and `NO_END` until the end is decided.
     ran_out
-        Whether this rank knows that the job ends only because it has no more epochs. The root finds that out.
+        Whether this rank knows that the job ends only because it has run all its epochs, and not because a task asked.
+        The root determines this when it commits the last epoch.
     acted
-        Whether this rank has acted on a commit of this generation.
+        Whether this rank has applied a commit, or watermarks of the job, in this generation.
     plan
-        The boundaries with a snapshot.
+        Which boundaries get a snapshot.
     strides
-        The epochs that are committed together.
+        How the epochs are grouped into strides, each of which is committed as a whole.
     """
 
     def __init__(
@@ -393,50 +407,60 @@ class CommitProgress:
         self.ran_out = self.exit_status != decision.exit_status
         self.acted = False
 
-        # After a failover, the resume boundary may not be safe until new backups have their copies. The ranks report
-        # that as soon as it happens, and do not wait for the first commit, which is a whole epoch away.
+        # After a failover, the boundary at which the job resumes may not be safe until new backups have their copies.
+        # While this flag is set, the ranks report their watermarks as soon as they rise, instead of waiting a whole
+        # epoch for the first commit.
         self._awaits_first = decision.generation > 0
         self._late = -1
 
     @property
     def commit_point(self) -> CommitPoint:
-        """What the host records of the newest commit."""
+        """The summary of the newest commit that the host keeps in shared memory."""
         return CommitPoint(
             self._generation, self.safe, min(self.committed_called, self.safe), self.end_boundary, self.exit_status
         )
 
     @property
     def final(self) -> Epoch:
-        """All epochs below are committed and cannot be undone: ``committed`` may be called.
+        """The boundary below which epochs are committed and cannot be undone, so that ``committed`` may be called.
 
-        A rank takes its snapshot before the commit, so it may learn that a boundary is safe while the epoch before it
-        is not committed. That epoch may still turn out to have a wrong graph.
+        This can be lower than `safe`. A rank takes its snapshot before the commit, so it may learn that a boundary is
+        safe while the epoch before that boundary is not committed yet. That epoch may still turn out to have an invalid
+        graph.
         """
         return min(self.safe, self.committed)
 
     @property
     def is_over(self) -> bool:
-        """Whether all ranks have reached the end: epochs, snapshots, ``committed`` and ``exit``."""
+        """Whether the job is complete: its last boundary is safe, and all ``committed`` and ``exit`` calls are done."""
         return self.end_boundary >= 0 and self.safe >= self.end_boundary and self.committed_called > self.end_boundary
 
     @property
     def awaits_late(self) -> bool:
-        """Whether a late snapshot is not safe yet. No epoch begins until it is, as if it had been taken in time."""
+        """Whether a late snapshot (see `taskgraph.core.protocol.snapshot_plan`) has been chosen and is not safe yet.
+
+        No epoch begins until the snapshot is safe, so the outcome is the same as if it had been taken before the
+        commit.
+        """
         return self.safe < self._late
 
     @property
     def is_settled(self) -> bool:
-        """Whether no end is known, and no rank waits for watermarks between two commits."""
+        """Whether the commits are in the steady state from which the fast path can take over.
+
+        That requires that the end of the job is not known, that no child's contribution is pending, and that no rank is
+        waiting for watermarks between two commits.
+        """
         has_received_all = self.acted and not self._awaits_first and not self.tree.is_partial
         return self.end_boundary < 0 and has_received_all and not self._may_lack_slot
 
     @property
     def _may_lack_slot(self) -> bool:
-        """Whether a rank may lack a free slot at the next boundary, which is as far as any rank can be."""
+        """Whether some rank may lack a free slot at the next boundary. No rank can be further ahead than that."""
         return self.plan.may_lack_slot(self.safe, self.committed)
 
     def catch_up(self, committed: Epoch, safe: Epoch, committed_called: Epoch) -> None:
-        """Take over the state of the fast path, which has acted on all commits up to this one."""
+        """Take over the state of the fast path, which has applied all commits up to the boundary `committed`."""
         self.committed, self.safe, self.committed_called = committed, safe, committed_called
         self.acted, self._awaits_first = True, False
 
@@ -463,7 +487,8 @@ class CommitProgress:
         if merged is not None:
             self._decide(merged, actions)
 
-        # A complete subtree shows as a message to the parent, or, at the root, as the merged contribution.
+        # The subtree is complete if a message to the parent was added or, at the root, if the merged contribution was
+        # returned.
         return len(actions) > before or merged is not None
 
     def _decide(self, merged: Contribution, actions: list[RankAction]) -> None:
@@ -475,7 +500,7 @@ class CommitProgress:
             self.decided(commit, actions)
 
     def decided(self, commit: Commit, actions: list[RankAction]) -> None:
-        """Act on a commit, and pass it on to the children."""
+        """Apply a commit, and pass it on to the children."""
         # The children come first, because their whole subtrees are waiting.
         if not self.tree.is_leaf:
             self.tree.down(Topic.COMMIT, commit.encode(), actions)
@@ -497,10 +522,13 @@ class CommitProgress:
             self._snapshots.must_have(self.committed)
 
     def advance(self, safe: Epoch, committed_called: Epoch, actions: list[RankAction]) -> None:
-        """Raise the watermarks of the job. Only this frees snapshots."""
+        """Raise the watermarks of the job, and free the snapshots below the safe boundary.
+
+        This is the only place where snapshots of the current history are freed.
+        """
         self.acted = True
 
-        # Watermarks arrive both down the tree and with copies of snapshots, so an older one may come after a newer one.
+        # Watermarks arrive both down the tree and with snapshot copies, so older values may arrive after newer ones.
         self.safe = max(self.safe, safe)
         self.committed_called = max(self.committed_called, committed_called)
         actions.append(RecordCommit(self.commit_point))
@@ -514,11 +542,11 @@ class CommitProgress:
         Parameters
         ----------
         own
-            Returns the watermarks of this rank. Called only if a rank may be waiting, which is rare.
+            Returns the watermarks of this rank. It is called only if some rank may be waiting, which is rare.
         """
-        # Normally watermarks travel with the next commit and cost no message. That is not enough at the end of the job,
-        # where no further commit comes, after a late snapshot, or when a rank lacks a slot: it cannot begin the next
-        # epoch until a newer boundary is safe, so the job would hang.
+        # Normally the watermarks travel with the next commit and cost no extra message. That is not enough at the end
+        # of the job, where no further commit comes. Nor is it enough after a late snapshot or when a rank lacks a slot:
+        # the rank cannot begin the next epoch until a newer boundary is safe, so the job would hang.
         if self._awaits_first or self.end_boundary >= 0 or self.awaits_late or self._may_lack_slot:
             lowest = self.tree.send_watermarks(own, actions)
             has_risen = lowest.safe > self.safe or lowest.committed_called > self.committed_called
@@ -526,7 +554,7 @@ class CommitProgress:
                 self.reached(lowest, actions)
 
     def reached(self, reached: Watermarks, actions: list[RankAction]) -> None:
-        """Act on the watermarks of the job, and pass them on to the children."""
+        """Apply watermarks that the whole job has reached, and pass them on to the children."""
         if not self.tree.is_leaf:
             self.tree.down(Topic.WATERMARKS_DOWN, reached.encode(), actions)
         self._awaits_first = False

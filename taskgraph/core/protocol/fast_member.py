@@ -1,10 +1,12 @@
-"""The fast path of a rank's state machine (`taskgraph.core.protocol.member`).
+"""Keep ordinary epochs cheap: the fast path of a rank's state machine (`taskgraph.core.protocol.member`).
 
-`FastMember` is the member that jobs use. In nearly all epochs every rank finishes, no task asks for the end, and each
-snapshot is safe in time. These epochs take the fast path: a few numbers are enough, which compiled code keeps
-(`CommitState`). Any other event goes to `Member`, which first takes over these numbers. Invariant: the fast path
-returns exactly the actions that `Member` would return. So the rules need to be checked for `Member` alone, and
-``tests/native/test_fast_member.py`` compares the two on random events.
+`FastMember` is the state machine that real jobs use. In nearly all epochs, every rank finishes, no task asks to end the
+job, and each snapshot becomes safe in time. The state of such epochs fits into a few numbers, which compiled code
+maintains (`CommitState`). On any other event, those numbers are copied back into `Member` (which *catches up*), and
+`Member` handles the event.
+
+Invariant: the fast path returns exactly the actions that `Member` would return. The protocol rules therefore need to be
+checked only for `Member`, and ``tests/native/test_fast_member.py`` compares the two classes on random events.
 """
 
 from __future__ import annotations
@@ -27,16 +29,19 @@ from taskgraph.core.protocol.strides import may_finish
 from taskgraph.ids import Epoch, Host, Rank, TaskId
 
 _NOTED, _UP, _DOWN = range(3)
-"""What follows an event on the fast path: no action, a message to the parent, or a commit. Any other number: `Member`
-has to handle the event."""
+"""The codes that `CommitState` returns for an event.
+
+`_NOTED`: there is nothing to send. `_UP`: send a contribution to the parent. `_DOWN`: the epoch is committed, so send
+the commit to the children. Any other number means that `Member` has to handle the event.
+"""
 
 
 class CommitState(Protocol):
-    """The state of the current epoch on the fast path (`taskgraph._native.commits.fast_commit`)."""
+    """The interface of the compiled state of the fast path (`taskgraph._native.commits.fast_commit`)."""
 
     @property
     def committed(self) -> Epoch:
-        """All epochs below are committed."""
+        """The boundary below which all epochs are committed."""
 
     @property
     def safe(self) -> Epoch:
@@ -48,7 +53,7 @@ class CommitState(Protocol):
 
     @property
     def called_then(self) -> Epoch:
-        """The value of `called` when this rank finished its last stride."""
+        """The value that `called` had when this rank finished its most recent stride."""
 
     @property
     def reached(self) -> Epoch:
@@ -56,11 +61,11 @@ class CommitState(Protocol):
 
     @property
     def begun(self) -> Epoch:
-        """The boundary at which its newest stride has begun."""
+        """The boundary at which the newest stride of this rank began."""
 
     @property
     def committed_called(self) -> Epoch:
-        """``committed`` has been called for all epochs below, on all ranks, as last received from the root."""
+        """The boundary up to which all ranks have called ``committed``, as last received from the root."""
 
     @property
     def has_finished(self) -> bool:
@@ -80,23 +85,23 @@ class CommitState(Protocol):
 
     @property
     def chosen(self) -> tuple[Epoch, ...]:
-        """See `SnapshotPlan`."""
+        """The recent boundaries that commits have chosen for a snapshot. See `SnapshotPlan`."""
 
     @property
     def choices(self) -> int:
-        """How many boundaries the commits of the fast path have chosen."""
+        """How many boundaries have been chosen for a snapshot since the fast path began."""
 
     @property
     def saves_next(self) -> bool:
-        """Whether the boundary at the end of the current epoch has a snapshot."""
+        """Whether a snapshot is due at the end of the current epoch."""
 
     @property
     def message(self) -> bytes:
-        """The message to send."""
+        """The encoded contribution or commit to send, after an event has returned `_UP` or `_DOWN`."""
 
     @property
     def reported_watermarks(self) -> tuple[Epoch, Epoch]:
-        """The watermarks (safe, committed_called) of the subtree that this rank sent last."""
+        """The subtree's watermarks (safe, committed_called) that this rank last sent to its parent."""
 
     @property
     def contributions(self) -> Mapping[Rank, tuple[int, int, Epoch, Epoch, int]]:
@@ -112,7 +117,11 @@ class CommitState(Protocol):
 
     @property
     def acked(self) -> Sequence[tuple[TaskId, Rank, Epoch, Epoch]]:
-        """The newest acknowledged boundaries: (task, rank, when this rank finished its epoch, now)."""
+        """The newest boundary that each backup has acknowledged, for each task.
+
+        Each entry has the task, the rank of the backup, the boundary that was acknowledged when this rank finished its
+        epoch, and the boundary that is acknowledged now.
+        """
 
     def stop(self) -> None:
         """Leave all further events to `Member`."""
@@ -125,7 +134,7 @@ class CommitState(Protocol):
 
 
 class MakeCommitState(Protocol):
-    """Makes a `CommitState`. `taskgraph._native.commits.fast_commit.FastCommit` explains the parameters."""
+    """A factory of `CommitState`. `taskgraph._native.commits.fast_commit.FastCommit` explains the parameters."""
 
     def __call__(
         self,
@@ -155,12 +164,12 @@ class FastMember(Member):
     rank, host, epochs, every, checkpoint_every
         See `Member`.
     fast_commit
-        Makes the state of the fast path.
+        The factory that creates the state of the fast path.
 
     Attributes
     ----------
     fast_commit
-        The state of the fast path; None: `Member` handles all events.
+        The state of the fast path, or None while `Member` handles all events.
     """
 
     def __init__(
@@ -178,12 +187,12 @@ class FastMember(Member):
         self.fast_commit: CommitState | None = None
         self._sends_copies = False
         self._choices = 0
-        """`SnapshotPlan.choices` when the fast path began."""
+        """The value of `SnapshotPlan.choices` when the fast path began."""
 
     @property
     def plan(self) -> SnapshotPlan:
-        """The boundaries with a snapshot. Any thread may read it."""
-        # The attribute is read only once, because the main thread may set it to None while another thread is here.
+        """The plan of which boundaries get a snapshot. Any thread may read it."""
+        # Read `fast_commit` only once, because the main thread may set it to None while another thread is here.
         fast, plan = self.fast_commit, super().plan
         if fast is None or plan.every:
             return plan
@@ -191,7 +200,7 @@ class FastMember(Member):
 
     @property
     def saves_next(self) -> bool:
-        """Whether the boundary at the end of the running stride has a snapshot."""
+        """Whether a snapshot is due at the end of the running stride."""
         return super().saves_next if self.fast_commit is None else self.fast_commit.saves_next
 
     @property
@@ -243,7 +252,8 @@ class FastMember(Member):
     ) -> do.RankActions:
         """Continue after `RunEpoch`.
 
-        On the fast path, the actions that follow a snapshot come in the same tuple as `TakeSnapshot`.
+        On the fast path, the actions that follow a snapshot are returned in the same tuple as `TakeSnapshot`, so
+        `snapshot_taken` has nothing to add.
         """
         fast = self.fast_commit
         compares = self._agreement and self.saves_next
@@ -253,8 +263,8 @@ class FastMember(Member):
         if fast is None:
             return super().finished(idle, asked, balance, vote, reached, needs_lockstep)
 
-        # Read these before the event. At the root it may commit the epoch at once, but `Member` would have taken and
-        # sent the snapshot before that commit.
+        # Read these values before the fast path handles the event. At the root, the event may commit the epoch at once
+        # and change them, but `Member` would have taken and sent the snapshot before that commit.
         boundary, called, commit_point = self.strides.after(fast.committed), fast.called, self._commit_point(fast)
         actions = self._after(fast, partial(fast.finished, idle, balance, vote))
         if actions is None:
@@ -272,7 +282,7 @@ class FastMember(Member):
         return super().snapshot_taken() if self.fast_commit is None else NOTHING
 
     def receive(self, source: Rank, topic: do.Topic, data: bytes) -> do.RankActions:
-        """Handle a control message of this rank's generation, or one of `messages.ALWAYS` of any generation."""
+        """Handle a control message. It belongs to this rank's generation, unless its topic is in `messages.ALWAYS`."""
         fast = self.fast_commit
         if fast is not None:
             actions = self._after(fast, partial(fast.received, source, topic, data))
@@ -280,7 +290,7 @@ class FastMember(Member):
                 return actions
         actions = super().receive(source, topic, data)
         if self.fast_commit is None and self.phase is RankPhase.RUNNING and self.strides.runs_ahead(self.boundary):
-            self._try_fast_path()  # a rank that runs ahead gets its commits within a stride
+            self._try_fast_path()  # a rank that runs ahead receives commits mid-stride, not in `_advance`
         return actions
 
     def copy_arrived(
@@ -299,7 +309,7 @@ class FastMember(Member):
         return super().copy_arrived(source, snapshot, base, commit_point, held)
 
     def copy_announced(self, commit_point: CommitPoint) -> do.RankActions:
-        """Handle the commit that goes ahead of a long copy."""
+        """Apply the commit that a primary sends ahead of a large copy."""
         if self.takes_at_once(commit_point):
             return NOTHING
         if self.fast_commit is not None:
@@ -307,11 +317,11 @@ class FastMember(Member):
         return super().copy_announced(commit_point)
 
     def takes_at_once(self, commit_point: CommitPoint) -> bool:
-        """Return True if a copy that came with `commit_point` only needs storing."""
+        """Return True if a copy can be stored without leaving the fast path: its `commit_point` brings nothing new."""
         return self.fast_commit is not None and commit_point.safe <= self.fast_commit.safe
 
     def copies(self, boundary: Epoch) -> do.RankActions:
-        """Return the actions that copy the snapshots of `boundary`, which compiled code has taken."""
+        """Return the actions that send the snapshots of `boundary` to the backups, after compiled code took them."""
         return () if self.fast_commit is None else self._copies(boundary, self._commit_point(self.fast_commit))
 
     def ended(self, ending: Ending, *, everywhere: bool = True) -> do.RankActions:
@@ -322,7 +332,10 @@ class FastMember(Member):
     # ---- actions of the fast path ----
 
     def _after(self, fast: CommitState, event: Callable[[], int]) -> do.RankActions | None:
-        """Give the fast path an event, and return the actions. If `Member` must handle it, catch up and return None."""
+        """Run `event` on the fast path, and return the resulting actions.
+
+        If the fast path cannot handle the event, bring `Member` up to date and return None.
+        """
         place, called, begun = self._tree.place, fast.called, fast.begun
         step = event()
         actions: list[do.RankAction] = []
@@ -361,11 +374,11 @@ class FastMember(Member):
         return advanced
 
     def _try_fast_path(self) -> None:
-        """Begin the fast path if the running stride is not the last, and nothing is left over from before it."""
+        """Switch to the fast path, unless the running stride is the last or earlier strides have unfinished work."""
         place, progress = self._tree.place, self._progress
 
-        # `CommitState` has one number where `Member` has one for each task, child or snapshot. So it can only take over
-        # when these agree.
+        # `CommitState` keeps a single number where `Member` keeps one per task, child or snapshot. The fast path can
+        # therefore take over only when those separate numbers agree.
         if progress.committed != self.boundary or self.strides.after(self.boundary) == self._epochs:
             return
         if not progress.is_settled or not self._snapshots.are_settled(progress.safe, progress.plan):
@@ -395,8 +408,8 @@ class FastMember(Member):
     def _catch_up(self, fast: CommitState) -> None:
         """Stop the fast path, and bring the state of `Member` up to date.
 
-        The commits are taken over in one step. Then `Member` handles the events of the current epoch again, one by one.
-        The resulting actions are dropped, because the fast path has already returned them.
+        The outcome of all completed commits is copied in one step. Then the events of the current epoch are replayed to
+        `Member`, one by one. The resulting actions are dropped, because the fast path has already returned them.
         """
         self._stop_fast_path()
         self.boundary, self.phase = fast.committed, RankPhase.RUNNING
@@ -406,8 +419,9 @@ class FastMember(Member):
             self._snapshots.catch_up(fast.committed, fast.safe, self.generation, self._progress.plan)
             self._callbacks.catch_up(fast.called_then if fast.has_finished else fast.called)
 
-        # Acknowledgements are replayed in two parts: those that had arrived when this rank finished, and the later ones
-        # after `finished`. `Member` then computes its contribution from the same watermarks as the fast path did.
+        # Acknowledgements are replayed in two parts: before `finished`, the ones that had arrived when this rank
+        # finished its epoch, and after `finished`, the later ones. `Member` then computes its contribution from the
+        # same watermarks as the fast path did.
         acked = fast.acked
         for task, backup, when_finished, _ in acked:
             self._acked(backup, task, when_finished)
@@ -436,7 +450,8 @@ class FastMember(Member):
 
     def _stop_fast_path(self) -> None:
         if self.fast_commit is not None:
-            # The committer has its own reference to this state, and may be waiting for a commit further up the stack.
+            # The compiled committer has its own reference to this state, and may be waiting for a commit further up the
+            # call stack. Dropping our reference would not stop it.
             self.fast_commit.stop()
             self._progress.plan = self.plan
         self.fast_commit = None

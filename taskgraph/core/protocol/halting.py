@@ -1,12 +1,14 @@
-"""How a job with a lookahead finds the epoch in which it ends: the earliest one in which a task calls ``shutdown``.
+"""Find the epoch in which a job with a lookahead ends: the earliest epoch in which a task calls ``shutdown``.
 
-The rank of that task stops within its stride, so it cannot report it, and others may wait for its next values. So its
-request spreads over the commit tree at once, and every rank stops when it has reached that boundary. A slower rank may
-still ask for an earlier one, which then spreads in the same way. Each rank reports up the tree when it has reached the
-earliest boundary that it knows of. If all report the same one, no task has asked for an earlier end.
+The rank of that task stops in the middle of its stride. It cannot report the stride as finished, and other ranks may be
+waiting for its next values. Its request is therefore broadcast over the commit tree at once, and every rank stops when
+it reaches the requested boundary, called the *end*. A slower rank may still request an earlier end, which is broadcast
+in the same way. Each rank reports up the tree when it has reached the earliest end that it knows of. If all ranks
+report the same end, no task has requested an earlier one.
 
-If all ranks are exactly there, the root confirms the end, and they report their shortened strides as usual. If one has
-begun a further epoch, the state of its tasks is gone, and the root has the job repeat the epochs up to the end.
+If all ranks are exactly at that boundary, the root confirms the end, and the ranks report their shortened strides as
+usual. If a rank has already begun a later epoch, its tasks no longer have their state of that boundary. The root then
+makes the job roll back and repeat the epochs up to the end.
 """
 
 from __future__ import annotations
@@ -26,14 +28,14 @@ _REPORT = struct.Struct("<qi?")
 
 
 class HaltReport(NamedTuple):
-    """Some ranks have reached a boundary.
+    """The report that a rank, or a subtree of ranks, has reached the boundary `end`.
 
     Attributes
     ----------
     status
-        The highest status that their tasks have asked for in the epoch before it, or `NO_END`.
+        The highest exit status that the tasks of these ranks requested in the epoch before `end`, or `NO_END`.
     has_overrun
-        Whether one of them has begun the epoch after it.
+        Whether one of these ranks has begun the epoch that follows the boundary `end`.
     """
 
     end: Epoch
@@ -42,14 +44,14 @@ class HaltReport(NamedTuple):
 
 
 class RankProgress(NamedTuple):
-    """How far the tasks of a rank have come: the boundary that they have reached, and the last epoch they entered."""
+    """The progress of a rank's tasks: the newest boundary that they have reached, and the newest epoch they began."""
 
     reached: Epoch
     entered: Epoch
 
 
 def has_reached(end: Epoch, progress: RankProgress) -> bool:
-    """Return True if a rank may report an end: none of its tasks can ask for an earlier one any more."""
+    """Return True if a rank may report that it has reached `end`, because its tasks cannot request an earlier end."""
     return progress.reached >= end
 
 
@@ -59,14 +61,17 @@ def has_overrun(end: Epoch, progress: RankProgress) -> bool:
 
 
 class Halting:
-    """The part of one rank, in one generation. Each method returns the messages to send, and on the root a `Repeat`.
+    """One rank's share of the work of agreeing on the end, in one generation.
+
+    `advanced` and `receive` return the messages to send. On the root, they may also return a `Repeat`, which asks for
+    the rollback.
 
     Attributes
     ----------
     end
-        The earliest boundary that a task is known to have asked for, or `UNBOUNDED`.
+        The earliest boundary at which a task is known to have asked to end the job, or `UNBOUNDED`.
     is_confirmed
-        Whether the job ends there, and nothing has to be repeated.
+        Whether the root has confirmed that the job ends at `end`, and that no epoch has to be repeated.
     """
 
     def __init__(self, place: TreePlace, *, has_tasks: bool) -> None:
@@ -79,16 +84,16 @@ class Halting:
 
     @property
     def is_active(self) -> bool:
-        """Whether a task is known to have asked for the end."""
+        """Whether a task is known to have asked to end the job."""
         return self.end != UNBOUNDED
 
     @property
     def limit(self) -> Epoch:
-        """The first epoch that this rank must not begin. One without tasks has no state to lose, and goes on."""
+        """The first epoch that this rank must not begin. A rank without tasks has no state to lose, and no limit."""
         return self.end if self._has_tasks else UNBOUNDED
 
     def advanced(self, progress: RankProgress, asked: int = NO_END) -> list[Send | Repeat]:
-        """Note that this rank has finished an epoch, in which its tasks may have asked for the end with a status."""
+        """Note that this rank has finished an epoch. `asked` is the exit status its tasks requested, or `NO_END`."""
         actions: list[Send | Repeat] = []
         if asked != NO_END:
             self._asked = HaltReport(progress.reached, asked)
@@ -116,7 +121,7 @@ class Halting:
             actions += [Send(rank, Topic.HALT, data) for rank in neighbors if rank is not None and rank != source]
 
     def _report(self, progress: RankProgress, actions: list[Send | Repeat]) -> None:
-        """Report the subtree once for each end, when all of its ranks have reached that."""
+        """Report for the subtree once all its ranks have reached the earliest known end. Each end is reported once."""
         end = self.end
         reports = [report for report in self._reports.values() if report.end == end]
         if self._reported == end or len(reports) < len(self._place.children):

@@ -1,17 +1,20 @@
-"""The state machine of one rank: events in, actions out.
+"""Decide what a rank does next: the state machine of one rank, with events as input and actions as output.
 
 `Member` decides what the main thread of a rank does about generations, commits and snapshots. The worker
-(`taskgraph.core.engine.worker.worker`) reports events and executes the actions.
+(`taskgraph.core.engine.worker.worker`) reports each event by calling a method, and executes the actions that the method
+returns (`taskgraph.core.protocol.messages`).
 
-Rule 1: between two generations a rank only waits, for the next decision or for the end.
-Rule 2: an epoch begins when the one before is committed and its snapshot, if one is due, is complete. With a
-lookahead the same holds for strides of epochs, but one stride earlier (`taskgraph.core.protocol.strides`).
-Rule 3: ``init``, ``committed`` and ``exit`` are never called while an epoch runs.
+Rule 1: between two generations, a rank only waits for the next decision or for the end of the job.
+Rule 2: an epoch begins when the previous epoch is committed and its snapshot, if one is due, is complete. With a
+lookahead, the rule applies to strides of epochs, and the commit may lag one stride further behind
+(`taskgraph.core.protocol.strides`).
+Rule 3: the task methods ``init``, ``committed`` and ``exit`` are never called while an epoch runs.
 
-Nothing here does I/O or reads a clock, so the simulator can run this very code through random schedules of failures.
-The order of the returned actions matters: the worker may die, or find its generation over, between any two of them.
+Nothing here does I/O or reads a clock, so the simulator can run this same code through random schedules of failures.
+The order of the returned actions matters: between any two of them, the worker may die or find that its generation has
+ended.
 
-Jobs use a subclass with a fast path for the usual epoch (`taskgraph.core.protocol.fast_member`).
+Real jobs use a subclass with a fast path for ordinary epochs (`taskgraph.core.protocol.fast_member`).
 """
 
 from __future__ import annotations
@@ -48,20 +51,20 @@ class RankPhase(Enum):
     WAITING = auto()
     """Waiting for a commit, for a free slot, or until a late snapshot is safe."""
     ENDING = auto()
-    """The last epoch is committed, but its snapshot is not safe or not all ranks have called ``exit``."""
+    """The last epoch is committed, but its snapshot is not safe yet, or some ranks have not called ``exit`` yet."""
     OVER = auto()
     """This rank knows that the job is over; other ranks may not know it yet."""
     LEFT = auto()
 
 
 class CommitCallbacks:
-    """For which epochs ``committed`` has been called on this rank, in one generation.
+    """Tracks for which epochs the ``committed`` method of each of this rank's tasks has been called, in one generation.
 
     Attributes
     ----------
     lowest
-        ``committed`` has returned for all epochs below, on all tasks of this rank. It is cached, because most
-        messages need it and a rank may have thousands of tasks.
+        ``committed`` has returned for all epochs below this one, on all tasks of this rank. This minimum is cached,
+        because most messages need it and a rank may have thousands of tasks.
     """
 
     def __init__(self) -> None:
@@ -73,12 +76,12 @@ class CommitCallbacks:
         return self._next[task]
 
     def restored(self, task: TaskId, recorded: Epoch, known_safe: Epoch) -> None:
-        """Continue from what a snapshot records."""
+        """Set the next epoch of a restored task from `recorded`, the value stored in its snapshot."""
         self._next[task] = resumes_at(recorded, known_safe)
         self.lowest = min(self.lowest, self._next[task])
 
     def due(self, safe: Epoch) -> list[do.CallCommitted]:
-        """Return the calls for all epochs below `safe`, and count them as made."""
+        """Return the outstanding ``committed`` calls for all epochs below `safe`, and count them as made."""
         if self.lowest >= safe:
             return []
         calls = []
@@ -90,20 +93,23 @@ class CommitCallbacks:
         return calls
 
     def level(self, safe: Epoch) -> Epoch | None:
-        """Return the boundary, at most `safe`, up to which all tasks have had their calls; None if they differ."""
+        """Return the boundary, at most `safe`, up to which ``committed`` has been called for every task.
+
+        Return None if some tasks are below `safe` and the tasks are not all at the same boundary.
+        """
         if self.lowest >= safe:
             return safe
         return self.lowest if max(self._next.values()) == self.lowest else None
 
     def catch_up(self, called: Epoch) -> None:
-        """Take over from the fast path that all calls below `called` have been made."""
+        """Record that the fast path has called ``committed`` of every task for all epochs below `called`."""
         self._next = dict.fromkeys(self._next, called)
         self.lowest = min(self._next.values(), default=UNBOUNDED)
 
     def exited(self, tasks: Iterable[TaskId], end: Epoch) -> None:
-        """Count ``exit`` as one more call after the last ``committed``.
+        """Count ``exit`` as one more call after the last ``committed`` of `tasks`, which end at the boundary `end`.
 
-        The same watermark then tells the root when all tasks have exited (`CommitProgress.is_over`).
+        The watermark for ``committed`` then also shows the root when all tasks have exited (`CommitProgress.is_over`).
         """
         for task in tasks:
             self._next[task] = end + 1
@@ -113,8 +119,9 @@ class CommitCallbacks:
 def resumes_at(recorded: Epoch, known_safe: Epoch) -> Epoch:
     """Return the first epoch for which ``committed`` is called after a restore.
 
-    The snapshot records which calls were made. Continuing from the safe boundary would skip calls: a boundary is safe
-    before ``committed`` is called for the epochs below it, and the rank may have died in between.
+    The answer is `recorded`, the value stored in the snapshot. Continuing from the safe boundary `known_safe` would
+    skip calls: a boundary becomes safe before ``committed`` is called for the epochs below it, and the rank may have
+    died in between. `known_safe` is passed only so that the simulator can try that wrong rule.
     """
     return recorded
 
@@ -128,11 +135,13 @@ class Member:
     Parameters
     ----------
     epochs
-        The number of epochs of the job; None: it ends when a task asks for it.
+        The number of epochs of the job. None: the job runs until a task asks it to end.
     every
-        Epochs between two snapshots; None: the ranks vote (`taskgraph.core.protocol.snapshot_plan`).
+        The number of epochs between two snapshots. None: the ranks vote on each snapshot
+        (`taskgraph.core.protocol.snapshot_plan`).
     checkpoint_every
-        Epochs between two checkpoints, if that is a number. No stride passes such a boundary.
+        The number of epochs between two checkpoints, if the interval is given in epochs. A stride never extends past a
+        boundary at which such a checkpoint is due.
 
     Attributes
     ----------
@@ -141,7 +150,8 @@ class Member:
     boundary
         The newest boundary that this rank has reached at the end of a stride.
     contacts
-        The ranks that the worker must listen to, after `adopt` and after `restored` (`core.protocol.contacts`).
+        The ranks from which the worker must receive messages (`core.protocol.contacts`). Both `adopt` and `restored`
+        update the set.
     """
 
     def __init__(
@@ -171,17 +181,17 @@ class Member:
 
     @property
     def plan(self) -> SnapshotPlan:
-        """The boundaries with a snapshot. Any thread may read it."""
+        """The plan of which boundaries get a snapshot. Any thread may read it."""
         return self._first_plan if self.decision is None else self._progress.plan
 
     @property
     def saves_next(self) -> bool:
-        """Whether the boundary at the end of the running stride has a snapshot."""
+        """Whether a snapshot is due at the end of the running stride."""
         return self._progress.plan.is_due(self.strides.after(self.boundary))
 
     @property
     def strides(self) -> Strides:
-        """The epochs that are committed together."""
+        """How the epochs are grouped into strides, each of which is committed as a whole."""
         return self._progress.strides
 
     @property
@@ -206,7 +216,7 @@ class Member:
 
     @property
     def lacks_slot(self) -> bool:
-        """Whether this rank waits for nothing but a free slot, which comes once the backups have their copies."""
+        """Whether this rank is waiting only for a free slot. A slot is freed once the backups have their copies."""
         return self.phase is RankPhase.WAITING and self._snapshots.are_pending and self.committed >= self.boundary
 
     @property
@@ -218,7 +228,7 @@ class Member:
     def saved(self) -> Epoch:
         """The newest committed boundary up to which this rank has taken all snapshots that were due.
 
-        The other ranks have taken theirs too, unless they are waiting for a free slot.
+        The other ranks have taken their snapshots up to this boundary too, unless they are waiting for a free slot.
         """
         newest = self.boundary - 1 if self._snapshots.are_pending else self.boundary
         return min(self._progress.committed, newest)
@@ -226,17 +236,17 @@ class Member:
     # ---- from one generation to the next ----
 
     def interrupted(self) -> None:
-        """Leave the generation: its epoch was aborted, and its messages no longer count."""
+        """Leave the current generation: its epoch was aborted, and its messages are ignored from here on."""
         if self.phase is not RankPhase.LEFT:
             self.phase = RankPhase.AWAY
 
     def adopt(self, decision: Decision, history: History, held: Iterable[SnapshotId]) -> do.RankActions:
-        """Enter a generation.
+        """Enter the generation that `decision` starts.
 
         Parameters
         ----------
         history
-            The resume boundaries of all generations. Those later than the decision are ignored.
+            The boundary from which each generation resumed. Generations later than `decision` are ignored.
         held
             The complete snapshots on this host.
         """
@@ -246,8 +256,8 @@ class Member:
         self._snapshots = OwnSnapshots(decision, self._rank, self._host, held, history)
         self._tasks = self._snapshots.tasks
 
-        # If the previous generation ran past a `shutdown`, this one repeats the epochs up to it. The decision then
-        # fixes where the job ends and with which status.
+        # If ranks of the previous generation ran past the epoch in which a task called `shutdown`, this generation
+        # repeats the epochs up to that point. The decision then fixes where the job ends and with which status.
         repeat = decision.repeat
         self._fixed_status = NO_END if repeat is None else repeat.status
         self._epochs = self._job_epochs if repeat is None or repeat.status == NO_END else repeat.until
@@ -269,8 +279,9 @@ class Member:
         if isinstance(restore, do.AwaitNewerDecision):
             return (restore,)
 
-        # A rank that was declared dead may be alive and cut off from etcd. Unless it is told over MPI, it waits forever
-        # for a decision. `Purge` frees the snapshots of abandoned histories, whose slots the new generation needs.
+        # A rank that was declared dead may be alive but cut off from etcd. It would wait forever for a decision, so it
+        # is notified over MPI. `Purge` frees the snapshots of abandoned histories, because the new generation needs
+        # their slots.
         fenced = replication.to_fence(decision, self._rank, self.contacts)
         self.contacts = layout_contacts(decision, self._rank)
         return (*(do.Send(rank, do.Topic.FENCED) for rank in fenced), do.Purge(history), restore)
@@ -283,11 +294,12 @@ class Member:
         Parameters
         ----------
         committed_called
-            By task, the first epoch for which ``committed`` was not called, as the restored snapshots record it.
+            For each task, the first epoch for which ``committed`` has not been called, according to the task's restored
+            snapshot.
         replicated
-            The replicated objects of these tasks.
+            The replicated objects that the tasks of this rank use.
         slots
-            See `SnapshotPlan`.
+            The number of snapshot slots per task in this generation, or `ON_DISK`. See `SnapshotPlan`.
         """
         assert self.decision is not None
         if slots == ON_DISK:
@@ -304,7 +316,8 @@ class Member:
         self.contacts |= group_contacts(self.decision, self._rank, replicated)
         actions = self._agreement.announce() + self._replicate(self._snapshots.restored())
 
-        # A task that was rebuilt has no snapshot of this boundary yet. In that case `snapshot_taken` sends the report.
+        # A task that was rebuilt has no snapshot of this boundary yet. In that case, `snapshot_taken` sends the
+        # watermarks later.
         if not self._snapshots.are_pending:
             self._send_watermarks(actions)
         return self._advance(actions)
@@ -325,14 +338,15 @@ class Member:
         Parameters
         ----------
         asked
-            The highest status that one of the tasks of this rank has asked the job to end with, or `NO_END`.
+            The highest exit status with which a task of this rank has asked to end the job, or `NO_END` if no task has
+            asked.
         reached
-            The boundary at which the tasks have stopped, if that is not the end of their stride.
+            The boundary at which the tasks stopped, if they stopped before the end of the stride.
         idle, balance, vote, needs_lockstep
             See `Contribution`.
         """
-        # This rank ran ahead, and the previous stride has turned out to be the last. The current one ran no task, so
-        # there is nothing to report.
+        # This rank ran ahead, and the previous stride has turned out to be the job's last. No task ran in the current
+        # stride, so there is nothing to report.
         if self._progress.end_boundary >= 0:
             return self._advance([]) if self.phase is RankPhase.RUNNING else NOTHING
 
@@ -362,8 +376,8 @@ class Member:
         """Continue after `TakeSnapshot`."""
         actions = self._replicate(self._snapshots.taken())
 
-        # Usually the contribution follows and carries the new watermarks. If it has already left, they need a message
-        # of their own.
+        # Usually the contribution is sent after the snapshot and carries the new watermarks. If the contribution has
+        # already been sent, the watermarks need a message of their own.
         if self._contributed:
             self._send_watermarks(actions)
         return self._advance(actions)
@@ -378,11 +392,12 @@ class Member:
         return self._advance(actions)
 
     def _advance(self, actions: list[do.RankAction]) -> do.RankActions:
-        """Add the next actions between two epochs, as far as they are possible now."""
+        """Append to `actions` what comes next between two epochs, as far as it is possible now, and set the phase."""
         snapshots, progress = self._snapshots, self._progress
 
-        # A snapshot that is due comes before the contribution, so that the commit of this epoch can already make it
-        # safe. But a rank without a free slot contributes first: it may take that very commit to free one.
+        # A snapshot that is due is taken before the contribution is sent, so that the commit of this epoch can already
+        # make the snapshot safe. But a rank without a free slot contributes first, because that very commit may be
+        # needed to free a slot.
         can_save = snapshots.can_begin and not self._agreement.awaited(self.boundary)
         if not can_save and not self._contributed:
             self._contribute(actions)
@@ -390,7 +405,7 @@ class Member:
         if self._awaits_agreement(actions):
             return tuple(actions)
 
-        # A rank without tasks does not stop within a stride, so it may have counted past the end of the job.
+        # A rank without tasks does not stop in the middle of a stride, so its boundary may be past the end of the job.
         if progress.end_boundary >= 0 and self.boundary > progress.end_boundary:
             self.boundary = progress.end_boundary
 
@@ -402,7 +417,9 @@ class Member:
         elif awaits_commit or snapshots.are_pending or progress.awaits_late:
             self.phase = RankPhase.WAITING
 
-            # A snapshot that is still to come would count a call as made, but lack its `shutdown`.
+            # Do not call `committed` while a snapshot of this boundary may still be taken: one is pending, or this
+            # rank's vote allows a late one. If the callback called `shutdown`, the snapshot would record the callback
+            # as done but not its request to end the job, and a restore would lose the request.
             if not (snapshots.are_pending or (awaits_commit and self._report.vote <= Vote.OVERDUE)):
                 actions += self._callbacks.due(progress.final)
         elif self.boundary == progress.end_boundary:
@@ -415,7 +432,10 @@ class Member:
         return tuple(actions)
 
     def _awaits_agreement(self, actions: list[do.RankAction]) -> bool:
-        """Return True if a snapshot that is due has to wait until its replicas agree. Begin to compare them."""
+        """Return True if a snapshot that is due must wait until the replicas of a replicated object agree.
+
+        Start the comparison if the epoch is committed and this rank has not reported its digests yet.
+        """
         if not self._snapshots.are_pending or not (objects := self._agreement.awaited(self.boundary)):
             return False
         if self._agreement.reported == self.boundary or self._progress.committed < self.boundary:
@@ -433,15 +453,15 @@ class Member:
                 self.boundary, self._tasks, tuple(map(self._callbacks.next_of, self._tasks)), status
             )
 
-        # The snapshot records a request to end the job. The task will not repeat that request after a restore from this
-        # boundary, and the job would run on.
+        # If a task has asked to end the job, the snapshot records that request. Otherwise the job would run on after a
+        # restore from this boundary, because the task would not ask again.
         exit_status = progress.exit_status if self.boundary == progress.end_boundary else self._asked
         snapshots = self._snapshots.begin(self.generation, exit_status)
         committed_called = tuple(self._callbacks.next_of(snapshot.task) for snapshot in snapshots)
         return do.TakeSnapshot(self.boundary, snapshots, committed_called)
 
     def _watermarks(self) -> Watermarks:
-        # The watermarks of the job are minima over all ranks, and a spare rank must not hold them back.
+        # The watermarks of the job are minima over all ranks, and a rank without tasks must not hold them back.
         if not self._tasks:
             return Watermarks(UNBOUNDED, UNBOUNDED)
         return Watermarks(self._snapshots.safe, self._callbacks.lowest)
@@ -456,18 +476,19 @@ class Member:
 
     # ---- the end ----
     #
-    # The job ends in three passes through the tree. OVER goes down and is recorded on every host, OVER_ACK comes back
-    # up, and only then does the root conclude and send LEAVE. To the others, a rank that has left looks like a dead
-    # one. If it could leave earlier, they might start a recovery of a finished job. As it is, every host knows the
-    # status and answers a tombstone with it (`taskgraph.core.protocol.failover.answers_with_status`).
+    # The job ends in three passes through the commit tree. OVER goes down and is recorded on every host, OVER_ACK comes
+    # back up, and only then does the root conclude and send LEAVE. To the other ranks, a rank that has left looks dead.
+    # If a rank could leave earlier, they might start to recover a finished job. With the three passes, every host
+    # already knows the exit status, and reacts to a tombstone by writing that status to etcd
+    # (`taskgraph.core.protocol.failover.answers_with_status`).
 
     def _end_epochs(self, actions: list[do.RankAction]) -> None:
-        """Call ``committed`` and ``exit`` after the last epoch, once it is safe, and report it."""
+        """Call the remaining ``committed`` and ``exit`` methods once the last boundary is safe, and report progress."""
         progress = self._progress
         actions += self._callbacks.due(progress.final)
 
         # `exit` may write results, so it has to wait until no failure can undo the last epoch. A recovery can still
-        # come after it, which is why `_exited` lasts through all generations.
+        # happen after `exit`, so `_exited` is kept across generations to prevent a second call.
         if progress.final >= progress.end_boundary and not self._finishing:
             self._finishing = True
             tasks = tuple(task for task in self._tasks if task not in self._exited)
@@ -511,9 +532,10 @@ class Member:
         Parameters
         ----------
         everywhere
-            True: the whole job has ended. The neighbors in the tree are informed, because they may not reach etcd.
-            False: only this rank gives up, because it does not reach etcd. Ranks that do may have begun a generation
-            without it.
+            True: the whole job has ended. The neighbors in the commit tree are informed, because they may be unable to
+            reach etcd.
+            False: only this rank gives up, because it cannot reach etcd. The ranks that can reach etcd may have begun a
+            new generation without this rank.
         """
         self.phase = RankPhase.LEFT
         actions: list[do.RankAction] = []
@@ -524,11 +546,12 @@ class Member:
     # ---- messages ----
 
     def receive(self, source: Rank, topic: do.Topic, data: bytes) -> do.RankActions:
-        """Handle a control message of this rank's generation, or one of `messages.ALWAYS` of any generation."""
+        """Handle a control message. It belongs to this rank's generation, unless its topic is in `messages.ALWAYS`."""
         if self.phase is RankPhase.LEFT:
             return NOTHING
 
-        # The job has gone on without this rank. It must not tell its neighbors, since the job has not ended.
+        # The job has continued without this rank. The rank must not send LEAVE to its neighbors, since the job has not
+        # ended.
         if topic is do.Topic.FENCED:
             self.phase = RankPhase.LEFT
             return (do.Leave(Ending(status=1)),)
@@ -544,7 +567,7 @@ class Member:
         return self._continue(actions)
 
     def _continue(self, actions: list[do.RankAction]) -> do.RankActions:
-        """Add what has become possible after an event, if this rank was waiting for one."""
+        """Append the actions that an event has made possible, if this rank was waiting for an event."""
         if self.phase is RankPhase.WAITING:
             return self._advance(actions)
         if self.phase is RankPhase.ENDING:
@@ -583,7 +606,8 @@ class Member:
         self._snapshots.acked(task, self.decision.host_of[backup], boundary)
 
     def _on_want_full_copy(self, source: Rank, data: bytes, actions: list[do.RankAction]) -> None:
-        # If the snapshot has been freed meanwhile, a later boundary is safe and the backup does not need this one.
+        # If the snapshot has been freed in the meantime, a later boundary is safe and the backup no longer needs the
+        # copy.
         snapshot = self._snapshots.find(*do.Copy.decode(data))
         if snapshot is not None:
             actions.append(do.Replicate(source, snapshot, None, self._progress.commit_point))
@@ -610,11 +634,12 @@ class Member:
         Parameters
         ----------
         base
-            The copy contains only the changes since this snapshot; None: it is complete.
+            The copy contains only the changes since this snapshot. None: the copy is a full snapshot.
         commit_point
-            The newest commit that the primary had received. This rank acts on it first, which may free a slot.
+            The newest commit that the primary had received. This rank applies that commit first, which may free a slot
+            for the copy.
         held
-            The complete snapshots of that task on this host. Their `end` is ignored.
+            The complete snapshots of the same task on this host. Their `exit_status` is ignored.
         """
         if self.phase in (RankPhase.AWAY, RankPhase.LEFT):
             return NOTHING
@@ -623,12 +648,13 @@ class Member:
         return self._continue(actions)
 
     def copy_announced(self, commit_point: CommitPoint) -> do.RankActions:
-        """Handle the commit that goes ahead of a long copy, so that the copy finds its slot free."""
+        """Apply the commit that a primary sends ahead of a large copy, so that a slot is free when the copy arrives."""
         if self.phase in (RankPhase.AWAY, RankPhase.LEFT):
             return NOTHING
         return self._continue(self._act_on(commit_point))
 
     def _act_on(self, commit_point: CommitPoint) -> list[do.RankAction]:
+        """Apply a commit that came with a snapshot copy, unless this rank already knows as much."""
         actions: list[do.RankAction] = []
 
         # The copy comes straight from the primary and may overtake the commit, which travels down the tree. Without
@@ -642,7 +668,10 @@ class Member:
         return (do.Send(source, do.Topic.ACK, do.Copy(snapshot.task, snapshot.boundary).encode()),)
 
     def refused(self, source: Rank, snapshot: SnapshotId, why: str) -> do.RankActions:
-        """Continue after a `Store` that has failed: ask for the complete snapshot. Raises ProtocolFault in the end."""
+        """Continue after a failed `Store`: ask the primary for a full copy of the snapshot.
+
+        Raises ProtocolFault if the same copy has been refused too often (`Refusals`).
+        """
         task, boundary = snapshot[:2]
         what = f"the copy of snapshot {boundary} of task {task} from rank {source} was refused because {why}"
         self._refusals.forget_below(self.safe)
