@@ -1,6 +1,7 @@
-"""The limits that grow with the ranks of a job, because one etcd serves them all.
+"""Scale delays and timeouts with the number of ranks, because a single etcd server serves all of them.
 
-An event goes to every sidecar, and other calls wait meanwhile. ``benchmarks/scale.py`` measures for how long.
+etcd sends each event to every sidecar, and other calls wait in the meantime. ``benchmarks/scale.py`` measures how long
+that takes.
 """
 
 from __future__ import annotations
@@ -8,13 +9,17 @@ from __future__ import annotations
 from taskgraph.ids import Rank
 
 CONNECTS_PER_S = 1000
-"""So many ranks connect to etcd in a second."""
+"""The number of ranks per second that connect to etcd at startup."""
 RANKS_PER_S = 2000
-"""etcd is expected to pass an event on to at least so many ranks in a second."""
+"""The minimum number of ranks per second to which etcd is expected to deliver an event."""
 
 
 def turn_s(rank: Rank) -> float:
-    """Return how long a rank waits before it connects, in seconds. It runs meanwhile, and misses no event."""
+    """Return how long `rank` waits before it connects to etcd, in seconds, so that the connections are spread out.
+
+    The rank already runs in the meantime. It misses no event, because its watch starts from keys that the root has
+    read.
+    """
     return rank / CONNECTS_PER_S
 
 
@@ -24,13 +29,18 @@ def spread_s(ranks: int) -> float:
 
 
 def operation_s(ranks: int, lease_s: float) -> float:
-    """Return the time limit for one call of a sidecar, in seconds. The sidecar tries again.
+    """Return the timeout of one etcd call of a sidecar, in seconds. After a timeout, the sidecar tries again.
 
-    A long lease is the user's word that etcd may be slow. Sidecars that gave up early would slow it down further.
+    A user who configures a long lease expects that etcd may be slow, so the timeout grows with `lease_s`. Sidecars that
+    gave up early and retried would slow etcd down further.
     """
     return max(2.0, spread_s(ranks), lease_s / 3)
 
 
 def lease_s(configured_s: float, ranks: int) -> float:
-    """Return the time of a lease, in seconds. It is renewed after a third, and the rest is enough for a slow call."""
+    """Return the duration of a host's lease, in seconds.
+
+    A lease is renewed after a third of its duration. The other two thirds must be enough for a renewal that waits while
+    etcd delivers an event to all ranks (`spread_s`).
+    """
     return max(configured_s, 1.5 * spread_s(ranks))

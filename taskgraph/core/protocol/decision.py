@@ -1,7 +1,7 @@
-"""The decision that starts a generation: which ranks live, who runs which task, and where the job resumes.
+"""The decision that starts a generation: which ranks are alive, which rank runs each task, and where the job resumes.
 
-There is at most one decision per generation, and it is never deleted. Generation 0 has one too: the layout that the job
-starts with.
+All ranks must agree on these facts, so they are stored as a single value in etcd. There is at most one decision per
+generation, and it is never deleted. Generation 0 has a decision too, with the layout that the job starts with.
 """
 
 from __future__ import annotations
@@ -33,61 +33,67 @@ class Decision:
     generation
         The number of the generation.
     host_of
-        The live ranks, ascending, each with its host. Only a tombstone of one of these ranks starts the next
-        generation.
+        The host of each live rank, in ascending order of rank. A tombstone starts the next generation only if it is for
+        one of these ranks.
     layout
-        The replicas of each task.
+        The primary and the backups of each task.
     weights
-        The work of each task, as the user has given it or the job has measured it. Empty: it is not known.
+        The amount of work of each task, as given by the user or measured by the job. Empty if it is not known.
     is_move
         Whether the generation begins without a death (`taskgraph.core.protocol.moves`).
     reason
-        The request that this generation answers, or None. What lasts beyond it is in the following five attributes.
+        The request for a move that led to this generation, or None. The next five attributes hold the effects of such
+        requests that later generations can inherit.
     lookahead
         How many epochs a rank may run ahead of the last commit (`taskgraph.core.protocol.strides`).
     repeat
         The epochs that had run ahead and are repeated in lockstep, or None.
     disputed
-        The boundary at which replicas have last disagreed (`taskgraph.core.protocol.agreement`), or -1.
+        The boundary at which the replicas of a replicated object last disagreed (`taskgraph.core.protocol.agreement`),
+        or -1.
     retry
         The last exception that the job has retried (`taskgraph.core.protocol.rollback`), or None.
     recording
-        The exception that ends the job, if this generation only records its replay.
+        If this generation runs only to record a replay: the exception that is being recorded, which then ends the job.
+        Otherwise None.
     boundary
         The boundary to resume from.
     holders
-        By task: the hosts that hold its snapshot of `boundary`.
+        For each task, the hosts that hold its snapshot of `boundary`.
     rebuild
-        Tasks without a holder. `init` builds them again, and `checkpoint` fills them.
+        The tasks of which no host holds a snapshot. `init` builds them again, and their state is then loaded from
+        `checkpoint`.
     checkpoint
-        The checkpoint of `boundary` that fills rebuilt tasks. None: `init` is enough. Ranks never choose one
-        themselves.
+        The checkpoint of `boundary` from which rebuilt tasks load their state. None: the state from `init` is enough.
+        Ranks never choose a checkpoint themselves.
     safe, committed_called
-        The newest boundary known to be safe, at most `boundary`, and the one up to which ``committed`` is known to have
-        been called for every task.
+        The newest boundary known to be safe, which is at most `boundary`, and the boundary up to which ``committed`` is
+        known to have been called for every task.
     calls_done
-        By task: of the numbered calls that wait for a commit in its snapshot of `boundary`, those below this number
-        have been made. Tasks without any are left out.
+        Pairs of a task and a number. The task's snapshot of `boundary` contains numbered pending ``on_commit`` calls,
+        and the calls below this number have been made since the snapshot was taken. Tasks that have made no such call
+        are left out.
     first
         The boundary that the job started from.
     stateless
         Tasks without protected state.
     exit_status
-        The status of the job if it ends at `boundary`, or `NO_END`.
+        The exit status of the job if it ends at `boundary`, or `NO_END`.
     undoes
-        Whether committed epochs may be undone, because all replicas of a task are lost.
+        Whether committed epochs may be undone, because the primary and all backups of a task are lost.
     dead
         The ranks of the previous generation that are not in this one.
     gone
         All ranks of earlier generations that are not in this one.
     earlier
-        Number and resume boundary of each generation of earlier attempts. See `taskgraph.core.protocol.attempts`.
+        For each generation of earlier attempts, its number and the boundary from which it resumed. See
+        `taskgraph.core.protocol.attempts`.
     why
         The reason for this boundary, or for the move. The log and the user see this text.
     warning
-        What the layout lacks for want of room, for the user. Usually empty.
+        A message for the user if the layout lacks backups because the hosts have too little memory. Usually empty.
     by
-        The sidecar that decided.
+        The sidecar that made the decision.
     """
 
     generation: Generation
@@ -132,7 +138,7 @@ class Decision:
 
     @property
     def is_first(self) -> bool:
-        """Whether an attempt begins with this generation. Each other one follows a failure, or is a move."""
+        """Whether this is the first generation of an attempt. Every other generation follows a failure or is a move."""
         return not generations_before(self.generation)
 
     @property
@@ -141,7 +147,7 @@ class Decision:
         return {**dict(self.earlier), self.generation: self.boundary}
 
     def hosts_of(self, task: TaskId) -> set[Host]:
-        """Return the hosts of a task's replicas."""
+        """Return the hosts of a task's primary and backups."""
         return {self.host_of[rank] for rank in self.layout.replicas[task]}
 
     def tasks_on(self, host: Host) -> set[TaskId]:
@@ -149,7 +155,7 @@ class Decision:
         return {task for rank in self.ranks_of[host] for task in self.layout.primaries_of(rank)}
 
     def encode(self) -> bytes:
-        """Return the value of the key ``gen/<g>/decision``. Each sidecar gets it, so it is compressed."""
+        """Return the value of the key ``gen/<g>/decision``, compressed because etcd sends it to every sidecar."""
         number = {host: at for at, host in enumerate(self.ranks_of)}
         text = json.dumps(
             {
@@ -191,7 +197,7 @@ class Decision:
 
     @classmethod
     def decode(cls, value: bytes) -> Decision:
-        """Read the value of such a key. Raises ValueError if it is invalid."""
+        """Read a value that `encode` has produced. Raises ValueError if it is invalid."""
         try:
             read = json.loads(zlib.decompress(value))
             hosts = read["hosts"]
@@ -234,29 +240,37 @@ class Decision:
 
 
 def _differences(rows: Collection[Sequence[int]]) -> tuple[list[int], list[int]]:
-    """Return the length of each row, and each number less the one before: those of a regular layout repeat."""
+    """Delta-encode rows of numbers: return the length of each row, and each number's difference from the previous one.
+
+    In a regular layout the differences repeat, so they compress well.
+    """
     numbers = list(chain.from_iterable(rows))
     return list(map(len, rows)), list(map(sub, numbers, chain([0], numbers)))
 
 
 def _sums(lengths: Iterable[int], differences: Iterable[int]) -> list[tuple[int, ...]]:
+    """Invert `_differences`."""
     numbers = accumulate(differences)
     return [tuple(islice(numbers, length)) for length in lengths]
 
 
 def _counted(rows: Sequence[tuple[range, Sequence[int]]]) -> tuple[list[int], ...]:
+    """Encode rows that each apply to a range of tasks: return the length of each range, and the delta-encoded rows."""
     return [len(tasks) for tasks, _ in rows], *_differences([row for _, row in rows])
 
 
 def _uncounted(counts: list[int], lengths: list[int], differences: list[int]) -> Iterable[tuple[int, tuple[int, ...]]]:
+    """Invert `_counted`, yielding each row with its number of tasks."""
     return zip(counts, _sums(lengths, differences), strict=True)
 
 
 def _ends(tasks: Sequence[TaskId]) -> list[tuple[TaskId, TaskId]]:
+    """Encode ascending tasks as the start and stop of each range of consecutive tasks."""
     return [(some.start, some.stop) for some in to_ranges(tasks)]
 
 
 def _between(ends: Iterable[tuple[TaskId, TaskId]]) -> tuple[TaskId, ...]:
+    """Invert `_ends`."""
     return tasks_of(range(start, stop) for start, stop in ends)
 
 
@@ -270,12 +284,12 @@ def initial_decision(
     lookahead: int = 0,
     by: str = "start",
 ) -> Decision:
-    """Return the decision of generation 0: `init` builds every task, and the checkpoint fills it if there is one.
+    """Return the decision of generation 0: `init` builds every task, and `checkpoint`, if any, supplies its state.
 
     Parameters
     ----------
     committed_called
-        The boundary up to which ``committed`` had been called for every task before that checkpoint.
+        The boundary up to which ``committed`` had been called for every task when `checkpoint` was written.
     """
     first = 0 if checkpoint is None else checkpoint.boundary
     tasks = len(layout.replicas)

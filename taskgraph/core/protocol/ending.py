@@ -1,4 +1,7 @@
-"""How a job ends: the value of its status key, and the text that describes it."""
+"""Describe how a job ends: the value of its ``status`` key in etcd, and the exit statuses that follow from it.
+
+The first `Ending` that is written to that key ends the job on every rank, so all ranks report the same outcome.
+"""
 
 from __future__ import annotations
 
@@ -14,38 +17,40 @@ STOPPED_EARLY = 75
 
 
 ALONE_S = 30.0
-"""How long a rank that was declared dead waits for news that the others continue without it, in seconds."""
+"""How long a rank that was declared dead waits for a sign that the others continue without it, in seconds."""
 
 LONGEST_LINE = 16
-"""How many ranks may become the main one. Each of them costs it a connection."""
+"""The maximum length of the `line_of_succession`. The main rank needs a connection to each rank in that line."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ending:
-    """The end of a job. The first one that is written counts for every rank.
+    """The outcome of a job. The first ending that is written to etcd applies to every rank.
 
     Attributes
     ----------
     status
         The value that ``start()`` returns on every rank; 0 is success.
     message
-        One line for a person; empty on success.
+        A one-line explanation for the user; empty on success.
     details
         The traceback of user code, as text, or empty.
     saved
-        What a job that ends because of an error has saved for its next run and for a replay, one message in each line.
+        If the job ends because of an error: messages about what it has saved for its next run and for a replay, one per
+        line.
     lost
-        Whether only the state in memory was lost. Another attempt may then find a checkpoint or snapshots to resume
-        from.
+        Whether the job ends only because its state in memory was lost. Another attempt may then find a checkpoint or
+        snapshots to resume from.
     is_asked_for
-        Whether the supervisor ends the attempt to launch the job again. The ranks exit without a word then. With an
-        `epoch` the job has paused before that one.
+        Whether the supervisor has asked to end the attempt, in order to launch the job again. The ranks then exit
+        without printing anything. If `epoch` is set, the job has paused before that epoch.
     is_of_device
         Whether a device on the host of `rank` has failed.
     hosts_needed
-        If the remaining hosts lack the memory for all tasks: on how many the job has run. Otherwise 0.
+        If the remaining hosts lack the memory for all tasks: the number of hosts on which the job ran before the
+        failure. Otherwise 0.
     rank, task, epoch, channel
-        Where the cause lies, if known.
+        Where the failure occurred, if known.
     """
 
     status: int
@@ -63,7 +68,10 @@ class Ending:
 
     @property
     def is_cut_short(self) -> bool:
-        """Whether the job ends because of its surroundings, without saving its last state. No rank is to blame then."""
+        """Whether the job was ended by its environment, such as a lost host or launcher, without saving its last state.
+
+        Such an ending is not caused by an error on any rank.
+        """
         return self.lost or (bool(self.message) and self.rank is None and self.status != STOPPED_EARLY)
 
     def encode(self) -> bytes:
@@ -76,7 +84,7 @@ class Ending:
         return typed_json.loads(cls, value)
 
     def with_note(self, note: str) -> Ending:
-        """Return this ending with a further message in `saved`."""
+        """Return a copy of this ending with `note` appended to `saved`."""
         return replace(self, saved=f"{self.saved}\n{note}".strip())
 
     def describe(self) -> str:
@@ -95,10 +103,11 @@ class Ending:
 
 
 def line_of_succession(decision: Decision, is_watched: Callable[[Rank], bool]) -> list[Rank]:
-    """Return the ranks that may become the main one when a job has finished, in their order.
+    """Return the ranks that may become the main rank of a finished job, in order of preference.
 
-    That of task 0 is the first. Then come those whose death would be noticed. A spare rank may lack the results, so it
-    follows those with tasks.
+    The primary of task 0 comes first. Next come the ranks whose death after the job would be noticed by the launcher or
+    the supervisor (`is_watched`). Within each group, ranks with tasks precede spare ranks, because a spare rank may
+    lack the results.
     """
     layout = decision.layout
 
@@ -109,7 +118,7 @@ def line_of_succession(decision: Decision, is_watched: Callable[[Rank], bool]) -
 
 
 def without_result(rank: Rank) -> Ending:
-    """Return the ending of a job whose result was lost with a rank, when all tasks had ended."""
+    """Return the ending of a job in which all tasks finished, but `rank` then died while holding the result."""
     message = (
         f"the result is lost: rank {rank} died while holding it, after all tasks had finished; run the program again"
     )
@@ -117,22 +126,28 @@ def without_result(rank: Rank) -> Ending:
 
 
 def status_for_launcher(status: int, *, is_supervised: bool) -> int:
-    """Return the status with which a rank exits. A supervisor knows of a stop, which a launcher calls a failure."""
+    """Return the exit status of a rank's process, given the `status` of the job.
+
+    A launcher treats any nonzero status as a failure. A supervisor learns of an early stop by other means, so its ranks
+    exit with 0 instead of `STOPPED_EARLY`.
+    """
     return 0 if status == STOPPED_EARLY and is_supervised else status
 
 
 def status_of_dead(listed: bool, ending: Ending | None) -> int | None:
-    """Return the exit status of a live rank that was declared dead, or None while it has to stay.
+    """Return the exit status of a rank that is running but was declared dead, or None if it must not exit yet.
 
-    Some launchers continue after a death. They return the status of the other ranks only if this one exits with 0. So 0
-    means that the others finish the job, and the rank must not exit with 0 before this is known.
+    Some launchers continue after a death, and return the status of the other ranks only if this rank exits with 0. A
+    status of 0 thus promises that the other ranks will finish the job, and this rank must not exit with 0 before that
+    is known.
 
     Parameters
     ----------
     listed
         Whether the newest generation still contains the rank.
     ending
-        The ending of the job, if known. An ending with a message reaches this rank in the same way as any other rank.
+        The ending of the job, if known. For an ending with a message, the result is None, because this rank then leaves
+        by the same path as all other ranks.
     """
     if ending is not None:
         return None if ending.message else ending.status
@@ -140,13 +155,13 @@ def status_of_dead(listed: bool, ending: Ending | None) -> int | None:
 
 
 class JobEnded(Exception):
-    """The job has ended before this rank left it in the regular way.
+    """Raised on a rank when the job has ended before the rank has reached its regular end.
 
     Attributes
     ----------
     everywhere
-        True if the end is recorded in etcd, so that it holds for every rank. False if it holds only for ranks that have
-        lost etcd.
+        True if the end is recorded in etcd, so that it holds for every rank. False if it holds only for the ranks that
+        have lost their connection to etcd.
     """
 
     def __init__(self, ending: Ending, *, everywhere: bool = False) -> None:

@@ -1,7 +1,8 @@
-"""The keys of a job in etcd: their names, and how they are written and read.
+"""Define the keys of a job in etcd: their names, the transactions that write them, and the events that they stand for.
 
-Every write is a transaction that creates keys only if certain other keys are absent. The coordinator adds the condition
-that the key ``run`` still names this run (`belongs`).
+Every write is a transaction that sets some keys only if certain keys are absent (`Write`). The etcd client, called the
+coordinator, adds the condition that the key ``run`` still names this attempt (`belongs`). In the other direction,
+`decode_key` turns a key and its new value into one of the event classes below.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from taskgraph.ids import Epoch, Generation, Host, Rank
 
 @dataclass(frozen=True, slots=True)
 class RankDead:
-    """A rank has got a tombstone."""
+    """A rank has been declared dead: its tombstone was written."""
 
     rank: Rank
     tombstone: Tombstone
@@ -47,7 +48,7 @@ class HostSilent:
 
 @dataclass(frozen=True, slots=True)
 class InventoryPublished:
-    """A host has published its inventory."""
+    """A host has published the inventory of its snapshots, for the decision that starts `generation`."""
 
     generation: Generation
     inventory: HostInventory
@@ -62,7 +63,7 @@ class Decided:
 
 @dataclass(frozen=True, slots=True)
 class MoveRequested:
-    """The root wants this generation to begin, with tasks on other ranks."""
+    """A rank asks for `generation` to begin without a death, for example to rebalance or to retry."""
 
     generation: Generation
     reason: Reason
@@ -82,8 +83,8 @@ class CheckpointWanted:
     Attributes
     ----------
     at_once
-        Write as soon as the snapshots are complete, because the job is about to end. Otherwise wait until the boundary
-        is safe, which may take one more epoch.
+        If True, write as soon as the snapshots are complete, because the job is about to end. If False, wait until the
+        boundary is safe, which may take one more epoch.
     base
         See `protocol.checkpoints.Manifest.base`.
     """
@@ -101,11 +102,12 @@ class StopRequested:
     Attributes
     ----------
     count
-        How often this rank was asked.
+        How many times the rank has been asked to stop.
     wait_s
         How long the job may wait for its next boundary, in seconds.
     is_damaged
-        Whether the rank will not finish its epoch, because the signal may have killed its subprocesses too.
+        Whether the rank will not finish its epoch, because the signal that requested the stop may also have killed the
+        rank's subprocesses.
     """
 
     rank: Rank
@@ -117,7 +119,11 @@ class StopRequested:
 
 @dataclass(frozen=True, slots=True)
 class SettleRequested:
-    """The job is about to stop with this checkpoint. Each rank ends its callbacks, and records how far they came."""
+    """The job is about to stop with the checkpoint `name`, and asks each rank to *settle*.
+
+    To settle, a rank lets its current callback return, begins no other, and records beside the checkpoint which
+    callbacks have run (`taskgraph.core.checkpoints.root_stop`).
+    """
 
     name: Name
     generation: Generation
@@ -125,7 +131,7 @@ class SettleRequested:
 
 @dataclass(frozen=True, slots=True)
 class SaveRequested:
-    """A rank has met an error. It ends the job when there is a checkpoint of its last boundary."""
+    """A rank has hit an error, and asks for a checkpoint of its last boundary before it ends the job."""
 
     boundary: Epoch
     generation: Generation
@@ -138,7 +144,7 @@ class CheckpointFailed:
     Attributes
     ----------
     why
-        Empty if the rank received the request too late.
+        The reason. Empty if the rank received the request too late.
     """
 
     boundary: Epoch
@@ -149,7 +155,7 @@ class CheckpointFailed:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointComplete:
-    """A checkpoint is complete. `exit_status` is that of its `Manifest`."""
+    """A checkpoint is complete. `exit_status` repeats the field of that name in the checkpoint's `Manifest`."""
 
     name: Name
     exit_status: int = NO_END
@@ -163,7 +169,7 @@ class JobRequest(Enum):
     SAVE = "save"
     """Write a checkpoint now."""
     STACKS = "stacks"
-    """Let each keeper tell where the ranks of its host are."""
+    """Make each keeper report the stack traces of the ranks on its host."""
 
 
 Checkpoints: TypeAlias = (
@@ -244,37 +250,46 @@ def decode_deleted_key(key: str) -> JobEvent | None:
 
 
 RUN = "run"
-"""Names the run that the keys belong to."""
+"""Contains the id of the attempt to which the job's keys belong (`protocol.attempts`)."""
 STARTED = "started"
-"""Comes with the first decision, and has the keys before it. Like `RUN` and `STATUS` it sorts behind the leases."""
+"""Written together with the first decision. Its value lists the keys that existed before that decision.
+
+Like `RUN` and `STATUS`, it sorts after the lease keys, so a watch for these three keys can leave out the leases.
+"""
 STATUS = "status"
+"""Contains the `Ending` of the job. Writing this key ends the job on every rank."""
 PRINTED_BY = "printed-by"
-"""Names the rank that prints an ending which no rank has printed yet."""
+"""Elects the process that prints an ending which no rank has printed yet. The first rank to create the key prints."""
 WANTED = "checkpoint/wanted"
 NEWEST = "checkpoint/newest"
 STOP = "checkpoint/pause"
 INVENTORIES = "|holds/"
-"""The prefix of all inventories. It sorts behind the keys that all sidecars watch: only those that decide read on."""
+"""The prefix of all inventories.
+
+It sorts after the range of keys that all sidecars watch. Only the sidecars that may decide a recovery extend their
+watch to include it.
+"""
 UNWATCHED = "~"
-"""The prefix of the keys that no sidecar watches. Each host writes some of them, and only one process reads them."""
+"""The prefix of the keys that no sidecar watches. Many hosts write such keys, and few processes need to read them."""
 STACKS = f"{UNWATCHED}stacks/"
 """The prefix of the answers to `JobRequest.STACKS`, one for each host."""
 STATUS_WANTED = f"{UNWATCHED}status-wanted"
-"""When its value changes, each keeper writes the status of its host below `STATUSES`."""
+"""When the value of this key changes, each keeper writes the status of its host under the prefix `STATUSES`."""
 STATUSES = f"{UNWATCHED}statuses/"
 RECORD = f"{UNWATCHED}record"
+"""Contains a compressed copy of the run's record, from which another rank continues if the recorder's rank dies."""
 NOTES = f"{UNWATCHED}notes/"
-"""The prefix of what ranks compare with each other in the background, by subject and rank."""
+"""The prefix of the values that ranks compare with each other in the background. It is followed by subject and rank."""
 WARNINGS = f"{UNWATCHED}warnings/"
-"""The prefix of the warnings that a rank has logged for all, by a digest of their subject."""
+"""The prefix of the warnings that one rank has logged on behalf of all. It is followed by a digest of the subject."""
 CLOSED = f"{UNWATCHED}closed"
-"""Exists once the last record of a job that was stopped is at its places."""
+"""Created once the final record of a stopped job has been written. The other ranks wait for this key."""
 DEPARTURE = "departure"
-"""The last rank that has left a loop early, as far as the keepers have told (`protocol.departures`)."""
+"""The newest early exit of a rank from a loop that any keeper has reported (`protocol.departures`)."""
 DEAD = "dead/"
 """The prefix of all tombstones."""
 HOSTS = "hosts/"
-"""The prefix of all leases."""
+"""The prefix of the keys that are attached to the hosts' leases."""
 
 
 def failed_key(boundary: Epoch, generation: Generation) -> str:
@@ -293,7 +308,7 @@ def host_key(host: Host) -> str:
 
 
 def host_of(key: str) -> Host | None:
-    """Return the host whose lease this key belongs to, or None if it is another key."""
+    """Return the host that a lease key (`host_key`) stands for, or None for any other key."""
     host = key.removeprefix(HOSTS)
     return host if key.startswith(HOSTS) and "/" not in host else None
 
@@ -301,7 +316,7 @@ def host_of(key: str) -> Host | None:
 def stopped_key(host: Host) -> str:
     """Return the key that a host holds instead of `host_key` while all its ranks are stopped.
 
-    Other hosts then see its lease as expired and may continue without it, but the name of the job stays taken.
+    Other hosts then see its lease as expired and may continue without it, but no other run can take the job's name.
     """
     return f"{HOSTS}{host}/stopped"
 
@@ -318,17 +333,18 @@ def decision_key(generation: Generation) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """Create `entries` if every key of `absent` is absent."""
+    """A transaction that sets the keys in `entries`, provided that no key in `absent` exists."""
 
     entries: Mapping[str, bytes]
     absent: tuple[str, ...]
 
 
 def is_put_back(key: str, watches_inventories: bool = True) -> bool:
-    """Return True if etcd may lose this key: the sidecars that know its value write it again.
+    """Return True if etcd may safely lose this key, because the sidecars that know its value would write it again.
 
-    This holds for tombstones and for the inventories of hosts (`taskgraph.core.protocol.failover.Failover.resync`). So
-    nobody has to wait until etcd can no longer lose them, except a sidecar that would not notice the loss.
+    This holds for tombstones and inventories (`taskgraph.core.protocol.failover.Failover.resync`). A sidecar therefore
+    need not wait until etcd has stored such a key durably. The exception is an inventory written by a sidecar that does
+    not watch the inventories (`watches_inventories` is False), because that sidecar would not notice the loss.
     """
     return key.startswith(DEAD) or (watches_inventories and key.startswith(INVENTORIES))
 
@@ -345,18 +361,18 @@ def belongs(found: str | None, ours: str) -> bool:
 
 
 def declare_dead(tombstone: Tombstone, hosts: tuple[Host, ...] = ()) -> Write:
-    """Return the transaction that writes tombstones.
+    """Return the transaction that writes a tombstone for each rank of `tombstone`, unless one of them has one already.
 
-    If the evidence is an expired lease, the lease key of each of `hosts` must still be absent.
+    If the evidence is an expired lease, the lease key of each of `hosts` must also still be absent.
     """
     keys = tuple(map(dead_key, tombstone.ranks))
     return Write(dict.fromkeys(keys, tombstone.encode()), (*keys, *must_lack(tombstone.evidence, hosts)))
 
 
 def must_lack(evidence: Evidence, hosts: tuple[Host, ...]) -> tuple[str, ...]:
-    """Return the lease keys that must be absent for a tombstone to count.
+    """Return the lease keys that must be absent for a tombstone to be written.
 
-    A restarted keeper may have renewed the lease.
+    A restarted keeper may have renewed the lease since it expired, and its host is then alive.
     """
     return tuple(map(host_key, hosts)) if evidence is Evidence.LEASE else ()
 
@@ -403,7 +419,8 @@ def request_checkpoint(wanted: CheckpointWanted) -> Write:
 def request_stop(asked: StopRequested) -> Write:
     """Return the transaction that asks the job to stop early, with a checkpoint to resume from.
 
-    Of equal requests the first counts: a batch system signals all ranks, and each key wakes all of them.
+    Equal requests from different ranks share a key, so only the first is written. A batch system signals all ranks at
+    once, and each new key would wake every sidecar.
     """
     key = f"{STOP}/{asked.count} {asked.wait_s} {asked.why}"
     return Write(
@@ -412,17 +429,17 @@ def request_stop(asked: StopRequested) -> Write:
 
 
 def request_settling(asked: SettleRequested) -> Write:
-    """Return the transaction that asks the ranks to settle their callbacks."""
+    """Return the transaction that asks the ranks to settle their callbacks (see `SettleRequested`)."""
     return Write({"checkpoint/settle": json.dumps([str(asked.name), asked.generation]).encode()}, ())
 
 
 def settled_prefix(asked: SettleRequested) -> str:
-    """Return the prefix of the answers to that request."""
+    """Return the prefix of the keys in which the ranks answer the request `asked`."""
     return f"{UNWATCHED}settled/{asked.generation}/{asked.name}/"
 
 
 def answer_settling(asked: SettleRequested, rank: Rank, *, is_settled: bool) -> Write:
-    """Return the transaction by which a rank says that it has settled, or that a callback is still running."""
+    """Return the transaction by which a rank reports that it has settled, or that a callback is still running."""
     return Write({f"{settled_prefix(asked)}{rank}": b"settled" if is_settled else b"calling"}, ())
 
 
@@ -437,12 +454,12 @@ def request_key(request: JobRequest) -> str:
 
 
 def ask_for(request: JobRequest, token: str = "") -> Write:
-    """Return the transaction that passes a request on to the job. Answers repeat its token."""
+    """Return the transaction that passes a request to the job. Answers repeat `token`, to identify the request."""
     return Write({request_key(request): token.encode()}, ())
 
 
 def request_save(asked: SaveRequested) -> Write:
-    """Return the transaction that asks for a checkpoint before an error ends the job. The first request counts."""
+    """Return the transaction that asks for a checkpoint before an error ends the job. The first request wins."""
     key = f"checkpoint/save/{asked.generation}"
     value = json.dumps([asked.boundary, asked.generation]).encode()
     return Write({key: value}, (key, *excluded_by_decision(asked.generation)))
@@ -456,15 +473,15 @@ def fail_checkpoint(failed: CheckpointFailed) -> Write:
 
 
 def publish_footprint(footprint: Footprint, generation: Generation) -> Write:
-    """Return the transaction that tells those who decide the next generation what fits where."""
+    """Return the transaction that publishes task sizes and host memory, for the decision of the next generation."""
     return Write({"footprint": footprint.encode()}, excluded_by_decision(generation))
 
 
 def complete_checkpoint(name: Name, exit_status: int = NO_END) -> Write:
     """Return the transaction that records that a checkpoint is complete, if its generation is still the newest.
 
-    Otherwise the next generation, which did not know of the checkpoint, may have resumed below it. The checkpoint then
-    belongs to an abandoned history.
+    If a newer generation exists, it was decided without knowledge of the checkpoint, and may have resumed from an
+    earlier boundary. The checkpoint would then belong to an abandoned history.
     """
     value = str(name) if exit_status == NO_END else f"{name} {exit_status}"
     return Write({NEWEST: value.encode()}, excluded_by_decision(name.generation))
@@ -481,23 +498,24 @@ def end_job(ending: Ending, absent: Iterable[str] = ()) -> Write:
     Parameters
     ----------
     absent
-        `excluded_by_decision`, or, for an error of user code, `must_be_current`.
+        The result of `excluded_by_decision` or, for an error in user code, of `must_be_current`.
     """
     return Write({STATUS: ending.encode()}, (STATUS, *absent))
 
 
 def excluded_by_decision(generation: Generation) -> tuple[str, ...]:
-    """Return the keys that must be absent for `generation` to end the job or to write about checkpoints.
+    """Return the keys that must be absent for `generation` to end the job or to write any checkpoint key.
 
-    This is the decision of the next generation.
+    The only such key is the decision of the next generation.
     """
     return (decision_key(generation + 1),)
 
 
 def must_be_current(rank: Rank, generation: Generation) -> tuple[str, ...]:
-    """Return the keys that must be absent for an error of user code on `rank` to end the job.
+    """Return the keys that must be absent for an error in user code on `rank` to end the job.
 
-    If one exists, the rank is dead or `generation` is not the newest, and the error is dropped: the rank may have
-    computed with invalid memory, and a real error occurs again.
+    If one of the keys exists, the rank has been declared dead or `generation` is not the newest, and the error is
+    dropped. The rank may have computed with memory that a restore had overwritten, and a genuine error will occur again
+    in the new generation.
     """
     return (dead_key(rank), decision_key(generation + 1))

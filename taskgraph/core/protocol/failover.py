@@ -1,24 +1,32 @@
-"""Failover: from the death of a rank to the next generation, as each sidecar sees it.
+"""Get from the death of a rank to the next generation: the failover logic that each sidecar runs.
 
-A sidecar runs on each rank and in the keeper of each host. Each of its writes to etcd is idempotent, or creates a key
-that must be absent. So any sidecar may write, and the first write counts. There is no leader, whose own death would
-need another protocol. This rests on etcd executing transactions atomically and in one order. Its watches promise less:
-an event may arrive after any delay, so whatever a sidecar knows may be stale, and the conditions that matter are
-checked in the transaction (https://etcd.io/docs/v3.5/learning/api_guarantees/).
+A sidecar runs on each rank and in the keeper of each host. Each of its writes to etcd is either idempotent, or creates
+a key on the condition that the key is absent. Any sidecar may therefore write, and the first write wins. There is no
+leader, because the death of a leader would need another protocol. This design relies on etcd executing transactions
+atomically and in a single order. etcd's watches promise less: an event may arrive after any delay. Whatever a sidecar
+knows may thus be stale, and the conditions that matter are checked within the transaction
+(https://etcd.io/docs/v3.5/learning/api_guarantees/).
+
+A host is *silent* if its lease in etcd has expired. Reporting a silent host writes tombstones for all its ranks. A host
+*publishes* by writing its inventory, the list of its snapshots, to etcd. Work that any sidecar could do is *staggered*:
+each sidecar has a position in a fixed order, waits in proportion to that position, and skips the work if another
+sidecar has done it by then.
 
 The rules:
 
-1. Only a tombstone of a rank that the newest decision lists starts the next generation, or the request for a move.
-2. A host first fences the old generation, then publishes its snapshots.
+1. The next generation is started only by a tombstone of a rank that the newest decision lists, or by a request for a
+   move.
+2. A host first fences the old generation, and only then publishes its inventory.
 3. Publishing never waits for user code.
-4. The first live sidecars in line get the inventories, and any of them may decide once every live host has published.
-   They start one after another, so as a rule only one does the work.
-5. A host that knows that the job is over answers a tombstone or a move with the status of the job.
+4. Only the live sidecars at the first positions receive the inventories. Any of them may decide once every live host
+   has published. They are staggered, so usually only one does the work.
+5. A host that knows that the job is over reacts to a tombstone or a move by writing the job's final status.
 6. No sidecar reports its own host as silent.
-7. A sidecar that has slept, or whose own host is silent, reports no host as silent until one lease has passed. All
-   hosts may have slept together.
-8. A keeper reports no host as silent while all ranks of its own host are stopped. The whole job may be stopped.
-9. A job that does not recover in place has no next generation. A host ends it instead of publishing.
+7. A sidecar that was suspended, or whose own host was silent, reports no host as silent until one lease period has
+   passed. All hosts may have been suspended together.
+8. A keeper reports no host as silent while all ranks of its own host are stopped (as by Ctrl-Z), because the whole job
+   may be stopped.
+9. A job that does not recover in place has no next generation. A host ends such a job instead of publishing.
 """
 
 from __future__ import annotations
@@ -47,7 +55,7 @@ from taskgraph.ids import Epoch, Generation, Host, Rank, SidecarId
 
 @dataclass(frozen=True, slots=True)
 class Over:
-    """The end of the job, as `MarkOver` recorded it on a host."""
+    """The generation in which the job finished and its exit status, as `MarkOver` recorded them on a host."""
 
     generation: Generation
     status: int
@@ -79,7 +87,7 @@ class RaiseFloor:
 
 @dataclass(frozen=True, slots=True)
 class Abort:
-    """Set the abort flags of the host's ranks: ranks of a generation below this one leave their epoch."""
+    """Set the abort flags of the host's ranks, so that ranks in a generation below `generation` abandon their epoch."""
 
     generation: Generation
 
@@ -94,7 +102,8 @@ class Transact:
 class WorkKind(Enum):
     """Work that a sidecar does after a delay.
 
-    Any sidecar can do most of it. Their delays differ, so as a rule only the first one does it.
+    Most of this work can be done by any sidecar. The sidecars have different delays, so usually only the first one does
+    it.
     """
 
     REPORT_SILENT_HOST = auto()
@@ -102,14 +111,15 @@ class WorkKind(Enum):
     REPORT_FAILED_RANK = auto()
     """Declare ranks dead that MPI reports as failed, unless a sidecar that saw the process end has already done so."""
     PUBLISH = auto()
-    """Publish which snapshots the host holds."""
+    """Publish the inventory of the host's snapshots."""
     DECIDE = auto()
+    """Compute the decision of the next generation, and write it to etcd."""
     END_JOB = auto()
     """End the job because no rank is left."""
     TRUST_LEASES = auto()
-    """Treat a host with an expired lease as silent again."""
+    """End the waiting period after a suspension, so that hosts with an expired lease can be reported again."""
     LEAVE = auto()
-    """Leave as a rank that was declared dead, although no sign has come that the others continue."""
+    """Make a rank that was declared dead exit, although it has seen no sign that the other ranks continue."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,7 +157,7 @@ class Adopt:
 
 @dataclass(frozen=True, slots=True)
 class LeaveDead:
-    """Make the rank of this sidecar leave at once with this status, because it has a tombstone."""
+    """Make the rank of this sidecar exit at once with `status`, because the rank has been declared dead."""
 
     tombstone: Tombstone
     status: int
@@ -169,7 +179,10 @@ class _DeathReport:
 
 
 class DeathReports:
-    """The deaths that a sidecar has reported, and for which etcd has no tombstone yet."""
+    """The deaths that a sidecar has reported, and for which it has not seen a tombstone in etcd yet.
+
+    The parameter `dead` of the methods contains the ranks that are known to have a tombstone.
+    """
 
     def __init__(self, reporter: str) -> None:
         self._reporter = reporter
@@ -182,15 +195,18 @@ class DeathReports:
         return bool(self._pending or self._held_back)
 
     def hold(self, ranks: Iterable[Rank], dead: Collection[Rank], died_at: float) -> list[Rank]:
-        """Hold back ranks that MPI reports as failed. Return those for which the caller has to call `release` soon."""
+        """Hold back the report of ranks that MPI considers failed, in case better evidence arrives.
+
+        Return the newly held ranks. The caller has to call `release` for each of them after a short delay.
+        """
         new = [rank for rank in ranks if rank not in dead and rank not in self._held_back]
         self._held_back.update(dict.fromkeys(new, died_at))
         return new
 
     def release(self, rank: Rank, dead: Collection[Rank]) -> list[Write]:
-        """Report a held rank, unless it has a tombstone by now. Return the writes.
+        """Report a held rank, unless it has a tombstone by now. Return the transactions to execute.
 
-        All other held ranks are reported with it: when a host dies, MPI reports each of its ranks separately.
+        All other held ranks go into the same report, because MPI reports each rank of a dead host separately.
         """
         if rank not in self._held_back:
             return []
@@ -207,10 +223,10 @@ class DeathReports:
         host: Host | None = None,
         working: RunningCode | None = None,
     ) -> list[Write]:
-        """Add a report for the ranks that have none yet. Return the writes.
+        """Add one report for all `ranks` that have neither a tombstone nor a report. Return the transactions to run.
 
         A pending report of a silent host does not suppress other evidence for the same ranks. etcd refuses that report
-        if the host renews its lease, and a rank that has really died there would then never get its tombstone.
+        if the host renews its lease, and a rank that has really died on the host would then never get its tombstone.
 
         Parameters
         ----------
@@ -219,7 +235,7 @@ class DeathReports:
         host
             The host whose lease expired, if that is the evidence.
         working
-            The task and epoch whose code the ranks ran when they died, if known.
+            The task and epoch whose code the ranks were running when they died, if known.
         """
         covering = self._pending if host is not None else [report for report in self._pending if report.host is None]
         reported = {rank for report in covering for rank in report.tombstone.ranks}
@@ -244,10 +260,10 @@ class DeathReports:
         return any(report.write == write for report in self._pending)
 
     def refuse(self, write: Write) -> Host | None:
-        """Process the refusal of a write by etcd. Return the host if the write reported a silent one.
+        """Process etcd's refusal of `write`. If the write reported a silent host, return that host.
 
-        The report of a silent host is dropped, because the host may have its lease back. The caller has to check the
-        host again soon.
+        The report of a silent host is dropped, because the host may have regained its lease. The caller has to check
+        the host again soon. Any other report is marked as refused, for `to_retry`.
         """
         for index, report in enumerate(self._pending):
             if report.write == write:
@@ -259,11 +275,11 @@ class DeathReports:
         return None
 
     def to_retry(self, dead: Collection[Rank]) -> list[Write]:
-        """Return the refused writes to repeat, without ranks that have a tombstone by now.
+        """Return the refused writes that should be repeated, reduced to the ranks that still lack a tombstone.
 
         A report is one transaction, which etcd refuses as a whole if any of its ranks already has a tombstone. The same
-        write would be refused again, so it is repeated only once the watch has shown which rank that was. Reports whose
-        ranks all have a tombstone are dropped.
+        write would be refused again, so it is repeated only once the watch has shown which rank had the tombstone. A
+        report is dropped once all its ranks have tombstones.
         """
         writes = []
         pending = []
@@ -281,7 +297,7 @@ class DeathReports:
 
 
 DEATHS = 3
-"""The job ends after this many deaths of ranks that ran the code of one task in one epoch."""
+"""The job ends once this many ranks have died while running the code of the same task in the same epoch."""
 
 
 def poisoned(tombstones: Iterable[Tombstone]) -> Ending | None:
@@ -290,7 +306,7 @@ def poisoned(tombstones: Iterable[Tombstone]) -> Ending | None:
     Parameters
     ----------
     tombstones
-        Of every dead rank. Tombstones of the same event count once.
+        The tombstone of every dead rank. Ranks that died in the same event share a tombstone, which counts once.
     """
     deaths: dict[RunningCode, list[Tombstone]] = {}
     for tombstone in dict.fromkeys(tombstones):
@@ -314,24 +330,31 @@ def _poisoned_ending(work: RunningCode, deaths: list[Tombstone]) -> Ending:
 
 
 STAGGER_S = 0.05
-"""Each sidecar in the order waits at least this much longer than the one before it, in seconds."""
+"""The minimum difference between the delays of two consecutive positions in the order of sidecars, in seconds."""
 DECIDERS = 8
-"""How many positions in that order get the inventories. If all did, a failure would cost hosts times ranks events."""
+"""The number of positions in that order whose sidecars receive the inventories.
+
+If all sidecars received them, each failure would make etcd send (number of hosts) x (number of ranks) events.
+"""
 _BLIND_STAGGERS = 10
-"""A sidecar without the inventories cannot see that its host has published, so its delay is multiplied by this."""
+"""The factor by which a sidecar that does not receive the inventories lengthens its delay before publishing.
+
+Such a sidecar cannot see that its host has already published, so it waits longer and is less likely to repeat the work
+before the decision arrives.
+"""
 
 
 class Failover:
-    """The failover state machine of one sidecar: events in, actions out.
+    """The failover state machine of one sidecar. Its methods take events, and return the actions to execute.
 
     Parameters
     ----------
     sidecar_id
-        The sidecar that this belongs to.
+        The sidecar that runs this state machine.
     backups, placement, needs, lease_s
         From the configuration of the job.
     has_store
-        Whether the job has a place for checkpoints.
+        Whether the job has a checkpoint store.
     """
 
     def __init__(
@@ -357,8 +380,8 @@ class Failover:
         self._inventories: dict[Generation, dict[Host, HostInventory]] = {}
         self._silent: set[Host] = set()
         self._death_reports = DeathReports(str(sidecar_id))
-        self._live_hosts: Counter[Host] = Counter()  # in the order of the decision, with their numbers of live ranks
-        self._newly_dead: set[Rank] = set()  # of the newest generation
+        self._live_hosts: Counter[Host] = Counter()  # the number of live ranks per host, in the decision's order
+        self._newly_dead: set[Rank] = set()  # the dead ranks that the newest decision lists as live
         self._moves: dict[Generation, Reason] = {}
         self._has_asked_for_move = False
         self._fenced: Generation = -1
@@ -369,7 +392,7 @@ class Failover:
         self._footprint: Footprint | None = None
         self._ending: Ending | None = None
         self._dead_before_end: frozenset[Rank] | None = None
-        self._lease_waits = 0  # expired leases do not count until all of these have passed
+        self._lease_waits = 0  # running timers of `after_suspension`; no host is reported as silent while any runs
         self._all_stopped = False
 
     # ---- state ----
@@ -386,7 +409,7 @@ class Failover:
 
     @property
     def history(self) -> dict[Generation, int]:
-        """The resume boundaries of all generations."""
+        """The boundary from which each generation resumed."""
         history: dict[Generation, int] = {}
         for decision in self._decisions.values():
             history.update(decision.history)
@@ -399,7 +422,10 @@ class Failover:
 
     @property
     def decides(self) -> bool:
-        """Whether this sidecar needs the inventories. Others move up as those ahead of them die."""
+        """Whether this sidecar is among the deciders, and so needs the inventories.
+
+        A sidecar can become a decider later, when sidecars ahead of it in the order die.
+        """
         is_near = self._recovers_in_place and self._sidecar_id.host in islice(self._live_hosts, self._deciders)
         return is_near and self._position() < self._deciders
 
@@ -424,15 +450,16 @@ class Failover:
         if self._dead_before_end is None or rank in self._dead_before_end:
             return True
 
-        # After the end, a regular exit looks like a death to MPI, and the lease of a finished host expires. Only a
-        # sidecar on the rank's own host knows whether it has left in order.
+        # After the job has ended, a normal exit looks like a death to MPI, and the lease of a finished host expires.
+        # Only a sidecar on the rank's own host can tell a crash from a normal exit, so only its evidence counts.
         return tombstone.evidence is Evidence.PROCESS
 
     def must_write(self, generation: Generation) -> bool:
-        """Return True if the status must be in etcd before any rank leaves. Called at `Conclude`.
+        """Return True if the final status must be written to etcd before any rank leaves. Called for `Conclude`.
 
-        Ranks outside the generation, and sidecars that have seen a tombstone or a move, learn of the end only from
-        etcd. Another thread than the sidecar's may call this, so it must not iterate over anything.
+        Ranks that are not part of the generation, and sidecars that have seen a tombstone or a move, learn of the end
+        only from etcd. This method may be called from outside the sidecar's thread, so it must not iterate over any
+        collection that the sidecar modifies.
         """
         return generation > 0 or bool(self._dead) or self._death_reports.are_pending or self._has_asked_for_move
 
@@ -468,15 +495,16 @@ class Failover:
                     self._ending = ending
                     self._dead_before_end = frozenset(self._dead)
 
-        # Act only after the whole batch. A later change may be the decision that an earlier tombstone calls for.
+        # Act only after the whole batch. A later change may already be the decision that responds to an earlier
+        # tombstone.
         self._advance(actions)
         return tuple(actions)
 
     def resync(self, everything: Iterable[etcd_keys.JobEvent]) -> FailoverActions:
-        """Process the complete content of etcd: at the start, and whenever events may have been missed.
+        """Process the complete content of etcd. Called at startup, and whenever events may have been missed.
 
-        Write again what etcd has lost (`etcd_keys.is_put_back`). Some releases of etcd confirm a write before it is in
-        their log, and may restart without it: https://github.com/etcd-io/etcd/issues/14370
+        Also rewrite the keys that etcd has lost (`etcd_keys.is_put_back`). Some releases of etcd confirm a write before
+        it is in their log, and may restart without it: https://github.com/etcd-io/etcd/issues/14370
         """
         # Decisions come first, because the other keys are interpreted against the newest one.
         changes = sorted(everything, key=lambda item: not isinstance(item, etcd_keys.Decided))
@@ -490,12 +518,13 @@ class Failover:
         return tuple(actions)
 
     def _put_back(self, generation: Generation, found: list[etcd_keys.JobEvent], actions: list[FailoverAction]) -> None:
-        """Write again the tombstones and the inventory of the host that etcd has lost.
+        """Rewrite the tombstones, and this host's inventory, if they are not among the keys `found` in etcd.
 
         Parameters
         ----------
         generation
-            The next generation. The decision of the newest one contains all that was written before it.
+            The next generation. Older inventories are not needed, because the newest decision already takes them into
+            account.
         """
         written = {item.rank for item in found if isinstance(item, etcd_keys.RankDead)}
         lost = lost_tombstones(self._dead, written)
@@ -515,15 +544,15 @@ class Failover:
             return
         self._newest = decision
 
-        # The decision may list ranks that died while it was being made. Their tombstones will not be announced again,
-        # so they end the new generation right away.
+        # The decision may list ranks that died while it was being made. The watch will not deliver their tombstones
+        # again, so count them here, which ends the new generation right away.
         self._newly_dead = {rank for rank in self._dead if rank in decision.host_of}
         self._live_hosts = Counter({host: len(ranks) for host, ranks in decision.ranks_of.items()})
         self._live_hosts.subtract(decision.host_of[rank] for rank in self._newly_dead)
         self._live_hosts = +self._live_hosts  # drops the hosts with a count of 0
 
-        # The floor is raised before the main thread gets the decision. This sidecar may not have fenced the old
-        # generation, for example if it has seen the tombstone and the decision in one batch.
+        # Raise the floor before the main thread gets the decision. This sidecar may not have fenced the old generation
+        # yet, for example if it received the tombstone and the decision in one batch.
         self._fenced = max(self._fenced, decision.generation)
         actions.append(RaiseFloor(decision.generation))
         if self._sidecar_id.rank is None or self._sidecar_id.rank in decision.host_of:
@@ -542,22 +571,22 @@ class Failover:
             if not self._live_hosts[host]:
                 del self._live_hosts[host]
 
-    # ---- sleep ----
+    # ---- suspension ----
 
     def after_suspension(self) -> FailoverActions:
-        """Handle a pause in which this sidecar, and perhaps the whole job, did not run.
+        """Handle a period in which this sidecar, and perhaps the whole job, was suspended.
 
-        Withdraw the reports of silent hosts, and make no new ones until one lease has passed.
+        Withdraw the reports of silent hosts, and make no new ones until one lease period has passed.
         """
-        # When a suspended job wakes up, all its leases have expired. Each host would declare the others dead before
-        # they could renew. The waits are counted, so that the timer of an earlier pause does not cut short that of a
-        # later one.
+        # When a suspended job wakes up, all its leases have expired. Without this wait, each host would declare the
+        # others dead before they could renew their leases. The running timers are counted, so that the timer of an
+        # earlier suspension does not cut short the wait after a later one.
         self._death_reports.withdraw_silent()
         self._lease_waits += 1
         return (Wait(self._lease_s, DelayedWork(WorkKind.TRUST_LEASES, 0)),)
 
     def ranks_stopped(self, stopped: bool) -> FailoverActions:
-        """Note, in a keeper, whether all ranks of its host are stopped."""
+        """Record whether all ranks of this host are stopped (rule 8). Called only in a keeper."""
         was, self._all_stopped = self._all_stopped, stopped
         if stopped:
             self._death_reports.withdraw_silent()
@@ -575,8 +604,8 @@ class Failover:
     ) -> FailoverActions:
         """Report ranks as dead.
 
-        MPI knows no cause of death. So a report from MPI waits a moment, in which a sidecar that saw the process end
-        can report the cause.
+        MPI does not know the cause of a death. A report based on MPI (`Evidence.PEER`) is therefore delayed briefly, so
+        that a sidecar that saw the process end can report the cause first.
         """
         if evidence is Evidence.PEER:
             held = self._death_reports.hold(ranks, self._dead, died_at)
@@ -597,22 +626,25 @@ class Failover:
         if self._newest is None or host not in self._silent or not self._live_hosts[host]:
             return False
         own = self._sidecar_id.host
-        if own not in self._live_hosts:  # a host that was given up must not take the survivors with it
+        if own not in self._live_hosts:  # a host that was declared dead must not declare the survivors dead
             return False
         may_have_slept = self._lease_waits > 0 or self._all_stopped or own in self._silent
         return may_report_silent(own, host, may_have_slept)
 
     def stands(self, write: Write) -> bool:
-        """Return True if the transaction is still needed. A report of a silent host may have been withdrawn."""
+        """Return True if a queued transaction is still needed. A report of a silent host may have been withdrawn."""
         return not reports_silent_host(write) or self._death_reports.contains(write)
 
     def answered(self, write: Write, done: bool) -> FailoverActions:
-        """Process etcd's answer to a transaction. What was written arrives as a change, through `process`."""
+        """Process etcd's answer to a transaction. `done` is False if etcd refused it.
+
+        The keys that a successful transaction wrote arrive separately, through `process`.
+        """
         actions: list[FailoverAction] = []
         host = None if done else self._death_reports.refuse(write)
         if host is not None:
-            # Either the host is back or its ranks have tombstones, but the watch may not have told us yet. Checking
-            # again at once would send the same doomed transaction in a loop.
+            # Either the host has regained its lease or its ranks already have tombstones, but the watch may not have
+            # delivered that change yet. Checking again at once would send the same doomed transaction in a loop.
             assert self._newest is not None
             actions.append(Wait(STAGGER_S, DelayedWork(WorkKind.REPORT_SILENT_HOST, self._newest.generation, host)))
         self._advance(actions)
@@ -621,7 +653,7 @@ class Failover:
     # ---- the next generation ----
 
     def ask_move(self, generation: Generation, reason: Reason) -> FailoverActions:
-        """Ask for a move that ends a generation. The first request counts."""
+        """Request a move that ends `generation`. If several ranks request one, the first request wins."""
         self._has_asked_for_move = True
         return (Transact(etcd_keys.request_move(etcd_keys.MoveRequested(generation + 1, reason))),)
 
@@ -654,7 +686,8 @@ class Failover:
             self._fenced = generation
             actions.append(RaiseFloor(generation))
             actions.append(Abort(generation))
-            # No decision waits for the snapshots of a host without live ranks; its ranks must stop all the same.
+            # A host without live ranks need not publish, because no decision waits for its inventory. It is still
+            # fenced above, since ranks that were declared dead may be running.
             if self._sidecar_id.host in self._live_hosts:
                 self._schedule_publishing(generation, actions)
         if not self._live_hosts and self._end_scheduled < generation:
@@ -662,7 +695,7 @@ class Failover:
             self._stagger(DelayedWork(WorkKind.END_JOB, generation), self._position_without_hosts(), actions)
 
     def _schedule_publishing(self, generation: Generation, actions: list[FailoverAction]) -> None:
-        if not self._recovers_in_place:  # one host is enough to end the job (rule 9), so all share one line
+        if not self._recovers_in_place:  # one host is enough to end the job (rule 9), so stagger across all hosts
             position = self._position()
         elif self.decides:
             position = self._position_on_host()
@@ -671,18 +704,21 @@ class Failover:
         self._stagger(DelayedWork(WorkKind.PUBLISH, generation), position, actions)
 
     def publish(self, generation: Generation, state: HostState) -> FailoverActions:
-        """Publish the state that the host had when its floor was raised to `generation`."""
+        """Publish the inventory of this host, or end the job if it cannot or must not recover.
+
+        `state` is the state that the host had when its floor was raised to `generation`.
+        """
         if self.over or self._newest is None or generation <= self._newest.generation:
             return ()
 
-        # Some ranks may already have left the finished job with its result. A recovery would continue without them
-        # (rule 5).
+        # If the job has finished, some ranks may already have left with its result. A recovery would continue without
+        # them, so write the final status instead (rule 5).
         over = state.over
         if over is not None and answers_with_status(over, self._newest.generation):
             return (Transact(_end_job(over.generation, Ending(status=over.status))),)
         if not self._live_hosts:
             return (Transact(_end_job(self._newest.generation, self._no_rank_left())),)
-        if not self._recovers_in_place:  # the other ranks would wait for the dead one within the program's libraries
+        if not self._recovers_in_place:  # the survivors would wait for the dead rank inside the program's libraries
             why = next(iter(self._dead.values())).what_happened()
             return (Transact(_end_job(self._newest.generation, Ending(status=1, message=why, lost=True))),)
         inventory = HostInventory(self._sidecar_id.host, state.snapshots, state.commit_point, state.entered)
@@ -703,21 +739,24 @@ class Failover:
     # ---- staggered work ----
 
     def _position(self) -> int:
-        """Return the position of this sidecar among all: ordered by host, then as in `_position_on_host`."""
+        """Return this sidecar's position for job-wide work: the index of its host plus `_position_on_host`.
+
+        Several sidecars may have the same position.
+        """
         return indexOf(self._live_hosts, self._sidecar_id.host) + self._position_on_host()
 
     def _position_without_hosts(self) -> int:
-        """Return the position among all when no host has a live rank: keepers come first."""
+        """Return this sidecar's position when no host has a live rank: keepers come first, then the ranks in order."""
         assert self._newest is not None
         if self._sidecar_id.rank is None:
             return 0
         return 1 + sum(rank < self._sidecar_id.rank for rank in self._newest.live)
 
     def _position_on_host(self) -> int:
-        """Return the position on the host: the keeper and the first live rank have position 0.
+        """Return this sidecar's position within its host. The keeper and the first live rank both have position 0.
 
-        Both go first because either may be unable to: the keeper may have been killed, and the rank's sidecar does not
-        run while user code holds the GIL.
+        They share that position because either may be unable to act: the keeper may have been killed, and the rank's
+        sidecar does not run while user code holds the GIL.
         """
         assert self._newest is not None
         if self._sidecar_id.rank is None:
@@ -731,9 +770,10 @@ class Failover:
             return
         assert self._newest is not None
 
-        # The delays only save work: a second write of the same key is refused. In a large job etcd needs longer to tell
-        # all sidecars that the work is done, and each whose turn came before that would repeat it. So the turns get
-        # longer too.
+        # The delays only save work, and are not needed for correctness: etcd refuses a second write of the same key. In
+        # a large job, etcd takes longer to notify all sidecars that the work is done, and every sidecar whose delay
+        # ended before its notification would repeat the work. The delay per position therefore grows with the number of
+        # ranks.
         turn_s = max(STAGGER_S, crowds.spread_s(len(self._newest.live)) / DECIDERS)
         actions.append(Wait(turn_s * position, work))
 
@@ -817,7 +857,7 @@ def may_report_silent(own: Host, host: Host, may_have_slept: bool) -> bool:
     own
         The host of the sidecar.
     may_have_slept
-        Whether the sidecar has just slept, or the whole job may be suspended.
+        Whether the sidecar was recently suspended, or the whole job may be suspended.
     """
     return host != own and not may_have_slept
 
@@ -828,5 +868,8 @@ def lost_tombstones(known: Collection[Rank], written: Collection[Rank]) -> list[
 
 
 def answers_with_status(over: Over, newest: Generation) -> bool:
-    """Return True if a host answers a tombstone with the status: one of its ranks knows that the generation is over."""
+    """Return True if a host reacts to a tombstone by writing the job's final status instead of its inventory.
+
+    It does so if one of its ranks has recorded that the job finished in the `newest` generation.
+    """
     return over.generation == newest

@@ -1,12 +1,16 @@
 """Fit the layout of a recovery into the memory of the remaining hosts.
 
-`placement.relocate` shares out the work, and knows no sizes. Its layout stands wherever it fits. Otherwise:
+`placement.relocate` distributes the work without knowing the sizes of the tasks. Its proposed layout is kept wherever
+it fits. Memory is assigned in this order:
 
-1. A task stays on its rank, if that is alive.
-2. The other tasks come next, the largest first. Each goes to the host with the most room that can restore it.
-3. Backups get the rest: first those that have copies already. A backup for which no host has room is left out.
+1. A task whose primary is alive stays on that rank.
+2. The other tasks are placed next, the largest first. A task that does not fit on its proposed host goes to the host
+   with the most free memory, among the hosts that can restore it.
+3. Backups get the remaining memory, starting with the backups whose hosts already have a snapshot of the task. A backup
+   that fits on no host is left out.
 
-Only a commit frees snapshots, so all that a host holds count against it, even if it has no more use for them.
+Only a commit frees snapshots, so all snapshots on a host count against its memory, even if the new layout has no use
+for them. In this module, a *replica* of a task is its primary or one of its backups.
 """
 
 from __future__ import annotations
@@ -25,14 +29,14 @@ from taskgraph.spelling import size
 
 
 class Fitted(NamedTuple):
-    """A layout that fits, and what the user has to know if it lacks backups."""
+    """A layout that fits, and a warning for the user if backups had to be left out."""
 
     layout: Layout
     warning: str = ""
 
 
 class NoRoom(NamedTuple):
-    """A task that fits on no host, the bytes that it needs, and the most that a host has left for it."""
+    """A task that fits on no host, the bytes that it needs, and the most bytes that any eligible host has free."""
 
     task: TaskId
     needed: int
@@ -46,12 +50,12 @@ class NoRoom(NamedTuple):
 
 
 def primary_fits(left: int) -> bool:
-    """Return True if a host may take over a task that would leave it so many bytes."""
+    """Return True if a host may take over a task, given that it would have `left` bytes free afterwards."""
     return left >= 0
 
 
 def backup_fits(left: int) -> bool:
-    """Return True if a host may keep a backup that would leave it so many bytes."""
+    """Return True if a host may keep a backup, given that it would have `left` bytes free afterwards."""
     return left >= 0
 
 
@@ -63,14 +67,14 @@ def fitted(
     inventories: Mapping[Host, HostInventory],
     footprint: Footprint | None,
 ) -> Fitted | NoRoom:
-    """Return a layout like the proposed one for which each host has room.
+    """Return the layout `proposed`, adjusted to fit into each host's memory, or `NoRoom` if a task fits nowhere.
 
     Parameters
     ----------
     before, host_of, holders
         As for `placement.relocate`.
     inventories
-        What each live host holds.
+        The snapshots that each live host holds.
     """
     if footprint is None or not footprint.sizes:
         return Fitted(proposed)
@@ -101,7 +105,7 @@ def fitted(
 
 
 class _Packing:
-    """The replicas that have been placed so far, and the bytes that they take."""
+    """The primaries and backups that have been placed so far, and the memory that they take on each host."""
 
     def __init__(
         self, footprint: Footprint, host_of: Mapping[Rank, Host], inventories: Mapping[Host, HostInventory]
@@ -123,29 +127,34 @@ class _Packing:
         return {self._host_of[rank] for rank in self.replicas[task]}
 
     def _cost(self, task: TaskId, host: Host) -> tuple[int, int]:
-        """Return the bytes in processes and in slots that the next replica of a task adds to a host."""
+        """Return the bytes of process memory and of snapshot slots that the next replica of `task` adds to `host`."""
         footprint, is_primary = self._footprint, not self.replicas[task]
         live, snapshot = footprint.sizes[task]
         slots = footprint.own_slots if is_primary else 0 if host in self._hosts(task) else footprint.slots
         return live * (is_primary or footprint.builds_backups), max(slots - self.held[host, task], 0) * snapshot
 
     def _left(self, task: TaskId, host: Host) -> int:
+        """Return the bytes that `host` would have free with the next replica of `task`; negative if it is too full."""
         return self._usage.left(host, *self._cost(task, host))
 
     def _roomiest(self, task: TaskId, hosts: Iterable[Host]) -> Rank:
-        """Return the least loaded rank of the host that would have the most room left."""
+        """Choose the host that would have the most free memory with `task`, and return its least loaded rank."""
         host = max(sorted(hosts), key=lambda host: self._left(task, host))
         return min(self._ranks_of[host], key=self._load.__getitem__)
 
     def add(self, task: TaskId, rank: Rank) -> None:
-        """Place the next replica of a task."""
+        """Place the next replica of `task` on `rank`. The first replica is the primary, and later ones are backups."""
         host = self._host_of[rank]
         self._usage.add(host, *self._cost(task, host))
         self._load[rank] += not self.replicas[task]
         self.replicas[task].append(rank)
 
     def add_primary(self, task: TaskId, rank: Rank, holding: Set[Host]) -> NoRoom | None:
-        """Place a task on a rank, or else on another one that can restore it."""
+        """Place the primary of `task` on `rank` or, if it does not fit there, on a host that can restore the task.
+
+        `holding` contains the hosts with the task's snapshot. If it is empty, the task is rebuilt, which any host can
+        do. Return `NoRoom` if the task fits on none of these hosts.
+        """
         if not primary_fits(self._left(task, self._host_of[rank])):
             rank = self._roomiest(task, holding or self._ranks_of)
         host = self._host_of[rank]
@@ -156,7 +165,7 @@ class _Packing:
         return None
 
     def add_backup(self, task: TaskId, rank: Rank) -> bool:
-        """Place a backup on a rank, or else on another host. Return False if there is no room for it."""
+        """Place a backup of `task` on `rank`, or else on another host. Return False if it fits nowhere."""
 
         def fits(rank: Rank) -> bool:
             return rank not in self.replicas[task] and backup_fits(self._left(task, self._host_of[rank]))

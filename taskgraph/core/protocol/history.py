@@ -1,9 +1,9 @@
-"""Which snapshots count after a failure: those that belong to the current history of the job.
+"""Decide which snapshots are valid after a failure: only the snapshots that belong to the job's current history.
 
-A snapshot of boundary ``b``, written in generation ``w``, counts as long as no later generation resumed below ``b``.
-Such a generation runs the epochs before ``b`` again, and snapshots written earlier belong to an abandoned history. A
-checksum does not replace this rule: a rank that was cut off may compute with memory that a restore has overwritten, and
-then take a snapshot with a correct checksum.
+A snapshot of boundary ``b``, written in generation ``w``, is valid as long as no generation after ``w`` has resumed
+from a boundary below ``b``. Such a generation runs the epochs before ``b`` again, so the older snapshots of ``b``
+belong to an abandoned history. A checksum cannot replace this rule: a rank that was cut off may compute with memory
+that a restore has overwritten, and then take a snapshot with a correct checksum.
 """
 
 from __future__ import annotations
@@ -26,15 +26,18 @@ def in_current_history(boundary: Epoch, written: Generation, history: History) -
 
 
 def still_true(boundary: Epoch, known: Generation, history: History) -> Epoch:
-    """Return the newest boundary that is still safe, if `boundary` was safe in generation `known`.
+    """Return the newest boundary that is still safe, given that `boundary` was safe in generation `known`.
 
-    A later generation may have resumed below it.
+    The result is lower than `boundary` if a later generation has resumed from an earlier boundary.
     """
     return min([boundary, *(resumed for generation, resumed in history.items() if generation > known)])
 
 
 def current_of(snapshots: Iterable[_Snapshot], history: History) -> list[_Snapshot]:
-    """Return the snapshots that belong to the current history. There are many, but of few boundaries."""
+    """Return the snapshots that belong to the current history.
+
+    Many snapshots share the same boundary and generation, so each such pair is checked only once.
+    """
     snapshots = list(snapshots)
     written = {(snapshot.boundary, snapshot.generation) for snapshot in snapshots}
     current = {key for key in written if in_current_history(*key, history)}

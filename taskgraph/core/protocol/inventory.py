@@ -1,4 +1,8 @@
-"""What a host holds after a failure: the ids of its snapshots, and the newest commit that it received."""
+"""Describe what a host holds after a failure: the ids of its snapshots, and the newest commit that it received.
+
+Each host publishes this *inventory* in etcd. The inventories of all live hosts determine the boundary from which the
+job can resume.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from typing import NamedTuple
 from taskgraph.ids import Epoch, Generation, Host, TaskId
 
 NO_END = -1
-"""The value of a status field when no end of the job was requested."""
+"""The value of an exit status field if nothing has asked to end the job."""
 
 
 class SnapshotId(NamedTuple):
@@ -18,11 +22,11 @@ class SnapshotId(NamedTuple):
     Attributes
     ----------
     task, boundary
-        The task and boundary that the snapshot is of.
+        The task whose state the snapshot contains, and the boundary at which it was taken.
     generation
-        The generation that wrote it. A copy keeps the generation of the original.
+        The generation that wrote the snapshot. A backup's copy keeps the generation of the original.
     exit_status
-        The status with which the task requested the end of the job at this boundary, or `NO_END`.
+        The exit status with which the task asked to end the job at this boundary, or `NO_END`.
     """
 
     task: TaskId
@@ -32,7 +36,7 @@ class SnapshotId(NamedTuple):
 
 
 class SnapshotRange(NamedTuple):
-    """The complete snapshots of neighboring tasks that do not differ otherwise.
+    """The complete snapshots of a range of consecutive tasks, for which all other attributes are equal.
 
     Attributes
     ----------
@@ -41,7 +45,8 @@ class SnapshotRange(NamedTuple):
     boundary, generation, exit_status
         As in `SnapshotId`.
     calls_done
-        The calls that wait in a snapshot for a commit are numbered; those below this number have been made since.
+        A snapshot contains its task's pending ``on_commit`` calls, which are numbered. The calls below this number have
+        been made since the snapshot was taken.
     """
 
     tasks: range
@@ -52,16 +57,16 @@ class SnapshotRange(NamedTuple):
 
 
 class CommitPoint(NamedTuple):
-    """The newest commit that a host received. It lies in shared memory, so that it outlives the rank.
+    """The newest commit that a host received. It is kept in shared memory, so that it outlives the host's ranks.
 
     Attributes
     ----------
     generation
-        The generation of the commit; -1: none was received.
+        The generation of the commit, or -1 if no commit was received.
     safe, committed_called
-        The boundary that was safe, and the one up to which ``committed`` had been called for every task.
+        The newest safe boundary, and the boundary up to which ``committed`` had been called for every task.
     end_boundary, exit_status
-        The boundary at which the job ends, and its status, once they are decided; -1 before.
+        The boundary at which the job ends, and its exit status. Both are -1 until the end is decided.
     """
 
     generation: Generation = -1
@@ -76,12 +81,13 @@ NO_COMMIT = CommitPoint()
 
 @dataclass(frozen=True, slots=True)
 class HostInventory:
-    """What a host publishes after its floor was raised. From then on it does not change.
+    """What a host publishes after fencing the old generation. The fence ensures that these facts no longer change.
 
     Attributes
     ----------
     entered
-        The newest epoch that a rank of the host has entered. Without a lookahead, all before it are committed.
+        The newest epoch that a rank of the host has begun. Without a lookahead, this proves that all earlier epochs are
+        committed.
     """
 
     host: Host
@@ -91,14 +97,14 @@ class HostInventory:
 
     def encode(self) -> bytes:
         """Return the value of a key ``|holds/<g>/<host>``."""
-        # By column, which is shorter and faster than a list for each range.
+        # Encode by column, which is shorter and faster than one list per range.
         rows = [(found.tasks.start, len(found.tasks), *found[1:]) for found in self.snapshots]
         columns = list(zip(*rows, strict=True))
         return json.dumps([self.host, columns, self.commit_point, self.entered], separators=(",", ":")).encode()
 
     @classmethod
     def decode(cls, value: bytes) -> HostInventory:
-        """Read the value of such a key. Raises ValueError if it is invalid."""
+        """Read a value that `encode` has produced. Raises ValueError if it is invalid."""
         try:
             host, columns, commit_point, entered = json.loads(value)
             if not {type(number) for column in columns for number in column} <= {int}:

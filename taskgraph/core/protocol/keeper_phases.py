@@ -1,13 +1,16 @@
-"""When a keeper kills ranks, waits, cleans up and leaves: one table of phases and facts.
+"""Decide when a keeper kills ranks, waits, cleans up and exits.
 
-1. Ranks are killed if their launcher is gone, or if they are still there some time after their job has failed. They are
-   never killed after a success, because user code may still run for any time.
-2. The keeper cleans up only when no rank of its host needs it any more, and then always.
-3. A keeper that runs the job's etcd stays as long as the job, even without ranks. It lets other keepers leave first,
-   but waits only briefly for them.
-4. If a supervisor may launch the job again, the snapshots are kept for that attempt. They are kept as long as the
-   supervisor is known to live, or a batch system says that the job does, else for two minutes after the last sign
-   of a later attempt. The next attempt ends this keeper.
+The keeper is a state machine with a single transition table. Its current `KeeperPhase` and an observed `Fact` give the
+next phase and the actions to execute. The table implements these rules:
+
+1. Ranks are killed if their launcher is gone, or if they are still running a grace period after their job has failed.
+   They are never killed after a success, because the program may run on for any length of time.
+2. The keeper cleans up only when no rank of its host needs it any more, but then it always does.
+3. A keeper that runs the job's etcd stays until the job ends, even if its host has no ranks left. It lets the other
+   keepers exit first, but waits only briefly for them.
+4. If a supervisor may launch the job again, the keeper keeps the snapshots for that next attempt. It keeps them as long
+   as the supervisor is known to be alive, or the batch system reports that the batch job is running. Otherwise it keeps
+   them for two minutes after the last sign of a later attempt. The next attempt terminates this keeper.
 """
 
 from __future__ import annotations
@@ -26,35 +29,36 @@ class KeeperPhase(Enum):
     EMPTY = auto()
     """The job runs, but no rank of this host is left."""
     ENDING = auto()
-    """The job is over; ranks leave by themselves."""
+    """The job is over, and the ranks are expected to exit by themselves."""
     CLEARING = auto()
     """Ranks are being killed."""
     LINGERING = auto()
-    """No rank is left. The keeper waits briefly for others that have to leave first."""
+    """No rank is left on this host. The keeper waits briefly for other keepers that have to exit first."""
     HOLDING = auto()
-    """The job is not over. The host keeps its snapshots for the next attempt."""
+    """The attempt has ended, but the job is unfinished. The host keeps its snapshots for the next attempt."""
     LEAVING = auto()
+    """The keeper cleans up and exits."""
 
 
 class Fact(Enum):
     """An observation of a keeper."""
 
     SUCCEEDED = auto()
-    """The job is over, and no rank is killed for it."""
+    """The job is over, and its ranks may keep running."""
     FAILED = auto()
-    """The job is over. Ranks that do not leave by themselves are killed."""
+    """The job has failed. Ranks that do not exit by themselves within the grace period are killed."""
     GRACE_OVER = auto()
     LAUNCHER_GONE = auto()
     RANKS_GONE = auto()
-    """No rank is left, and at least one died without signing off."""
+    """No rank is left on this host, and at least one died without recording that it had left the job."""
     RANKS_LEFT = auto()
-    """No rank is left, and all signed off: the job is over for them."""
+    """No rank is left on this host, and all recorded that they had left the job, so the job is over for them."""
     NOT_NEEDED = auto()
     """No other process depends on this keeper, and there is nothing to wait for."""
     UNFINISHED = auto()
     """No other process depends on this keeper, but the job is not over, and a supervisor will launch it again."""
     PATIENCE_OVER = auto()
-    """The time limit of this phase has passed."""
+    """The timeout of the current phase (`patience_s`) has expired."""
 
 
 class KeeperAction(Enum):
@@ -63,9 +67,9 @@ class KeeperAction(Enum):
     ABORT_RANKS = auto()
     START_GRACE = auto()
     REPORT_LAUNCHER = auto()
-    """Write the ending of the job: its launcher is gone."""
+    """End the job in etcd, with the message that its launcher is gone."""
     END_LAUNCHER = auto()
-    """End the launcher if it would return 0 although all ranks have died."""
+    """Terminate the launcher if it would otherwise return 0 although all ranks have died."""
     DEMAND_EXIT = auto()
     """Make the ranks exit with the status of the job."""
     KILL_RANKS = auto()
@@ -74,7 +78,7 @@ class KeeperAction(Enum):
     CLEAN_UP = auto()
     """Give up the host's lease, stop etcd, rescue the snapshots of an unfinished job, and remove the files."""
     HAND_BACK = auto()
-    """If the machine of the supervisor was lost, make the batch system run the job again."""
+    """If the machine of the supervisor was lost, ask the batch system to requeue the job."""
 
 
 _KILL = (KeeperAction.ABORT_RANKS, KeeperAction.KILL_RANKS)
@@ -104,20 +108,22 @@ _CHANGES: dict[tuple[KeeperPhase, Fact], tuple[KeeperPhase, tuple[KeeperAction, 
     (KeeperPhase.HOLDING, Fact.PATIENCE_OVER): (KeeperPhase.LEAVING, (KeeperAction.CLEAN_UP,)),
 }
 
-# A fact stays true and is observed again and again. A pair that is not in `_CHANGES` therefore changes nothing.
+# The keeper observes a fact again on every poll for as long as the fact is true. A combination of phase and fact that
+# is not in `_CHANGES` is therefore normal, and changes nothing.
 TABLE = {(phase, fact): _CHANGES.get((phase, fact), (phase, ())) for phase in KeeperPhase for fact in Fact}
 
 
 LONGEST_START_S = 600.0
-"""How long a keeper or an etcd that runs may take to start, in seconds: its files may be on a slow file system."""
+"""How long the process of a keeper or of etcd may take to start up, in seconds. It may load from a slow filesystem."""
 HOLD_S = 120.0
 """How long a host keeps its snapshots if nothing shows whether there will be a next attempt, in seconds."""
 
 
 def patience_s(phase: KeeperPhase, keeps_etcd: bool) -> float:
-    """Return the time limit of a phase, in seconds.
+    """Return the timeout of a phase, in seconds. `keeps_etcd` is whether this keeper runs the job's etcd.
 
-    If the job ends with its launcher, the limits add up to less than ten seconds.
+    If the job ends because its launcher is gone, the timeouts of the phases that follow add up to less than ten
+    seconds.
     """
     if phase is KeeperPhase.CLEARING:
         return 4.0
@@ -129,7 +135,11 @@ def patience_s(phase: KeeperPhase, keeps_etcd: bool) -> float:
 
 
 def grace_of_steps_s(ending: Ending, grace_s: float, *, is_supervised: bool) -> float:
-    """Return how long ranks of `taskgraph.steps` may take to leave a failed job. Most wait in a library for ever."""
+    """Return the grace period in which the ranks of a failed `taskgraph.steps` job may exit by themselves, in seconds.
+
+    Except after an early stop, the usual period `grace_s` is shortened. Most ranks are blocked in a library call that
+    waits for the failed rank, and would never exit.
+    """
     if ending.status == STOPPED_EARLY:
         return grace_s
     return 0.0 if ending.lost and is_supervised else min(grace_s, 1.0)
@@ -141,8 +151,8 @@ def step(phase: KeeperPhase, fact: Fact) -> tuple[KeeperPhase, tuple[KeeperActio
 
 
 def fact_of(ending: Ending) -> Fact:
-    """Return `Fact.FAILED` if ranks that do not notice the ending are killed, else `Fact.SUCCEEDED`.
+    """Return `Fact.FAILED` if ranks that do not notice `ending` have to be killed, else `Fact.SUCCEEDED`.
 
-    They are not killed if the program itself chose the status.
+    A nonzero status without a message was chosen by the program itself, and does not count as a failure.
     """
     return Fact.FAILED if ending.status != 0 and ending.message else Fact.SUCCEEDED
