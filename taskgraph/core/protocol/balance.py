@@ -1,8 +1,9 @@
-"""When tasks are timed, and whether it pays to move them.
+"""Detect uneven load from the measured times of tasks, and decide whether moving tasks is worth its cost.
 
-All ranks report the times of their tasks after the same epochs, which they know without a message. The root adds the
-reports up to *samples* that are long enough to mean something. It plans a layout from one sample, and tries it on the
-next: noise, and work that wanders from task to task, do not pass that test.
+All ranks report the times of their tasks at the end of each *window* of epochs. The windows follow a fixed schedule, so
+the ranks need no message to agree on them. The root accumulates the reports into *samples*, which are long enough to be
+meaningful. It plans a layout from one sample, and accepts the plan only if it would also have helped in the next
+sample. Neither noise nor work that shifts from task to task passes that test.
 """
 
 from __future__ import annotations
@@ -17,41 +18,45 @@ from taskgraph.core.protocol.weights import even_out, heaviest_load, loads
 from taskgraph.ids import Epoch, Rank, TaskId
 
 FIRST_WINDOW, LONGEST_WINDOW = 4, 1024
-"""The epochs from one report to the next. They double with each report of a generation."""
+"""The first and the largest length of a window, in epochs. Within a generation, the length doubles with each report."""
 SAMPLE_S = 0.2
 """The shortest sample, in seconds."""
 GAIN = 0.1
-"""A move has to save this share of an epoch."""
+"""The minimum fraction of the time of an epoch that a move has to save."""
 WAITS_SAMPLE_S, WAITS_SHARE = 2.0, 0.2
-"""A job is told of the lookahead if all ranks wait for this share of two samples of so many seconds."""
+"""The thresholds for advising the user to set a lookahead.
+
+The advice is given if all ranks wait for commits for at least the fraction `WAITS_SHARE` of the time, in two
+consecutive samples of `WAITS_SAMPLE_S` seconds.
+"""
 PAYS = 2.0
-"""The epochs that are left have to save so many times what a move costs."""
+"""The time that a move saves over the remaining epochs has to be at least this multiple of the cost of the move."""
 _AGREE_S = 0.1
-"""About how long the two decisions of a move take, in seconds."""
+"""Roughly how long the two decisions of a move take, in seconds: one adds backups, and the other moves the tasks."""
 _REPEATED = 4
-"""About so many epochs run again in these two."""
+"""Roughly how many epochs are repeated because of the rollbacks of those two decisions."""
 _HEAD = struct.Struct("<?ddq")
 
 
 def next_window(epochs: int) -> int:
-    """Return the length of the window that follows one of so many epochs."""
+    """Return the length of the next window, given that the previous window had the length `epochs`."""
     return min(2 * epochs, LONGEST_WINDOW)
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What some ranks have measured in one window.
+    """What a rank, or a subtree of ranks, has measured in one window.
 
     Attributes
     ----------
     tasks, seconds
-        Their tasks, and the mean time of each in an epoch.
+        The tasks of these ranks, and the mean time that each task takes per epoch.
     is_protected
-        False if one of them has found state that a move would lose.
+        False if one of the ranks has found unprotected state, which a move would lose.
     setup_s
-        The longest time that one of them may need to build, restore and copy its tasks.
+        The longest time that any of the ranks may need to build, restore and copy its tasks.
     waited_s
-        The least time that one of them has waited for commits.
+        The time spent waiting for commits, by the rank that waited least.
     """
 
     tasks: Sequence[TaskId]
@@ -74,7 +79,7 @@ class Report:
 
 
 def joined(reports: Iterable[Report]) -> Report:
-    """Return one report for the ranks of several."""
+    """Merge several reports into one that covers all their ranks."""
     tasks, seconds, is_protected, setup_s = array("q"), array("d"), True, 0.0
     waited_s = math.inf
     for report in reports:
@@ -86,17 +91,22 @@ def joined(reports: Iterable[Report]) -> Report:
 
 
 class CommitWaits:
-    """Finds out on the root whether a lookahead would pay, from the reports of a generation that begins `now`.
+    """Estimates on the root how much time a lookahead would save, from the reports of a generation that begins `now`.
 
-    A rank that always has the most work waits only for the messages of the commit, and a lookahead cannot help it. So
-    what it can save is what even the rank that waits least waits: for latency, and for ranks that are late in turns.
+    A rank that always has the most work waits only for the messages of the commit, and a lookahead cannot shorten its
+    work. The possible saving is therefore the waiting time of the rank that waits least. That time is caused by network
+    latency, and by different ranks being slow in different epochs.
     """
 
     def __init__(self, now: float) -> None:
         self._began, self._waited_s, self._share = now, 0.0, 0.0
 
     def add(self, report: Report, now: float) -> float:
-        """Take in the report of all ranks. Return the share of the time that they have waited in both last samples."""
+        """Add the merged report of all ranks, and return the fraction of the time that they spent waiting for commits.
+
+        The result is the lower of the fractions of the last two samples, or 0 if this report does not complete a
+        sample.
+        """
         self._waited_s += report.waited_s
         if now - self._began < WAITS_SAMPLE_S:
             return 0.0
@@ -107,18 +117,20 @@ class CommitWaits:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Imbalance:
-    """A layout that is better than the current one, by enough to pay for a move.
+    """A new layout that improves on the current one by enough to pay for a move.
 
     Attributes
     ----------
     primaries, seconds
-        By task: its rank in that layout, and its time in an epoch.
+        For each task, its rank in the new layout, and the time that it takes per epoch.
     busiest, busiest_s, mean_s
-        The rank with the most work now, the time of its tasks in an epoch, and the mean of all ranks.
+        In the current layout: the rank with the most work, the time that its tasks take per epoch, and the mean of that
+        time over all ranks.
     epoch_s, saved_s
-        The time of an epoch now, and how much of it the layout saves.
+        The current duration of an epoch, and how much of it the new layout saves.
     epochs_left
-        How many epochs would gain; if that is not known, as many as have run.
+        The number of remaining epochs. If the length of the job is unknown, the number of epochs run so far serves as
+        an estimate.
     """
 
     primaries: tuple[Rank, ...]
@@ -143,14 +155,15 @@ class Judge:
     epochs
         The number of epochs of the job, or None.
     boundary, now
-        Where and when the generation began. Times are in seconds.
+        The boundary and the time at which the generation began. Times are in seconds.
 
     Attributes
     ----------
     sample_s
-        The shortest sample.
+        The minimum duration of a sample.
     why_no_move
-        If the last two samples were uneven and no move pays: the reason. Else empty.
+        If the load was uneven in the last two samples but no move is worthwhile, the reason for the user. Otherwise
+        empty.
     """
 
     def __init__(
@@ -166,7 +179,10 @@ class Judge:
         self.why_no_move = ""
 
     def add(self, report: Report, boundary: Epoch, now: float) -> Imbalance | None:
-        """Take in the report of all ranks on the epochs up to a boundary. Return what two samples agree on, if any."""
+        """Add the merged report of all ranks for the window that ends at `boundary`.
+
+        Return an `Imbalance` if the report completes a sample, and that sample confirms the plan from the previous one.
+        """
         sums, epochs = self._sums, boundary - self._last
         for task, seconds in zip(report.tasks, report.seconds, strict=True):
             sums[task] += seconds * epochs
@@ -185,7 +201,7 @@ class Judge:
         plan, self._plan = self._plan, None
         was_uneven, self._was_uneven = self._was_uneven, work[busiest] - mean_s >= GAIN * epoch_s
         self.why_no_move = ""
-        if work[busiest] - max(mean_s, max(seconds)) < GAIN * epoch_s:  # no layout is good enough
+        if work[busiest] - max(mean_s, max(seconds)) < GAIN * epoch_s:  # even a perfect layout would gain too little
             if was_uneven and self._was_uneven:
                 longest = seconds.index(max(seconds))
                 self.why_no_move = f"task {longest} alone takes about as long as the busiest rank. Split that task"
@@ -214,8 +230,10 @@ class Judge:
 
 
 def shortest_sample_s(moves: int, judging_s: float) -> float:
-    """Return how long a sample has to be, after so many moves and a judgement that took so long.
+    """Return the minimum duration of a sample, in seconds.
 
-    It doubles with each move. So the number of moves grows with the logarithm of the time, whatever the tasks do.
+    `moves` is the number of moves so far. The duration doubles with each move, so the number of moves grows only
+    logarithmically with the run time, whatever the tasks do. `judging_s` is the time that the last call of `Judge.add`
+    took, which may be at most 0.5 % of a sample.
     """
     return max(SAMPLE_S * 2.0**moves, 200 * judging_s)

@@ -1,4 +1,8 @@
-"""What a program with `taskgraph.steps` asks of the checkpoints of its job."""
+"""The interface through which a program that uses `taskgraph.steps` controls the checkpoints of its job.
+
+Checkpoints are written by different classes in a job with several ranks and in a single process. Both implement
+`Requests`.
+"""
 
 from __future__ import annotations
 
@@ -10,19 +14,22 @@ from taskgraph.ids import Epoch
 
 
 class Requests(Protocol):
-    """The checkpoints of one rank. Only its main thread calls these methods."""
+    """The checkpoint writer of one rank. Only the rank's main thread calls these methods."""
 
     def amend_stops(self, amend: Amend) -> None:
-        """Let a function have the last word on each stop. Any thread may call it."""
+        """Register a function that may change the `Ending` of each early stop. Any thread may call that function."""
 
     def before_each(self, prepare: Callable[[], None]) -> None:
-        """Let the thread that writes a checkpoint call a function first."""
+        """Register a function that the writing thread calls before it writes each checkpoint."""
 
     def ask(self, boundary: Epoch, *, goes_on: bool = False) -> None:
-        """Write the boundary that comes next. With `goes_on`, a job that was told to stop does not stop there."""
+        """Request a checkpoint of `boundary`, which is the next boundary.
+
+        With `goes_on`, the job continues past that boundary even if it has been asked to stop.
+        """
 
     def has(self, boundary: Epoch) -> bool:
         """Return whether a checkpoint of this boundary, or of a later one, is complete."""
 
     def stop(self, why: str) -> None:
-        """Stop the job with a checkpoint of its last boundary, without waiting for another one."""
+        """Stop the job with a checkpoint of its last boundary, without waiting for another boundary."""

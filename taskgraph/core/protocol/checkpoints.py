@@ -1,18 +1,25 @@
-"""Which checkpoints are complete, which one to resume from, and when to write the next.
+"""Decide which checkpoints are complete, which one to resume from, which to remove, and when to write the next.
+
+A store may hold checkpoints from several runs of a job. A run either starts from scratch or continues an earlier run.
+The *origin* of a checkpoint is the run that started from scratch at the beginning of that chain. An incremental
+checkpoint contains only the changes since a full checkpoint, its *base*. The *manifest* is the file that describes a
+checkpoint.
 
 1. A checkpoint without a valid manifest does not exist. The manifest is written last.
-2. Only the last run that started from scratch and the runs that continued it count. Of these, the last one comes first.
-   Runs are ordered by numbers that they take in the store, never by a clock.
-3. `taskgraph.core.protocol.stored_jobs` says whether a run uses them, and what it does with those of a finished job.
-4. Checkpoints of an abandoned history do not count (`taskgraph.core.protocol.history`).
-5. A checkpoint is removed only once two newer ones are complete that do not build on it, only by the run that wrote the
-   newest, and never while another run that wrote it may be alive. One that is written after an error does not count
-   as a newer one: it may hold the cause. The last one of a finished run stays until another run has finished.
-6. A checkpoint that cannot be read may hold unfinished work, unless its run is known to have finished. Only
-   ``resume="never"`` starts from scratch over it.
+2. Only checkpoints of the newest origin can be resumed from, and the checkpoints of the latest run are preferred. Runs
+   are ordered by sequence numbers that they take in the store, never by a clock.
+3. `taskgraph.core.protocol.stored_jobs` decides whether a run uses these checkpoints, and what it does with the
+   checkpoints of a finished job.
+4. Checkpoints of an abandoned history are ignored (`taskgraph.core.protocol.history`).
+5. A checkpoint is removed only once two newer checkpoints are complete that do not need it as their base. Only the run
+   that wrote the newest checkpoint removes any, and it spares the checkpoints of other runs that may still be alive. A
+   checkpoint written after an error does not count as one of the two, because it may contain the cause of the error.
+   The last checkpoint of a finished run stays until another run has finished.
+6. A checkpoint that cannot be read may hold unfinished work, unless its run is known to have finished. If such a
+   checkpoint exists, only ``resume="never"`` lets the job start from scratch.
 
-Every format that a release has written stays readable. A later format keeps the checksum and the field ``format`` of
-the manifest, so that this version can tell it from damage.
+Every format that a release has written stays readable. Later formats must keep the manifest's checksum and its field
+``format``, so that this version can distinguish a newer format from a damaged file.
 """
 
 from __future__ import annotations
@@ -59,13 +66,13 @@ class Name(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Name | None:
-        """Read a name, or return None if the text is no name. Other files are never opened or removed."""
+        """Parse a checkpoint name, or return None if `text` is not one. Other files are never opened or removed."""
         found = _NAME.fullmatch(text)
         return None if found is None else cls(int(found[1]), found[2], int(found[3]))
 
     @classmethod
     def read(cls, text: str) -> Name:
-        """Read a name. Raises ValueError if the text is no name."""
+        """Parse a checkpoint name. Raises ValueError if `text` is not one."""
         found = cls.parse(text)
         if found is None:
             raise ValueError(f"{text!r} is not the name of a checkpoint")
@@ -83,39 +90,43 @@ class Manifest:
     name
         The name of the checkpoint.
     origin
-        The run that started from scratch, and that later runs continued.
+        The id of the run that started from scratch. The run that wrote this checkpoint is that run, or continues it.
     number
-        The number of the run that wrote the checkpoint, among all runs that completed one in this store. Later runs
-        have higher numbers. It is 0 in format 1.
+        The sequence number of the run that wrote the checkpoint, among all runs that completed a checkpoint in this
+        store. Later runs have higher numbers. It is 0 in format 1.
     inputs, epochs
         The inputs and number of epochs of the job, as in `taskgraph.config.Config`. Format 1 has neither.
     final
-        Whether this is the state in which the job ended.
+        Whether the checkpoint contains the state in which the job ended.
     history
-        The resume boundaries of all generations of its run.
+        The boundary from which each generation of the run resumed.
     written
-        The time of completion in seconds since 1970, by the clock of some host. It orders nothing.
+        The time of completion in seconds since 1970, by the clock of some host. It is never used to order checkpoints.
     sizes
         The size of each task's file in bytes.
     base
-        The checkpoint that has the parts of the state that did not change since; None: this one has all of it.
+        The checkpoint that holds the unchanged parts of the state. None: this checkpoint holds the whole state.
     started
-        Orders the runs of format 1: when their origin began, and how many runs have continued it.
+        Orders the runs of format 1, which have no `number`: the time at which the origin began, and how many runs have
+        continued it.
     revision
-        Counts the changes of a format that earlier readers can ignore. From 1 on, a checkpoint lies at the place that
-        ``checkpoint=`` names (`taskgraph.core.checkpoints.place`).
+        Counts the changes within a format that earlier readers can ignore. From revision 1 on, a checkpoint is stored
+        at the location that ``checkpoint=`` names (`taskgraph.core.checkpoints.place`).
     was_shut_down
-        Whether a task may have ended the job in this final state, so that more epochs would not continue it.
+        Whether a task may have ended the job in this final state. If so, raising the number of epochs does not continue
+        the job.
     after_error
-        Whether it was written because an error has ended the job.
+        Whether the checkpoint was written because an error ended the job.
     arguments
-        The command line of a job without inputs, after the name of its program. None: it was not recorded.
+        The command-line arguments, without the program name, of a job that declares no inputs. None: they were not
+        recorded.
     numerics
-        The threads and numeric libraries of rank 0. None: they were not recorded.
+        The thread counts and numeric libraries of rank 0. None: they were not recorded.
     exit_status
-        The status with which a task has ended the job in this state, if ``exit`` has yet to be called; else `NO_END`.
+        The exit status with which a task ended the job in this state, if ``exit`` has yet to be called. Otherwise
+        `NO_END`.
     facts
-        What tells this job from others. None: they were not recorded.
+        The facts that distinguish this job from other jobs of the same name. None: they were not recorded.
     """
 
     job: str
@@ -175,9 +186,9 @@ class Manifest:
         Raises
         ------
         ValueError
-            It is invalid or damaged.
+            The manifest is invalid or damaged.
         CheckpointTooNew
-            It is intact, but of an unknown format.
+            The manifest is intact, but has an unknown format.
         """
         body = value[:-_LINE]
         if len(value) <= _LINE or value[-_LINE:] != _line(body):
@@ -189,6 +200,7 @@ class Manifest:
 
 
 def _line(body: bytes) -> bytes:
+    """Return the last line of a manifest file, which contains the checksum of `body`."""
     return b"\n" + hashlib.blake2b(body, digest_size=_HEX // 2).hexdigest().encode() + b"\n"
 
 
@@ -230,18 +242,18 @@ def _read(fields: dict[str, Any]) -> Manifest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Survey:
-    """What a store has of one job.
+    """The checkpoints of one job that were found in a store.
 
     Attributes
     ----------
     complete
         The manifests that can be read.
     damaged, too_new
-        The checkpoints whose manifests cannot, each with the reason.
+        The checkpoints whose manifests cannot be read, each with the reason.
     incomplete
         The checkpoints without a manifest.
     finished
-        The origins of jobs that have finished.
+        The origins (see `Manifest.origin`) for which the job has run to its end.
     """
 
     complete: tuple[Manifest, ...]
@@ -251,7 +263,7 @@ class Survey:
     finished: Set[str]
 
     def unfinished(self, unreadable: Mapping[Name, str]) -> dict[Name, str]:
-        """Return those of some checkpoints without a readable manifest that may hold unfinished work."""
+        """Return the entries of `unreadable` that may hold unfinished work: their run is not known to have finished."""
         over = {*self.finished, *(one.name.run for one in self.complete if one.origin in self.finished)}
         return {name: why for name, why in unreadable.items() if not any(are_of_one_run(name.run, run) for run in over)}
 
@@ -260,11 +272,15 @@ KEEP = 2
 """The number of complete checkpoints to keep."""
 
 MAX_BASE_AGE_S = 86400.0
-"""No checkpoint builds on an older one. Scratch filesystems purge files by age, and would take the base of them all."""
+"""The maximum age of a checkpoint that serves as the base of a new one, in seconds.
+
+Scratch filesystems purge files by age. Purging an old base would make all checkpoints that build on it useless.
+"""
 
 MARGIN_S = 10.0
 """How long before a time limit the last checkpoint should be complete, in seconds."""
 _UNMEASURED_LEAD_S = 600.0
+"""The most time that is reserved for writing the last checkpoint if no checkpoint has been timed yet, in seconds."""
 
 
 def in_order(manifests: Iterable[Manifest], finished: Set[str]) -> list[Manifest]:
@@ -275,7 +291,7 @@ def in_order(manifests: Iterable[Manifest], finished: Set[str]) -> list[Manifest
     manifests
         All manifests of one job.
     finished
-        The origins of jobs that have finished.
+        The origins (see `Manifest.origin`) for which the job has run to its end.
     """
     ordered = _by_age(manifests)
     own = [one for one in ordered if one.origin == ordered[0].origin]
@@ -296,23 +312,29 @@ def _by_age(manifests: Iterable[Manifest]) -> list[Manifest]:
 
 
 def template_of(task: TaskId, saved: int) -> TaskId:
-    """Return the file that a task is restored from, if a checkpoint has so many. A new rank takes the last one."""
+    """Return which task file `task` is restored from, if the checkpoint has `saved` task files.
+
+    A task that did not exist when the checkpoint was written uses the last file as a template.
+    """
     return min(task, saved - 1)
 
 
 def share_of(task: TaskId, saved: int, tasks: int) -> range:
-    """Return the files that one of `tasks` reads whole, of a checkpoint that has `saved` ones. A new rank has none."""
+    """Return the task files that `task` reads in full, when `tasks` tasks resume from a checkpoint with `saved` files.
+
+    The files are distributed round-robin. A task that did not exist when the checkpoint was written gets none.
+    """
     return range(task, saved, tasks)
 
 
 def number_of(run: str, manifests: Iterable[Manifest]) -> int:
-    """Return the number of a run. A run takes the next number when it completes its first checkpoint."""
+    """Return the sequence number of `run`. A run takes the next free number when it completes its first checkpoint."""
     known = {one.name.run: one.number for one in sorted(manifests, key=lambda one: one.number)}
     return known.get(run, 1 + max(known.values(), default=0))
 
 
 def rewound(chosen: Manifest, manifests: Iterable[Manifest]) -> Manifest:
-    """Return the manifest that makes an earlier checkpoint the one to resume from."""
+    """Return the manifest `chosen` with a new highest sequence number, so that the job resumes from that checkpoint."""
     return replace(chosen, number=number_of("", manifests))
 
 
@@ -322,10 +344,11 @@ def inputs_of(config: Config) -> Inputs:
 
 
 def base_for_next(newest: Manifest, known: Mapping[Name, Manifest], now: float) -> Name | None:
-    """Return the checkpoint that the next one may build on, or None if it has to contain the whole state.
+    """Return the base for the next checkpoint, or None if the next checkpoint has to contain the whole state.
 
-    It does once the changes since the base are half as large as the base, or the base is older than `MAX_BASE_AGE_S`.
-    `now` is in seconds since 1970. A wrong clock can only cost a whole checkpoint, or delay one.
+    A full checkpoint is needed once the changes since the base exceed half the size of the base, or the base is older
+    than `MAX_BASE_AGE_S`. `now` is in seconds since 1970. A wrong clock is harmless: it can only cause an unnecessary
+    full checkpoint, or delay one.
     """
     base = newest if newest.base is None else known.get(newest.base)
     if base is None or now - base.written > MAX_BASE_AGE_S:
@@ -349,15 +372,15 @@ def to_remove(
     there
         All checkpoints of the job in the store, complete or not.
     complete
-        The manifests of the complete ones.
+        The manifests of the complete checkpoints.
     busy
         The checkpoint that is being written.
     others
         Other runs that may still be alive.
     keep
-        How many to keep, apart from their bases and the last one of a finished run.
+        How many checkpoints to keep, not counting their bases and the last checkpoint of a finished run.
     finished
-        The origins of jobs that have finished.
+        The origins (see `Manifest.origin`) for which the job has run to its end.
     """
     ordered = _by_age(complete)
     regular = [at for at, one in enumerate(ordered) if not one.after_error]
@@ -370,7 +393,7 @@ def to_remove(
     newest = ordered[0].name
 
     def is_coming(name: Name) -> bool:
-        """Return True if ranks may already be writing it, unknown to this one: the final state of the job."""
+        """Return True if other ranks may already be writing `name` as the job's final state, unknown to this rank."""
         return name.run == run and name.boundary > newest.boundary and name.generation >= newest.generation
 
     return [
@@ -379,9 +402,12 @@ def to_remove(
 
 
 def _spread(older: list[Manifest], after: Manifest, count: int) -> list[Manifest]:
-    """Return at most so many of the checkpoints that lead to one, as evenly spread over the run as they allow."""
+    """Choose up to `count` of the `older` checkpoints that lead to `after`, spread as evenly as possible over the run.
+
+    Candidates are dropped one at a time, always the one whose removal leaves the smallest gap between boundaries.
+    """
     line = [after]
-    for one in older:  # a run that was rewound has left some behind
+    for one in older:  # skip other origins, and later boundaries that a rewind has abandoned
         line += [one] * (one.origin == after.origin and one.name.boundary < line[-1].name.boundary)
     while len(line) > count + 1:
         boundaries = [*(one.name.boundary for one in line), 0]
@@ -395,7 +421,7 @@ def next_boundary(boundary: Epoch, ahead: int, every: int) -> Epoch:
 
 
 def interval_s(cost_s: float, mtbf_s: float) -> float:
-    """Return the time between two checkpoints that loses the least time (Daly 2006, after Young), in seconds.
+    """Return the checkpoint interval that minimizes the expected lost time (Daly 2006, after Young), in seconds.
 
     Parameters
     ----------
@@ -416,16 +442,17 @@ def lead_s(cost_s: float | None, epoch_s: float, length_s: float) -> float:
     Parameters
     ----------
     cost_s
-        The longest time that a checkpoint has taken. None: there was none, so this one is early and measures it.
+        The longest time that a checkpoint has taken. None: no checkpoint has been written, so a generous time is
+        reserved, and the resulting early checkpoint measures the cost.
     epoch_s
-        The duration of an epoch. The current one has to end, and two more may until its snapshot is safe.
+        The duration of an epoch. The current epoch has to end, and up to two more may pass until its snapshot is safe.
     length_s
-        The time that the job had when it started.
+        The time that remained until the limit when the job started.
     """
     writing_s = min(length_s / 4, _UNMEASURED_LEAD_S) if cost_s is None else 2 * cost_s
     return max(writing_s, 0.0) + 3 * epoch_s + MARGIN_S
 
 
 def few(numbers: Collection[int] | Collection[str]) -> str:
-    """Return the first five numbers as text, and how many more there are."""
+    """Format the first five of `numbers`, in sorted order, and say how many more there are. Strings work too."""
     return listed(map(str, sorted(numbers)))

@@ -1,8 +1,11 @@
-"""What one rank does for a collective channel of a graph: which parts it receives, combines and sends.
+"""Plan one rank's work in a collective of a graph: which partial results it receives, combines and sends.
 
-A *part* is the combination of the values of some neighboring tasks, a node of `core.protocol.reduction_tree`. A
-rank combines the whole parts that it has, and sends only those. So the layout decides who computes a part, and never
-what it is.
+The *sources* of a collective are the tasks that put a value, and its *receivers* are the tasks that get the result. A
+*part* is a partial result: the combined values of a range of consecutive sources, which is a node of the tree in
+`core.protocol.reduction_tree`. A rank only ever combines and sends whole parts. The layout therefore decides which rank
+computes a part, but never changes the part's value, so the result has the same bits in every layout.
+
+A peer rank is identified by one of its tasks. A *place* is an index into a list of the collective's tasks.
 """
 
 from __future__ import annotations
@@ -16,18 +19,20 @@ from taskgraph.ids import CollectiveId, Host, Rank, TaskId
 
 
 class TreePart(NamedTuple):
-    """A node of the tree that a rank has at some time.
+    """A node of the reduction tree whose value this rank computes or receives.
 
     Attributes
     ----------
     start, end
-        It combines the values of the sources at these places, without `end`.
+        The part combines the values of ``sources[start:end]``.
     parent
-        The index of the part that it is a half of; None if this rank does not compute that.
+        The index, in `CollectivePlan.parts`, of the part that is computed from this part and its sibling. None if this
+        rank does not compute the parent, or there is none.
     source
-        A task of the rank that sends it; None if this rank computes it, or a task here puts it.
+        A task of the rank that sends this part. None if this rank computes the part, or if one of its own tasks puts
+        it.
     to
-        A task of each rank that gets it from this one.
+        One task of each rank to which this rank sends the part.
     """
 
     start: int
@@ -38,16 +43,16 @@ class TreePart(NamedTuple):
 
 
 class CollectivePlan(NamedTuple):
-    """The work of one rank.
+    """The work of one rank in one collective.
 
     Attributes
     ----------
     parts
-        Each comes after its parent.
+        The parts that the rank computes or receives. Each part comes after its parent.
     leaves
         For each source on this rank, the index of the part that it puts.
     readers
-        The tasks of this rank that get the result. If there are any, that is the first part.
+        The tasks of this rank that get the result. If there are any, the result is ``parts[0]``.
     processes
         The number of ranks that take part.
     """
@@ -59,7 +64,7 @@ class CollectivePlan(NamedTuple):
 
 
 def plan(collective: CollectiveId, ranks: Sequence[Rank], host_of: Mapping[Rank, Host], own: Rank) -> CollectivePlan:
-    """Return the work of a rank that runs a source or a receiver. `ranks` has the rank of each task of the job."""
+    """Return the plan of the rank `own`, which runs a source or a receiver. `ranks` gives the rank of each task."""
     sources = collective.sources
     if collective.pattern.puts == "root":
         parts = [_broadcast(collective, ranks, host_of, own)]
@@ -77,14 +82,14 @@ def plan(collective: CollectiveId, ranks: Sequence[Rank], host_of: Mapping[Rank,
 
 
 class PieceRoutes(NamedTuple):
-    """The plan of a rank for the long values of a collective, and for a scatter or an exchange.
+    """The plan of a rank for values that are sent in chunks: large values of a collective, a scatter or an exchange.
 
     Attributes
     ----------
     plan
-        It names each rank by the first of its tasks in the collective.
+        The plan for the chunks. It identifies each rank by the lowest of the rank's tasks in the collective.
     process_of
-        That name, for each task of the collective.
+        For each task of the collective, the task that identifies its rank in `plan`.
     """
 
     plan: PiecePlan
@@ -94,7 +99,7 @@ class PieceRoutes(NamedTuple):
 def piece_routes(
     collective: CollectiveId, ranks: Sequence[Rank], host_of: Mapping[Rank, Host], own: Rank
 ) -> PieceRoutes:
-    """Return the routes of a rank that runs a source or a receiver. The arguments are those of `plan`."""
+    """Return the chunk routes of the rank `own`, which runs a source or a receiver. The arguments are as for `plan`."""
     firsts: dict[Rank, TaskId] = {}
     tasks = sorted({*collective.sources, *collective.receivers})
     process_of = {task: firsts.setdefault(ranks[task], task) for task in tasks}
@@ -105,7 +110,7 @@ def piece_routes(
 def _processes(
     tasks: Sequence[TaskId], ranks: Sequence[Rank], host_of: Mapping[Rank, Host]
 ) -> tuple[dict[Rank, int], list[int]]:
-    """Return the first place of each rank among some tasks, and the number of the host at each place."""
+    """Return the index in `tasks` of each rank's first task, and a number for the host of each of `tasks`."""
     firsts: dict[Rank, int] = {}
     numbers: dict[Host, int] = {}
     for place, task in enumerate(tasks):
@@ -121,7 +126,7 @@ def _broadcast(collective: CollectiveId, ranks: Sequence[Rank], host_of: Mapping
 
 
 def _to_all(tasks: Sequence[TaskId], ranks: Sequence[Rank], host_of: Mapping[Rank, Host], own: Rank) -> list[TreePart]:
-    """Return the parts of a collective in which each rank computes all nodes above its tasks."""
+    """Return the parts of rank `own` when all ranks get the result: each rank computes all ancestors of its tasks."""
     firsts, hosts = _processes(tasks, ranks, host_of)
     parts: list[TreePart] = []
 
@@ -140,7 +145,11 @@ def _to_all(tasks: Sequence[TaskId], ranks: Sequence[Rank], host_of: Mapping[Ran
 
 
 def _to_root(tasks: Sequence[TaskId], root: TaskId, ranks: Sequence[Rank], own: Rank) -> list[TreePart]:
-    """Return the parts of a collective in which one rank computes each node: the root's, if it has a task there."""
+    """Return the parts of rank `own` when only the task `root` gets the result.
+
+    Each node is computed by a single rank: by the rank of `root` if that rank runs one of the node's sources, and
+    otherwise by the rank of the node's first source.
+    """
     parts: list[TreePart] = []
 
     def add(start: int, end: int, parent: int | None, wanted_by: TaskId) -> None:

@@ -1,7 +1,11 @@
-"""Fault injection: which rank or host fails, when, and at which point of the code. Parsed from text, or drawn by seed.
+"""Describe the faults to inject in a test: which rank or host fails, in which epoch, and at which point of the code.
 
-A fault hits once in the life of a job. It does not hit again when its epoch is run again, nor on another rank that
-takes over a task. It names a rank, or a host. On a host it hits the first rank that reaches the point.
+Faults are parsed from text, such as the value of ``TASKGRAPH_FAULTS``, or drawn at random from a seed. A *point* is a
+named place in taskgraph's code, and a *phase* is a group of points (`taskgraph.trace`).
+
+A fault fires only once in the life of a job. It does not fire again when its epoch is repeated, nor on another rank
+that takes over a task. A fault names either a rank or a host. On a host, it fires on the first rank that reaches the
+point.
 """
 
 from __future__ import annotations
@@ -31,17 +35,18 @@ class Fault:
         SIGKILL to the keeper only. ``stop``: SIGSTOP to the rank. ``exit``: ``os._exit(3)``. ``raise``: an exception in
         place of user code.
     rank, host
-        The rank that has to reach the point, or the number of a host, any rank of which may. Hosts are numbered in the
-        order of their first ranks.
+        Either the rank that has to reach the point, or the number of a host on which any rank may reach it. Hosts are
+        numbered in the order of their first ranks.
     epoch
-        The epoch of the fault; in a loop program, the step. For phase ``recovery``: the fault hits in the first
+        The epoch of the fault; in a loop program, the step. For the phase ``recovery``, the fault fires in the first
         recovery in that epoch or later.
     or_later
-        Whether the fault may also hit in a later epoch.
+        Whether the fault may also fire in a later epoch.
     phase
-        One of `taskgraph.trace.PHASES`, or one point of it, such as ``send.middle``.
+        One of `taskgraph.trace.PHASES`, or a single point of a phase, such as ``send.middle``.
     nth
-        Hit when the rank reaches the point for the nth time in that epoch, or since it. Counted from 1.
+        Fire when the rank reaches the point for the nth time, counted from 1. The count covers `epoch` and any later
+        epochs in which the fault may fire.
 
     Raises
     ------
@@ -76,7 +81,7 @@ class Fault:
             raise UsageError(f"a 'raise' fault can only occur in user code: use phase='compute', not {self.phase!r}")
 
     def meets(self, point: str, epoch: Epoch) -> bool:
-        """Return True if this fault hits a rank that reaches `point` in `epoch`."""
+        """Return True if reaching `point` in `epoch` matches the phase and the epoch of this fault."""
         if point != self.phase and point.partition(".")[0] != self.phase:
             return False
         return epoch == self.epoch or (epoch > self.epoch and (self.or_later or point.startswith("recovery")))
@@ -89,7 +94,7 @@ class Fault:
 
 @dataclass(frozen=True, slots=True)
 class Draw:
-    """Faults drawn by seed. They are drawn once ranks and hosts are known."""
+    """A request for random faults from a seed. They are drawn later, once the ranks and hosts are known."""
 
     seed: int
     kills: int = 1
@@ -113,7 +118,7 @@ def parse(text: str) -> list[Fault | Draw]:
 
 
 def may_need_snapshots(text: str) -> bool:
-    """Return True if a list of faults may have one that can hit only in an epoch with a snapshot."""
+    """Return True if the list of faults in `text` may contain one that can fire only in an epoch with a snapshot."""
     return any(isinstance(one, Draw) or one.phase.startswith(("snapshot", "replicate")) for one in parse(text))
 
 
@@ -166,7 +171,7 @@ def _integer(pairs: dict[str, str], name: str, default: int) -> int:
 
 
 def expand(wanted: Iterable[Fault | Draw], host_of: Sequence[str], epochs: int | None) -> list[Fault]:
-    """Return the faults, with those by seed drawn.
+    """Return the faults in `wanted`, with each `Draw` replaced by the faults drawn from its seed.
 
     Parameters
     ----------
@@ -195,20 +200,22 @@ def draw(
     at_end: bool = True,
     moves: bool = False,
 ) -> list[Fault]:
-    """Draw kills of ranks, and of whole hosts if wanted, at any phase. At least one rank is spared.
+    """Draw up to `kills` random kills of ranks and, with `hosts`, of whole hosts. At least one rank is spared.
 
-    Several may fall into the same epoch. Those during recovery follow one that causes a recovery.
+    The kills may be in any phase, and several may be in the same epoch. A kill during a recovery is drawn only after a
+    kill that causes a recovery, unless the job `moves` tasks.
 
     Parameters
     ----------
     epochs
-        The faults hit in the first epochs, this many.
+        The epoch of each fault is drawn from ``range(epochs)``.
     backups
-        Whether snapshots are copied to backups, so that a fault may hit during a copy.
+        Whether snapshots are copied to backups, so that a fault may fire during a copy.
     at_end
-        Whether a fault may hit when all tasks have ended.
+        Whether a fault may fire after all tasks have ended.
     moves
-        Whether the job moves tasks. A move has the points of a recovery, and half of the first faults hit there.
+        Whether the job moves tasks. A move passes the same points as a recovery, so the first fault is placed at one of
+        these points with a probability of one half.
     """
     names = list(dict.fromkeys(host_of))
     spared = rng.randrange(len(host_of))
@@ -221,7 +228,7 @@ def draw(
         rank = rng.choice(left)
         whole_host = hosts and host_of[rank] != host_of[spared] and rng.random() < 0.5
         left = [r for r in left if (host_of[r] != host_of[rank] if whole_host else r != rank)]
-        if not faults or rng.random() < 0.6:  # else in the same epoch as the one before
+        if not faults or rng.random() < 0.6:  # otherwise, reuse the epoch of the previous fault
             epoch = rng.randrange(epochs)
         phase, fault_epoch = _phase(rng, faults, backups, at_end), epoch
         if moves and not faults and rng.random() < 0.5:

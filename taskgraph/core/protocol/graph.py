@@ -1,8 +1,8 @@
-"""The graph that all tasks compose together, and the check that it is valid.
+"""Check that the graph which all tasks compose together is valid, and explain what is wrong if it is not.
 
-The composition of one task is a `TaskGraph`, a plain value. `check` compares those of all tasks: every in channel needs
-its out channel and the reverse, a collective needs all of its tasks, and processors must not wait for each other in a
-cycle.
+The processors and channels that one task composed are a `TaskGraph`, which is plain data. `check` compares the
+`TaskGraph` of all tasks. Every in channel needs its out channel and vice versa, a collective needs all of its tasks,
+and processors must not wait for each other in a cycle.
 """
 
 from __future__ import annotations
@@ -17,10 +17,11 @@ from taskgraph.ids import ChannelId, CollectiveId, Epoch, TaskId, delay_of, plai
 
 
 class Ends(NamedTuple):
-    """The channels of one processor, and the name of its function, or empty.
+    """The channel ends of one processor, and the name of its function (empty if unknown).
 
-    `ins` and `outs` need their other ends in this epoch. Ends that need them later, because of a delay, are in
-    `later_ins` and `later_outs`, only to be named in an error.
+    The channels in `ins` and `outs` need their other ends in this epoch. Channels with a delay, whose other ends belong
+    to a later epoch, are in `later_ins` and `later_outs`. They are not checked, and serve only to be listed in error
+    messages.
     """
 
     ins: tuple[ChannelId | CollectiveId, ...]
@@ -34,14 +35,14 @@ TaskGraph: TypeAlias = tuple[Ends, ...]
 """The processors that one task composed in one epoch, in order."""
 
 Place: TypeAlias = tuple[TaskId, int]
-"""A processor: its task, and its index in the order of composition."""
+"""Identifies a processor by its task, and by its index in the order in which that task composed its processors."""
 
 _Members: TypeAlias = dict[CollectiveId, dict[str, dict[TaskId, int]]]
-"""For each collective and each of "ins" and "outs", the tasks that have it there, with the index of the processor."""
+"""Maps a collective, then a side ("ins" or "outs"), then a task to the index of the processor that has that end."""
 
 
 _SHOWN = 10
-"""Most tags, or steps of a cycle, that an error message lists."""
+"""The maximum number of tags, or of edges of a cycle, that an error message lists."""
 
 
 def check(graphs: Mapping[TaskId, TaskGraph], epoch: Epoch) -> None:
@@ -84,7 +85,7 @@ def _places(graphs: Mapping[TaskId, TaskGraph], side: str) -> dict[ChannelId, Pl
 
 
 def _composed(graphs: Mapping[TaskId, TaskGraph], task: TaskId, side: str) -> list[ChannelId | CollectiveId]:
-    """Return all that a task has among its "ins" or its "outs", whatever the delay."""
+    """Return all channels that `task` has composed on one `side` ("ins" or "outs"), including those with a delay."""
     groups = (getattr(ends, field) for ends in graphs.get(task, ()) for field in (side, f"later_{side}"))
     return list(dict.fromkeys(channel for group in groups for channel in group))
 
@@ -103,7 +104,7 @@ def _members(graphs: Mapping[TaskId, TaskGraph]) -> _Members:
 def _check_members(
     collective: CollectiveId, members: _Members, graphs: Mapping[TaskId, TaskGraph], epoch: Epoch
 ) -> None:
-    """Check that each task of a collective has composed its ends. The error lists what it has in their place."""
+    """Check that each task of a collective has composed its ends. The error lists what the task composed instead."""
     ends = members[collective]
     for side, wanted, verb in (("outs", collective.sources, "puts a value"), ("ins", collective.receivers, "gets it")):
         missing = next((task for task in wanted if task not in ends[side]), None)
@@ -143,7 +144,10 @@ def _unmatched_update(
 
 
 def _unmatched(channel: ChannelId, side: str, epoch: Epoch, declared: Iterable[ChannelId | CollectiveId]) -> GraphError:
-    """Return the error for a channel with one end only, "in" or "out". It lists what the other task composed."""
+    """Return the error for a channel of which only one `side`, "in" or "out", was composed.
+
+    `declared` contains the channels that the task at the missing end composed. The message lists their tags.
+    """
     if side == "in":
         here, there, other, way = channel.destination, channel.source, "out", "to"
     else:
@@ -161,7 +165,7 @@ def _unmatched(channel: ChannelId, side: str, epoch: Epoch, declared: Iterable[C
 
 
 def _when(channel: ChannelId | CollectiveId, epoch: Epoch, *, is_sender: bool) -> str:
-    """Return words for the epoch in which an end of a channel with a delay is missing."""
+    """Return the words that name the epoch in which a delayed channel lacks its end, or nothing without a delay."""
     return f" in epoch {epoch - delay_of(channel) if is_sender else epoch}" if delay_of(channel) else ""
 
 
@@ -172,7 +176,7 @@ def _check_order(
     members: _Members,
     epoch: Epoch,
 ) -> None:
-    """Check that an order exists in which each processor runs after its inputs and after the one composed before it."""
+    """Check that the processors have no cycle. Each runs after its senders, and after its task's previous processor."""
     before: dict[Place | CollectiveId, set[Place | CollectiveId]] = {}
     for task, graph in graphs.items():
         for index in range(len(graph)):

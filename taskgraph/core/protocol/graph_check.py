@@ -1,9 +1,11 @@
-"""How the ranks find out whether an epoch blocks because its graph is wrong, or only waits for a slow task. No I/O.
+"""Find out whether an epoch is blocked because its graph is invalid, or is only waiting for a slow task.
 
-Sending all graphs to the root is expensive, so the root first probes whether the epoch is stuck. A rank answers a probe
-only when it has had nothing to do for a while, and answers are added up along the commit tree. So a slow task holds up
-one probe, and costs nothing more. If two probes in a row find the same `Activity`, nothing has happened on any rank
-between them. Only then does the root ask for the graphs.
+Sending all graphs to the root is expensive, so the root first sends *probes* to see whether the epoch is stuck. A rank
+answers a probe only when it has been idle for a while, and the answers are summed up along the commit tree. A slow task
+therefore delays one probe, and costs nothing more. If two consecutive probes find the same `Activity`, nothing has
+happened on any rank between them. Only then does the root ask for the graphs.
+
+This module contains only the logic, and does no I/O.
 """
 
 from __future__ import annotations
@@ -15,27 +17,28 @@ from taskgraph.core.protocol.graph import TaskGraph
 from taskgraph.ids import Epoch, Rank, TaskId
 
 GRAPHS = 1 << 62
-"""The number of the question that asks for the graphs. Those of the probes of an epoch count from 0."""
+"""The `Question.number` that asks for the graphs. It is higher than the number of any probe, which counts from 0."""
 
 
 class Question(NamedTuple):
-    """What the root asks all ranks. Later questions compare as greater."""
+    """A probe, or a request for the graphs, that the root sends to all ranks. Later questions compare as greater."""
 
     epoch: Epoch
     number: int
 
 
 class Activity(NamedTuple):
-    """The answer of some ranks to a probe.
+    """The answer of a rank, or of a subtree of ranks, to a probe.
 
     Attributes
     ----------
     events
-        The sum of numbers that grow with each processor that has run, and each value that has arrived.
+        The sum of the ranks' event counters. A counter grows with each processor that runs and each value that arrives.
     is_finished
         Whether these ranks have done all their work of the epoch.
     is_receiving
-        Whether one of them waits for a long value or for a free slot, which may take any time.
+        Whether one of the ranks is receiving a large value or waiting for a free slot, either of which may take
+        arbitrarily long.
     """
 
     events: int
@@ -47,7 +50,7 @@ Answer = Activity | Mapping[TaskId, TaskGraph]
 
 
 def merged(answers: Collection[Answer]) -> Answer:
-    """Return the answer of some ranks together."""
+    """Merge the answers of several ranks to the same question into one."""
     activities = [answer for answer in answers if isinstance(answer, Activity)]
     if activities:
         events, finished, receiving = zip(*activities, strict=True)
@@ -64,7 +67,11 @@ class Answers:
         self._answers: dict[Rank, Answer] = {}
 
     def asks(self, question: Question) -> bool:
-        """Return True if a question is new. Then it has to be passed on, and earlier answers do not count."""
+        """Make `question` the current one and return True, if it is newer than the current question.
+
+        The answers to the previous question are then discarded, and the caller has to pass the question on to the
+        children.
+        """
         if question <= self.question:
             return False
         self.question, self._answers = question, {}
@@ -75,7 +82,7 @@ class Answers:
         return self.question.epoch >= 0 and rank not in self._answers
 
     def add(self, rank: Rank, question: Question, answer: Answer) -> Answer | None:
-        """Store an answer. Return that of the subtree if this was the last one that was missing."""
+        """Store an answer. If no answer is missing any more, return the merged answer of the subtree."""
         if question != self.question:
             return None
         self._answers[rank] = answer
@@ -83,5 +90,5 @@ class Answers:
 
 
 def is_stuck(before: Activity | None, now: Activity) -> bool:
-    """Return True if nothing can happen any more, given the answers to the newest probe and to the one before."""
+    """Return True if the epoch can make no more progress, given the answers to the last two probes."""
     return now == before and not now.is_finished and not now.is_receiving

@@ -1,7 +1,11 @@
-"""How much time failures have cost a job: the time that it took, less what its steps take at full strength.
+"""Estimate how much time failures have cost a job: the time that it took, minus what its steps take at full strength.
 
-Only time after a failure is compared: until the job is further than before, and then as long as some slot has more
-tasks than at its best. This counts repeated steps, the code before the loop, launches, and slower steps alike.
+A *step* is the job's unit of progress: an epoch, or a step of a loop. The *load* is the number of tasks on the busiest
+launcher slot, and the job is at *full strength* when its load is the lowest that the run has had.
+
+Only the time after a failure is compared with full strength: first until the job has got further than it was before the
+failure, and then for as long as its load stays higher. This single comparison covers repeated steps, the setup code
+before the loop, relaunches and slower steps.
 """
 
 from __future__ import annotations
@@ -11,14 +15,14 @@ from dataclasses import dataclass, field
 from taskgraph.ids import Rank
 
 WINDOW_S = 30.0
-"""The time of a step is the mean over about so many seconds."""
+"""The time per step is averaged over roughly this many seconds."""
 MEASURED_S = 0.3
-"""Steps have to run so long before their time counts as known."""
+"""The time per step counts as known once steps have been measured for this many seconds."""
 
 
 @dataclass(slots=True)
 class Stretch:
-    """Some steps, and the seconds that they took."""
+    """A number of steps, and the seconds that they took."""
 
     steps: float = 0.0
     seconds: float = 0.0
@@ -28,34 +32,39 @@ class Stretch:
         self.steps, self.seconds = self.steps + steps, self.seconds + seconds
 
     def fade(self) -> None:
-        """Let older steps count less, once there are enough."""
+        """Halve the weight of the steps so far once they exceed `WINDOW_S`, so that the mean follows recent steps."""
         if self.seconds > WINDOW_S and self.steps > 4:
             self.steps, self.seconds = self.steps / 2, self.seconds / 2
 
     @property
     def step_s(self) -> float:
-        """The mean time of a step, or 0 without any."""
+        """The mean time of a step, or 0 if there are no steps."""
         return self.seconds / self.steps if self.steps else 0.0
 
 
 @dataclass(slots=True)
 class Ledger:
-    """The failures of a run, and the time that they have cost. Times are in seconds since 1970.
+    """The failures of a run, and the time that they have cost. Points in time are in seconds since 1970.
 
     Attributes
     ----------
     load, best_load
-        How many tasks share the busiest slot: now, and at the best time of the run.
+        The current load, and the lowest load that the run has had.
     steps, at, loop
-        The most steps that the job has done, when that was first seen, and in which loop. None: none were seen.
+        The highest step count that the job has reached, the time at which that count was first seen, and the loop that
+        was running then. `steps` is None until a count has been seen.
     interrupted_at
-        When the job has last resumed, if it has not come further since.
+        The time at which the job last resumed, as long as it has not got past `steps` since. Otherwise None.
     full, slow
-        The last steps at full strength, and those since the last interruption at less.
+        The recent steps at full strength, and the steps at a higher load since the last interruption.
     disturbed
-        All that is still to be compared with steps at full strength.
+        The steps and the time since a failure whose cost is not final yet. Their cost is the time beyond what the same
+        steps take at full strength, and the estimate of that speed may still improve.
     alive_at, absent_s
-        When the job was last seen to run, and for how much of `disturbed` it stood still. That is lost for certain.
+        The time at which the job was last seen running, and how many seconds of `disturbed` it stood still. Those
+        seconds are certainly lost, so they are a lower bound on the cost of `disturbed`.
+    settled_s
+        The lost time that is final, and no longer depends on the estimated time per step.
     """
 
     load: int = 1
@@ -75,7 +84,7 @@ class Ledger:
 
     @property
     def slowdown(self) -> float:
-        """How many times as long a step takes now, if all tasks have the same work."""
+        """The factor by which a step is slower than at full strength, assuming that all tasks have the same work."""
         return self.load / self.best_load
 
     @property
@@ -100,7 +109,7 @@ class Ledger:
         return max(self.disturbed.seconds + standing_s - self.disturbed.steps * self.step_s, self.absent_s)
 
     def note(self, now: float, steps: int, loop: int = 0) -> None:
-        """Record how many steps the job has done in all its loops. `loop` changes where another loop begins."""
+        """Record that the job has done `steps` steps in all its loops together. `loop` identifies the running loop."""
         if self.steps is not None and steps <= self.steps:
             return
         more, seconds = (0 if self.steps is None else steps - self.steps), max(now - self.at, 0.0)
@@ -122,10 +131,13 @@ class Ledger:
             self._settle()
 
     def interrupt(self, now: float, load: int, since: float) -> None:
-        """Record that the job has resumed with some load. Unless steps were seen, it repeats the time from `since`."""
+        """Record that the job has resumed at the time `now`, with the given `load`.
+
+        If no step count has been seen yet, the lost time is counted from the time `since`.
+        """
         if self.steps is None and self.interrupted_at is None:
             self.at = since
-        if load < self.best_load:  # it has grown
+        if load < self.best_load:  # the job has gained ranks, so full strength is faster than before
             self.full.seconds *= load / self.best_load
             self.best_load = load
         if not self.full.steps:
@@ -133,18 +145,19 @@ class Ledger:
         self.load, self.interrupted_at, self.slow = load, now, Stretch()
 
     def pause(self, seconds: float) -> None:
-        """Record how long a recovery in place has taken."""
+        """Record how long the job stood still during a recovery without a relaunch."""
         self.absent_s += seconds
 
     def relaunch(self, now: float, load: int) -> None:
-        """Record that another attempt goes on with this ledger."""
+        """Record that a new attempt has taken over this ledger, and runs with the given `load`."""
         self.absent_s += max(now - self.alive_at, 0.0)
         self.interrupt(now, load, self.at)
 
     def _settle(self) -> None:
+        """Make the current estimate of the lost time final."""
         self.settled_s, self.disturbed, self.absent_s = self.lost_s, Stretch(), 0.0
 
     def _begin_anew(self) -> None:
-        """Forget the time of a step: that of the next loop is another."""
+        """Forget the measured time per step when a new loop begins, because its steps take a different time."""
         self._settle()
         self.full, self.slow = Stretch(), Stretch()
