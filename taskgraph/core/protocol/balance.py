@@ -33,7 +33,7 @@ PAYS = 2.0
 """The time that a move saves over the remaining epochs has to be at least this multiple of the cost of the move."""
 _AGREE_S = 0.1
 """Roughly how long the two decisions of a move take, in seconds: one adds backups, and the other moves the tasks."""
-_REPEATED = 4
+_REPEATED_EPOCHS = 4
 """Roughly how many epochs are repeated because of the rollbacks of those two decisions."""
 _HEAD = struct.Struct("<?ddq")
 
@@ -214,7 +214,7 @@ class Judge:
         if saved_s < GAIN * epoch_s:
             self.why_no_move = f"no other placement was found that saves {100 * GAIN:.0f} % of an epoch"
             return None
-        if saved_s * left < PAYS * (cost_s := _AGREE_S + setup_s + _REPEATED * epoch_s):
+        if saved_s * left < PAYS * (cost_s := _AGREE_S + setup_s + _REPEATED_EPOCHS * epoch_s):
             self.why_no_move = f"a move would cost about {cost_s:.2f} s, and save only {saved_s * left:.2f} s"
             return None
         return Imbalance(

@@ -45,8 +45,8 @@ from taskgraph.ids import Epoch, Generation, TaskId
 
 _FORMAT = 3
 REVISION = 1
-_HEX = 32
-_LINE = _HEX + 2
+_CHECKSUM_DIGITS = 32
+_CHECKSUM_LINE_BYTES = _CHECKSUM_DIGITS + 2
 _NAME = re.compile(r"(0|[1-9][0-9]{0,17})\.([0-9a-f]{16})\.(0|[1-9][0-9]{0,17})")
 _RUN = re.compile(r"[0-9a-f]{16}")
 
@@ -177,7 +177,7 @@ class Manifest:
             },
             separators=(",", ":"),
         ).encode()
-        return body + _line(body)
+        return body + _checksum_line(body)
 
     @classmethod
     def decode(cls, value: bytes) -> Manifest:
@@ -190,8 +190,8 @@ class Manifest:
         CheckpointTooNew
             The manifest is intact, but has an unknown format.
         """
-        body = value[:-_LINE]
-        if len(value) <= _LINE or value[-_LINE:] != _line(body):
+        body = value[:-_CHECKSUM_LINE_BYTES]
+        if len(value) <= _CHECKSUM_LINE_BYTES or value[-_CHECKSUM_LINE_BYTES:] != _checksum_line(body):
             raise ValueError("the manifest is damaged: it does not match its checksum")
         try:
             return _read(json.loads(body))
@@ -199,9 +199,9 @@ class Manifest:
             raise ValueError(f"the manifest cannot be read: {error!r}") from error
 
 
-def _line(body: bytes) -> bytes:
+def _checksum_line(body: bytes) -> bytes:
     """Return the last line of a manifest file, which contains the checksum of `body`."""
-    return b"\n" + hashlib.blake2b(body, digest_size=_HEX // 2).hexdigest().encode() + b"\n"
+    return b"\n" + hashlib.blake2b(body, digest_size=_CHECKSUM_DIGITS // 2).hexdigest().encode() + b"\n"
 
 
 def _read(fields: dict[str, Any]) -> Manifest:
@@ -293,12 +293,12 @@ def in_order(manifests: Iterable[Manifest], finished: Set[str]) -> list[Manifest
     finished
         The origins (see `Manifest.origin`) for which the job has run to its end.
     """
-    ordered = _by_age(manifests)
+    ordered = _newest_first(manifests)
     own = [one for one in ordered if one.origin == ordered[0].origin]
     return [] if own and own[0].origin in finished else own
 
 
-def _by_age(manifests: Iterable[Manifest]) -> list[Manifest]:
+def _newest_first(manifests: Iterable[Manifest]) -> list[Manifest]:
     """Return the checkpoints in the current history of their run, the newest first."""
     runs: dict[tuple[int, tuple[float, int], str], list[Manifest]] = {}
     for one in manifests:
@@ -382,13 +382,13 @@ def to_remove(
     finished
         The origins (see `Manifest.origin`) for which the job has run to its end.
     """
-    ordered = _by_age(complete)
+    ordered = _newest_first(complete)
     regular = [at for at, one in enumerate(ordered) if not one.after_error]
     if len(regular) < KEEP or ordered[0].name.run != run or ordered[0].after_error:
         return []
     recent, older = ordered[: regular[KEEP - 1] + 1], [ordered[at] for at in regular[KEEP:]]
     of_finished_runs = [manifest for manifest in ordered if manifest.origin in finished]
-    chosen = [*recent, *_spread(older, recent[-1], keep - KEEP), *of_finished_runs[:1]]
+    chosen = [*recent, *_thin_out(older, recent[-1], keep - KEEP), *of_finished_runs[:1]]
     kept = {name for one in chosen for name in (one.name, one.base) if name is not None}
     newest = ordered[0].name
 
@@ -401,7 +401,7 @@ def to_remove(
     ]
 
 
-def _spread(older: list[Manifest], after: Manifest, count: int) -> list[Manifest]:
+def _thin_out(older: list[Manifest], after: Manifest, count: int) -> list[Manifest]:
     """Choose up to `count` of the `older` checkpoints that lead to `after`, spread as evenly as possible over the run.
 
     Candidates are dropped one at a time, always the one whose removal leaves the smallest gap between boundaries.

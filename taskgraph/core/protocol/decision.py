@@ -161,8 +161,8 @@ class Decision:
             {
                 "generation": self.generation,
                 "hosts": list(self.ranks_of),
-                "ranks": _differences(self.ranks_of.values()),
-                "layout": _counted(self.layout.runs),
+                "ranks": _delta_encode(self.ranks_of.values()),
+                "layout": _encode_runs(self.layout.runs),
                 "weights": counted(self.weights),
                 "move": self.is_move,
                 "lookahead": self.lookahead,
@@ -172,16 +172,16 @@ class Decision:
                 "recording": self.recording,
                 "reason": None if self.reason is None else reason_to_json(self.reason),
                 "boundary": self.boundary,
-                "holders": _counted(
+                "holders": _encode_runs(
                     [(tasks, sorted(map(number.__getitem__, some))) for tasks, some in runs(self.holders)]
                 ),
-                "rebuild": _ends(self.rebuild),
+                "rebuild": _encode_ranges(self.rebuild),
                 "checkpoint": None if self.checkpoint is None else str(self.checkpoint),
                 "safe": self.safe,
                 "delivered": self.committed_called,
                 "made": self.calls_done,
                 "first": self.first,
-                "stateless": _ends(sorted(self.stateless)),
+                "stateless": _encode_ranges(sorted(self.stateless)),
                 "end": self.exit_status,
                 "undoes": self.undoes,
                 "dead": self.dead,
@@ -202,13 +202,15 @@ class Decision:
             read = json.loads(zlib.decompress(value))
             hosts = read["hosts"]
             pairs = sorted(
-                (rank, host) for host, ranks in zip(hosts, _sums(*read["ranks"]), strict=True) for rank in ranks
+                (rank, host) for host, ranks in zip(hosts, _delta_decode(*read["ranks"]), strict=True) for rank in ranks
             )
-            holders = ((count, frozenset(map(hosts.__getitem__, some))) for count, some in _uncounted(*read["holders"]))
+            holders = (
+                (count, frozenset(map(hosts.__getitem__, some))) for count, some in _decode_runs(*read["holders"])
+            )
             return cls(
                 generation=int(read["generation"]),
                 host_of=dict(pairs),
-                layout=Layout(spread(_uncounted(*read["layout"]))),
+                layout=Layout(spread(_decode_runs(*read["layout"]))),
                 weights=spread(read["weights"]),
                 is_move=bool(read["move"]),
                 lookahead=int(read.get("lookahead", 0)),
@@ -219,13 +221,13 @@ class Decision:
                 reason=reason_from_json(read["reason"]) if read.get("reason") else None,
                 boundary=int(read["boundary"]),
                 holders=spread(holders),
-                rebuild=_between(read["rebuild"]),
+                rebuild=_decode_ranges(read["rebuild"]),
                 checkpoint=None if read["checkpoint"] is None else Name.read(read["checkpoint"]),
                 safe=int(read["safe"]),
                 committed_called=int(read["delivered"]),
                 calls_done=tuple((int(task), int(made)) for task, made in read["made"]),
                 first=int(read["first"]),
-                stateless=frozenset(_between(read["stateless"])),
+                stateless=frozenset(_decode_ranges(read["stateless"])),
                 exit_status=int(read["end"]),
                 undoes=bool(read["undoes"]),
                 dead=tuple(read["dead"]),
@@ -239,7 +241,7 @@ class Decision:
             raise ValueError(f"not a decision: {value[:80]!r}") from error
 
 
-def _differences(rows: Collection[Sequence[int]]) -> tuple[list[int], list[int]]:
+def _delta_encode(rows: Collection[Sequence[int]]) -> tuple[list[int], list[int]]:
     """Delta-encode rows of numbers: return the length of each row, and each number's difference from the previous one.
 
     In a regular layout the differences repeat, so they compress well.
@@ -248,29 +250,31 @@ def _differences(rows: Collection[Sequence[int]]) -> tuple[list[int], list[int]]
     return list(map(len, rows)), list(map(sub, numbers, chain([0], numbers)))
 
 
-def _sums(lengths: Iterable[int], differences: Iterable[int]) -> list[tuple[int, ...]]:
-    """Invert `_differences`."""
+def _delta_decode(lengths: Iterable[int], differences: Iterable[int]) -> list[tuple[int, ...]]:
+    """Invert `_delta_encode`."""
     numbers = accumulate(differences)
     return [tuple(islice(numbers, length)) for length in lengths]
 
 
-def _counted(rows: Sequence[tuple[range, Sequence[int]]]) -> tuple[list[int], ...]:
+def _encode_runs(rows: Sequence[tuple[range, Sequence[int]]]) -> tuple[list[int], ...]:
     """Encode rows that each apply to a range of tasks: return the length of each range, and the delta-encoded rows."""
-    return [len(tasks) for tasks, _ in rows], *_differences([row for _, row in rows])
+    return [len(tasks) for tasks, _ in rows], *_delta_encode([row for _, row in rows])
 
 
-def _uncounted(counts: list[int], lengths: list[int], differences: list[int]) -> Iterable[tuple[int, tuple[int, ...]]]:
-    """Invert `_counted`, yielding each row with its number of tasks."""
-    return zip(counts, _sums(lengths, differences), strict=True)
+def _decode_runs(
+    counts: list[int], lengths: list[int], differences: list[int]
+) -> Iterable[tuple[int, tuple[int, ...]]]:
+    """Invert `_encode_runs`, yielding each row with its number of tasks."""
+    return zip(counts, _delta_decode(lengths, differences), strict=True)
 
 
-def _ends(tasks: Sequence[TaskId]) -> list[tuple[TaskId, TaskId]]:
+def _encode_ranges(tasks: Sequence[TaskId]) -> list[tuple[TaskId, TaskId]]:
     """Encode ascending tasks as the start and stop of each range of consecutive tasks."""
     return [(some.start, some.stop) for some in to_ranges(tasks)]
 
 
-def _between(ends: Iterable[tuple[TaskId, TaskId]]) -> tuple[TaskId, ...]:
-    """Invert `_ends`."""
+def _decode_ranges(ends: Iterable[tuple[TaskId, TaskId]]) -> tuple[TaskId, ...]:
+    """Invert `_encode_ranges`."""
     return tasks_of(range(start, stop) for start, stop in ends)
 
 

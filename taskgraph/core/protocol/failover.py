@@ -336,7 +336,7 @@ DECIDERS = 8
 
 If all sidecars received them, each failure would make etcd send (number of hosts) x (number of ranks) events.
 """
-_BLIND_STAGGERS = 10
+_NON_DECIDER_DELAY_FACTOR = 10
 """The factor by which a sidecar that does not receive the inventories lengthens its delay before publishing.
 
 Such a sidecar cannot see that its host has already published, so it waits longer and is less likely to repeat the work
@@ -700,7 +700,7 @@ class Failover:
         elif self.decides:
             position = self._position_on_host()
         else:
-            position = self._position_on_host() * _BLIND_STAGGERS
+            position = self._position_on_host() * _NON_DECIDER_DELAY_FACTOR
         self._stagger(DelayedWork(WorkKind.PUBLISH, generation), position, actions)
 
     def publish(self, generation: Generation, state: HostState) -> FailoverActions:

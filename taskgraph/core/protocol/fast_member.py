@@ -266,7 +266,7 @@ class FastMember(Member):
         # Read these values before the fast path handles the event. At the root, the event may commit the epoch at once
         # and change them, but `Member` would have taken and sent the snapshot before that commit.
         boundary, called, commit_point = self.strides.after(fast.committed), fast.called, self._commit_point(fast)
-        actions = self._after(fast, partial(fast.finished, idle, balance, vote))
+        actions = self._run_fast(fast, partial(fast.finished, idle, balance, vote))
         if actions is None:
             return super().finished(idle, asked, balance, vote)
 
@@ -285,7 +285,7 @@ class FastMember(Member):
         """Handle a control message. It belongs to this rank's generation, unless its topic is in `messages.ALWAYS`."""
         fast = self.fast_commit
         if fast is not None:
-            actions = self._after(fast, partial(fast.received, source, topic, data))
+            actions = self._run_fast(fast, partial(fast.received, source, topic, data))
             if actions is not None:
                 return actions
         actions = super().receive(source, topic, data)
@@ -331,7 +331,7 @@ class FastMember(Member):
 
     # ---- actions of the fast path ----
 
-    def _after(self, fast: CommitState, event: Callable[[], int]) -> do.RankActions | None:
+    def _run_fast(self, fast: CommitState, event: Callable[[], int]) -> do.RankActions | None:
         """Run `event` on the fast path, and return the resulting actions.
 
         If the fast path cannot handle the event, bring `Member` up to date and return None.

@@ -126,7 +126,7 @@ class Ledger:
         is_new_loop, is_calm = self.steps is not None and not is_comparable, self.interrupted_at is None
         self.steps, self.at, self.loop, self.interrupted_at = steps, now, loop, None
         if is_new_loop:
-            self._begin_anew()
+            self._forget_step_time()
         elif is_calm and self.slowdown == 1 and self.full.seconds >= MEASURED_S:
             self._settle()
 
@@ -157,7 +157,7 @@ class Ledger:
         """Make the current estimate of the lost time final."""
         self.settled_s, self.disturbed, self.absent_s = self.lost_s, Stretch(), 0.0
 
-    def _begin_anew(self) -> None:
+    def _forget_step_time(self) -> None:
         """Forget the measured time per step when a new loop begins, because its steps take a different time."""
         self._settle()
         self.full, self.slow = Stretch(), Stretch()

@@ -643,7 +643,7 @@ class Member:
         """
         if self.phase in (RankPhase.AWAY, RankPhase.LEFT):
             return NOTHING
-        actions = self._act_on(commit_point)
+        actions = self._apply_commit_point(commit_point)
         actions.append(arrived(source, snapshot, base, held))
         return self._continue(actions)
 
@@ -651,9 +651,9 @@ class Member:
         """Apply the commit that a primary sends ahead of a large copy, so that a slot is free when the copy arrives."""
         if self.phase in (RankPhase.AWAY, RankPhase.LEFT):
             return NOTHING
-        return self._continue(self._act_on(commit_point))
+        return self._continue(self._apply_commit_point(commit_point))
 
-    def _act_on(self, commit_point: CommitPoint) -> list[do.RankAction]:
+    def _apply_commit_point(self, commit_point: CommitPoint) -> list[do.RankAction]:
         """Apply a commit that came with a snapshot copy, unless this rank already knows as much."""
         actions: list[do.RankAction] = []
 
