@@ -1,8 +1,12 @@
-"""How much memory the hosts of a graph need, and how the job keeps its snapshots so that they fit.
+"""Estimate how much memory the hosts of a graph need, and choose a way of keeping snapshots that fits into it.
 
-At the start of a generation, each rank reports the sizes of its tasks and the room of its host. The root chooses a
-`Level` for all of them: three slots for a small state, two for a large one, and the disk if even those do not fit. It
-also publishes the `Footprint`, by which a recovery places the tasks (`taskgraph.core.protocol.fitting`).
+At the start of a generation, each rank reports the sizes of its tasks and the free space of its host (`Room`). The root
+chooses one `Level` for all ranks: three slots per task for small state, two for large state, and snapshots on disk if
+even two do not fit. The root also publishes the sizes as a `Footprint`, which a recovery uses to place tasks only where
+they fit (`taskgraph.core.protocol.fitting`).
+
+Throughout this module, *live* bytes are those that tasks occupy in their own processes, as opposed to the bytes of
+their snapshots in slots.
 """
 
 from __future__ import annotations
@@ -24,23 +28,23 @@ from taskgraph.spelling import size
 
 
 class TaskSize(NamedTuple):
-    """The bytes that a task takes in the process that runs it, and in each snapshot, without shared state."""
+    """The size of a task in bytes: `live` in its process, and `snapshot` in a slot, which excludes shared state."""
 
     live: int
     snapshot: int
 
 
 class Room(NamedTuple):
-    """The bytes that a host has for tasks and their snapshots.
+    """The free space that a host has for tasks and their snapshots, in bytes.
 
     Attributes
     ----------
     memory
-        The memory that was free before any task was built, within the limit of the job.
+        The memory that was free before any task was built, capped by the job's memory limit.
     directory
-        The space in the directory of the slots.
+        The space in the directory that contains the slots.
     shares_memory
-        Whether that directory lies in memory, so that the slots count against both.
+        Whether that directory is backed by memory, so that slots count against both `memory` and `directory`.
     """
 
     memory: int
@@ -48,30 +52,33 @@ class Room(NamedTuple):
     shares_memory: bool = True
 
     def needed_memory(self, live: int, slots: int) -> int:
-        """Return the memory that so many bytes of tasks and of slots take."""
+        """Return the memory needed for `live` bytes in processes and `slots` bytes in slots."""
         return live + slots * self.shares_memory
 
     def left(self, live: int, slots: int) -> int:
-        """Return the bytes that remain of the scarcer resource. Negative: so many are missing."""
+        """Return the bytes that would remain of the scarcer resource, memory or directory. A shortfall is negative."""
         memory = self.memory - self.needed_memory(live, slots)
         return min(memory, self.directory - slots) if slots else memory
 
 
 class RankSizes(NamedTuple):
-    """What a rank reports once it has built its tasks.
+    """The sizes that a rank reports to the root once it has built its tasks.
 
     Attributes
     ----------
     tasks
-        The sizes of the tasks that it runs, as `task_ranges.counted` returns them.
-    shared, replicated
-        The bytes of the state that its host stores once for all tasks, and of the part that it keeps once itself.
+        The sizes of the tasks that the rank runs, run-length encoded by `task_ranges.counted`.
+    shared
+        The bytes of the state that all tasks share. A host stores this state only once per boundary.
+    replicated
+        The part of `shared` that consists of replicated objects, of which each process holds one live copy.
     builds_backups
-        Whether its backups run ``init`` even if the state is large.
+        Whether backups run ``init`` even if the state is large, so that they too occupy live bytes.
     is_forced
-        Whether the program decides when snapshots are taken, so that they cannot wait for a checkpoint.
+        Whether the program dictates when snapshots are taken. A snapshot then cannot be postponed until a checkpoint
+        has released its slot.
     is_on_disk
-        Whether an earlier generation has chosen the disk.
+        Whether an earlier generation has already switched to snapshots on disk.
     """
 
     rank: Rank
@@ -85,7 +92,7 @@ class RankSizes(NamedTuple):
 
     @property
     def nbytes(self) -> int:
-        """The size of one snapshot of all its tasks."""
+        """The total size of the rank's snapshots of one boundary, including shared state."""
         return self.shared + sum(count * one.snapshot for count, one in self.tasks)
 
 
@@ -95,9 +102,9 @@ class Level(NamedTuple):
     Attributes
     ----------
     slots
-        See `SnapshotPlan`.
+        The maximum number of snapshots per task that a host keeps, or `ON_DISK`.
     has_spare
-        Whether the hosts have room for one more slot, which a checkpoint may hold while it is written.
+        Whether the hosts have space for one more slot, which a checkpoint can occupy while it is being written.
     """
 
     slots: int = SLOTS
@@ -106,16 +113,16 @@ class Level(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Footprint:
-    """The sizes of all tasks of a job, and the room of its hosts.
+    """The sizes of all tasks of a job, and the free space of its hosts.
 
     Attributes
     ----------
     sizes, rooms
-        By task, and by host. Empty: they are not known.
+        The size of each task, and the free space of each host. Both are empty if they are not known.
     slots, own_slots
-        The number of snapshots of a task on the host of a backup, and on that of its primary.
+        The number of snapshots of a task that are kept on a backup's host, and on the primary's host.
     shared, replicated, builds_backups
-        The largest values of all `RankSizes`.
+        The maximum of each of these `RankSizes` fields over all ranks.
     """
 
     sizes: tuple[TaskSize, ...] = ()
@@ -128,7 +135,7 @@ class Footprint:
 
     @classmethod
     def of(cls, decision: Decision, reports: Sequence[RankSizes]) -> Footprint:
-        """Put the reports of all ranks together, for a job with two slots."""
+        """Combine the reports of all ranks, assuming two slots per task."""
         sizes = [TaskSize(0, 0)] * len(decision.layout.replicas)
         rooms: dict[Host, Room] = {}
         for report in reports:
@@ -147,13 +154,13 @@ class Footprint:
         )
 
     def encode(self) -> bytes:
-        """Return the value of the key ``footprint``. Each sidecar gets it, so it is compressed."""
+        """Return the value for the etcd key ``footprint``. It is compressed, because every sidecar receives it."""
         fields = {name: getattr(self, name) for name in self.__dataclass_fields__} | {"sizes": counted(self.sizes)}
         return zlib.compress(json.dumps(fields, separators=(",", ":")).encode())
 
     @classmethod
     def decode(cls, value: bytes) -> Footprint:
-        """Read the value of that key. Raises ValueError if it is invalid."""
+        """Decode the result of `encode`. Raises ValueError if it is invalid."""
         try:
             fields = json.loads(zlib.decompress(value))
             fields["sizes"] = spread((count, TaskSize(*one)) for count, one in fields["sizes"])
@@ -164,12 +171,12 @@ class Footprint:
 
 
 class Usage:
-    """The bytes that each host needs for some replicas.
+    """The bytes that each host needs for the primaries and backups that are placed on it.
 
     Attributes
     ----------
     live, slots
-        By host: the bytes in its processes, and in its slots.
+        For each host, the bytes in its processes and the bytes in its slots.
     """
 
     def __init__(self, footprint: Footprint, host_of: Mapping[Rank, Host]) -> None:
@@ -197,21 +204,25 @@ class Usage:
         self.slots[host] += slots
 
     def left(self, host: Host, live: int = 0, slots: int = 0) -> int:
-        """Return the room that a host would have left with so many more bytes. Negative: they do not fit."""
+        """Return the free space of `host` if it took `live` and `slots` more bytes. Negative if they do not fit."""
         return self._footprint.rooms[host].left(self.live[host] + live, self.slots[host] + slots)
 
     @property
     def tightest(self) -> Host:
-        """The host with the least room left."""
+        """The host with the least free space left."""
         return min(self.live, key=self.left)
 
     @property
     def fits(self) -> bool:
-        """Whether every host has room."""
+        """Whether every host has enough space."""
         return self.left(self.tightest) >= 0
 
     def proven(self) -> Footprint:
-        """Return the footprint with at least the room that each host uses. A job that runs has refuted the estimate."""
+        """Return the footprint with each host's `Room` raised to at least what this layout uses.
+
+        The free space is only an estimate. If the job manages to run with this layout, a lower estimate was wrong, and
+        must not restrict a later recovery.
+        """
         rooms = {
             host: room._replace(
                 memory=max(room.memory, room.needed_memory(self.live[host], self.slots[host])),
@@ -222,7 +233,7 @@ class Usage:
         return replace(self._footprint, rooms=rooms)
 
     def shortage(self) -> tuple[str, str]:
-        """Say what the tightest host needs and has, and how it gets more."""
+        """Return two phrases for a message: what the `tightest` host needs and has, and how to give it more."""
         host = self.tightest
         room, live, slots = self._footprint.rooms[host], self.live[host], self.slots[host]
         if (needed := room.needed_memory(live, slots)) <= room.memory:
@@ -243,9 +254,11 @@ class LevelChoice(NamedTuple):
     Attributes
     ----------
     footprint
-        None: the state is so small that it fits anywhere.
-    news, warning
-        Why the job has chosen the disk, and why it may not fit. Usually empty.
+        None if the state is so small that it fits anywhere.
+    news
+        A message that explains why the job has switched to snapshots on disk. Usually empty.
+    warning
+        A warning that the job may run out of memory. Usually empty.
     """
 
     level: Level
@@ -255,7 +268,10 @@ class LevelChoice(NamedTuple):
 
 
 def choose(decision: Decision, reports: Sequence[RankSizes], place: SnapshotPlace, *, has_store: bool) -> LevelChoice:
-    """Choose the level of a generation, given the reports of all its ranks and the option ``snapshots``."""
+    """Choose the level of a generation from the reports of all its ranks.
+
+    `place` is the option ``snapshots``, and `has_store` is whether the job has a checkpoint store.
+    """
     is_on_disk = place == "disk" or any(report.is_on_disk for report in reports)
     if not is_on_disk and sum(report.nbytes for report in reports) <= thresholds.LARGE_STATE:
         return LevelChoice(Level())

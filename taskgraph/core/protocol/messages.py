@@ -1,15 +1,17 @@
-"""The messages between ranks, the actions of a rank, and which generation may still act.
+"""The vocabulary of a rank's state machine: control messages between ranks, and actions for the worker.
 
-A message carries its generation in the header. `fate` decides whether it is delivered, kept or dropped, both in the
-compiled transport (`taskgraph._native.transport.mpi_transport`) and in the simulator.
+This module also has the two rules that keep generations apart:
 
-The floor of a host is the lowest generation that may still change anything there (`may_act`). It rises before the host
-publishes its snapshots, and with each decision.
+- Every message carries its generation in its header. `fate` decides from it whether the message is delivered, kept for
+  later or dropped, both in the compiled transport (`taskgraph._native.transport.mpi_transport`) and in the simulator.
+- The *floor* of a host is the lowest generation that may still modify anything there (`may_act`). The host raises its
+  floor before it publishes its inventory of snapshots, and with each decision.
 
-Actions come in tuples and are executed in order. The worker checks the floor before each one: if the generation is
-over, it drops the rest. An action that needs an answer (`Restore`, `TakeSnapshot`, `RunEpoch`, `CallExit`, `Conclude`)
-is the last of its tuple. A message that arrives meanwhile waits. Actions are tuples, not dataclasses: every rank makes
-some in every epoch.
+The state machine (`Member`) answers each event with a tuple of actions, which the worker executes in order. The worker
+checks the floor before each action, and drops the remaining ones if the generation is over. An action whose completion
+must be reported back (`Restore`, `TakeSnapshot`, `RunEpoch`, `CallExit`, `Conclude`) is the last of its tuple. Messages
+that arrive in the meantime are queued. Actions are named tuples rather than dataclasses for speed, because every rank
+creates some in every epoch.
 """
 
 from __future__ import annotations
@@ -29,14 +31,14 @@ _WRITTEN = struct.Struct("<q?")
 
 
 class Topic(IntEnum):
-    """The type of a control message."""
+    """The type of a control message. "Parent", "children" and "subtree" refer to the commit tree unless noted."""
 
     CONTRIBUTION = 1
     """To the parent: all ranks of a subtree have finished an epoch (`commit.Contribution`)."""
     COMMIT = 2
     """To the children: all ranks have finished the epoch (`commit.Commit`)."""
     BLOCKED = 3
-    """To the root: a rank whose graph is new in this epoch has been waiting for some time."""
+    """To the root: a rank whose graph has changed in this epoch has been waiting for a value for some time."""
     ASK = 4
     """To the children: answer a `graph_check.Question` with `COMPOSED`."""
     COMPOSED = 5
@@ -46,54 +48,59 @@ class Topic(IntEnum):
     WATERMARKS_DOWN = 7
     """To the children: the watermarks of the job between two commits (`commit.Watermarks`)."""
     ACK = 8
-    """From a backup: its host has complete copies of snapshots (one `Copy` after the other)."""
+    """From a backup: its host has stored complete copies of some snapshots. Contains a sequence of `Copy`."""
     WANT_FULL_COPY = 9
-    """From a backup: it received the changes since a snapshot that it does not have, and needs all of it (`Copy`)."""
+    """From a backup: it received a delta against a snapshot that it lacks, and needs the full snapshot (`Copy`)."""
     OVER = 10
     """To the children: the job is over. Contains its status as one byte."""
     OVER_ACK = 11
     """To the parent: all ranks of the subtree know that the job is over."""
     LEAVE = 12
-    """Leave the job: all ranks know that it is over, or etcd has the end. Contains the `Ending`. Valid in any
-    generation."""
+    """Leave the job, because all ranks know that it is over or its end is recorded in etcd.
+
+    Contains the `Ending`. Valid in any generation.
+    """
     FENCED = 13
-    """To a rank of an old generation: the newer generation does not include it. Valid in any generation."""
+    """To a rank of an old generation: the job has continued without that rank. Valid in any generation."""
     TIMES = 14
-    """To the parent: the times of the tasks of a subtree (`balance.Report`)."""
+    """To the parent: the measured run times of the tasks of a subtree (`balance.Report`)."""
     HALT = 15
-    """To all neighbors in the tree: with a lookahead, a task has asked for the end at a boundary (`halting`)."""
+    """To all neighbors in the tree: a task in a job with a lookahead wants to end it at a boundary (`halting`)."""
     HALTED = 16
-    """To the parent: all ranks of a subtree have reached that boundary."""
+    """To the parent: all ranks of a subtree have reached the boundary of the `HALT`."""
     HALT_CONFIRMED = 17
-    """To the children: no rank has gone past that boundary."""
+    """To the children: no rank has run past the boundary of the `HALT`."""
     WANT_PIECES = 19
     """From a backup: its host lacks pieces of shared state that a copy refers to (`shared_pieces.PieceList`)."""
     RESULTS = 20
-    """What tasks have returned from ``exit``, or the main rank's request for that (`engine.worker.results`)."""
+    """The values that tasks returned from ``exit``, or the main rank's request for them (`engine.worker.results`)."""
     WARNING = 21
     """To the parent: a warning that the root prints once (`engine.worker.job_warnings`)."""
     BEAT = 22
     """To all neighbors in the tree: a rank has finished an epoch of a long stride (`engine.worker.long_strides`)."""
     DESCRIPTIONS = 23
-    """To a backup: what a checkpoint says of some tasks beyond their snapshots (`checkpoints.descriptions`)."""
+    """To a backup: metadata of tasks that checkpoints record besides the snapshots (`checkpoints.descriptions`)."""
     SIZES = 24
-    """To the parent: the sizes of the tasks of a subtree, and the room of its hosts (`engine.worker.census`)."""
+    """To the parent: the task sizes of a subtree, and the free space of its hosts (`engine.worker.census`)."""
     LEVEL = 25
     """To the children: how this generation keeps its snapshots (`memory.Level`)."""
     COPY_AHEAD = 26
-    """To a backup: the header of a long copy, whose blocks follow (`snapshots.long_copies`)."""
+    """To a backup: the header of a large snapshot copy, sent ahead of its blocks (`snapshots.long_copies`)."""
     WRITTEN = 27
-    """To the children: the job has tried to write a boundary to disk (`DiskOutcome`)."""
+    """To the children: whether a boundary has become safe by being written to disk (`DiskOutcome`)."""
     REPLICATES = 30
-    """Along the commit tree to a neighbor among the ranks with a replicated object: it must have that (`agreement`)."""
+    """To a neighbor in the tree of a replicated object: check that you have this object too (`agreement`).
+
+    The message is relayed along the commit tree, since a rank that lacks the object does not listen to the sender.
+    """
     DIGESTS = 31
-    """To the parent among these: the digests of the replicas of a subtree."""
+    """To the parent in the tree of a replicated object: the digests of the replicas in a subtree."""
     AGREED = 32
-    """To the children among these: all replicas are equal at a boundary."""
+    """To the children in the tree of a replicated object: all replicas are equal at a boundary."""
 
 
 class Copy(NamedTuple):
-    """Identifies the snapshot in an acknowledgement."""
+    """Identifies a snapshot in a backup's acknowledgement, or in its request for a full copy."""
 
     task: TaskId
     boundary: Epoch
@@ -114,7 +121,7 @@ class Copy(NamedTuple):
 
 
 class DiskOutcome(NamedTuple):
-    """The outcome of a snapshot on disk."""
+    """The outcome of an attempt to write a boundary to disk."""
 
     boundary: Epoch
     is_safe: bool
@@ -140,23 +147,27 @@ class Fate(Enum):
 
 
 ALWAYS = frozenset({Topic.LEAVE, Topic.FENCED})
-"""Topics that are valid in any generation, and while a rank waits for the next one."""
+"""Topics that are delivered whatever their generation, even while the receiver is between two generations."""
 
 
 def fate(own: Generation, message: Generation, is_over: bool) -> Fate:
-    """Return what the receiver does with a message that has arrived completely, given the generation in its header.
+    """Return what the receiver does with a message that has arrived completely.
 
-    Nothing of an old generation reaches a new one: a message is delivered only while its generation is running on the
-    receiver. So no handler has to expect a message between two generations, and none sees damaged data. A sender may
-    overwrite the memory of its unfinished sends once it has the next decision, but that decision waits until the
-    generation is over on each of its hosts.
+    Nothing from an old generation reaches a new one: a message is delivered only while its generation is running on the
+    receiver. No handler therefore has to expect a message between two generations.
+
+    No handler sees corrupted data either. A sender may overwrite the buffers of its unfinished sends once it has the
+    next decision. However, that decision is made only after each of its hosts has fenced the old generation, so the
+    receiver drops any message that may have been overwritten.
 
     Parameters
     ----------
     own
-        The newest generation that the receiver has adopted; -1 if none.
+        The newest generation that the receiver has adopted, or -1 if there is none.
+    message
+        The generation in the message's header.
     is_over
-        Whether the receiver has left that generation, or its host has fenced it.
+        Whether the receiver has left the generation `own`, or its host has fenced it.
     """
     if message > own:
         return early(message)
@@ -169,7 +180,11 @@ def is_old(own: Generation, message: Generation, is_over: bool) -> bool:
 
 
 def is_cut_off(own: Generation, message: Generation, sender_listed: bool) -> bool:
-    """Return True if the receiver answers with `Topic.FENCED`, because its generation goes on without the sender."""
+    """Return True if the receiver answers a message with `Topic.FENCED`.
+
+    It does so if the message is from an older generation, and the receiver's generation does not include the sender
+    (`sender_listed` is False).
+    """
     return message < own and not sender_listed
 
 
@@ -184,7 +199,7 @@ def may_act(generation: Generation, floor: Generation) -> bool:
 
 
 class Send(NamedTuple):
-    """Send a control message with the member's generation in its header."""
+    """Send a control message, with this rank's current generation in its header."""
 
     to: Rank
     topic: Topic
@@ -209,7 +224,8 @@ class Restore(NamedTuple):
     rebuild
         Tasks to build again with `init`.
     checkpoint
-        The checkpoint that fills the tasks in `rebuild`; None: they keep the state that `init` gives them.
+        The checkpoint from which the tasks in `rebuild` are loaded. If None, they keep the state that `init` gives
+        them.
     backups
         Tasks of which this rank is a backup.
     """
@@ -238,7 +254,7 @@ class TakeSnapshot(NamedTuple):
 
 
 class WriteCheckpoint(NamedTuple):
-    """Write the live state of tasks to a checkpoint, which the root also completes. Then call `Member.written`.
+    """Write the live state of tasks to a checkpoint, then call `Member.written`. The root adds the manifest.
 
     Attributes
     ----------
@@ -261,7 +277,7 @@ class DigestReplicas(NamedTuple):
 
 
 class Dispute(NamedTuple):
-    """Replicas differ at a boundary. Have the job go back to its snapshots, or end it if that has not helped."""
+    """Handle replicas that differ at a boundary: request a rollback, or end the job if the dispute `is_repeated`."""
 
     boundary: Epoch
     why: str
@@ -269,12 +285,12 @@ class Dispute(NamedTuple):
 
 
 class Replicate(NamedTuple):
-    """Send a snapshot to a backup. It keeps its place among the other messages to that rank.
+    """Send a copy of a snapshot to a backup, in order with the other messages to that rank.
 
     Attributes
     ----------
     base
-        See `replication.Sending`.
+        A snapshot that the backup already has, so that only a delta is sent. If None, the full snapshot is sent.
     commit_point
         The newest commit that this rank has received. It is sent with the snapshot.
     """
@@ -291,7 +307,7 @@ class Store(NamedTuple):
     Attributes
     ----------
     base
-        The snapshot that the received changes apply to; None: the copy is complete in itself.
+        The snapshot to which the received delta applies, or None for a full copy.
     """
 
     source: Rank
@@ -314,13 +330,13 @@ class CallCommitted(NamedTuple):
 
 
 class RunEpoch(NamedTuple):
-    """Compose and run the stride that begins with an epoch. Call `Member.finished` once `Member.may_finish`."""
+    """Compose and run the stride that begins with `epoch`. Call `Member.finished` once `Member.may_finish` is true."""
 
     epoch: Epoch
 
 
 class ExplainMismatch(NamedTuple):
-    """At the root: end the job with an error that names a channel with one end only. The stride is not committed."""
+    """At the root: end the job with an error that names a channel with only one end. The stride is not committed."""
 
     epoch: Epoch
 
@@ -332,7 +348,10 @@ class CallExit(NamedTuple):
 
 
 class MarkOver(NamedTuple):
-    """Record in the host's memory that the job is over. From then on the host answers a tombstone with this status."""
+    """Record in the host's shared memory that the job is over.
+
+    From then on, the host reacts to a death by writing this final status to etcd instead of starting a recovery.
+    """
 
     status: int
 
@@ -350,9 +369,9 @@ class Leave(NamedTuple):
 
 
 class AwaitNewerDecision(NamedTuple):
-    """The snapshot to restore from is gone, so a newer generation must have begun: wait for its decision.
+    """Wait for the decision of a newer generation, which must have begun because the snapshot to restore is gone.
 
-    If the floor of the host is not above this generation, this is a defect.
+    If the host's floor is not above the current generation, no newer one has begun, and the loss is a bug.
     """
 
     snapshot: SnapshotId

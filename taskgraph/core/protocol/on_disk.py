@@ -1,12 +1,16 @@
-"""Snapshots on disk: the job pauses at a boundary, and writes its live state to a checkpoint. No host keeps a copy.
+"""The rules for a job that keeps its snapshots on disk instead of in memory.
 
-1. A boundary is written only once it is committed. So a vote is about the boundary that its own commit reaches, and the
-   ranks run in lockstep.
-2. No rank goes on before the root has told it the outcome (`Topic.WRITTEN`).
-3. A boundary is safe only if its checkpoint is complete, and etcd knows it. If the write fails, the job goes on.
-4. A write that its rank has stopped waiting for is never published, since the state has changed under it.
-5. A checkpoint of the boundary at which a task has ended the job records the status. No slot does.
-6. A generation that resumes from snapshots in memory writes them first.
+Such a job pauses at a boundary, and writes its live state directly to a checkpoint. No host keeps a copy in a slot.
+
+1. A boundary is written only once it is committed. A vote on the next snapshot therefore concerns the boundary that the
+   same commit reaches, and the ranks run in lockstep.
+2. No rank continues until the root has sent it the outcome of the write (`Topic.WRITTEN`).
+3. A boundary is safe only if its checkpoint is complete and announced in etcd. If the write fails, the job continues.
+4. If a rank stops waiting for its write, the file is never published, because the state may have changed while it was
+   being written.
+5. If a task has ended the job at a boundary, the checkpoint records the exit status, since there is no slot to record
+   it.
+6. A generation that resumes from snapshots in memory writes them to disk before it runs any epoch.
 """
 
 from __future__ import annotations
@@ -21,36 +25,39 @@ from taskgraph.ids import Epoch, Host, Rank
 def is_safe(*, is_complete: bool, is_last: bool) -> bool:
     """Return True if a boundary counts as safe after an attempt to write it.
 
-    The last one always does: a failing store must not keep a job from its result.
+    The job's last boundary always does, so that a failing store cannot keep the job from returning its result.
     """
     return is_complete or is_last
 
 
 def may_publish(*, is_abandoned: bool) -> bool:
-    """Return True if a file that was written from the live state may get its name."""
+    """Return True if a file that was written from the live state may be published under its final name (rule 4)."""
     return not is_abandoned
 
 
 def recorded_status(exit_status: int, *, ran_out: bool) -> int:
-    """Return the status that a checkpoint records. A job that has only run out of epochs may be given more."""
+    """Return the exit status to record in a checkpoint.
+
+    It is `NO_END` if the job merely `ran_out` of epochs, because a later run may ask for more.
+    """
     return NO_END if ran_out else exit_status
 
 
 def is_durable(decision: Decision) -> bool:
-    """Return True if the boundary at which a generation resumes needs no host: a checkpoint or ``init`` has it."""
+    """Return True if a generation's resume boundary can be restored without any host: from a checkpoint or ``init``."""
     return decision.checkpoint is not None or decision.boundary == 0
 
 
 def longest_interval_s(max_lost_s: float, cost_s: float) -> float:
     """Return how long a job may compute between two checkpoints, each of which takes `cost_s`.
 
-    If the limit cannot be met, the job still computes half of the time.
+    If `max_lost_s` is too short to be met, the job still spends half of its time computing.
     """
     return max(0.9 * max_lost_s - cost_s, cost_s)
 
 
 class SnapshotsOnDisk(OwnSnapshots):
-    """Which boundary a rank has to write, and whether it knows the outcome."""
+    """Tracks which boundary a rank has to write to disk, and whether the rank has learned the outcome."""
 
     def __init__(self, decision: Decision, rank: Rank, host: Host) -> None:
         super().__init__(decision, rank, host, (), {})
@@ -59,12 +66,12 @@ class SnapshotsOnDisk(OwnSnapshots):
 
     @property
     def safe(self) -> Epoch:
-        """The newest boundary that needs no host."""
+        """The newest boundary that is safe in the sense of `is_safe` or `is_durable`, or -1."""
         return self._safe
 
     @property
     def are_pending(self) -> bool:
-        """Whether this rank has to write a boundary, or to hear of its outcome."""
+        """Whether this rank has yet to write a boundary, or to learn the outcome of the write."""
         return min(self._written, self._settled) < self._due
 
     @property
@@ -83,7 +90,7 @@ class SnapshotsOnDisk(OwnSnapshots):
         return False
 
     def are_settled(self, safe: Epoch, plan: SnapshotPlan) -> bool:
-        """Return False: the fast path knows only slots."""
+        """Return False, which keeps the compiled fast path off. It supports only snapshots in slots."""
         return False
 
     def reached(self, boundary: Epoch, plan: SnapshotPlan) -> None:
@@ -94,7 +101,7 @@ class SnapshotsOnDisk(OwnSnapshots):
         self._due = boundary
 
     def taken(self) -> list[Sending]:
-        """Note that this rank is done with its files, whether it has written them or not."""
+        """Note that this rank has finished its attempt to write its files, successfully or not."""
         self._written = self._due
         return []
 
@@ -103,7 +110,7 @@ class SnapshotsOnDisk(OwnSnapshots):
         return []
 
     def settle(self, boundary: Epoch, *, is_safe: bool) -> None:
-        """Note the outcome of a boundary."""
+        """Note the outcome of writing `boundary`, as the root has announced it."""
         self._settled = boundary
         if is_safe:
             self._safe = boundary

@@ -1,4 +1,12 @@
-"""Decide when the next snapshot is due: so that snapshots take 1 % of the time, and keep ``max_lost_s``."""
+"""Decide when the next snapshot is due, so that snapshots take about 1 % of the run time and ``max_lost_s`` is met.
+
+The *cost* of a snapshot is the time that a rank spends on it. The next snapshot *pays* once the program has run for
+`WORK_PER_COST` times that cost. It is *needed*, whatever it costs, if waiting longer would let a failure lose more than
+``max_lost_s`` of work (`LossLimit`).
+
+`Pace` derives the interval from recent costs. Graphs use `GraphPace` instead, or `SmallPace` if their state is small
+enough to save every few milliseconds.
+"""
 
 from __future__ import annotations
 
@@ -9,44 +17,50 @@ from itertools import accumulate
 from taskgraph import thresholds
 
 WORK_PER_COST = 100
-"""The program runs so many times as long as a snapshot takes, before the next one."""
+"""The time between two snapshots, as a multiple of the cost of one."""
 EARLY = 0.1
-"""This part of the cost counts after the first boundaries, which get their memory, and after one that has failed."""
+"""The factor that discounts an unrepresentative cost: of a first snapshot, which allocates memory, or a failed one."""
 RECENT = 3
+"""The number of recent snapshots on which an estimate is based."""
 TELL_AFTER = 5
-"""The first boundaries say little: they get their memory."""
+"""The number of snapshots to measure before reporting their cost. The first ones are slow, as they allocate memory."""
 CALLS_WAIT_S = 1.0
-"""Calls of ``on_commit`` that have waited for so long ask for a snapshot."""
+"""Pending ``on_commit`` calls run only after a snapshot. Once they have waited this long, their rank asks for one."""
 WORK_PER_COST_OF_CALLS = 50
-"""However long calls have waited, the program runs so many times as long as the snapshot of a large state takes."""
+"""Replaces `WORK_PER_COST` for a snapshot of large state that ``on_commit`` calls ask for, however long they wait."""
 SMALL_INTERVAL_S = 0.004
-"""Small state is saved this often, whatever that costs. After twice this time, its snapshot is overdue."""
+"""Small state is saved at least this often, whatever the cost. After twice this time, its snapshot is overdue."""
 SHORTEST_INTERVAL_S = 0.001
-"""It is saved no more often than this. The measured cost of a tiny snapshot leaves out the work of planning it."""
+"""Small state is saved at most this often, because the measured cost of a tiny snapshot omits the work to plan it."""
 CALLS_RECENT_S = 0.05
-"""For so long after a call of ``on_commit``, small state is saved in each epoch, so that no further call is late."""
+"""For this long after an ``on_commit`` call, small state is saved in every epoch, so that further calls do not wait."""
 COSTLY_S, COSTLY_SHARE, REVIEW_S = 2.5e-4, 0.25, 0.5
-"""Snapshots are costly if each takes this long, and together they take this share of at least this time."""
+"""Thresholds for the warning that snapshots in every epoch are expensive.
+
+It is given if each takes over `COSTLY_S`, and together they take over `COSTLY_SHARE` of a period of at least
+`REVIEW_S`.
+"""
 
 
 class LimitMissed(str):
-    """The news that ``max_lost_s`` cannot be met. Unlike other news of the pace, it is a warning."""
+    """The message that ``max_lost_s`` cannot be met. Its type marks it as a warning, unlike the other messages here."""
 
 
 def is_small(tasks: int, sizes: Iterable[int]) -> bool:
-    """Return True if a rank with so many tasks, which protect so many bytes each, could save them in each epoch."""
+    """Return True if a rank could afford to save its `tasks` tasks in every epoch, given their `sizes` in bytes."""
     return tasks <= thresholds.SMALL_TASKS and all(total <= thresholds.SMALL_BYTES for total in accumulate(sizes))
 
 
 class Pace:
-    """The time between two snapshots, from what the last ones have cost.
+    """Derives the time between two snapshots from the costs of the latest ones.
 
     Parameters
     ----------
     first
-        So many snapshots count as `EARLY`.
+        The number of initial snapshots whose cost is discounted by `EARLY`.
     recent
-        The fastest of so many snapshots counts. One that waits for a late rank says little.
+        The number of recent snapshots whose minimum cost is used. The minimum ignores snapshots that were slow only
+        because they waited for a late rank.
     """
 
     def __init__(self, *, first: int = 0, recent: int = 1) -> None:
@@ -56,45 +70,48 @@ class Pace:
 
     @property
     def due_s(self) -> float:
-        """How long after the last snapshot the next one pays."""
+        """The time from the last snapshot until the next one pays, in seconds."""
         return WORK_PER_COST * min(self._costs_s, default=0.0)
 
     def note(self, cost_s: float, *, is_warm: bool = False, has_hosts: bool = False) -> None:
-        """Note what a snapshot has cost.
+        """Record the cost of a snapshot.
 
         Parameters
         ----------
         is_warm
-            Whether a large state has found its memory ready. Later snapshots are then as fast as this one.
+            Whether the state is large, and the memory for its snapshot had already been allocated. The cost is then
+            representative of later snapshots.
         has_hosts
-            Whether it may still have waited for the memory of a backup.
+            Whether the job has several hosts. Even a warm snapshot may then have waited for a backup to allocate
+            memory.
         """
         is_first, self._first = self._first > 0, self._first - 1
         if is_warm:
             if not (has_hosts or self._warm_s):
                 self._costs_s.clear()
             self._warm_s, is_first = cost_s, is_first and has_hosts
-        elif self._warm_s:  # it could not wait for its memory
+        elif self._warm_s:  # this snapshot came before its memory was ready, so its cost is not typical
             cost_s = min(cost_s, 2 * self._warm_s)
         self._costs_s = [*self._costs_s, cost_s * EARLY if is_first else cost_s][-self._recent :]
 
 
 def retry_s(cost_s: float) -> float:
-    """Return how long after a failed attempt at a snapshot the next one pays, given what it has cost."""
+    """Return how long to wait before trying again, after a failed attempt at a snapshot that took `cost_s`."""
     return WORK_PER_COST * EARLY * cost_s
 
 
 class LossLimit:
-    """Follows the boundaries of a job.
+    """Schedules a job's snapshots so that a failure loses at most ``max_lost_s`` of work.
 
     Parameters
     ----------
     limit_s
-        The option. None: there is no limit.
+        The option ``max_lost_s``, or None if there is no limit.
     has_backups
-        Whether other hosts get copies. A boundary is then safe only at the next one, so two intervals may be lost.
+        Whether copies are sent to other hosts. A snapshot then becomes safe only at the next one, so a failure may lose
+        two intervals.
     unit
-        What the program does between two boundaries, for the message.
+        The word for the program's iterations in messages: "steps" or "epochs".
     """
 
     def __init__(self, limit_s: float | None, *, has_backups: bool, unit: str = "steps") -> None:
@@ -106,25 +123,29 @@ class LossLimit:
 
     @property
     def period_s(self) -> float:
-        """The longest time from the end of one boundary to the end of the next."""
+        """The longest allowed time from the end of one snapshot to the end of the next."""
         return math.inf if self._limit_s is None else self._limit_s / self._intervals
 
     @property
     def due_s(self) -> float:
-        """How long after a boundary the next one is due. It waits for the end of a step, and takes time itself."""
+        """The time from one snapshot until the next one is due.
+
+        This is shorter than `period_s` by the largest recent delay, because a snapshot that is due has to wait for the
+        end of a step, and then takes time itself.
+        """
         if self._limit_s is None:
             return math.inf
         return max(0.0, 0.9 * self.period_s - max(self._lates_s, default=self.period_s / 2))
 
     def note(self, planned_s: float, period_s: float, cost_s: float) -> str | None:
-        """Note a boundary. Return what the limit costs, once.
+        """Record a snapshot. Once, after `TELL_AFTER` snapshots, return a message on the cost of meeting the limit.
 
         Parameters
         ----------
         planned_s, period_s
-            How long after the one before it was due, and when it was over.
+            The time from the previous snapshot until this one was due, and until it was complete.
         cost_s
-            How long the program has stood still for it.
+            The time for which this snapshot paused the program.
         """
         self._lates_s = [*self._lates_s, max(0.0, period_s - planned_s)][-RECENT:]
         self._count += 1
@@ -141,12 +162,14 @@ class LossLimit:
 
 
 class SmallPace:
-    """When the next snapshot pays for a rank with small state. `GraphPace` explains the parameters.
+    """Tracks when the next snapshot pays for a rank with small state. The parameters are as for `GraphPace`.
 
     Attributes
     ----------
-    due_at, overdue_at
-        From when on a boundary should have a snapshot, and a late one if none was planned.
+    due_at
+        The time from which the rank votes for a snapshot.
+    overdue_at
+        The time from which the rank also asks for a late snapshot (`Vote.OVERDUE`) if none is planned.
     """
 
     def __init__(self, now: float, spent_s: float) -> None:
@@ -154,7 +177,7 @@ class SmallPace:
         self.due_at = self.overdue_at = now
 
     def saving(self, now: float, spent_s: float) -> None:
-        """Note that a snapshot begins, and how long all before it have taken."""
+        """Note that a snapshot begins. `spent_s` is the total time spent on all earlier ones."""
         if spent_s > self._spent_s:
             self._pace.note(spent_s - self._spent_s)
         self._spent_s = spent_s
@@ -163,18 +186,18 @@ class SmallPace:
 
 
 class GraphPace:
-    """When the next snapshot of a graph pays for one rank, and when that rank needs it.
+    """Tracks, for one rank of a graph, when the next snapshot pays and when it is needed.
 
-    The cost of a snapshot is all the time that the rank spends on snapshots until the next one. So it includes the
-    copies that the rank stores for others, whenever these arrive, and the time for which they occupy the network.
-    Times are those of one clock, in seconds.
+    The cost of a snapshot is all the time that the rank spends on snapshots until the next one. It therefore includes
+    storing copies for other ranks, whenever they arrive, and the time for which the copies occupy the network. All
+    times are in seconds, and from the same clock.
 
     Parameters
     ----------
     limit
-        Keeps ``max_lost_s``.
+        Determines when ``max_lost_s`` requires a snapshot.
     now, spent_s
-        When the pace begins, and how long all snapshots before have taken.
+        The current time, and the total time that the rank has spent on snapshots so far.
     """
 
     def __init__(self, limit: LossLimit, now: float, spent_s: float) -> None:
@@ -185,36 +208,42 @@ class GraphPace:
         self._saved_at, self._spent_s = now, spent_s
 
     def saving(self, now: float, spent_s: float) -> str | None:
-        """Note that a snapshot begins, and how long all before it have taken. Return what the limit costs, once."""
+        """Note that a snapshot begins, and return the message of `LossLimit.note`, if any.
+
+        `spent_s` is the total time spent on all earlier snapshots.
+        """
         news = None
         cost_s = spent_s - self._spent_s
         if self._count:
             news = self._limit.note(self._limit_s, now - self._saved_at, cost_s)
             self._limit_s = self._limit.due_s
-            earlier_s = self._costs_s[2 - RECENT :] if self._count > 2 else []  # the first one has only been a guess
+            # The first snapshot's discounted cost was only a guess, so drop it as soon as there is a real one.
+            earlier_s = self._costs_s[2 - RECENT :] if self._count > 2 else []
             self._costs_s = [*earlier_s, self._weighed(cost_s)]
         self._count += 1
         self._saved_at, self._spent_s = now, spent_s
         return news
 
     def pays_at(self, spent_s: float) -> float:
-        """Return from when on the next snapshot pays, given how long all have taken so far."""
-        newest_s = [self._weighed(spent_s - self._spent_s)] if spent_s > self._spent_s else []  # else it is to come
+        """Return the time from which the next snapshot pays, given the total time `spent_s` on snapshots so far."""
+        # If no time has been spent since `saving`, the newest snapshot has not been taken yet and has no cost.
+        newest_s = [self._weighed(spent_s - self._spent_s)] if spent_s > self._spent_s else []
         return self._saved_at + WORK_PER_COST * min([*self._costs_s, *newest_s], default=0.0)
 
     def allows_calls_at(self, pays_at: float) -> float:
-        """Return from when on waiting calls may have a snapshot, given when one pays."""
+        """Return the earliest time at which ``on_commit`` calls may cause a snapshot, given the result of `pays_at`."""
         return self._saved_at + (pays_at - self._saved_at) * WORK_PER_COST_OF_CALLS / WORK_PER_COST
 
     def _weighed(self, cost_s: float) -> float:
+        """Return `cost_s`, discounted by `EARLY` if it is the cost of the first snapshot."""
         return cost_s * EARLY if self._count == 1 else cost_s
 
     @property
     def knows_cost(self) -> bool:
-        """Whether a snapshot before the newest has been measured."""
+        """Whether the full cost of any snapshot is known. That is the case once the second snapshot has begun."""
         return bool(self._costs_s)
 
     @property
     def needed_at(self) -> float:
-        """From when on the next snapshot is needed for ``max_lost_s``."""
+        """The time from which ``max_lost_s`` requires the next snapshot."""
         return self._saved_at + self._limit_s

@@ -1,8 +1,9 @@
-"""The bound on how often a rank asks for the same thing again.
+"""Limit how often a rank requests the same data again, so that a bug in the protocol cannot make a job loop forever.
 
-A copy that arrives damaged is requested once more, which mends a flipped bit. If the cause is a fault of the protocol,
-every answer is refused as well, and the job would run forever without progress. So refusals are counted. Time is not,
-because a slow network or a long processor may delay a good answer for any length of time.
+A backup *refuses* a snapshot copy that arrives corrupted, and requests it again. That repairs a flipped bit. But if the
+cause is a bug in the protocol, every new copy is refused as well, and the job would run forever without progress. So
+the refusals are counted. There is no timeout, because a slow network or a long-running processor may delay a valid
+answer for any length of time.
 """
 
 from __future__ import annotations
@@ -24,18 +25,20 @@ class Refusals:
         self._counts: Counter[tuple[Epoch, Hashable]] = Counter()
 
     def count(self, boundary: Epoch, subject: Hashable, what: str) -> None:
-        """Count a refusal of some part of a boundary. `what` describes it, with the reason.
+        """Count one refusal of `subject`, which identifies some data of `boundary`.
+
+        `what` describes the data and the reason for refusing it, for the error message.
 
         Raises
         ------
         ProtocolFault
-            This part has been refused too often.
+            The same data has been refused `MOST_REFUSALS` times.
         """
         self._counts[boundary, subject] += 1
         if self._counts[boundary, subject] >= MOST_REFUSALS:
             raise ProtocolFault(f"{what}, {MOST_REFUSALS} times in a row")
 
     def forget_below(self, safe: Epoch) -> None:
-        """Forget the refusals below the safe boundary, whose snapshots nobody sends any more."""
+        """Forget the refusals for boundaries below `safe`, since their snapshots are no longer sent."""
         for key in [key for key in self._counts if key[0] < safe]:
             del self._counts[key]

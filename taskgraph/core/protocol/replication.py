@@ -1,13 +1,16 @@
-"""Which snapshots a rank takes, keeps, and sends to backups.
+"""Track which snapshots a rank takes, keeps, and sends to the backups of its tasks.
 
-Snapshots belong to hosts. One backup on each other host receives a copy.
+Snapshots belong to hosts rather than ranks, so only one backup on each other host receives a copy. A copy is either
+full or a *delta*: the changes since a *base* snapshot that the backup already has. The *resume boundary* is the
+boundary at which the current generation began.
 
-Rule 1: all tasks take snapshots at the same boundaries; otherwise some failures would leave no common boundary.
-Rule 2: an acknowledgement counts only in its own generation. Exception: a host that the decision lists as a holder of
-the resume boundary has acknowledged that boundary.
-Rule 3: a new backup receives every snapshot from the safe boundary to the resume boundary, oldest first.
-Rule 4: a change names the snapshot that it was computed from.
-Rule 5: a complete snapshot is never written again.
+1. All tasks take snapshots at the same boundaries. Otherwise, some failures would leave no boundary common to all
+   tasks.
+2. An acknowledgement counts only in the generation in which it was sent. As an exception, a host that the decision
+   lists as holding the resume boundary counts as having acknowledged that boundary.
+3. A new backup receives every snapshot from the safe boundary to the resume boundary, oldest first.
+4. A delta names its base, and is applied to no other snapshot.
+5. A complete snapshot is never written again.
 """
 
 from __future__ import annotations
@@ -35,7 +38,7 @@ def has_room(kept: int, slots: int) -> bool:
 
 
 KeptSnapshots = Mapping[tuple[TaskId, Epoch], SnapshotId]
-"""The valid snapshots of a rank's own tasks on its host. For each task and boundary, that of the highest generation."""
+"""The valid snapshots of a rank's tasks on its host, by task and boundary. The highest generation wins a tie."""
 
 
 def valid_of(
@@ -51,7 +54,7 @@ def valid_of(
 
 
 def to_restore(decision: Decision, rank: Rank, kept: KeptSnapshots) -> Restore | AwaitNewerDecision:
-    """Return how a rank enters the generation: what it restores or builds, and the tasks that it is a backup of."""
+    """Return the action with which `rank` enters a generation: the tasks that it restores, rebuilds and backs up."""
     snapshots = []
     rebuild = []
     rebuilt = frozenset(decision.rebuild)
@@ -75,10 +78,11 @@ def ends_with(decision: Decision, epochs: int | None, no_end: int) -> int:
 
 
 def to_fence(decision: Decision, rank: Rank, contacts: Collection[Rank]) -> tuple[Rank, ...]:
-    """Return the ranks to which a rank sends `Topic.FENCED`, given its contacts in its previous generation.
+    """Return the ranks to which `rank` sends `Topic.FENCED`, given its `contacts` in its previous generation.
 
-    A rank that this generation does not include may be alive, cut off from etcd, and waiting for a decision. It is sure
-    to hear only its former contacts. They may all be gone, so the root tries too: they may have shared a channel.
+    A rank that was excluded from this generation may still be alive, cut off from etcd, and waiting for a decision. The
+    only ranks that it is sure to listen to are its former contacts, so they notify it. All of them may be dead, so the
+    root notifies it too. That message arrives if the root and the excluded rank have shared a channel.
     """
     return tuple(gone for gone in decision.gone if gone in contacts or rank == decision.live[0])
 
@@ -102,7 +106,7 @@ class Sending(NamedTuple):
 
 
 class Replication:
-    """Which hosts have which snapshots of the tasks that a rank runs, in one generation.
+    """Tracks, within one generation, which hosts have which snapshots of the tasks that a rank runs.
 
     Attributes
     ----------
@@ -122,7 +126,8 @@ class Replication:
             for task, others in self._backups.items()
             for other in others
         }
-        self._num_acked = Counter(self._acked.values())  # most messages ask for the lowest boundary
+        # Most messages need the lowest acknowledged boundary. Counting the backups per boundary makes that cheap.
+        self._num_acked = Counter(self._acked.values())
         self._base: dict[tuple[TaskId, Host], SnapshotId] = {}
 
     @property
@@ -159,7 +164,7 @@ class Replication:
         ]
 
     def refill(self, held: Iterable[SnapshotId]) -> list[Sending]:
-        """Return the copies of existing snapshots that backups lack. Called once, after a restore."""
+        """Return the copies of the `held` snapshots that backups lack (rule 3). Called once, after a restore."""
         snapshots: dict[TaskId, list[SnapshotId]] = {task: [] for task in self._backups}
         for snapshot in sorted(held, key=lambda snapshot: snapshot.boundary):
             snapshots[snapshot.task].append(snapshot)
@@ -191,7 +196,7 @@ class Replication:
 
 
 def other_hosts(decision: Decision, host: Host, task: TaskId) -> dict[Host, Rank]:
-    """Return the backups that receive copies: the first one on each host except the primary's."""
+    """Return the backups of `task` that receive copies: the first one on each host other than the primary's `host`."""
     others: dict[Host, Rank] = {}
     for rank in decision.layout.replicas[task][1:]:
         if decision.host_of[rank] != host:
@@ -210,7 +215,7 @@ def to_refill(own: Iterable[SnapshotId], safe: Epoch, boundary: Epoch) -> list[S
 
 
 def arrived(source: Rank, snapshot: SnapshotId, base: SnapshotId | None, held: Collection[SnapshotId]) -> RankAction:
-    """Return the action for a copy that a backup has received. `held`: the complete snapshots on its host."""
+    """Return what a backup does with a copy that it has received. `held` are the complete snapshots on its host."""
     copy = Copy(snapshot.task, snapshot.boundary).encode()
     if is_duplicate(any(other[:3] == snapshot[:3] for other in held)):
         return Send(source, Topic.ACK, copy)
@@ -225,7 +230,7 @@ def is_duplicate(already_complete: bool) -> bool:
 
 
 def has_base(base: SnapshotId, held: Iterable[SnapshotId]) -> bool:
-    """Return True if a host with these complete snapshots can apply changes since `base`."""
+    """Return True if a host whose complete snapshots are `held` can apply a delta against `base`."""
     return any(snapshot[:3] == base[:3] for snapshot in held)
 
 
@@ -235,9 +240,9 @@ class OwnSnapshots:
     Attributes
     ----------
     restore
-        The action that enters the generation.
+        The action with which the rank enters the generation.
     slots
-        See `SnapshotPlan`.
+        The maximum number of snapshots per task that the host keeps in this generation.
     """
 
     def __init__(
@@ -267,7 +272,8 @@ class OwnSnapshots:
     @property
     def can_begin(self) -> bool:
         """Whether a snapshot is due and has a free slot."""
-        # A task that was rebuilt takes the snapshot of a boundary that the other tasks already have.
+        # Do not count the current boundary. If it is kept already, the snapshot that is due belongs to a rebuilt task,
+        # which is only catching up with the rank's other tasks.
         return bool(self._pending) and has_room(len(self._kept) - (self._boundary in self._kept), self.slots)
 
     @property
@@ -291,15 +297,19 @@ class OwnSnapshots:
         return self._replication.backups
 
     def are_settled(self, safe: Epoch, plan: SnapshotPlan) -> bool:
-        """Return True if exactly the snapshots since `safe` are kept, and every backup has that of `safe`."""
+        """Return True if exactly the planned snapshots from `safe` on are kept, and all backups have reached `safe`.
+
+        The compiled fast path may take over only in this state.
+        """
         if not self.tasks:
             return True
         return self._kept.keys() == plan.kept(safe, self._boundary) and self._replication.all_have(safe)
 
     def copies_of(self, boundary: Epoch, generation: Generation, plan: SnapshotPlan) -> list[Sending]:
-        """Return the copies to send of the snapshots of `boundary`, which the fast path has taken."""
+        """Return the copies to send after the compiled fast path has taken the snapshots of `boundary`."""
         before = plan.newest(boundary - 1)
-        if before > self._replication.newest:  # compiled code has sent its copies without asking for them here
+        # If the fast path has sent the previous snapshots itself, record them now: they are the bases of the deltas.
+        if before > self._replication.newest:
             self._replication.saved([SnapshotId(task, before, generation) for task in self.tasks], before)
         snapshots = [SnapshotId(task, boundary, generation) for task in self.tasks]
         return self._replication.saved(snapshots, boundary)
@@ -320,7 +330,7 @@ class OwnSnapshots:
         self._pending = due(boundary, plan, self.tasks)
 
     def must_have(self, boundary: Epoch) -> None:
-        """Make a snapshot of `boundary` due unless it exists. The job ends there, whatever the plan is."""
+        """Make a snapshot of `boundary` due unless it exists. The job ends there, so it needs one despite the plan."""
         if any(self.find(task, boundary) is None for task in self.tasks):
             self._pending = self.tasks
 

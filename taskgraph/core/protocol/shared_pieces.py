@@ -1,14 +1,16 @@
-"""When a backup stores the copy of a snapshot that leaves out the state which all tasks share.
+"""Decide when a backup may store a snapshot copy that refers to shared state instead of containing it.
 
-A host stores each *piece* of that state once for each boundary, under its digest. A snapshot has only the digests, and
-so does its copy. The tasks of the backup's own host write the same pieces at about the same time, so as a rule none is
-sent. To the rest of the protocol, a copy that waits for its pieces is a message that is still on its way.
+A host stores each *piece* (array) of the state that all tasks share once per boundary, keyed by its digest. Snapshots
+and their copies contain only the digests. The tasks on the backup's host write the same pieces at about the same time,
+so usually no piece has to be sent, and a copy only has to wait for them. The rest of the protocol treats a waiting copy
+like a message that is still in flight.
 
-Rule 1: a copy is stored, and so acknowledged, only when its host has all of its pieces.
-Rule 2: the copies of a task are stored in the order in which they have arrived.
-Rule 3: the backup asks for the pieces that are still missing when its host has saved the boundary.
-Rule 4: a host that fences a generation first frees the snapshots whose pieces are gone, and then publishes the others.
-Any rank frees the pieces below the safe boundary, but each frees only its own snapshots.
+1. A copy is stored, and thus acknowledged, only once the backup's host has all of its pieces.
+2. The copies of a task are stored in the order in which they arrived.
+3. Once its own host has saved the boundary, the backup requests the pieces that are still missing.
+4. A host that fences a generation frees the snapshots whose pieces are gone, before it publishes its inventory. Such
+   snapshots can exist because any rank frees the pieces below the safe boundary, whereas each rank frees only its own
+   snapshots.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ _Copy = TypeVar("_Copy")
 
 
 class PieceList(NamedTuple):
-    """Some pieces of a boundary: those that a backup asks for, or those that a message brings."""
+    """Identifies pieces of one boundary, in a backup's request or in the message that delivers them."""
 
     boundary: Epoch
     digests: tuple[Digest, ...]
@@ -47,22 +49,22 @@ class PieceList(NamedTuple):
 
 
 def has_pieces(digests: Iterable[Digest], held: Container[Digest]) -> bool:
-    """Return True if a host that holds these pieces of its boundary may store a copy."""
+    """Return True if a copy that refers to `digests` may be stored on a host that has the pieces `held` (rule 1)."""
     return all(digest in held for digest in digests)
 
 
 def is_next(task: TaskId, waiting: Container[TaskId]) -> bool:
-    """Return True if a copy may be stored, given the tasks of which an earlier one waits."""
+    """Return True if a copy of `task` may be stored. `waiting` are the tasks that have an earlier copy waiting."""
     return task not in waiting
 
 
 def may_ask(boundary: Epoch, saved: Epoch) -> bool:
-    """Return True if a backup asks for missing pieces, given the newest boundary that its host has saved."""
+    """Return True if a backup may request pieces of `boundary`. `saved` is the newest boundary its host has saved."""
     return boundary <= saved
 
 
 def is_restorable(digests: Iterable[Digest], held: Container[Digest]) -> bool:
-    """Return True if a host that holds these pieces of its boundary may publish a snapshot."""
+    """Return True if a snapshot that refers to `digests` may be published by a host that has the pieces `held`."""
     return all(digest in held for digest in digests)
 
 
@@ -74,12 +76,12 @@ class _Waiting(NamedTuple, Generic[_Copy]):
 
 
 class WaitingCopies(Generic[_Copy]):
-    """The copies that a rank has received in one generation, and has not stored for lack of pieces.
+    """The copies that a rank has received in one generation, but cannot store yet because pieces are missing.
 
     Parameters
     ----------
     discard
-        Frees what belongs to a copy that will never be stored.
+        Called to release the resources of a copy that will never be stored.
     """
 
     def __init__(self, discard: Callable[[_Copy], object] = lambda copy: None) -> None:
@@ -90,27 +92,30 @@ class WaitingCopies(Generic[_Copy]):
         self._refusals = Refusals()
 
     def add(self, source: Rank, snapshot: SnapshotId, digests: Collection[Digest], copy: _Copy) -> None:
-        """Take a copy that has arrived. While any copy waits, those without pieces have to come here too."""
+        """Queue a copy that has arrived.
+
+        While any copy is waiting, even copies that refer to no pieces must be queued, to preserve the order (rule 2).
+        """
         self.copies.append(_Waiting(source, snapshot, digests, copy))
 
     def received(self, pieces: PieceList) -> None:
-        """Note that pieces have arrived. One that was damaged on its way is asked for again."""
+        """Note that `pieces` have arrived. If one of them was corrupted, the next `review` requests it again."""
         self._asked.get(pieces.boundary, set()).difference_update(pieces.digests)
         self._answered.get(pieces.boundary, set()).update(pieces.digests)
 
     def review(
         self, saved: Epoch, safe: Epoch, held_at: Callable[[Epoch], Container[Digest]]
     ) -> tuple[list[tuple[Rank, _Copy]], list[tuple[Rank, PieceList]]]:
-        """Return the copies to store now, each with its source, and the pieces to ask ranks for.
+        """Return the copies that can be stored now, and the pieces to request. Each comes with the copy's source rank.
 
         Parameters
         ----------
         saved
             The newest boundary that the tasks of this host have saved, as far as this rank can tell.
         safe
-            The safe boundary. A copy of an earlier one is dropped, since its source may have freed the pieces.
+            The safe boundary. Copies of earlier boundaries are dropped, since their source may have freed the pieces.
         held_at
-            Returns the pieces of a boundary that this host has.
+            Given a boundary, returns the digests of the pieces that this host has for it.
 
         Raises
         ------

@@ -1,12 +1,13 @@
-"""The boundaries at which all ranks take snapshots: a fixed grid, or those that the commits choose.
+"""Choose the boundaries at which all ranks take snapshots: at a fixed interval, or by a vote with each commit.
 
-Ranks have their own clocks and their own costs, but must take snapshots at the same boundaries. So each sends a `Vote`
-with its contribution, and the commit has the outcome. That costs no message. A rank takes its snapshot before it
-contributes, so the vote at the end of epoch e is about the end of the next epoch: boundary e + 2.
+Each rank has its own clock and its own snapshot costs, but all ranks must take snapshots at the same boundaries. So
+each rank adds a `Vote` to its report that an epoch is finished (its *contribution*), and the commit carries the
+outcome. This needs no extra message. A rank takes its snapshot before it contributes, so the vote at the end of epoch e
+comes too late for boundary e + 1. It decides on the end of the next epoch, which is boundary e + 2.
 
-An epoch may turn out to be long after such a vote has passed over its end. If the state of all ranks is small, the
-commit can then choose the boundary e + 1 too, at which all ranks are waiting. They take a *late* snapshot, and go on
-once it is safe.
+After the ranks have voted against a snapshot at the end of an epoch, that epoch may turn out to be long. If every rank
+has small state, the commit of such an epoch e can therefore also choose boundary e + 1, at which all ranks are waiting.
+They take a *late* snapshot there, and continue once it is safe.
 """
 
 from __future__ import annotations
@@ -18,56 +19,61 @@ from typing import NamedTuple
 from taskgraph.ids import Epoch
 
 SLOTS = 3
-"""The most snapshots of a task that a host keeps, the safe one included."""
+"""The maximum number of snapshots of a task that a host keeps, including the safe one."""
 FEW_SLOTS = 2
-"""The same for a large state. The third slot only lets a rank save again before its last snapshot is safe."""
+"""Replaces `SLOTS` for large state. With two slots, a rank cannot save again until its last snapshot is safe."""
 ON_DISK = 0
 """The number of slots of a job whose snapshots are its checkpoints (`taskgraph.core.protocol.on_disk`)."""
 
 REMEMBERED = SLOTS + 1
-"""So many chosen boundaries can lie above the safe one: a rank that waits for a slot still contributes."""
+"""The number of chosen boundaries that a plan remembers, which is the most that can lie above the safe boundary.
+
+It exceeds `SLOTS` because a rank that is waiting for a free slot still contributes to commits.
+"""
 
 AHEAD = 2
-"""In lockstep, a vote at the end of an epoch is about the boundary with a number that is so much higher."""
+"""In lockstep, the vote at the end of epoch e decides on boundary ``e + AHEAD``."""
 
 
 class Vote(IntEnum):
-    """What a rank thinks of a snapshot at the end of the next epoch. The highest vote counts; an odd one says no.
+    """A rank's vote on a snapshot at the end of the next epoch. The highest vote wins, and odd values mean no.
 
-    The lowest three are those of a rank with small state, in lockstep. So they count only if all ranks are like that.
+    Only a rank that has small state and runs in lockstep casts the lowest three votes. One of them therefore wins only
+    if this is true of all ranks.
     """
 
     CHEAP = 0
-    """It can afford one."""
+    """Yes: the rank has small state, and can afford a snapshot."""
     SOON = 1
-    """It can afford one within milliseconds."""
+    """No, but the rank will be able to afford a snapshot within milliseconds."""
     OVERDUE = 2
-    """It wants one, and a late one of the boundary that it has just reached."""
+    """Yes, and the rank also wants a late snapshot of the boundary that it has just reached."""
     PAYS = 4
-    """It can afford one, and no late one."""
+    """Yes: the rank can afford a snapshot, but not a late one."""
     LATER = 5
-    """The last one has cost it too much."""
+    """No: the rank's last snapshot was too expensive to take another yet."""
     WANTED = 6
-    """Its calls of ``on_commit`` have waited long."""
+    """Yes: the rank's ``on_commit`` calls have waited a long time for a snapshot."""
     TOO_SOON = 7
-    """The last one has cost it so much that the calls of all ranks have to wait."""
+    """No, even if ``on_commit`` calls are waiting on other ranks: the rank's last snapshot was too expensive."""
     NEEDED = 8
-    """It needs one, whatever that costs the others."""
+    """Yes: the rank needs a snapshot, whatever that costs the other ranks."""
 
 
 def first_chosen(safe: Epoch, boundary: Epoch) -> tuple[Epoch, ...]:
-    """Return the boundaries that count as chosen when a generation resumes at `boundary`.
+    """Return the boundaries that count as chosen for a snapshot when a generation resumes at `boundary`.
 
-    Nobody has voted on the next one. And a rank without tasks does not know where the snapshots above `safe` lie that
-    the others have kept, so there are as many as there can be.
+    They include ``boundary + 1``, because no vote on it has taken place. Other ranks may also have kept snapshots
+    between `safe` and `boundary`. A rank without tasks cannot know which, so all ranks assume as many as the slots
+    allow.
     """
     return tuple(range(min(boundary, max(safe, boundary + AHEAD - SLOTS)), boundary + AHEAD))
 
 
 def fills_slots(chosen: Sequence[Epoch], safe: Epoch, committed: Epoch, slots: int) -> bool:
-    """Return True if the snapshots from `safe` to `committed` take all slots.
+    """Return True if the snapshots from `safe` to `committed` occupy all slots.
 
-    It does not matter whether the next boundary is chosen. The job may end there, and then needs a snapshot too.
+    It does not matter whether the next boundary is chosen: the job may end there, and then needs a slot in any case.
     """
     return 1 + sum(safe < boundary <= committed for boundary in chosen) >= slots
 
@@ -78,13 +84,13 @@ class SnapshotPlan(NamedTuple):
     Attributes
     ----------
     every
-        Epochs between two snapshots; None: the commits choose.
+        The fixed number of epochs between two snapshots, or None if votes choose the boundaries.
     chosen
-        The newest boundaries that they have chosen, ascending.
+        The newest boundaries that votes have chosen, in ascending order.
     choices
-        How many they have chosen, in all generations.
+        The number of such choices so far, over all generations.
     slots
-        The most snapshots of a task that a host keeps in this generation. All ranks must agree on it.
+        The maximum number of snapshots of a task that a host keeps in this generation. All ranks must agree on it.
     """
 
     every: int | None
@@ -97,7 +103,7 @@ class SnapshotPlan(NamedTuple):
         return self if self.every else SnapshotPlan(None, first_chosen(safe, boundary), self.choices + 1)
 
     def after(self, boundary: Epoch, vote: int) -> SnapshotPlan:
-        """Return the plan after a commit, given the highest vote of all ranks on the boundary of the next commit."""
+        """Return the plan after a commit that carries the winning `vote` on a snapshot at `boundary`."""
         if self.every or vote % 2:
             return self
         return SnapshotPlan(None, (*self.chosen, boundary)[-REMEMBERED:], self.choices + 1, self.slots)
@@ -119,13 +125,13 @@ class SnapshotPlan(NamedTuple):
         return self.choices - sum(chosen > boundary for chosen in self.chosen)
 
     def kept(self, safe: Epoch, boundary: Epoch) -> set[Epoch]:
-        """Return the boundaries whose snapshots are kept: `safe`, and all from there to `boundary`."""
+        """Return the boundaries whose snapshots are kept: `safe`, and the planned ones from there to `boundary`."""
         if self.every:
             return {safe, *range(-(-safe // self.every) * self.every, boundary + 1, self.every)}
         return {safe, *[chosen for chosen in self.chosen if safe <= chosen <= boundary]}
 
     def may_lack_slot(self, safe: Epoch, committed: Epoch) -> bool:
-        """Return True if a rank may lack a free slot at the boundary after `committed`. No rank can be further."""
+        """Return True if a rank may lack a free slot at the boundary after `committed`, the furthest it can reach."""
         if self.slots == ON_DISK:
             return False
         if self.every:

@@ -1,20 +1,23 @@
-"""How the option ``lookahead`` groups epochs into strides, and lets a rank run ahead of the commit.
+"""Group epochs into strides, so that the option ``lookahead`` can let a rank run ahead of the commits.
 
-Without a lookahead, a rank waits after each epoch until all ranks have finished it. With one, the ranks commit several
-epochs at once, a *stride*, and each runs the next stride while that commit travels. Everything else in the protocol
-stays as it is, with strides in place of epochs: a rank takes snapshots only between strides, votes once for each, and
-has at most one report on its way. So a stride needs one commit, however short its epochs are.
+Without a lookahead, a rank waits after each epoch until all ranks have finished it. With a lookahead, the ranks commit
+several epochs at once, a *stride*, and each rank runs the next stride while that commit is in flight. The rest of the
+protocol is unchanged, with strides in place of epochs: a rank takes snapshots only between strides, votes once per
+stride, and has at most one report in flight. A stride thus needs only one commit, however short its epochs are.
 
-Rule 1: all ranks know the strides without a message. They end at the multiples of their length and of the grid.
-Rule 2: a rank finishes a stride only when the one before is committed (`may_finish`). That commit says whether the
-stride ends with a snapshot. So a rank is at most two strides, less one epoch, beyond the last commit.
-Rule 3: a generation begins in *lockstep*, with strides of one epoch and a wait after each. It stays so while the tasks
-are first audited, and while the job repeats epochs (`Repeat`). It returns to that for good if a rank finds state that
-is not protected: what has run ahead could then not be undone.
-Rule 4: that a rank has entered an epoch proves only that those a lookahead earlier are committed (`known_committed`).
+1. All ranks can compute the strides without communication. Strides end at multiples of the stride length, and at
+   multiples of the fixed snapshot interval (the *grid*) if there is one.
+2. A rank finishes a stride only once the previous stride is committed (`may_finish`), because that commit says whether
+   the current stride ends with a snapshot. A rank is therefore at most two strides minus one epoch beyond the last
+   commit.
+3. A generation begins in *lockstep*, with strides of one epoch and a wait after each. It stays in lockstep during the
+   first audits for unprotected state, and while the job repeats epochs (`Repeat`). It returns to lockstep permanently
+   if a rank finds unprotected state, because epochs that have run ahead could then not be undone.
+4. If a rank has entered epoch e, this proves only that the epochs before ``e - lookahead`` are committed
+   (`known_committed`).
 
-What has run ahead may turn out to be beyond the end of the job (`core.protocol.halting`), or beyond an error. The
-job then goes back to a snapshot, as for a move, and repeats the epochs up to there in lockstep.
+Epochs that have run ahead may turn out to lie beyond the end of the job (`core.protocol.halting`), or beyond an error.
+The job then rolls back to a snapshot, as for a move, and repeats the epochs up to that point in lockstep.
 """
 
 from __future__ import annotations
@@ -28,10 +31,10 @@ UNBOUNDED: Epoch = 2**62
 """A boundary that no job reaches. It is also the watermark of a rank without tasks, which must not limit a minimum."""
 
 LONGEST_STRIDE = 64
-"""A report has one bit for each epoch of its stride."""
+"""The maximum number of epochs in a stride. A rank's report has a 64-bit field with one bit for each of them."""
 
 AUDITED_EPOCHS = 5
-"""A generation runs so many epochs in lockstep: the four of the first audits, and one to spread their findings."""
+"""The number of lockstep epochs that begin a generation: four with audits, and one to distribute their findings."""
 
 
 def stride_length(lookahead: int) -> int:
@@ -42,24 +45,28 @@ def stride_length(lookahead: int) -> int:
 def shortened(lookahead: int, epochs: int) -> int:
     """Return a lookahead whose strides have at most `epochs` epochs.
 
-    They divide the old ones, so a boundary that was reserved for a checkpoint still lies between two of them.
+    The new stride length divides the old one, so a boundary that was reserved for a checkpoint still lies between two
+    strides.
     """
     length = stride_length(lookahead)
     return 2 * max(part for part in range(1, max(epochs, 1) + 1) if length % part == 0) - 1
 
 
 def may_finish(start: Epoch, committed: Epoch) -> bool:
-    """Return True if a rank may report the stride that begins at `start`, when all below `committed` are committed."""
+    """Return True if a rank may report the stride that begins at `start`: all earlier epochs must be committed."""
     return committed >= start
 
 
 def error_counts(epoch: Epoch, committed: Epoch) -> bool:
-    """Return True if an error in an epoch ends the job. An earlier epoch that is not committed may be the last one."""
+    """Return True if an error in `epoch` can be acted on, because all earlier epochs are committed.
+
+    Otherwise the job may still end in one of those earlier epochs, in which case `epoch` should never have run.
+    """
     return epoch <= committed
 
 
 def known_committed(entered: Epoch, lookahead: int) -> Epoch:
-    """Return the boundary up to which all epochs are committed, given that a rank has entered an epoch."""
+    """Return the boundary up to which all epochs must be committed, given that a rank has `entered` this epoch."""
     return entered - lookahead
 
 
@@ -69,9 +76,10 @@ class Repeat(NamedTuple):
     Attributes
     ----------
     until
-        The boundary up to which it does so.
+        The boundary up to which the generation stays in lockstep.
     status
-        The job ends there with this status, whichever task calls ``shutdown`` on the way. `NO_END`: it goes on.
+        The status with which the job ends at `until`, regardless of which tasks call ``shutdown`` during the
+        repetition. `NO_END` if the job continues.
     """
 
     until: Epoch
@@ -84,11 +92,11 @@ class Strides(NamedTuple):
     Attributes
     ----------
     length
-        The most epochs of a stride.
+        The maximum number of epochs in a stride.
     grid
-        The multiples of this number need a snapshot, so strides end there too; 0: there is none.
+        The fixed number of epochs between snapshots, or 0 if there is none. Strides also end at its multiples.
     start, stop
-        Ranks run ahead at the boundaries from `start` to below `stop`. Before and after these, they are in lockstep.
+        Ranks run ahead at the boundaries in ``range(start, stop)``, and are in lockstep at all others.
     """
 
     length: int = 1
@@ -107,11 +115,11 @@ class Strides(NamedTuple):
         return cls(stride_length(lookahead), grid or 0, start, UNBOUNDED if epochs is None else epochs)
 
     def runs_ahead(self, boundary: Epoch) -> bool:
-        """Return True if a rank that reaches a boundary goes on without waiting for its commit."""
+        """Return True if a rank that reaches `boundary` continues without waiting for its commit."""
         return self.start <= boundary < self.stop
 
     def is_lockstep(self, epoch: Epoch) -> bool:
-        """Return True if no rank begins an epoch before the one before is committed, nor the next before this is."""
+        """Return True if all ranks wait for a commit both before and after `epoch`."""
         return not self.runs_ahead(epoch) and not self.runs_ahead(epoch + 1)
 
     def after(self, boundary: Epoch) -> Epoch:
@@ -122,9 +130,10 @@ class Strides(NamedTuple):
         return min(end, (boundary // self.grid + 1) * self.grid) if self.grid else end
 
     def stopped_after(self, boundary: Epoch) -> Strides:
-        """Return the strides if lockstep is to return, as the commit up to a boundary has said.
+        """Return the strides after the commit up to `boundary` has ordered a return to lockstep.
 
-        Ranks may be in the next stride already, but none can leave it without that commit.
+        Lockstep begins one stride later. Ranks may already be in that stride, but none can finish it without this
+        commit.
         """
         return self._replace(stop=min(self.stop, self.after(boundary)))
 
