@@ -1,13 +1,15 @@
-"""A move: a generation that begins without a death, to give tasks to other ranks.
+"""Plan a move: a generation that begins without a death, in order to run tasks on other ranks.
 
-It goes the way of a recovery. The hosts fence the old generation and publish their snapshots, and the next decision has
-the new layout. So a move is safe at any moment, and a death within it is like one within a recovery. The rules:
+A move follows the same procedure as a recovery. The hosts fence the old generation and publish their inventories of
+snapshots, and the next decision contains the new layout. A move is therefore safe at any moment, and a death during a
+move is handled like a death during a recovery. The rules:
 
-1. A task moves only to a host that holds its snapshot. Otherwise the move only adds a backup there, and is asked for
-   again once a later boundary is safe. All tasks move together.
-2. For a host that lacks only the newest snapshots, the job resumes at an older boundary, but not below the safe one.
+1. A task moves only to a host that holds its snapshot. If any destination lacks one, no task moves yet. The decision
+   only adds backups at the destinations, and the move is requested again once a later boundary is safe.
+2. If a destination lacks only the newest snapshots, the job rolls back to an older boundary, but never below the safe
+   one.
 3. Nothing moves at the boundary at which the job ends.
-4. A decision that follows a death does not move tasks, and drops the backups that a move has added.
+4. A decision that follows a death does not carry out a move, and drops the backups that were added to prepare one.
 """
 
 from __future__ import annotations
@@ -23,22 +25,25 @@ from taskgraph.ids import Epoch, Host, Rank
 
 
 def has_snapshot(host: Host, holding: Set[Host]) -> bool:
-    """Return True if a task can move to a host. One that no host holds is rebuilt, which any host can do."""
+    """Return True if a task can move to `host`, given the hosts that are `holding` its snapshot.
+
+    If no host holds the snapshot, the task is rebuilt, which any host can do.
+    """
     return not holding or host in holding
 
 
 def may_move(exit_status: int) -> bool:
-    """Return True if tasks may move at a boundary. At the last one, ``exit`` may have been called already."""
+    """Return True unless the job ends at the boundary. There, ``exit`` may have run already, and would run twice."""
     return exit_status == NO_END
 
 
 def oldest_for_move(safe: Epoch, resumed: Epoch) -> Epoch:
-    """Return the oldest boundary that a move may go back to, given the one that its generation has resumed from."""
+    """Return the oldest boundary to which a move may roll back. The current generation began at `resumed`."""
     return max(safe, resumed)
 
 
 def is_ready(move: Rebalance, host_of: Mapping[Rank, Host], holders: Sequence[Set[Host]]) -> bool:
-    """Return True if every task can go to its rank, given the hosts that hold the snapshot to resume from."""
+    """Return True if every task can move to its new rank. `holders` has the hosts with each task's snapshot."""
     wanted = runs(zip(move.primaries, holders, strict=True))
     return all(has_snapshot(host_of[rank], holding) for _, (rank, holding) in wanted)
 
@@ -51,11 +56,14 @@ def moved(
     backups: int,
     placement: Placement,
 ) -> Layout:
-    """Return the layout after a move, or the one that prepares it. The other parameters are those of `relocate`."""
+    """Return the layout after a move or, if the move is not ready, a layout with backups at its destinations.
+
+    The parameters other than `move` are the same as for `relocate`.
+    """
     changes = runs(zip(before.replicas, move.primaries, strict=True))
     if not is_ready(move, host_of, holders):
         return Layout(spread((len(tasks), _with_backup(old, rank, host_of)) for tasks, (old, rank) in changes))
-    # The old primary comes last: it is a backup only if one is missing.
+    # The old primary is listed last, so it becomes a backup only if the task would otherwise have too few.
     promoted = ((len(tasks), tuple(dict.fromkeys((rank, *old[1:], old[0])))) for tasks, (old, rank) in changes)
     return relocate(Layout(spread(promoted)), host_of, holders, backups, placement)
 

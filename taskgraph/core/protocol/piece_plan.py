@@ -1,20 +1,24 @@
-"""How a long value travels in pieces, so that no process sends much more than twice its length.
+"""Plan a collective on a large array, so that no process sends much more than twice the array's size.
 
-The collectives of graphs and of `tg.run` share this plan. `taskgraph.core.tasks.pieces` carries it out.
+The array is split into *pieces*, which are ranges of its elements (*items*). They are unrelated to the pieces of shared
+state. The collectives of graphs and of `tg.run` both use this plan, and `taskgraph.core.tasks.pieces` executes it.
 
-Processes form nested *units*: up to `thresholds.RADIX` processes of a host, then the host, then as many hosts, and so
-on up to all. Each unit divides the items of the value evenly among its processes, so every item has one *owner* in
-every unit. An item travels *up* from its owner in a unit to its owner in the enclosing unit, and then *down* again to
-its owner in each of the inner units, and so at last to every process. Each level takes one round of messages.
+Processes are grouped into nested *units*: up to `thresholds.RADIX` processes of a host, then the whole host, then up to
+`RADIX` hosts, and so on until one unit contains all processes. Each unit divides the items evenly among its processes,
+so every item has one *owner* in every unit. An item first travels *up*, from its owner in a unit to its owner in the
+enclosing unit. It then travels *down* to its owner in each of the inner units, until it has reached every process. Each
+level takes one round of messages.
 
-- An all-reduce combines items on the way up: that is a reduce-scatter, followed by an all-gather. The tree of
-  `core.protocol.reduction_tree` fixes the order of the operations for each item, but not who makes them. A unit
-  keeps one partial result for each of the largest subtrees that it has completely, so any placement of the tasks works.
-- A reduce to a root is the same, but items go down only towards the root.
-- In a broadcast or an all-gather, only the items that a unit has go up, and only those that it lacks come down.
+- An all-reduce combines items on the way up, which makes it a reduce-scatter followed by an all-gather. The tree of
+  `core.protocol.reduction_tree` fixes the order of the operations on each item, but not which process performs them. A
+  unit keeps one partial result for each maximal subtree whose tasks all run within the unit, so any placement of the
+  tasks works.
+- A reduce to a root works the same way, but items travel down only towards the root.
+- In a broadcast or an all-gather, a unit sends up only the items that it has, and gets back only the items that it
+  lacks.
 
-All processes of a host take a share of its traffic with other hosts, and an item enters a host once. The method is
-that of Rabenseifner, "Optimization of collective reduction operations" (2004), with more than two partners in a round.
+All processes of a host share its traffic with other hosts, and each item enters a host only once. This is the method of
+Rabenseifner, "Optimization of collective reduction operations" (2004), with more than two partners per round.
 """
 
 from __future__ import annotations
@@ -28,7 +32,7 @@ from taskgraph import thresholds, trace
 from taskgraph.core.protocol.reduction_tree import middle_of
 
 Span = tuple[int, int]
-"""Items of a value, or places of tasks in their group: the first one, and the one after the last."""
+"""A half-open range (start, stop), either of items or of the positions of tasks in their group."""
 
 
 class Transfer(NamedTuple):
@@ -40,7 +44,7 @@ class Transfer(NamedTuple):
 
 
 class CopyRound(NamedTuple):
-    """A round in which a process sends and receives items that nobody changes. `level` is negative on the way down."""
+    """A round in which a process exchanges items without combining them. `level` is negative on the way down."""
 
     level: int
     sends: list[Transfer]
@@ -53,15 +57,16 @@ class CombiningRound(NamedTuple):
     Attributes
     ----------
     level
-        The height of the unit. It names the round, since processes of unequal units have different numbers of rounds.
+        The height of the unit in the hierarchy. It identifies the round across processes. An index would not, because
+        processes in units of different sizes have different numbers of rounds.
     sends
-        The process sends these items of each partial result that it has.
+        The items that the process sends of each of its partial results.
     receives
-        For each partial result of an inner unit, the transfers that bring the items which this process owns.
+        For each partial result of an inner unit, the transfers that deliver the items which this process owns.
     subtrees
-        The partial results that it has after the round, each named by the places of its tasks.
+        The partial results that the process has after the round, each identified by the positions of its tasks.
     owned
-        The items that it has of them.
+        The items of those partial results that the process holds.
     """
 
     level: int
@@ -72,17 +77,19 @@ class CombiningRound(NamedTuple):
 
 
 class _Unit(NamedTuple):
-    """Some processes, in the order of the items that they own, and the units into which they are divided."""
+    """A group of processes, ordered by the items that they own, and the inner units into which the group is divided."""
 
     processes: list[int]
     inner: Sequence[_Unit] = ()
     level: int = 0
 
     def owned_by(self, process: int, size: int) -> Span:
+        """Return the items that `process` owns in this unit, for an array of `size` items."""
         at, count = self.processes.index(process), len(self.processes)
         return size * at // count, size * (at + 1) // count
 
     def owners_of(self, items: Span, size: int) -> Iterator[Transfer]:
+        """Split the range `items` by owner, and yield each part together with its owner in this unit."""
         (start, stop), count = items, len(self.processes)
         while start < stop:
             at = ((start + 1) * count - 1) // size
@@ -92,33 +99,34 @@ class _Unit(NamedTuple):
 
 
 def _enclosing(units: Sequence[_Unit]) -> _Unit:
-    """Return the unit that encloses some others, with as many levels as `thresholds.RADIX` demands."""
+    """Return a unit that encloses `units`, with intermediate levels if there are more than `thresholds.RADIX`."""
     if len(units) == 1:
         return units[0]
     if len(units) > (radix := thresholds.RADIX):
         trace.took("nested units")
         return _enclosing([_enclosing(units[first : first + radix]) for first in range(0, len(units), radix)])
-    # Sorted by the middle of what they own in their inner units, processes keep a part of those items.
+    # Order the processes by the midpoint of the range that each owns in its inner unit. A process then still owns some
+    # of the same items in the enclosing unit, and need not send those.
     middles = {process: (at + 0.5) / len(unit.processes) for unit in units for at, process in enumerate(unit.processes)}
     return _Unit(sorted(middles, key=middles.__getitem__), units, 1 + max(unit.level for unit in units))
 
 
 class PiecePlan:
-    """The rounds of one process.
+    """The rounds of messages that one process sends and receives.
 
     Parameters
     ----------
     hosts
         The host of each process that takes part. All processes must list them in the same order.
     sources
-        For each task that gives a value, in the order of the tree, its process.
+        The process of each task that contributes a value, in the order of the reduction tree's leaves.
     own
         This process.
 
     Attributes
     ----------
     processes
-        All processes, in the order of the items that they own at the top.
+        All processes, ordered by the items that they own in the outermost unit.
     """
 
     def __init__(self, hosts: Mapping[int, Hashable], sources: Sequence[int], own: int) -> None:
@@ -128,7 +136,8 @@ class PiecePlan:
             of_host.setdefault(host, []).append(_Unit([process]))
         unit = _enclosing([_enclosing(units) for units in of_host.values()])
         self.processes = unit.processes
-        self._levels: list[tuple[_Unit, _Unit]] = []  # from the bottom: a unit of this process, and its inner one
+        # From the innermost level outwards: each unit that contains this process, and its inner unit that does.
+        self._levels: list[tuple[_Unit, _Unit]] = []
         while unit.inner:
             inner = next(inner for inner in unit.inner if own in inner.processes)
             self._levels.insert(0, (unit, inner))
@@ -138,12 +147,12 @@ class PiecePlan:
             self._places.setdefault(process, []).append(place)
         self.subtrees = self._subtrees_of(unit)
         """The partial results that this process has before the first round."""
-        # `lru_cache` would read the method's annotations. Python 3.11 may crash if two threads do that for the first
-        # time at once, as the ranks of `taskgraph.testing.run` can. A partial has none.
+        # Given the method itself, `lru_cache` would read its annotations. Python 3.11 may crash if two threads do that
+        # for the first time at once, as the ranks of `taskgraph.testing.run` can. A partial has no annotations.
         self.combining = lru_cache(8)(partial(self._combining))
 
     def _combining(self, size: int) -> list[CombiningRound]:
-        """Return the way up of a reduction of `size` items."""
+        """Return the upward rounds of a reduction of `size` items."""
         rounds = []
         for unit, own_unit in self._levels:
             owned = unit.owned_by(self.own, size)
@@ -157,7 +166,10 @@ class PiecePlan:
         return rounds
 
     def returning(self, size: int, wanted: Mapping[int, Sequence[Span]] | None = None) -> list[CopyRound]:
-        """Return the way down of a reduction. `wanted` has the items that processes need; None: each needs all."""
+        """Return the downward rounds of a reduction of `size` items.
+
+        `wanted` maps each process to the items that it needs. If it is None, every process needs all items.
+        """
 
         def needs(unit: _Unit) -> list[Span]:
             return [(0, size)] if wanted is None else _of_unit(wanted, unit)
@@ -166,7 +178,7 @@ class PiecePlan:
         return _reversed(rounds)
 
     def spreading(self, size: int, held: Mapping[int, Sequence[Span]]) -> list[CopyRound]:
-        """Return the rounds that bring each item to all processes, from the one process that holds it."""
+        """Return the rounds that deliver all items to all processes. `held` has the items that each starts with."""
         up, down = [], []
         for unit, own_unit in self._levels:
             has = [_of_unit(held, inner) for inner in unit.inner]
@@ -175,7 +187,10 @@ class PiecePlan:
         return up + _reversed(down)
 
     def _up(self, unit: _Unit, own_unit: _Unit, size: int, moving: Sequence[list[Span]]) -> CopyRound:
-        """Return the round that brings some items of each inner unit to their owners in the enclosing one."""
+        """Return the round that sends items from their owners in the inner units to their owners in `unit`.
+
+        `moving` lists the items to send for each inner unit. `own_unit` is the inner unit that contains this process.
+        """
         sends, receives = [], []
         for inner, spans in zip(unit.inner, moving, strict=True):
             for items in _within(spans, unit.owned_by(self.own, size)):
@@ -186,7 +201,7 @@ class PiecePlan:
         return CopyRound(unit.level, sends, receives)
 
     def _subtrees_of(self, unit: _Unit) -> list[Span]:
-        """Return the largest subtrees whose tasks all run within a unit."""
+        """Return the maximal subtrees of the reduction tree whose tasks all run within `unit`."""
         places = sorted(place for process in unit.processes for place in self._places.get(process, ()))
 
         def within(start: int, end: int) -> list[Span]:
@@ -200,11 +215,12 @@ class PiecePlan:
 
 
 def _reversed(rounds: Sequence[CopyRound]) -> list[CopyRound]:
+    """Turn upward rounds into downward ones, by reversing their order and swapping sends with receives."""
     return [CopyRound(-one.level, sends=one.receives, receives=one.sends) for one in reversed(rounds)]
 
 
 def _of_unit(spans_of: Mapping[int, Sequence[Span]], unit: _Unit) -> list[Span]:
-    """Return the spans of all processes of a unit, in order. Those that touch are joined."""
+    """Return the spans of all processes of `unit` in ascending order, with adjacent or overlapping spans merged."""
     joined: list[Span] = []
     for start, stop in sorted(span for process in unit.processes for span in spans_of.get(process, ())):
         if joined and start <= joined[-1][1]:
@@ -215,7 +231,7 @@ def _of_unit(spans_of: Mapping[int, Sequence[Span]], unit: _Unit) -> list[Span]:
 
 
 def _others(spans: Sequence[Span], size: int) -> list[Span]:
-    """Return the items that are not in some ordered spans."""
+    """Return the complement of the sorted `spans` within ``range(size)``."""
     edges = [0, *(edge for span in spans for edge in span), size]
     return list(zip(edges[::2], edges[1::2], strict=True))
 

@@ -1,17 +1,26 @@
-"""Which ranks hold which task: at the start, and after a failure.
+"""Choose the primary and the backups of each task, at the start of a job and after a failure.
 
-At the start, replicas of a task go to different hosts while there are any, then to different ranks.
+In this module, the *replicas* of a task are the ranks that hold it: its primary and its backups. To keep the work
+independent of the number of tasks, consecutive tasks are placed together, as a *piece* (`weights.PIECES`).
 
-After a failure, a live primary keeps its task. Otherwise a spare, which runs no task, or else a live backup takes over,
-if its host has the snapshot to resume from. Otherwise the least loaded rank of a host that has this snapshot takes
-over. A task that has to be rebuilt goes to the least loaded rank. Missing backups are replaced, on other hosts while
-there are any. If tasks have weights, the tasks of a dead rank go to the ranks with the least work, on the hosts that
-have their snapshots.
+At the start, the replicas of a task go to different hosts as long as unused hosts remain, and then to different ranks.
 
-The name of a host may say on which node it is (`on_node`). Then other nodes come before other hosts of the same node.
+After a failure, each task goes to the first of these ranks whose host has the snapshot to resume from:
 
-Backups stay within small groups of neighboring nodes (`BackupGroups`). If every node had backups on every other one,
-the loss of any two would lose a task.
+1. its primary, if that rank is alive,
+2. a spare rank, which is one that runs no task,
+3. a live backup,
+4. the least loaded rank.
+
+A task that has to be rebuilt needs no snapshot, so any host qualifies. If tasks have weights, the tasks of a dead rank
+instead go to the ranks with the least work, among the hosts that have their snapshots. Missing backups are then
+replaced, on unused hosts where possible.
+
+Several hosts may share a physical *node*, as pods do in Kubernetes, and then fail together. The name of such a host
+includes its node (`on_node`), and backups prefer another node to another host on the same node.
+
+Backups stay within small groups of neighboring nodes (`BackupGroups`). If every node had backups on every other node,
+the loss of any two nodes would lose some task.
 """
 
 from __future__ import annotations
@@ -29,28 +38,31 @@ from taskgraph.core.protocol.weights import PIECES
 from taskgraph.ids import Host, Rank, TaskId
 
 GROUP_NODES = 8
-"""The fewest nodes of a group. The others share the work of a lost one, so smaller groups would slow the job more."""
+"""The minimum number of nodes in a backup group.
+
+The rest of a group shares the work of a lost node, so with smaller groups a loss would slow the job down more.
+"""
 
 _ON = " on "
 
 
 def on_node(host: Host, node: str | None) -> Host:
-    """Return the name of a host that is lost together with the others of its node."""
+    """Return the name of `host` with its `node` appended, which marks it as failing together with that node."""
     return f"{host}{_ON}{node}" if node else host
 
 
 def without_node(host: Host) -> str:
-    """Return the name of a host itself."""
+    """Return the name of a host without the suffix that `on_node` has added."""
     return host.partition(_ON)[0]
 
 
 def node_of(host: Host) -> str:
-    """Return the node of a host. Without one, it is a node of its own."""
+    """Return the node of a host. A host whose name includes no node counts as a node of its own."""
     return host.rpartition(_ON)[2]
 
 
 class Load:
-    """The number of replicas on each of some ranks.
+    """Counts the replicas on a set of ranks, and keeps track of the least loaded ranks.
 
     Parameters
     ----------
@@ -80,7 +92,7 @@ class Load:
             self._find_least()
 
     def skip(self, node: str, host_of: Callable[[Rank], Host]) -> None:
-        """Count one more replica on the least loaded ranks, if all of them are on this node."""
+        """If all least loaded ranks are on `node`, count a replica on each, so that other ranks get their turn."""
         if all(node_of(host_of(rank)) == node for rank in self._least):
             for rank in self._least[:]:
                 self.add(rank)
@@ -90,7 +102,10 @@ class Load:
         self._least = [rank for rank, count in self.of.items() if count == fewest]
 
     def nearest(self, start: Rank, host_of: Callable[[Rank], Host], used: Set[Host], taken: Set[Rank]) -> Rank | None:
-        """Return the nearest least loaded rank after `start` that is on an unused host, or None."""
+        """Return the first least loaded rank from `start` on, wrapping around, that is available. None if none is.
+
+        A rank is available if it is not in `taken`, and its host is not in `used`.
+        """
         first = bisect_left(self._least, start)
         for at in range(first, first + len(self._least)):
             rank = self._least[at % len(self._least)]
@@ -105,8 +120,8 @@ class BackupGroups:
     Parameters
     ----------
     workers, candidates
-        The ranks that may run tasks, and those that may hold backups, ascending. If these lie on different nodes, a
-        group consists of an equal share of each.
+        The ranks that may run tasks, and the ranks that may hold backups, both ascending. If the two sets lie on
+        different nodes, each group gets an equal share of either set.
     before
         The number of replicas that the ranks have already.
     """
@@ -126,7 +141,7 @@ class BackupGroups:
         self._of_candidate = {rank: load for load in self._loads for rank in load.of}
 
     def of(self, primary: Rank) -> Load:
-        """Return the ranks that hold the backups of the tasks of a rank."""
+        """Return the load of the group of ranks that hold the backups for the tasks of `primary`."""
         return self._loads[self._of_worker[primary]]
 
     def __len__(self) -> int:
@@ -150,21 +165,21 @@ def _by_node(ranks: Iterable[Rank], host_of: Mapping[Rank, Host]) -> list[list[R
 
 
 def _divided(nodes: Sequence[Sequence[Rank]], count: int) -> list[list[Rank]]:
-    """Return the ranks of so many groups with about equally many nodes."""
+    """Split `nodes` into `count` groups of about equal size, and return the ranks of each group."""
     ends = [group * len(nodes) // count for group in range(count + 1)]
     return [sorted(chain.from_iterable(nodes[start:stop])) for start, stop in pairwise(ends)]
 
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """The replicas of every task, the primary first.
+    """The assignment of tasks to ranks.
 
     Attributes
     ----------
     replicas
-        By task id.
+        For each task, the ranks that hold it, with the primary first.
     runs
-        The ranges of neighboring tasks with the same replicas, and these replicas.
+        The same in run-length form: each range of consecutive tasks that have the same ranks, with these ranks.
     """
 
     replicas: tuple[tuple[Rank, ...], ...]
@@ -211,14 +226,14 @@ class Layout:
 
 
 class Placed(NamedTuple):
-    """Where the user wants the tasks: the rank and the weight of each (`taskgraph.core.protocol.weights.coarse`)."""
+    """The user's placement of the tasks: the rank and the weight of each (`taskgraph.core.protocol.weights.coarse`)."""
 
     primaries: tuple[Rank, ...] = ()
     weights: tuple[int, ...] = ()
 
 
 def workers_among(ranks: int, backups: int, placement: Placement) -> int:
-    """Return how many ranks of a new job run tasks. These are the first ones."""
+    """Return how many ranks of a new job run tasks. They are the lowest ranks."""
     return max(1, ranks // (1 + backups)) if placement == "dedicated" else ranks
 
 
@@ -232,12 +247,12 @@ def assign(
     hosts
         The host of each rank, by rank.
     backups
-        Wanted for each task. With too few ranks, tasks get fewer.
+        The desired number of backups per task. Tasks get fewer if there are too few ranks.
     placement
         ``"buddy"``: every rank runs tasks and backs up tasks of others. ``"dedicated"``: the first ``N // (1 +
         backups)`` ranks run tasks, the others only hold backups.
     primaries
-        The rank of each task. Empty: all ranks get the same number of tasks.
+        The primary of each task. If it is empty, the tasks are divided evenly among the ranks that run tasks.
     """
     ranks = range(len(hosts))
     workers = workers_among(len(hosts), backups, placement)
@@ -247,7 +262,9 @@ def assign(
 
     def with_backups(primary: Rank) -> tuple[Rank, ...]:
         load = groups.of(primary)
-        if len(groups) > 1:  # or a node would make up for its turns with the tasks of the next, and inherit too many
+        # A node cannot back up its own tasks, so its load falls behind while they are placed. Without `skip`, it would
+        # catch up by backing up the next node's tasks, and inherit too many if that node were lost.
+        if len(groups) > 1:
             load.skip(node_of(hosts[primary]), hosts.__getitem__)
         chosen = _backups(primary, hosts, backups, load)
         for rank in chosen:
@@ -263,7 +280,10 @@ def assign(
 
 
 def _backups(primary: Rank, hosts: Sequence[Host], wanted: int, load: Load) -> list[Rank]:
-    """Choose the least loaded ranks, nearest after the primary. Ranks on unused hosts come first."""
+    """Choose up to `wanted` backups for a task of `primary`.
+
+    Ranks on unused nodes and hosts are preferred, then the least loaded ranks, then the nearest ones after `primary`.
+    """
     chosen: list[Rank] = []
     used = {hosts[primary]}
     while len(chosen) < wanted:
@@ -305,11 +325,11 @@ def relocate(
     host_of
         The live ranks, with their hosts.
     holders
-        By task: the live hosts that hold the snapshot to resume from. Empty: the task is rebuilt.
+        For each task, the live hosts that hold the snapshot to resume from. A task without any is rebuilt.
     backups
-        Wanted for each task. With too few ranks, tasks get fewer.
+        The desired number of backups per task. Tasks get fewer if there are too few ranks.
     weights
-        The work of each task. Empty: it is not known.
+        The work of each task, or an empty sequence if it is not known.
     """
     size = -(-len(before.replicas) // (PIECES * len(host_of)))
     pieces = [
@@ -347,7 +367,10 @@ def relocate(
 def _heirs(
     pieces: Sequence[tuple[range, Sequence[Rank], Set[Host]]], weights: Sequence[int], host_of: Mapping[Rank, Host]
 ) -> dict[range, Rank]:
-    """Share out the pieces of dead ranks, the heaviest first, each to the rank with the least work that can run it."""
+    """Return the new primary for each piece (range of tasks) whose primary has died.
+
+    The pieces are assigned heaviest first, each to the rank with the least work among those that can restore it.
+    """
     work = dict.fromkeys(host_of, 0)
     orphans = []
     for tasks, replicas, holding in pieces:
@@ -368,7 +391,10 @@ def _heirs(
 def new_primary(
     replicas: Sequence[Rank], host_of: Mapping[Rank, Host], holding: Set[Host], load: Mapping[Rank, int]
 ) -> Rank:
-    """Choose the rank that runs a task. `replicas` are the ranks to try first, in their order."""
+    """Choose the rank that runs a task, on one of the hosts that are `holding` its snapshot, if there are any.
+
+    The ranks in `replicas` are tried first, in order. If none of them qualifies, the least loaded rank is chosen.
+    """
     for rank in replicas:
         if rank in host_of and (not holding or host_of[rank] in holding):
             return rank
@@ -377,7 +403,11 @@ def new_primary(
 
 
 def _kept(replicas: Sequence[Rank], primary: Rank, host_of: Mapping[Rank, Host], nodes: int) -> list[Rank]:
-    """Return the primary and the live replicas that are on different hosts, and on different nodes while there are."""
+    """Return `primary`, followed by the live `replicas` that remain backups.
+
+    A replica is dropped if it shares a host with an earlier one. It is also dropped if it shares a node with an earlier
+    one, unless all of the job's `nodes` are in use.
+    """
     kept = [primary]
     used = {host_of[primary]}
     for rank in replicas:
@@ -392,9 +422,10 @@ def _kept(replicas: Sequence[Rank], primary: Rank, host_of: Mapping[Rank, Host],
 def _next_backup(
     kept: Sequence[Rank], host_of: Mapping[Rank, Host], groups: BackupGroups, load: Mapping[Rank, int]
 ) -> Rank:
-    """Choose one more backup.
+    """Choose one more backup for a task that has the replicas `kept`.
 
-    Prefer an unused node or host, then a rank without tasks, then one of the primary's group, then the least loaded.
+    In order of importance, prefer a rank on an unused node or host, a rank that is dedicated to backups, a rank in the
+    primary's group, and the least loaded rank.
     """
     used = {host_of[rank] for rank in kept}
     nodes = set(map(node_of, used))

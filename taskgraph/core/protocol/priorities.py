@@ -1,8 +1,9 @@
-"""The order in which a rank prefers its processors: first what another rank waits for.
+"""Order the processors of a rank so that work which other ranks are waiting for runs first.
 
-A processor that sends to another rank is a *goal*. The goals come in the order in which their tasks have composed them,
-each right after the processors of this rank that it needs. So a micro-batch passes through all stages of a rank before
-the next one begins, and the tasks at the edge of a block send their halos before the inner ones compute.
+A processor that sends to another rank is a *goal*. Goals are ordered as their tasks composed them, and each is directly
+preceded by the local processors that it depends on. As a result, a micro-batch passes through all pipeline stages of a
+rank before the next one begins, and the tasks at the edge of a rank's block send their halos before the inner tasks
+compute.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from collections.abc import Sequence
 from typing import NamedTuple, TypeAlias
 
 Place: TypeAlias = tuple[int, int]
-"""A processor: the position of its task on the rank, and its index in the order of composition."""
+"""Identifies a processor: the index of its task on the rank, and its own index in the task's order of composition."""
 
 
 class Links(NamedTuple):
@@ -23,7 +24,11 @@ class Links(NamedTuple):
 
 
 def by_priority(tasks: Sequence[Sequence[Links]]) -> list[Place]:
-    """Return all processors of a rank, the most urgent first. Without a cycle, each comes after those that it needs."""
+    """Return all processors of a rank, the most urgent first.
+
+    Unless there is a cycle, each processor comes after its dependencies: the local senders of its inputs, and the
+    previous processor of its task.
+    """
     places = sorted(
         ((task, index) for task, processors in enumerate(tasks) for index in range(len(processors))),
         key=lambda place: (not tasks[place[0]][place[1]].is_goal, place[1], place[0]),

@@ -1,7 +1,10 @@
-"""The tree along which the collectives of graphs and of `tg.run` combine values, and its way between processes.
+"""The binary tree that fixes the order in which a collective combines values, and the messages that this needs.
 
-It joins neighbors first, then pairs, then groups of four. The order depends on the number of tasks alone, so the result
-has the same bits on any number of processes. Tasks are named by their places in their group.
+The collectives of graphs and of `tg.run` first combine the values of neighboring tasks, then neighboring pairs, then
+groups of four, and so on. This order depends only on the number of tasks, so a floating-point result has the same bits
+on any number of processes.
+
+Tasks are identified by their positions in their group, and each process by the first task that it runs.
 """
 
 from __future__ import annotations
@@ -11,16 +14,16 @@ from typing import NamedTuple
 
 
 class Join(NamedTuple):
-    """A node of the tree, as one process sees it.
+    """An inner node of the tree, which combines two subtrees, as one process sees it.
 
     Attributes
     ----------
     left, right
-        The two parts: a `Join`, or the task for a part of one task. None: this process runs no task of this part.
+        The two subtrees. Each is a `Join`, a task if it is a leaf, or None if this process runs none of its tasks.
     source
-        The task that sends the missing part, or -1.
+        The process that sends the result of the subtree which is None, or -1 if this process computes both.
     left_to, right_to
-        The tasks that get a part from this process, in this order.
+        The processes to which this process sends the result of the left or right subtree, in the order of sending.
     """
 
     left: Join | int | None
@@ -34,23 +37,23 @@ Node = Join | int | None
 
 
 def joins(first_tasks: Sequence[int], hosts: Sequence[int], own: int) -> Node:
-    """Return the tree, as the process of the task `own` sees it.
+    """Return the tree as the process `own` sees it.
 
-    If the processes of a host have the same power of two of tasks each, they need one round of messages for each level
-    of the tree. Each part of the tree travels to another host once.
+    If all processes of a host have the same number of tasks, and that number is a power of two, they need one round of
+    messages per level of the tree. The result of a subtree is sent to each other host only once.
 
     Parameters
     ----------
     first_tasks
-        For each task the first task of its process. This one sends and receives for the others.
+        For each task, the first task of its process. That task sends and receives on behalf of the whole process.
     hosts
-        For each task the number of its host.
+        For each task, the number of its host.
     own
-        One of these first tasks.
+        The first task of this process.
     """
 
     def part(start: int, end: int) -> tuple[dict[int, None], Node]:
-        """Return the first task of each process that runs tasks from `start` to `end`, and their tree."""
+        """Return the processes that run the tasks from `start` to `end`, and the subtree over these tasks."""
         if end - start == 1:
             return {first_tasks[start]: None}, start if first_tasks[start] == own else None
         middle = middle_of(start, end)
@@ -65,7 +68,7 @@ def joins(first_tasks: Sequence[int], hosts: Sequence[int], own: int) -> Node:
 
 
 def middle_of(start: int, end: int) -> int:
-    """Return where the tree divides the tasks from `start` to `end`."""
+    """Return the position at which the tree splits the tasks from `start` to `end` into two subtrees."""
     return start + (1 << (end - start - 1).bit_length() - 1)
 
 
@@ -78,9 +81,16 @@ def _by_host(processes: Sequence[int], hosts: Sequence[int]) -> dict[int, list[i
 
 
 def spread(holders: Collection[int], order: list[int], hosts: Sequence[int], own: int) -> tuple[int, tuple[int, ...]]:
-    """Return from whom a process gets what the holders have, or -1, and to whom it passes this on.
+    """Plan the broadcast of a value from the processes `holders` to the other processes in `order`.
 
-    It travels to one process of each host, and then within the hosts. `order` has all processes, the holders first.
+    The value first goes to one process on each host, and then spreads within the hosts. `order` lists all processes,
+    with the holders first.
+
+    Returns
+    -------
+    tuple
+        The process from which `own` receives the value, or -1 if there is none, and the processes to which `own` sends
+        it.
     """
     groups = _by_host(order, hosts)
     source, to = -1, []
@@ -88,7 +98,7 @@ def spread(holders: Collection[int], order: list[int], hosts: Sequence[int], own
         if own not in group:
             continue
         at, have = group.index(own), max(1, sum(one in holders for one in group))
-        while have < len(group):  # in each round the number of processes that have it doubles
+        while have < len(group):  # each round doubles the number of processes that have the value
             if at < have and at + have < len(group):
                 to.append(group[at + have])
             elif have <= at < 2 * have:

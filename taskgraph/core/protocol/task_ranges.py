@@ -1,4 +1,8 @@
-"""Ranges of neighboring tasks. There may be many thousand tasks, but most of them do not differ from the next one."""
+"""Run-length encoding for data that has one entry per task.
+
+A job may have many thousands of tasks, but consecutive tasks usually have the same ranks, sizes and snapshots. Handling
+them as ranges keeps the values in etcd small, and recoveries fast.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ _Value = TypeVar("_Value")
 
 
 def runs(values: Iterable[_Value]) -> list[tuple[range, _Value]]:
-    """Return each run of equal values, with its indices."""
+    """Return each run of equal consecutive values, as the range of its indices and the value."""
     found = []
     end = 0
     for value, same in groupby(values):
@@ -22,17 +26,17 @@ def runs(values: Iterable[_Value]) -> list[tuple[range, _Value]]:
 
 
 def spread(counted: Iterable[tuple[int, _Value]]) -> tuple[_Value, ...]:
-    """Return each value as often as its number says."""
+    """Expand (count, value) pairs into a flat tuple. This is the inverse of `counted`."""
     return tuple(chain.from_iterable(repeat(value, count) for count, value in counted))
 
 
 def counted(values: Iterable[_Value]) -> list[tuple[int, _Value]]:
-    """Return the length and the value of each run, as `spread` takes them."""
+    """Encode `values` as (count, value) pairs, one for each run of equal values."""
     return [(len(indices), value) for indices, value in runs(values)]
 
 
 def to_ranges(tasks: Sequence[TaskId]) -> list[range]:
-    """Return ascending tasks as ranges."""
+    """Compress a sorted sequence of task ids into ranges of consecutive ids."""
     if not tasks:
         return []
     starts = [0, *(at for at, (one, other) in enumerate(pairwise(tasks), 1) if other != one + 1), len(tasks)]
@@ -40,5 +44,5 @@ def to_ranges(tasks: Sequence[TaskId]) -> list[range]:
 
 
 def tasks_of(ranges: Iterable[range]) -> tuple[TaskId, ...]:
-    """Return the tasks of ranges."""
+    """Expand ranges into a flat tuple of task ids."""
     return tuple(chain.from_iterable(ranges))

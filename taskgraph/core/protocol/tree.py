@@ -1,4 +1,8 @@
-"""The tree of ranks in which commits, and the detection of quiescence, gather reports and spread the result."""
+"""The tree over the live ranks, along which reports are gathered at the root and results are broadcast from it.
+
+Commits use this tree, and so does the detection of quiescence in `tg.run`. It is laid out like a heap with
+`thresholds.FANOUT` children per node, so each rank can compute its neighbors from the sorted list of live ranks.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ def children(index: int, size: int) -> range:
 
 
 def subtree(live: Sequence[Rank], rank: Rank) -> list[Rank]:
-    """Return a rank and all below it, in the tree over the live ranks."""
+    """Return `rank` and all its descendants in the tree over the `live` ranks."""
     indices = [live.index(rank)]
     for index in indices:
         indices += children(index, len(live))

@@ -1,8 +1,9 @@
-"""Share tasks of unequal work among ranks.
+"""Distribute tasks with unequal work (*weights*) among ranks, while moving as few tasks as possible.
 
-Giving the heaviest task to the least loaded rank, again and again, comes within 4/3 of the best layout, and mostly much
-closer (longest processing time first, LPT). But it scatters neighbors, and moves nearly every task. So LPT only sets
-the limit: a task stays where it is as long as its rank is within `TOLERANCE` of what LPT reaches.
+The classic heuristic is LPT, longest processing time first: repeatedly give the heaviest remaining task to the least
+loaded rank. Its busiest rank has at most 4/3 of the optimal load, and usually much less. However, LPT scatters
+neighboring tasks and moves nearly every task. So LPT is used only to set a target: a task stays where it is as long as
+the load of its rank is within `TOLERANCE` of the highest load that LPT achieves.
 """
 
 from __future__ import annotations
@@ -18,17 +19,18 @@ from taskgraph.core.protocol.task_ranges import runs, spread
 from taskgraph.ids import Rank
 
 PIECES = 64
-"""If ranks have more tasks than this, neighboring tasks are placed together, in so many pieces per rank.
+"""With more tasks per rank than this, consecutive tasks are placed together, in about this many *pieces* per rank.
 
-So a layout takes no longer with more tasks, and neighbors mostly stay together when a backup takes over.
+The time to compute a layout then does not grow with the number of tasks, and neighboring tasks mostly stay together
+when a backup takes over.
 """
 TOLERANCE = 1.03
 _HEAVIEST = 1000
-"""The coarse weight of the heaviest task."""
+"""The weight that `coarse` gives to the heaviest task."""
 
 
 class _Piece(NamedTuple):
-    """Neighboring tasks of one rank."""
+    """Consecutive tasks of one rank, which are placed together."""
 
     num_tasks: int
     weight: float
@@ -49,7 +51,10 @@ def heaviest_load(primaries: Iterable[Rank], weights: Iterable[float]) -> float:
 
 
 def by_weight(weights: Sequence[float], workers: int) -> tuple[Rank, ...]:
-    """Return the rank of each task of a new job: blocks of equal weight, evened out. Some weight must be above 0."""
+    """Return the rank of each task of a new job. At least one weight must be positive.
+
+    The tasks are cut into consecutive blocks of about equal weight, which `even_out` then improves.
+    """
     total = math.fsum(weights)
     middles = (end - weight / 2 for end, weight in zip(accumulate(weights), weights, strict=True))
     blocks = [min(int(middle / total * workers), workers - 1) for middle in middles]
@@ -57,7 +62,7 @@ def by_weight(weights: Sequence[float], workers: int) -> tuple[Rank, ...]:
 
 
 def even_out(primaries: Sequence[Rank], weights: Sequence[float], ranks: Sequence[Rank]) -> tuple[Rank, ...]:
-    """Return the rank of each task, so that the busiest of `ranks` has little work, and few tasks leave `primaries`."""
+    """Return a new rank for each task, balancing the load of `ranks` while moving few tasks from their `primaries`."""
     pieces = list(_pieces(primaries, weights, math.fsum(weights) / (PIECES * len(ranks))))
     heaviest_first = sorted(range(len(pieces)), key=lambda at: -pieces[at].weight)
     sizes = [piece.weight for piece in pieces]
@@ -68,7 +73,7 @@ def even_out(primaries: Sequence[Rank], weights: Sequence[float], ranks: Sequenc
 
 
 def _pieces(primaries: Sequence[Rank], weights: Sequence[float], most: float) -> Iterator[_Piece]:
-    """Join the light neighbors of each rank, up to a weight of `most`."""
+    """Group each rank's consecutive tasks into pieces of weight at most `most`. A heavier task is a piece by itself."""
     for tasks, rank in runs(primaries):
         count, weight = 0, 0.0
         for task in tasks:
@@ -80,6 +85,7 @@ def _pieces(primaries: Sequence[Rank], weights: Sequence[float], most: float) ->
 
 
 def _longest_first(pieces: Sequence[_Piece], order: Iterable[int], ranks: Sequence[Rank]) -> list[Rank]:
+    """Return the rank of each piece under LPT. `order` has the indices of the pieces, heaviest first."""
     chosen = [piece.rank for piece in pieces]
     lightest = sorted((0.0, rank) for rank in ranks)
     for at in order:
@@ -89,15 +95,16 @@ def _longest_first(pieces: Sequence[_Piece], order: Iterable[int], ranks: Sequen
 
 
 def _staying(pieces: Sequence[_Piece], order: Iterable[int], ranks: Sequence[Rank], limit: float) -> list[Rank] | None:
-    """Leave each piece on its rank if it fits below the limit, else move it. None if one fits nowhere."""
+    """Return the rank of each piece, moving a piece only if its rank would exceed `limit`. None if one fits nowhere."""
     chosen = [piece.rank for piece in pieces]
     placed = dict.fromkeys(ranks, 0.0)
-    expected = placed | loads(chosen, (piece.weight for piece in pieces))  # if all further pieces stay
+    # The final load of each rank, assuming that none of the remaining pieces moves.
+    expected = placed | loads(chosen, (piece.weight for piece in pieces))
     lightest = sorted((load, rank) for rank, load in expected.items())
     for at in order:
         _, weight, rank = pieces[at]
         if placed[rank] + weight > limit:
-            while lightest[0][0] != expected[lightest[0][1]]:  # an entry from before a change
+            while lightest[0][0] != expected[lightest[0][1]]:  # discard outdated heap entries
                 heapq.heappop(lightest)
             target = lightest[0][1]
             if placed[target] + weight > limit:
@@ -113,7 +120,10 @@ def _staying(pieces: Sequence[_Piece], order: Iterable[int], ranks: Sequence[Ran
 
 
 def coarse(weights: Sequence[float], ranks: int) -> tuple[int, ...]:
-    """Return weights as a decision has them: small integers, at least 1. Of many tasks, neighbors share their mean."""
+    """Return the weights in the compact form that a decision stores: integers from 1 to `_HEAVIEST`.
+
+    If there are many tasks, each group of consecutive tasks gets the mean of its weights.
+    """
     size = -(-len(weights) // (PIECES * ranks))
     groups = [weights[first : first + size] for first in range(0, len(weights), size)]
     means = [math.fsum(group) / len(group) for group in groups]
