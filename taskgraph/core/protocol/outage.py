@@ -1,12 +1,13 @@
-"""What a job does when etcd fails: when it gives up, and which answers etcd may have lost.
+"""Decide when a job gives up during an outage of etcd, and which of etcd's responses a crash could still undo.
 
-A healthy job does not need etcd, so etcd may be down for long. The limit is short only where something waits for etcd.
+A healthy job does not need etcd, so it can tolerate a long outage of an etcd that the user runs. The timeout is short
+only if a recovery is waiting for etcd, or if the job started etcd itself.
 """
 
 from __future__ import annotations
 
 STILL_S = 600.0
-"""How long a job may make no progress while the user's etcd does not answer, in seconds."""
+"""The time in seconds that a job may go without progress while the user's etcd does not respond."""
 
 
 def gives_up(away_s: float, still_s: float, *, own: bool, failure_known: bool, lost_after_s: float) -> bool:
@@ -19,7 +20,8 @@ def gives_up(away_s: float, still_s: float, *, own: bool, failure_known: bool, l
     still_s
         Seconds since this rank last finished an epoch.
     own
-        Whether the job started its own etcd. A user may need longer to repair theirs.
+        Whether the job started its own etcd. An etcd that the user runs gets more time, since a person may have to
+        repair it.
     failure_known
         Whether a rank is dead, so that the job needs etcd to begin a new generation.
     lost_after_s
@@ -31,18 +33,19 @@ def gives_up(away_s: float, still_s: float, *, own: bool, failure_known: bool, l
 
 
 def is_lasting(sent_in: int, read_in: int) -> bool:
-    """Return True if etcd can no longer lose an answer or a watch event.
+    """Return True if a crash of etcd can no longer undo a response or a watch event.
 
-    An etcd with one member, older than 3.5.5 or 3.4.21, answers and notifies watchers before it has written its log. If
-    it is killed at that moment, the write is lost (etcd issue 14370). But it answers a read only when its log contains
-    everything that it had sent before the read arrived. So the caller reads once more after each answer or event.
+    Before versions 3.5.5 and 3.4.21, an etcd with a single member responds and notifies watchers before it has written
+    its log. If it is killed at that moment, the write is lost (https://github.com/etcd-io/etcd/issues/14370). However,
+    it answers a read only once its log contains everything that it had sent before the read arrived. The caller
+    therefore confirms each response or event with one more read.
 
     Parameters
     ----------
     sent_in
-        The raft term of the answer or event.
+        The raft term of the response or event.
     read_in
-        The raft term of a read that began after the answer or event had arrived. Each start of etcd begins a new term,
-        so equal terms mean that it is still the same process.
+        The raft term of a read that began after the response or event had arrived. Each start of etcd begins a new
+        term, so equal terms prove that etcd has not restarted in between.
     """
     return sent_in == read_in

@@ -1,6 +1,7 @@
-"""The reasons for which a rank asks for a new generation although no rank has died.
+"""The reasons for which a rank may request a new generation although no rank has died.
 
-Each takes the job back to its snapshots. The first request of a generation counts, and the next decision carries it.
+Every such request makes the job roll back to its snapshots. If several ranks make a request in the same generation, the
+first one wins, and the next decision records its reason.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from taskgraph.core.protocol.task_ranges import counted, spread
 from taskgraph.ids import Epoch, Rank, TaskId
 
 SET_EPOCH = -1
-"""Stands for ``set_epoch`` among the indices of a task's processors."""
+"""Used in place of a processor's index if the exception was raised in ``set_epoch``."""
 
 
 class Rebalance(NamedTuple):
@@ -23,9 +24,9 @@ class Rebalance(NamedTuple):
     Attributes
     ----------
     primaries, weights
-        By task: the rank that should run it, and its work (`taskgraph.core.protocol.weights.coarse`).
+        For each task, the rank that should run it, and its work (`taskgraph.core.protocol.weights.coarse`).
     why
-        What the user is told about the gain.
+        A message for the user that describes the expected gain.
     """
 
     primaries: tuple[Rank, ...]
@@ -54,11 +55,11 @@ class Retry(NamedTuple):
     task, epoch, processor
         Where the exception was raised.
     ending
-        The encoded `Ending` that describes it.
+        The encoded `Ending` that describes the exception.
     tries, total
-        The number of retries since the job has made progress, and since it was launched.
+        The number of retries since the job last made progress, and since it was launched.
     boundary
-        The boundary that the job has gone back to. The decision fills it in.
+        The boundary to which the job has rolled back. It is -1 in the request, and filled in by the decision.
     """
 
     task: TaskId
@@ -71,7 +72,7 @@ class Retry(NamedTuple):
 
 
 class ReplayRun(NamedTuple):
-    """The job has failed, and repeats its last epochs only to record a replay. The fields are those of `Retry`."""
+    """The job has failed, and repeats its last epochs only to record a replay. The fields are as in `Retry`."""
 
     task: TaskId
     epoch: Epoch
@@ -102,12 +103,12 @@ def reason_from_json(values: list[Any]) -> Reason:
 
 
 def encode_reason(reason: Reason) -> bytes:
-    """Return the value of the key ``gen/<g>/move``."""
+    """Return the value for the etcd key ``gen/<g>/move``."""
     return zlib.compress(json.dumps(reason_to_json(reason)).encode())
 
 
 def decode_reason(value: bytes) -> Reason:
-    """Read the value of such a key. Raises ValueError if it is invalid."""
+    """Decode the result of `encode_reason`. Raises ValueError if it is invalid."""
     try:
         return reason_from_json(json.loads(zlib.decompress(value)))
     except (KeyError, TypeError, ValueError, zlib.error) as error:

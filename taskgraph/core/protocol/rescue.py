@@ -1,12 +1,13 @@
-"""Which snapshots a rescue writes as a checkpoint, once the ranks of a job are gone, and which host writes each.
+"""Plan a rescue: which snapshots are written as a checkpoint after a job's ranks are gone, and by which hosts.
 
-1. A rescue writes the boundary at which a relaunch on the same hosts would resume. So the rules of `protocol.resume`
-   hold: the boundary is committed, and belongs to the current history.
-2. If the job ends at that boundary, the checkpoint says so, or the next run would compute further epochs. A program
-   that could not end from there gets the boundary before.
-3. The checkpoint counts as one of the run that took the snapshots. The checkpoints of a run are ordered by their
-   boundaries, so it cannot outrank a later one.
-4. It has a generation of its own, so it shares no directory with a checkpoint that the ranks have left half written.
+1. A rescue writes the boundary at which a relaunch on the same hosts would resume. The rules of `protocol.resume`
+   therefore hold: the boundary is committed, and belongs to the current history.
+2. If the job ends at that boundary, the checkpoint must record this, or the next run would compute further epochs. For
+   a kind of program that cannot finish from such a checkpoint, the previous boundary is written instead.
+3. The checkpoint is attributed to the run that took the snapshots. The checkpoints of a run are ordered by boundary, so
+   a rescued checkpoint cannot take precedence over a later one.
+4. The checkpoint gets a generation number that no rank has used, so it never shares a directory with a checkpoint that
+   the ranks have left half written.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ class RescuePlan:
     Attributes
     ----------
     boundary, generation, history
-        Those of the checkpoint.
+        The boundary, generation and history that the checkpoint records.
     writers
         The host that writes each task.
     exit_status
@@ -51,7 +52,10 @@ class RescuePlan:
 def plan_rescue(
     held: Mapping[Host, InheritedSnapshots], num_tasks: int, lookahead: int, *, saves_end: bool = False
 ) -> RescuePlan | None:
-    """Return how to save the snapshots that some hosts hold, or None if they have no boundary of all tasks."""
+    """Return the plan for saving the snapshots `held` by some hosts, or None if no boundary is common to all tasks.
+
+    `saves_end` is whether the boundary at which the job ends may be written (rule 2).
+    """
     attempt = max(max(snapshots.generation for snapshots in held.values()), 0) // GENERATIONS
     hosts = sorted(held)
     layout = assign(num_tasks, hosts, 0, "buddy")
@@ -83,7 +87,10 @@ def ends_job(decision: Decision) -> bool:
 
 
 def _writers(decision: Decision, held: Mapping[Host, InheritedSnapshots]) -> tuple[Host, ...]:
-    """Spread the tasks over their holders. A host that knows of more `on_commit` calls goes first, so none repeats."""
+    """Choose the host that writes each task, spreading the work over the hosts that hold its snapshot.
+
+    A host that knows of more completed `on_commit` calls is preferred, so that the next run does not repeat them.
+    """
     calls_done = {
         (host, task): snapshots.calls_done
         for host, of_host in held.items()

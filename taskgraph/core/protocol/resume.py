@@ -1,18 +1,21 @@
-"""Where a job resumes after a failure, and the decision that follows.
+"""Choose the boundary at which a job resumes after a failure, and build the decision for the next generation.
 
-The job resumes at the newest boundary for which every task has a snapshot on a live host. The rules:
+The job resumes at the newest boundary for which every task has a snapshot on a live host. Such a boundary is called a
+*cut*, and a task is *held* at a boundary if its state there can be restored. The rules:
 
 1. Only snapshots of the current history count.
-2. Until a later boundary is safe, the first boundary counts as held by every task: `init`, or the checkpoint that the
-   job started from, can build it again.
-3. A task is lost when no host of its layout is alive, even if another host has an older snapshot. The hosts that knew
-   of later commits may be dead. Resuming may then undo commits, and the decision says so.
-4. A task without protected state is held everywhere, up to the newest boundary whose commit is known.
-5. A complete checkpoint holds its boundary for every task.
-6. An epoch counts only once it is committed, because its graph is checked with the commit. Before that, all tasks may
-   already have a snapshot of the boundary behind it.
+2. Until a later boundary is safe, every task is held at the job's first boundary, because `init` or the checkpoint that
+   the job started from can rebuild that state.
+3. A task is lost when the hosts of its primary and all its backups are dead, even if another host has an older
+   snapshot. The only hosts that knew of later commits may be among the dead. Resuming may then undo committed epochs,
+   and the decision reports this.
+4. A task without protected state needs no snapshot. It is held at every boundary up to the newest one that is known to
+   be safe.
+5. Every task is held at the boundary of a complete checkpoint.
+6. The job never resumes after an uncommitted epoch, because an epoch's graph is validated only with its commit. All
+   tasks may already have a snapshot of the boundary after such an epoch.
 
-Neighboring tasks with the same replicas and snapshots are handled as one, a group.
+For speed, consecutive tasks with the same ranks and the same snapshots are handled together, as a *group*.
 """
 
 from __future__ import annotations
@@ -47,15 +50,15 @@ class Resume:
     Attributes
     ----------
     boundary
-        None: no boundary is held by every task.
+        The boundary to resume from, or None if there is none at which every task is held.
     holders, rebuild, checkpoint, safe, committed_called, calls_done, exit_status, undoes
         As in `Decision`.
     lost
-        Tasks whose holders may all be gone.
+        The tasks whose primary and backups were all on hosts that are now dead (rule 3).
     missing
-        If `boundary` is None: the tasks that prevent it.
+        If `boundary` is None, the tasks whose missing snapshots prevent a resume.
     why
-        For the log, the command line and test failures.
+        An explanation of the outcome, for the log, the command line and test failures.
     """
 
     boundary: Epoch | None
@@ -73,17 +76,17 @@ class Resume:
 
 
 def is_lost(layout_hosts: Set[Host], live: Set[Host]) -> bool:
-    """Return True if all hosts of a task's layout are gone."""
+    """Return True if none of the hosts of a task's primary and backups is alive."""
     return not layout_hosts & live
 
 
 def first_is_held(safe: Epoch, first: Epoch) -> bool:
-    """Return True if the boundary that the job started from counts as held by every task."""
+    """Return True if every task counts as held at the boundary `first`, where the job started (rule 2)."""
     return safe <= first
 
 
 def newest_committed(before: Decision, inventories: Iterable[HostInventory], safe: Epoch) -> Epoch:
-    """Return the boundary behind the last epoch that is known to be committed."""
+    """Return the boundary after the last epoch that is known to be committed."""
     known = (
         max(known_committed(inventory.entered, before.lookahead), inventory.commit_point.end_boundary)
         for inventory in inventories
@@ -107,9 +110,9 @@ def resume(
     checkpoint
         The newest complete checkpoint.
     below
-        Leave out the snapshots from this boundary on.
+        If given, ignore the snapshots of this and all later boundaries.
     is_on_disk
-        Whether the snapshots are on disk, so that no task is lost with its hosts.
+        Whether the job keeps its snapshots on disk, in which case losing hosts does not lose any task.
     """
     if checkpoint is not None and not counts(checkpoint, history):
         checkpoint = None
@@ -125,7 +128,8 @@ def resume(
     if boundary is None:
         return _no_cut(held, cuts.candidates, lost, safe, committed_called)
     rebuild = tasks_of(group.tasks for group in held if boundary not in group.snapshots)
-    # Tasks without protected state may have committed epochs beyond `boundary`.
+    # If only tasks without protected state keep the job from resuming later, epochs after `boundary` may have been
+    # committed, and are undone.
     beyond = not is_on_disk and cuts.newest(max(cuts.candidates)) != boundary
     undoes = beyond or may_undo(boundary, safe, before, [task for task in lost if task not in before.stateless])
     source = checkpoint if checkpoint is not None and checkpoint.boundary == boundary else None
@@ -148,7 +152,7 @@ def resume(
 
 @dataclass(frozen=True, slots=True)
 class _Group:
-    """Neighboring tasks with the same replicas and the same snapshots.
+    """Consecutive tasks that have the same primary, backups and snapshots.
 
     Attributes
     ----------
@@ -164,7 +168,7 @@ class _Group:
 
 
 class _Cuts:
-    """The boundaries that every task may have a snapshot of, up to `committed`."""
+    """Finds the cuts up to `committed`: the boundaries at which every task is held."""
 
     def __init__(self, before: Decision, held: list[_Group], safe: Epoch, committed: Epoch) -> None:
         found = {boundary for group in held for boundary in group.snapshots} | {before.first, safe}
@@ -174,7 +178,7 @@ class _Cuts:
         self._from_start = first_is_held(safe, before.first)
 
     def has(self, group: _Group, boundary: Epoch, limit: Epoch) -> bool:
-        """Return True if tasks are held at a boundary. Tasks without protected state are, up to `limit`."""
+        """Return True if the tasks of `group` are held at `boundary`. Stateless tasks are held up to `limit`."""
         return (
             boundary in group.snapshots
             or (self._from_start and boundary == self._first)
@@ -182,7 +186,7 @@ class _Cuts:
         )
 
     def newest(self, limit: Epoch) -> Epoch | None:
-        """Return the newest boundary at which all tasks are held, or None."""
+        """Return the newest boundary at which all tasks are held, or None. `limit` is as for `has`."""
         return max((b for b in self.candidates if all(self.has(group, b, limit) for group in self._held)), default=None)
 
 
@@ -192,7 +196,7 @@ def counts(checkpoint: Name, history: History) -> bool:
 
 
 def newer(cut: Epoch | None, checkpoint: Name | None) -> Epoch | None:
-    """Return the newer boundary: the newest that memory holds for every task, or that of the checkpoint."""
+    """Return the newer of two boundaries: the `cut` that is available in memory, and the boundary of `checkpoint`."""
     if checkpoint is None or (cut is not None and cut >= checkpoint.boundary):
         return cut
     return checkpoint.boundary
@@ -234,9 +238,10 @@ def _held(before: Decision, inventories: Mapping[Host, HostInventory], history: 
 
 
 def _calls_done(boundary: Epoch, held: list[_Group]) -> tuple[tuple[TaskId, int], ...]:
-    """Return by task how many of the calls that wait in its snapshot of `boundary` have been made.
+    """Return, for each task, how many of the pending ``on_commit`` calls in its snapshot of `boundary` have run.
 
-    Another host than the one that made them may run the task next.
+    The result is the maximum over all hosts, because the task may resume on another host than the one that ran the
+    calls. Tasks with a count of 0 are omitted.
     """
     made: list[tuple[TaskId, int]] = []
     for group in held:
@@ -285,10 +290,10 @@ def _no_cut(
     safe: Epoch,
     committed_called: Epoch,
 ) -> Resume:
-    """Return a result without a boundary.
+    """Return the result for the case that no boundary is common to all tasks.
 
-    It names the tasks without any snapshot. If there are none, it names those without the boundary that most tasks
-    have.
+    The result blames the tasks that have no snapshot at all. If every task has one, it blames the tasks that lack the
+    boundary which most tasks have.
     """
     nothing = tasks_of(group.tasks for group in held if not group.snapshots)
     best = max(candidates, key=lambda b: sum(len(group.tasks) for group in held if b in group.snapshots))
@@ -333,18 +338,20 @@ def decide(
     reason
         Why a rank has asked for this generation, or None.
     footprint
-        The sizes of the tasks and the room of the hosts. None: they fit anywhere.
+        The sizes of the tasks and the free space of the hosts, or None if the tasks fit anywhere.
     has_store
-        Whether the job has a place for checkpoints, even if it has not written one yet.
+        Whether the job has a checkpoint store, even if it has not written a checkpoint yet.
 
     Returns
     -------
     Decision or Ending
-        The ending if no boundary is held by every task and there is no checkpoint, or if the tasks do not fit.
+        An `Ending` if neither the snapshots nor a checkpoint can restore all tasks, or if the tasks do not fit on the
+        remaining hosts.
     """
     host_of = {rank: host for rank, host in before.host_of.items() if rank not in dead}
     live = {host: inventories[host] for host in dict.fromkeys(host_of.values())}
-    if checkpoint is None or not counts(checkpoint, history):  # `before` was decided in ignorance of it
+    # A checkpoint is outside the current history if a decision that did not know of it rolled back past it.
+    if checkpoint is None or not counts(checkpoint, history):
         checkpoint, checkpoint_status = before.checkpoint, NO_END
     is_on_disk = footprint is not None and footprint.slots == ON_DISK
     find = partial(resume, before, live, history, checkpoint, is_on_disk=is_on_disk)
@@ -353,7 +360,8 @@ def decide(
         return _lost(before, found, backups)
     newly_dead = tuple(rank for rank in before.live if rank in dead)
     weights = reason.weights if isinstance(reason, Rebalance) else before.weights
-    if found.checkpoint is not None:  # no slot says that the job ends there
+    # If the job ends at a checkpoint's boundary, there may be no slot that records the exit status.
+    if found.checkpoint is not None:
         known = before.exit_status if found.boundary == before.boundary else NO_END
         found = replace(found, exit_status=max(found.exit_status, checkpoint_status, known))
 
@@ -404,21 +412,26 @@ def decide(
 
 
 def _for_move(move: Rebalance, newest: Resume, before: Decision, below: Callable[[Epoch], Resume]) -> Resume:
-    """Return the newest boundary at which all tasks can go to their ranks, or else the newest of all."""
+    """Return the newest resume point from which all tasks can move to their new ranks, or `newest` if there is none.
+
+    ``below(boundary)`` returns the newest resume point that uses only snapshots older than `boundary`.
+    """
     found, oldest = newest, oldest_for_move(newest.safe, before.boundary)
     while found.boundary is not None and found.boundary >= oldest:
         if is_ready(move, before.host_of, found.holders):
             return replace(found, why=move.why)
-        if found.boundary == oldest or (older := below(found.boundary)).boundary == found.boundary:  # a checkpoint
+        # `below` returns the same boundary again if a checkpoint provides it. There is nothing older to try then.
+        if found.boundary == oldest or (older := below(found.boundary)).boundary == found.boundary:
             break
         found = older
     return newest
 
 
 def _without_room(before: Decision, lack: NoRoom, *, can_resume: bool) -> Ending:
-    """Return the ending of a job whose tasks do not fit on the remaining hosts. A supervisor may find others.
+    """Return the ending of a job whose tasks do not fit on the remaining hosts. A supervisor may find more hosts.
 
-    These hosts still have a snapshot of every task, unless the job has a checkpoint. The rescue writes it to the store.
+    No state is lost: either the job has a checkpoint, or the remaining hosts have a snapshot of every task, which the
+    rescue writes to the store.
     """
     hosts = len(before.ranks_of)
     message = f"{lack}. The job needs {hosts} hosts{' to resume' if can_resume else ''}"
@@ -426,7 +439,7 @@ def _without_room(before: Decision, lack: NoRoom, *, can_resume: bool) -> Ending
 
 
 def _lost(before: Decision, found: Resume, backups: int) -> Ending:
-    """Return the ending of the job. It names a lost task, its ranks, and the option that would have saved it."""
+    """Return the ending of a job that has lost state. It names a lost task, its ranks, and the options that help."""
     task = (found.lost or found.missing)[0]
     ranks = before.layout.replicas[task]
     copies = f"backups={backups}" if len(ranks) > backups else f"backups={backups} (room for only {len(ranks) - 1})"

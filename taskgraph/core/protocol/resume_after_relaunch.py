@@ -1,10 +1,13 @@
-"""Where a relaunched job resumes: from the snapshots that the hosts still hold of earlier attempts.
+"""Choose where a relaunched job resumes, from the snapshots that its hosts still hold from earlier attempts.
 
-1. Of several histories, the one in the snapshot of the highest generation counts. A later generation that left no
-   snapshot committed nothing beyond it.
-2. A job without any snapshots starts from scratch only if nothing can have been committed.
-3. A checkpoint that is newer than the best boundary in memory takes precedence.
-4. Tasks are laid out as in a new job. If the host of a task lacks its snapshot, a holder sends it (`handovers`).
+The decisions of those attempts are not available, so the history has to be recovered from the snapshots themselves.
+
+1. Each snapshot records the history of its generation. The history of the highest generation is used. If a later
+   generation left no snapshot, it cannot have committed anything beyond that history.
+2. A job without snapshots or a checkpoint starts from scratch only if no earlier attempt can have committed an epoch.
+3. A checkpoint takes precedence if it is newer than the best boundary in memory.
+4. Tasks are laid out as in a new job. If the host of a task lacks the task's snapshot, a host that has it sends it
+   there (`handovers`).
 """
 
 from __future__ import annotations
@@ -31,9 +34,9 @@ class InheritedSnapshots:
     snapshots, commit_point, entered
         As in `HostInventory`.
     generation
-        The newest generation that wrote one of the snapshots; -1: there are none.
+        The newest generation that wrote one of the snapshots, or -1 if there are none.
     history
-        The resume boundaries recorded in that snapshot.
+        The (generation, resume boundary) pairs that are recorded in a snapshot of that generation.
     """
 
     snapshots: tuple[SnapshotRange, ...]
@@ -61,7 +64,7 @@ def first_decision_after_relaunch(
     lookahead: int = 0,
     below: Epoch | None = None,
 ) -> Decision | StateLost | None:
-    """Return the first decision of an attempt that follows others.
+    """Return the first decision of a relaunched attempt.
 
     Parameters
     ----------
@@ -78,12 +81,12 @@ def first_decision_after_relaunch(
     lookahead
         As in `Decision`.
     below
-        Leave out the snapshots from this boundary on.
+        If given, ignore the snapshots of this and all later boundaries.
 
     Returns
     -------
-    Decision, Lost or None
-        None: start as the first attempt did, from the checkpoint if there is one.
+    Decision, StateLost or None
+        None if the attempt should start like a first attempt, from the checkpoint if there is one.
     """
     if not inherited:
         return _without_memory(had_begun, checkpoint, "no host holds a snapshot of an earlier attempt")
@@ -115,13 +118,18 @@ def first_decision_after_relaunch(
 
 
 def handovers(decision: Decision) -> tuple[Decision, dict[TaskId, Rank]]:
-    """Return which rank sends the snapshot of each task whose host lacks it, and the decision after that.
+    """Plan the transfer of snapshots to the hosts that run their tasks but lack them.
 
-    Such a task counts as rebuilt, so that its rank takes a snapshot of it and sends copies to the backups that lack
-    one. That rank has no older snapshot, and so would not wait until their slots are free. So the boundary becomes the
-    safe one.
+    The work is divided evenly among the hosts that hold a snapshot, and the ranks of each host take turns.
 
-    The hosts that hold a snapshot share the work, and the ranks of each take turns.
+    A transferred task is marked as rebuilt, so that its new rank takes a snapshot of it and sends copies to the backups
+    that lack one. That rank has no older snapshots of the task, so it would not wait for the slots that older snapshots
+    still occupy on the backups. The resume boundary is therefore declared safe, which frees those slots.
+
+    Returns
+    -------
+    tuple
+        The updated decision, and the sending rank for each task whose snapshot is transferred.
     """
     senders, sent = {}, dict.fromkeys(decision.ranks_of, 0)
     for task, hosts in enumerate(decision.holders):
@@ -136,11 +144,12 @@ def handovers(decision: Decision) -> tuple[Decision, dict[TaskId, Rank]]:
 
 
 def _without_memory(had_begun: bool, checkpoint: Epoch | None, why: str) -> StateLost | None:
+    """Return the outcome if no snapshots can be used: `StateLost` if work is lost and no checkpoint exists."""
     return StateLost(why) if had_begun and checkpoint is None else None
 
 
 def _before(attempt: int, host_of: Mapping[Rank, Host], layout: Layout, history: Sequence[tuple[int, int]]) -> Decision:
-    """Return a decision that stands for all earlier attempts. It claims no more than the snapshots prove."""
+    """Return a stand-in for the last decision of the earlier attempts. It contains only what the snapshots prove."""
     fresh = initial_decision(host_of, layout)
     return Decision(
         generation=first_generation(attempt) - 1,

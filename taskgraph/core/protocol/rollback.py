@@ -1,14 +1,17 @@
-"""The state machine that decides whether an exception is postponed, retried or recorded, or ends the job.
+"""The state machine that decides what follows an exception: postpone it, retry, record a replay, or end the job.
 
 The first of these rules that applies decides:
 
-1. A job that records a replay has already failed, and ends with its first error whatever happens on the way.
-2. An error in an epoch that has run ahead is postponed until the epochs before it are committed in lockstep.
-3. An exception of a task's own code is retried, as long as the job is protected and has retries left.
-4. Otherwise the job writes a checkpoint. If it can, it then goes back once more to record a replay of the task.
+1. A job that is recording a replay has already failed. It ends with its original error, whatever happens during the
+   recording.
+2. An error in an epoch that has run ahead of the commits is postponed until the earlier epochs have been repeated and
+   committed in lockstep.
+3. An exception from a task's own code is retried, if no unprotected state has been found and retries are left.
+4. Otherwise the job writes a checkpoint. If possible, it then rolls back once more, to record a replay of the task.
 5. The job ends.
 
-The count of retries and the recording are part of the decision, so they outlive the rank that has asked for them.
+The retry count and the request for a replay are stored in the decision, so they survive the death of the rank that
+asked for them.
 """
 
 from __future__ import annotations
@@ -34,9 +37,10 @@ class Failure(NamedTuple):
     task
         The task whose code was running, if any.
     epoch
-        The epoch that was running. None: the exception does not belong to an epoch.
+        The epoch that was running, or None if the exception was raised outside any epoch.
     processor
-        The processor that has raised, or `SET_EPOCH`. None: the exception is neither retried nor recorded.
+        The index of the processor that raised, or `SET_EPOCH`. If it is None, the exception is not retried, and no
+        replay is recorded.
     """
 
     ending: Ending
@@ -59,7 +63,7 @@ class Ignore(NamedTuple):
 
 
 class GoBack(NamedTuple):
-    """Ask for a new generation."""
+    """Roll back, by requesting a new generation."""
 
     reason: Repeat | Retry
 
@@ -73,12 +77,12 @@ class SaveAndRecord(NamedTuple):
     ending: Ending
 
     def reason(self, saved: str) -> ReplayRun:
-        """Return the request, given what the user has to know about the checkpoint."""
+        """Return the request for that generation. `saved` is a note for the user about the checkpoint."""
         return ReplayRun(self.task, self.epoch, self.processor, self.ending.with_note(saved).encode().decode())
 
 
 class End(NamedTuple):
-    """End the job, after a checkpoint if it `saves`."""
+    """End the job. If `saves` is set, write a checkpoint first."""
 
     ending: Ending
     saves: bool
@@ -88,7 +92,7 @@ Verdict = Ignore | GoBack | SaveAndRecord | End
 
 
 class FailureDue(BaseException):
-    """Interrupts a generation for an earlier failure, which has to be judged now."""
+    """Raised to interrupt a generation when a failure that was postponed has to be handled."""
 
     def __init__(self, failure: Failure) -> None:
         super().__init__(failure)
@@ -96,79 +100,91 @@ class FailureDue(BaseException):
 
 
 class RecordingOver(BaseException):
-    """Interrupts a generation that has nothing more to record. The argument is a message for the user."""
+    """Raised to interrupt a generation that has nothing more to record. The argument is a message for the user."""
 
 
 def pause_s(tries: int) -> int:
-    """Return how long the job waits before a retry. Five retries wait 31 s in all."""
+    """Return the seconds to wait before retry number `tries`. The pause doubles, so five retries wait 31 s in all."""
     return min(1 << (tries - 1), LONGEST_PAUSE_S)
 
 
 def has_progressed(last: Retry, epoch: Epoch, safe: Epoch) -> bool:
-    """Return True if an exception in this epoch starts a new count of retries."""
+    """Return True if the job has progressed since the `last` retry, so that a failure in `epoch` resets the count."""
     return is_other_epoch(last, epoch) and has_newer_snapshot(last, safe)
 
 
 def is_other_epoch(last: Retry, epoch: Epoch) -> bool:
-    """Return True unless the same epoch fails again. Paced snapshots on the way to it would prolong a hopeless job."""
+    """Return True unless the epoch of the `last` retry has failed again.
+
+    A newer snapshot alone does not prove progress. Snapshots that are paced by time may fall ever closer to the failing
+    epoch, and each would reset the retry count of a job that cannot succeed.
+    """
     return epoch != last.epoch
 
 
 def has_newer_snapshot(last: Retry, safe: Epoch) -> bool:
-    """Return True if the job would not go back as far as the last time."""
+    """Return True if the job would roll back to a later boundary than it did for the `last` retry."""
     return safe > last.boundary
 
 
 def has_tries_left(tries: int, retries: int) -> bool:
-    """Return True if the retry with this number is allowed."""
+    """Return True if retry number `tries` is within the limit `retries`."""
     return tries <= retries
 
 
 def may_retry(is_protected: bool) -> bool:
-    """Return True if a rank agrees to a retry. Going back would not restore its unprotected state."""
+    """Return True if a rank agrees to a retry. It refuses if it has unprotected state, which a rollback would miss."""
     return is_protected
 
 
 def stays_postponed(epoch: Epoch, repeat: Repeat | None, is_new_attempt: bool) -> bool:
-    """Return True if a postponed error still counts in a new generation.
+    """Return True if an error that was postponed in `epoch` remains pending in a new generation.
 
-    It does only if its own request has won. Otherwise a real error will occur again, whereas one that a death has
-    caused, or one that the retry of another rank has outlasted, must not.
+    It does only if the `Repeat` that was requested for this error has won, and no retry or recording has begun since
+    (`is_new_attempt`). Otherwise the error is dropped. A genuine error will simply occur again. An error that a death
+    caused, or a transient one that has passed during another rank's retry, must not count against the job.
     """
     return repeat == Repeat(epoch + 1) and not is_new_attempt
 
 
 def has_effects(recording: ReplayRun | None) -> bool:
-    """Return True if a generation runs callbacks and writes checkpoints. A recording leaves both to the next run."""
+    """Return True if a generation runs callbacks and writes checkpoints.
+
+    A generation that records a replay does neither, because the next run resumes before it and would repeat them.
+    """
     return recording is None
 
 
 def is_bystander(recording: ReplayRun | None, task: TaskId | None, epoch: Epoch | None) -> bool:
-    """Return True if the error of a task must not end the job, since the recorded task may still reach its own."""
+    """Return True if an error of `task` in `epoch` is ignored while a replay of another task is being recorded.
+
+    From the recorded epoch on, such an error must not end the job, since the recorded task may still reach its own
+    error.
+    """
     if recording is None or task is None or epoch is None:
         return False
     return task != recording.task and epoch >= recording.epoch
 
 
 def first_error(reason: Retry | ReplayRun, note: str) -> Ending:
-    """Return the ending for the error that has made the job go back, with a further message."""
+    """Return the ending for the error that caused the rollback, with `note` appended to its message."""
     return Ending.decode(reason.ending.encode()).with_note(note)
 
 
 class Rollbacks:
-    """The state machine of one rank, through all generations.
+    """The state machine for the exceptions of one rank. It lasts through all generations.
 
     Parameters
     ----------
     retries
-        The option of that name.
+        The option ``retries``.
     records
         Whether a job that has failed records a replay.
 
     Attributes
     ----------
     postponed
-        The failure that this rank reports when the job has repeated all epochs before it.
+        The failure that this rank will report once the job has repeated all earlier epochs, or None.
     """
 
     def __init__(self, decision: Decision, *, retries: int, records: bool) -> None:
@@ -194,12 +210,14 @@ class Rollbacks:
                 self.postponed = None
 
     def restoring(self, *, is_protected: bool) -> int:
-        """Return for how many seconds no epoch may begin. A pause outlasts its generation, and is returned only once.
+        """Return the seconds to pause before the next epoch, if the current decision contains a new retry, or else 0.
+
+        A pause continues even if another generation begins, so it is returned only once per retry.
 
         Raises
         ------
         FailureDue
-            Another rank has asked for a retry, and could not know that this one has unprotected state.
+            This rank has unprotected state, which the rank that requested the retry could not know.
         """
         retry = self._decision.retry
         if retry is None or retry == self._accepted or self.recording is not None:
@@ -217,7 +235,10 @@ class Rollbacks:
             raise FailureDue(self.postponed)
 
     def before_exit(self) -> None:
-        """Raise RecordingOver if a job that has failed is about to finish, as after an earlier ``shutdown``."""
+        """Raise RecordingOver if the job is about to finish normally while it is recording a replay.
+
+        This happens if a task calls ``shutdown`` before the epoch of the error. The failed job must not succeed.
+        """
         if self.recording is not None:
             raise RecordingOver("no replay was recorded: the rerun ended before the epoch of the error")
 
@@ -246,6 +267,6 @@ class Rollbacks:
         return SaveAndRecord(task, epoch, processor, ending) if self._records else End(ending, saves=True)
 
     def recorded(self, note: str) -> End:
-        """End a job that records, with a message about its replay."""
+        """Return the verdict that ends a job after its recording. `note` tells the user what became of the replay."""
         assert self.recording is not None
         return End(first_error(self.recording, note), saves=has_effects(self.recording))

@@ -1,4 +1,4 @@
-"""The tombstone of a rank: the permanent record that it is dead, and how this became known."""
+"""The tombstone of a rank: the permanent record in etcd that the rank is dead, and how its death was detected."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from taskgraph.core.protocol.task_ranges import tasks_of, to_ranges
 from taskgraph.ids import Epoch, Rank, TaskId
 
 STOPPED_S = 2.0
-"""A rank whose process has been stopped for this long, in seconds, is dead, unless a debugger holds it."""
+"""A rank whose process has been suspended for this many seconds is declared dead, unless a debugger has stopped it."""
 
 
 class Evidence(Enum):
-    """How the death of a rank became known. The fastest kind comes first."""
+    """How the death of a rank was detected, ordered from the fastest way to the slowest."""
 
     SELF = "self"
-    """The rank reports itself: a thread of the framework raised, or the interpreter exits outside of ``start()``."""
+    """The rank reported its own failure: a thread of taskgraph raised, or Python is exiting outside ``start()``."""
     PROCESS = "process"
     """The process has ended, as seen on its own host."""
     PEER = "peer"
     """MPI reports the rank as failed."""
     STOPPED = "stopped"
-    """The process has been stopped for too long."""
+    """The process has been suspended for longer than `STOPPED_S`."""
     LEASE = "lease"
     """The lease of the host expired."""
 
@@ -40,7 +40,7 @@ EVIDENCE_TEXT = {
 
 
 class RunningCode(NamedTuple):
-    """The code that a rank ran when it died, by task and epoch."""
+    """The task and epoch whose code a rank was running when it died."""
 
     task: TaskId
     epoch: Epoch
@@ -59,12 +59,12 @@ class Tombstone:
     reporter
         The sidecar that reported it.
     detail
-        For a person: exit code, signal, exception, host.
+        Further information for the user, such as the exit code, signal, exception or host.
     died_at
         The time of death in seconds since 1970, by the reporter's clock. Only displayed, never compared.
     working
-        The task and epoch whose code the process ran when it died. None: it ran none, an injected fault killed it, or
-        the process was not seen to end.
+        The task and epoch whose code the process was running when it died. None if it was not running a task's code, if
+        an injected fault killed it, or if its exit was not observed.
     """
 
     ranks: tuple[Rank, ...]
@@ -76,7 +76,8 @@ class Tombstone:
 
     def encode(self) -> bytes:
         """Return the value of the keys ``dead/<rank>``."""
-        ranks = [(some.start, some.stop) for some in to_ranges(self.ranks)]  # the key of each rank has them all
+        # The key of every dead rank repeats the whole list of ranks, so ranges are used to keep it short.
+        ranks = [(some.start, some.stop) for some in to_ranges(self.ranks)]
         fields = [ranks, self.evidence.value, self.reporter, self.detail, self.died_at, self.working]
         return json.dumps(fields).encode()
 
