@@ -1,4 +1,9 @@
-"""What decides the last bits of a computation besides the program, and how to describe a difference in it."""
+"""Describe the differences between processes that can change the last bits of a floating-point result.
+
+The same program gives the same bits only with the same number of threads, the same versions of its numeric libraries,
+and the same *kernels*: the CPU-specific code paths that a library selects at run time. This module compares these
+settings, and suggests how to make them equal.
+"""
 
 from __future__ import annotations
 
@@ -14,11 +19,13 @@ class Library:
     Attributes
     ----------
     kernels
-        The instruction sets that it has chosen for this CPU.
+        The instruction sets that the library has selected for this CPU.
     variable, control
-        The environment variable that overrides this choice, and whether its value selects a kernel or disables some.
+        The environment variable that overrides this selection, and whether its value names the kernel to use or the
+        kernels to disable.
     age
-        Orders the kernels of one library: CPUs can also run those with a higher number.
+        Orders the kernels of one library, with higher numbers for older ones. A CPU can also run older kernels than its
+        own.
     """
 
     name: str
@@ -38,12 +45,15 @@ class Numerics:
 
 
 def differences(places: Mapping[str, Numerics], *, thread_setting: str, with_versions: bool = True) -> list[str]:
-    """Describe each difference, with the setting that would remove it. Libraries count only where they are loaded.
+    """Describe each difference between some processes, together with the setting that would remove it.
+
+    A library is compared only among the processes that have loaded it.
 
     Parameters
     ----------
     places
-        By a phrase such as ``"on host a"``. The first one is the reference.
+        The settings of each process, keyed by a phrase that identifies it in a message, such as ``"on host a"``. The
+        first entry is the reference whose values are recommended.
     thread_setting
         The option or variable that sets the number of threads.
     """
@@ -65,7 +75,7 @@ def differences(places: Mapping[str, Numerics], *, thread_setting: str, with_ver
 
 
 def _listed(values: Mapping[str, str]) -> str:
-    """Return each value with its places, or an empty string if all are equal."""
+    """Return a phrase that says which value occurs in which places, or an empty string if all values are equal."""
     places: dict[str, list[str]] = {}
     for place, value in values.items():
         places.setdefault(value, []).append(place)

@@ -1,4 +1,7 @@
-"""Compare two runs by the paths of their values, such as ``model.layers[0].weight``, and name what differs."""
+"""Find and name the values that differ between two runs.
+
+A *path* is the expression that leads to a value in the program's state, such as ``model.layers[0].weight``.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +13,9 @@ from typing import TypeVar
 T = TypeVar("T")
 
 MOST_NAMED = 5
-"""The number of paths that a message lists."""
+"""The maximum number of paths that a message lists."""
 _MOST_PARENTS = 100
-"""Bounds the time of `outermost` when thousands of values differ."""
+"""`outermost` compares each path with at most this many others, which keeps it fast when thousands of values differ."""
 
 
 def differing(
@@ -31,12 +34,12 @@ def differing(
 
 
 def is_within(path: str, parent: str) -> bool:
-    """Return whether a path names a value or a part of it."""
+    """Return whether `path` names the same value as `parent`, or a part of that value."""
     return f"{path}.".startswith((f"{parent}.", f"{parent}[", f"{parent}(", f"{parent} "))
 
 
 def matches(path: str, patterns: Iterable[str]) -> bool:
-    """Return whether a path lies within one of some paths, or matches one as a shell pattern, as for ``--ignore``."""
+    """Return whether `path` lies within one of `patterns` or matches one as a shell pattern, as for ``--ignore``."""
     names = {path, path.removeprefix("global ")}
     return any(is_within(name, pattern) or fnmatchcase(name, pattern) for pattern in patterns for name in names)
 

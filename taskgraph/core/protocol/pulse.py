@@ -1,4 +1,8 @@
-"""How far a job is, and what it tells its supervisor a few times a second."""
+"""The progress of a job, and the heartbeat (`Pulse`) in which the job reports it to its supervisor.
+
+The supervisor receives a heartbeat a few times a second. It uses them to detect a hang, and to decide whether a
+relaunch on more ranks is worthwhile.
+"""
 
 from __future__ import annotations
 
@@ -12,26 +16,27 @@ from taskgraph.ids import Host
 
 @dataclass(frozen=True, slots=True)
 class JobPosition:
-    """How far a job is, as people count it.
+    """The progress of a job, in the epochs or steps that its user counts.
 
     Attributes
     ----------
     unit
         ``"epoch"`` or ``"step"``.
     done, total
-        How many are finished, and of how many. None: not known.
+        The number of finished epochs or steps, and the number planned. `total` is None if it is not known.
     name
-        The name of the loop that the job is in. Empty: that of the job.
+        The name of the current loop. If it is empty, the job's name applies.
     earlier
-        What makes `done` the number of steps in all loops so far.
+        The offset for earlier loops: ``earlier + done`` is the number of steps in all loops so far.
     beats
-        A number that changes with each step of the loops within this one.
+        A counter that also changes with each step of a nested loop, and so shows progress while `done` stays the same.
     is_in_loop
-        False in the code before, between and behind the loops, and on a rank that runs no task of them.
+        False in the code before, between and after the loops, and on a rank that runs no task.
     inner
-        `done` and `total` of each loop that runs within this one. A total of 0 is not known.
+        The pair (`done`, `total`) for each loop nested in this one. An unknown total is 0.
     loops, where
-        Only for nested loops: what each calls its steps, and where they are, such as ``"epoch 1, batch 4"``.
+        Only for nested loops: each loop's word for its steps, and the position in all loops as text, such as ``"epoch
+        1, batch 4"``.
     """
 
     unit: str
@@ -58,14 +63,14 @@ class JobPosition:
 
 @dataclass(frozen=True, slots=True)
 class OwnProgress:
-    """How far a ready-made graph is by its own count, if its epochs mean nothing to its users.
+    """The progress of a ready-made graph in its own units, for a graph whose epochs mean nothing to its users.
 
     Attributes
     ----------
     unit
         What is counted, in the singular, such as ``"step"`` or ``"call"``.
     done, total
-        How many are finished, and of how many. None: not known.
+        The number of finished units, and the number planned. `total` is None if it is not known.
     detail
         Shown after the count, such as ``"pass 2 of 5"``. A change in it also counts as progress.
     is_timed
@@ -88,26 +93,27 @@ class OwnProgress:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pulse:
-    """The state of a running job.
+    """The heartbeat that a running job sends to its supervisor.
 
     Attributes
     ----------
     attempt
         The number of the attempt.
     own_progress
-        The job's own count, which replaces `position` as the sign of life. None: it has none.
+        The progress in the job's own units, if it has any. It then replaces `position` for detecting a hang.
     began_at
-        When this attempt began its first step, in seconds since 1970. None: it has not.
+        The Unix time at which this attempt began its first step, or None if it has not done so yet.
     ranks, hosts
         The number of live ranks, and their hosts.
     ranks_per_worker
-        For how many ranks there is one that runs tasks: more than 1 with dedicated backups.
+        The ratio of all ranks to the ranks that run tasks. It exceeds 1 if some ranks are dedicated to backups.
     needs
-        What its program needs.
+        What this kind of program requires of the engine and the supervisor.
     has_copies
         Whether each task has a backup on another host.
     expects_end
-        Whether the job has just recovered in place under a launcher that ends it for the same death.
+        Whether the job has just recovered in place from a death, but under a launcher that does not survive deaths. The
+        launcher is then about to end the attempt because of the same death.
     """
 
     attempt: int
@@ -125,14 +131,14 @@ class Pulse:
 
     @property
     def steps_left(self) -> int | None:
-        """The steps that remain of the current loop. None: not known."""
+        """The number of steps left in the current loop, or None if it is not known."""
         position = self.position
         if not position.is_in_loop:
             return 0
         return None if position.total is None else position.total - position.done
 
     def encode(self) -> str:
-        """Return the pulse as JSON."""
+        """Return the heartbeat as JSON."""
         return typed_json.dumps(self).decode()
 
     @classmethod

@@ -1,20 +1,26 @@
-"""What a supervisor does when a launcher has ended: accept the result, launch the job again, or give up.
+"""Decide what the supervisor does when a launcher has exited: accept the result, relaunch the job, or give up.
 
-1. The job is over only if the framework recorded its end. The exit status of the launcher does not count: launchers
-   exit with 0 after kills, and with another status after a successful job.
-   After that, the program is over when its ranks have ended by themselves. Its status is the first that is not 0: that
-   of the job, of a rank, or of a launcher that has lost no rank. If a rank was killed that still had something to do,
-   such as to print the result, the program runs again.
-2. A job that a person has ended is not launched again.
-3. A driver that ended by itself before it started its job would do so again. It is not launched again, unless another
-   attempt has come further: then the launcher itself may have failed.
-   The same holds if only one rank ended. Open MPI's launcher then ends the others. If one of these is connecting to
-   it, the launcher may crash, or hang after all of them have ended. With ``--with-ft ulfm`` it does not end them, and
-   they wait forever. All of this counts as such an end, unless the rank was killed.
-4. A relaunch that resumes no later than an earlier attempt shows that there was no progress. After three of these in a
-   row the supervisor gives up.
-5. An attempt from which an orchestrator has taken a host says nothing about the program. It counts for neither 3 nor 4.
-6. Neither does the failure of a device, so 3 does not apply to it. `broken_hosts` says where the next attempt runs.
+The *job* is the computation that taskgraph runs. The *program* is the whole driver script, including the code before
+and after the job.
+
+1. The job is over only if taskgraph has recorded its end. The launcher's exit status is not reliable: launchers may
+   exit with 0 after a rank was killed, and with another status after a successful job.
+2. After the job, the program is over once its ranks have exited by themselves. Its status is the first nonzero one
+   among the statuses of the job, of a rank, and of a launcher that has lost no rank. If a rank was killed while it
+   still had work to do, such as printing the result, the program is relaunched.
+3. A job that a person has interrupted is not relaunched.
+4. A driver that exited by itself before starting its job would do so again, so it is not relaunched. The exception is
+   if another attempt got further, because then the launcher itself may have failed.
+5. Rule 4 also applies if only one rank exited, unless that rank was killed. This case has several symptoms. Open MPI's
+   launcher normally terminates the other ranks. If one of them is just connecting to the launcher, the launcher may
+   crash, or hang after all ranks have exited. With ``--with-ft ulfm``, it does not terminate the other ranks, and they
+   wait forever.
+6. A relaunch that resumes no later than an earlier attempt did shows that the job has made no progress. After three
+   such relaunches in a row, the supervisor gives up.
+7. An attempt that lost a host to an orchestrator, such as Kubernetes, says nothing about the program. Rules 4 to 6 do
+   not apply to it.
+8. The failure of a device, such as a GPU, is not the program's fault either, so rules 4 and 5 do not apply to it.
+   `taskgraph.launch.broken_hosts` decides which hosts the next attempt avoids.
 """
 
 from __future__ import annotations
@@ -38,21 +44,21 @@ STOPPING = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGHUP, signa
 ENDING = (signal.SIGTERM, signal.SIGHUP, signal.SIGINT)
 """Signals after which the job must end."""
 _CRASHES = (signal.SIGABRT, signal.SIGSEGV, signal.SIGBUS, signal.SIGILL, signal.SIGFPE)
-"""Signals that end a program because of an error of its own."""
+"""Signals that indicate that a process has crashed, as opposed to being killed from outside."""
 
 
 @dataclass(frozen=True, slots=True)
 class Wish:
-    """What the received signals ask of a job.
+    """What the signals received so far ask the job to do.
 
     Attributes
     ----------
     stop
-        The first signal that asked the job to stop early; 0: none.
+        The first signal that asked the job to stop early with a checkpoint, or 0 if there was none.
     end
-        The last signal that asked for the end, so nothing is launched again; 0: none.
+        The last signal that asked the job to terminate, which rules out a relaunch, or 0 if there was none.
     at_once
-        Whether to end without a checkpoint.
+        Whether to terminate without a checkpoint, because a terminating signal has followed an earlier request to stop.
     """
 
     stop: int = 0
@@ -71,18 +77,26 @@ class Wish:
         )
 
     def ends(self, *, stopping: bool) -> bool:
-        """Return True if the launcher should be ended now.
+        """Return True if the launcher should be terminated now.
 
-        `stopping` is True if the job is stopping early. It is False if the job cannot, or cannot be asked yet.
+        `stopping` is True if the job is already stopping early with a checkpoint. It is False if the job is unable to
+        do that, or cannot receive the request yet.
         """
         return bool(self.end) and (self.at_once or not stopping)
 
 
 class HostFailure(NamedTuple):
-    """An exception that may be the fault of its host: that of a device, or any before the loop of a relaunch.
+    """An exception for which a host may be to blame: a device error, or any error in the setup code of a relaunch.
 
-    With `is_of_program` it is not: the code before the loop cannot run twice, and `why` says what to change.
-    With `is_of_launcher` the launcher's variables are suspected.
+    Attributes
+    ----------
+    is_of_device
+        Whether a device has failed.
+    is_of_program
+        Whether the program is to blame after all, because its setup code cannot run twice. `why` then says what to
+        change.
+    is_of_launcher
+        Whether the environment variables that the launcher sets are the suspected cause.
     """
 
     host: Host
@@ -103,48 +117,48 @@ class EndedAttempt:
     Attributes
     ----------
     status
-        The exit status of the launcher; negative: the signal that killed it.
+        The exit status of the launcher, or the negated number of the signal that killed it.
     reached
         Whether any rank reached the start of its job.
     met
-        Whether all ranks did, and connected to each other.
+        Whether all ranks reached the start of the job, and connected to each other.
     boundary
-        The boundary that the job started or resumed from. None: it did not get that far.
+        The boundary that the job started or resumed from, or None if it did not get that far.
     position
-        Where in its loops a program with `taskgraph.steps` has resumed, or empty. A loop that resumes at its end takes
-        a boundary there again, so two boundaries may have the same position.
+        The position in its loops at which a program with `taskgraph.steps` resumed, or an empty string. A loop that
+        resumes at its end takes another snapshot there, so a higher `boundary` with the same position is no progress.
     working
-        The tasks whose code ranks of this machine ran when they ended.
+        The tasks whose code was running on this machine's ranks when they exited.
     job
         The number of the last job that the program has started. The other attributes are about this job.
     ending
-        How the job ended. None: no end was recorded.
+        How the job ended, or None if no end was recorded.
     loss
-        Which death has made the keepers end all ranks, or empty.
+        A description of the death that made the keepers terminate all ranks, or an empty string.
     survived
         Whether the job has survived the loss of a rank.
     program_status
-        The exit status of the program after the job; 0: not known, or success.
+        The status with which the program exited after the job. It is 0 for success, and also if it is not known.
     cut_off
-        Whether a rank that had the result of the job did not end its program by itself.
+        Whether a rank that held the job's result was killed before it finished the program.
     lacks_result
-        Whether the job has a result, and no rank has come to the end with it.
+        Whether the job produced a result, but no rank survived to return it to the program.
     interrupted
-        The signal by which a person or a batch system asked for the end, even if the job was allowed to stop early; 0:
-        none.
+        The signal with which a person or a batch system asked the job to terminate, or 0 if there was none. It is set
+        even if the job was given time to stop with a checkpoint.
     hung
-        Whether the launcher did not end by itself although all of its ranks had, or one that the others waited for. The
-        supervisor has ended it.
+        Whether the supervisor had to terminate the launcher, which kept running after all of its ranks had exited, or
+        after a rank that the others were waiting for had exited.
     killed_rank
-        Whether it hung because a rank was killed while it started.
+        Whether the launcher hung because a rank was killed during startup.
     vanished
-        The ranks of this machine that were killed before any job, under a launcher that does not tell.
+        The ranks on this machine that were killed before any job began. Some launchers do not report such a death.
     is_out_of_memory
         Whether the kernel has killed a process of this machine for lack of memory during the attempt.
     lost_host
-        Whether an orchestrator has taken away one of its hosts, or one was lost before the job began.
+        Whether an orchestrator took away one of the attempt's hosts, or a host was lost before the job began.
     failure
-        The exception that has ended it, if a host may be to blame.
+        The exception that ended the attempt, if a host may be to blame for it.
     """
 
     status: int
@@ -201,11 +215,14 @@ Outcome: TypeAlias = Done | Relaunch | GiveUp
 
 
 def from_hydra(attempt: EndedAttempt, *, has_exited_early: bool) -> EndedAttempt:
-    """Return an attempt of MPICH's launcher with the status that other launchers give for a killed rank.
+    """Translate the exit status of Hydra, MPICH's launcher, into the one that other launchers give for a killed rank.
 
-    Hydra returns the number of the signal, where others add 128 as a shell does. So 9 may also be the status of the
-    program itself. It counts as a kill if a rank was cut off before or after the job, and none has noted its own exit.
-    Intel's Hydra returns 255 instead, as it does if it cannot start any rank.
+    Hydra returns the bare signal number, whereas other launchers add 128, as a shell does. A status of 9 is therefore
+    ambiguous: it may mean SIGKILL, or be the program's own exit status. It is taken for SIGKILL if the attempt ended
+    abruptly before or after the job, and no rank recorded an exit of its own.
+
+    Intel's Hydra returns 255 for a killed rank, but also if it cannot start any rank. Before the job, 255 therefore
+    counts as a kill only if some rank is known to have `vanished`.
 
     Parameters
     ----------
@@ -235,7 +252,8 @@ def after(attempts: Sequence[EndedAttempt], limit: int) -> Outcome:
         return Done(last.ending.status, last.ending.describe())
     if last.ending is not None and not _was_killed_after_job(last):
         status = _status_of_program(last)
-        if last.program_status or not (status and last.interrupted):  # else the launcher has only obeyed the signal
+        # After an interrupt, a nonzero status that is not the program's only shows that the launcher obeyed the signal.
+        if last.program_status or not (status and last.interrupted):
             return Done(status)
     if last.interrupted:
         return GiveUp(128 + last.interrupted, f"ended by signal {last.interrupted}")
@@ -276,16 +294,20 @@ def _is_unfinished(attempts: Sequence[EndedAttempt]) -> bool:
 
 
 def _for_memory(last: EndedAttempt) -> str:
+    """Return a clause for a message if the kernel has killed a process for lack of memory, or else an empty string."""
     return ", probably because the kernel killed a process for lack of memory" * last.is_out_of_memory
 
 
 def _is_signal_status(status: int) -> bool:
-    """Return True if the launcher was killed, or its status says (as in a shell) that a rank was."""
+    """Return True if the launcher was killed by a signal, or reports a killed rank as 128 plus the signal number."""
     return status < 0 or 128 < status <= 128 + 64
 
 
 def _was_killed_after_job(last: EndedAttempt) -> bool:
-    """Return True if a program was killed that had the result. A launcher that survives deaths then returns 0."""
+    """Return True if the job finished, but the rank with its result was killed before it finished the program.
+
+    A launcher that survives deaths returns 0 in this case.
+    """
     was_killed = last.cut_off and (last.status <= 0 or last.status == 128 + signal.SIGKILL)
     return (was_killed or last.lacks_result) and not last.program_status
 
@@ -300,7 +322,7 @@ def _status_of_program(last: EndedAttempt) -> int:
 
 
 def _ranks_ended(last: EndedAttempt) -> bool:
-    """Return True if the launcher ended because ranks had ended by themselves. It may have crashed while it did so."""
+    """Return True if ranks exited by themselves, even if the launcher then crashed or hung (rule 5)."""
     if last.killed_rank:
         return False
     has_crashed = _is_signal_status(last.status) and (abs(last.status) & 127) in _CRASHES
@@ -308,7 +330,7 @@ def _ranks_ended(last: EndedAttempt) -> bool:
 
 
 def _ended_by_itself(last: EndedAttempt) -> Outcome:
-    """Judge a program that never started a job. It may not use taskgraph at all, and have succeeded."""
+    """Return the outcome for a program that never started a job. It may not use taskgraph at all, and may succeed."""
     if last.status == 0 and last.vanished:
         why = "the program has no loop over tg.steps and no job, so nothing was saved"
         return GiveUp(128 + signal.SIGKILL, f"rank {last.vanished[0]} was killed{_for_memory(last)}; {why}")
@@ -322,7 +344,7 @@ def _has_met(attempt: EndedAttempt) -> bool:
 
 
 def _fruitless(attempts: Sequence[EndedAttempt]) -> int:
-    """Return the number of relaunches at the end of the list that resumed no later than an earlier attempt."""
+    """Return how many of the latest relaunches in a row resumed no later than an earlier attempt (rule 6)."""
     count, furthest = 0, _at(attempts[0])
     for before, attempt in pairwise(attempts):
         is_stuck = _at(attempt) <= furthest or attempt.position == before.position != ""
@@ -332,12 +354,13 @@ def _fruitless(attempts: Sequence[EndedAttempt]) -> int:
 
 
 def _suspects(attempts: Sequence[EndedAttempt]) -> str:
-    """Return which tasks were running at the end of each attempt, for a message."""
+    """Return a sentence that blames a task which was running at the end of all `attempts`, or an empty string."""
     tasks = frozenset.intersection(*(attempt.working for attempt in attempts))
     return "".join(f". Task {task} was running each time, so it is probably the cause" for task in sorted(tasks)[:1])
 
 
 def _at(attempt: EndedAttempt) -> tuple[int, Epoch]:
+    """Return the job number and the boundary at which an attempt resumed, as a key for comparing progress."""
     return attempt.job, -1 if attempt.boundary is None else attempt.boundary
 
 

@@ -1,16 +1,17 @@
-"""Whether a run may start while other runs use the same checkpoint store: only one run at a time may.
+"""Ensure that only one run at a time uses a checkpoint store.
 
-Each run has a file in the store, its heartbeat, which it renews while it lives.
+Each run keeps a *heartbeat* file in the store, and rewrites it periodically for as long as the run is alive.
 
-1. A new run first writes its own heartbeat, then reads the others. So of two runs that start at the same time, at least
-   one sees the other.
-2. A run whose heartbeat changes is alive. The time in it does not count. A run is dead if its heartbeat has not changed
-   for some seconds, or for twice the longest pause that the run ever had.
-3. On the same machine the processes of the run are checked, which takes no time.
-4. If two runs are both about to start, the one with the lower identity starts.
-5. A job that is launched again, or queued again by Slurm, is the same run.
-6. A run that was cut short leaves its heartbeat, and its hosts may rescue their snapshots. A new run waits for that as
-   long as it sees them work, and then removes the heartbeat, which forbids any further rescue.
+1. A new run first writes its own heartbeat, and then reads the others. If two runs start at the same time, at least one
+   of them therefore sees the other.
+2. A run is alive if its heartbeat changes. Timestamps in the file are never compared. A run is dead if its heartbeat
+   has not changed for a few seconds, or for twice the longest gap that it has ever had, whichever is longer.
+3. If the other run is on the same machine, its processes are checked directly, which needs no waiting.
+4. If two runs are both about to start, the one with the lower id wins.
+5. A job that is relaunched, or requeued by Slurm, counts as the same run.
+6. A run that was cut short leaves its heartbeat behind, and its hosts may still rescue their snapshots into a
+   checkpoint. A new run waits as long as that rescue shows progress. It then removes the old heartbeat, which forbids
+   any further rescue.
 """
 
 from __future__ import annotations
@@ -27,11 +28,14 @@ BEAT_S = 1.0
 SILENT_S = 5.0
 """A run counts as dead only after its heartbeat has not changed for at least this long, in seconds."""
 MOST_SILENT_S = 60.0
-"""The upper limit of that time, in seconds. Code that holds Python's GIL keeps its run from renewing the heartbeat."""
+"""The upper limit for that timeout, in seconds.
+
+The timeout grows for a run that has had long gaps, because code that holds the GIL delays the heartbeat.
+"""
 LEAVE_S = 15.0
 """How long the ranks of a run may take to end after their launcher has ended, in seconds."""
 RESCUE_S = 2.0
-"""How much later than a new run the hosts of a dead one may notice its death, in seconds."""
+"""Extra seconds to wait for a rescue, since a dead run's hosts may notice its death later than the new run does."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,28 +45,29 @@ class Heartbeat:
     Attributes
     ----------
     run
-        The identity of the run.
+        The id of the run.
     host, user, since
         The host, the user and the start time by the clock of the host. Only displayed.
     machine
-        The boot and process namespace in which `rank` and `launcher` are valid.
+        Identifies the boot and the PID namespace in which the process ids below are valid.
     rank, launcher
-        Pid and start time of the process that writes the heartbeat, and of its launcher. If a supervisor launches the
-        job again when the launcher ends, `launcher` is the supervisor. None: there is no launcher.
+        The pid and start time of the process that writes the heartbeat, and of its launcher. Under a supervisor, which
+        outlives each launcher, `launcher` is the supervisor. It is None if there is no launcher.
     is_relaunched
         Whether there is a supervisor.
     queued, restart
-        The job id in a batch system, and how often that system has restarted it. Empty: there is none.
+        The job's id in the batch system, and how often that system has restarted it. `queued` is empty outside a batch
+        system.
     has_begun
-        Whether the run has been admitted.
+        Whether the run has passed this check, and started.
     beat
-        The number of changes of the heartbeat.
+        A counter that is incremented each time the heartbeat is rewritten.
     pause_s
         The longest time between two changes so far, in seconds.
     keeper
-        The process on `machine` that rescues its snapshots if the run is cut short. None: there is none.
+        The process on `machine` that rescues the snapshots if the run is cut short, or None if there is none.
     has_other_rescuers
-        Whether other processes may do so, which a new run cannot see: keepers of other machines, or sweepers.
+        Whether processes that a new run cannot check may also rescue snapshots: keepers on other machines, or sweepers.
     """
 
     run: str
@@ -99,7 +104,7 @@ class Heartbeat:
 
 
 class ProcessSigns(Enum):
-    """What the processes of a run on this machine show about it."""
+    """What the state of a run's processes on this machine reveals about whether the run is alive."""
 
     LIVES = auto()
     ENDS = auto()
@@ -132,7 +137,11 @@ class RescueWait:
         self._changed_at = now
 
     def goes_on(self, heartbeat: Heartbeat, notes: Mapping[str, object], has_keeper: bool, now: float) -> bool:
-        """Return whether a checkpoint may still come, given the notes of the rescue and whether the keeper lives."""
+        """Return whether the rescue of the dead run may still produce a checkpoint.
+
+        `notes` are the progress files that the rescuing hosts have written to the store. `has_keeper` is whether the
+        dead run's keeper on this machine is still alive.
+        """
         if notes and notes != self._notes:
             self._notes, self._changed_at = notes, now
         if not (notes or has_keeper or heartbeat.has_other_rescuers):
@@ -141,7 +150,7 @@ class RescueWait:
 
 
 def is_same_run(own: Heartbeat, other: Heartbeat) -> bool:
-    """Return whether another heartbeat is of an earlier attempt of this run, or of this batch job before a requeue."""
+    """Return whether `other` comes from an earlier attempt of this run, or from this batch job before a requeue."""
     queued_again = bool(own.queued) and own.queued == other.queued and own.restart > other.restart
     return queued_again or are_of_one_run(own.run, other.run)
 
@@ -157,7 +166,7 @@ class OtherRuns:
     lives
         A live run that prevents this one from starting.
     waits
-        Runs that may be alive. Read the heartbeats again later.
+        Runs that may still be alive. The caller has to wait, and read the heartbeats again.
     gone
         Runs whose heartbeats can be removed.
     """
@@ -182,7 +191,7 @@ class SingleRunCheck:
         Parameters
         ----------
         others
-            All heartbeats except the own one.
+            The heartbeat and the state of the processes of each other run, by the id of the run.
         now
             The time of a monotonic clock, in seconds.
         """
@@ -198,7 +207,8 @@ class SingleRunCheck:
         return OtherRuns(None, tuple(waits), tuple(gone))
 
     def _lives(self, heartbeat: Heartbeat, processes: ProcessSigns, now: float) -> bool:
-        if processes is ProcessSigns.ENDS:  # it renews its heartbeat until it has ended
+        # A run that is shutting down still renews its heartbeat. It counts as alive only if it takes too long to exit.
+        if processes is ProcessSigns.ENDS:
             return now - self._ends_since.setdefault(heartbeat.run, now) > LEAVE_S
         return processes is ProcessSigns.LIVES or heartbeat.run in self._changed
 

@@ -1,4 +1,7 @@
-"""Make the stacks that `faulthandler` prints short enough to read: only the program's frames, and equal ones once."""
+"""Condense the stack dumps of `faulthandler`, so that a user can see where a job hangs.
+
+Only the threads that run the user's code are shown, without taskgraph's own frames. Identical stacks are shown once.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ class Frame(NamedTuple):
 
 
 def threads_of(dump: str) -> list[list[Frame]]:
-    """Return the stack of each thread in what `faulthandler` has written, the innermost frame last."""
+    """Parse a `faulthandler` dump into one stack per thread, with the innermost frame last."""
     threads = (filter(None, map(_FRAME.fullmatch, reversed(text.splitlines()))) for text in dump.split("\n\n"))
     return [[Frame(one[1], int(one[2].strip("?") or 0), one[3]) for one in frames] for frames in threads]
 
@@ -34,8 +37,10 @@ def shorten(dump: str, is_ours: Callable[[str], bool], is_standard: Callable[[st
     ----------
     dump
         What `faulthandler` has written for all threads of a process.
-    is_ours, is_standard
-        Whether a file belongs to taskgraph, and whether to Python or to a library that taskgraph runs threads of.
+    is_ours
+        Returns whether a file belongs to taskgraph.
+    is_standard
+        Returns whether a file belongs to Python, or to a library whose threads taskgraph starts.
     """
     threads, stacks = [], threads_of(dump)
     for frames in stacks:
@@ -45,7 +50,8 @@ def shorten(dump: str, is_ours: Callable[[str], bool], is_standard: Callable[[st
             lines = [f'  File "{file}", line {line or "?"}, in {name}' for file, line, name in shown]
             last = max(at for at, is_it in enumerate(is_of_program) if is_it)
             threads.append((any(is_ours(file) for file, _, _ in frames[last:]), lines))
-    # The main thread comes last. It only waits in `taskgraph.run`, and is the program itself otherwise.
+    # The dump lists the main thread last. Under `taskgraph.run` that thread only waits for the tasks' threads, so it is
+    # omitted. Otherwise it runs the program itself, so it is shown first.
     is_in_run = any(
         is_ours(file) and file.endswith("/loops/run/api.py") for frames in stacks[-1:] for file, _, _ in frames
     )
@@ -55,7 +61,11 @@ def shorten(dump: str, is_ours: Callable[[str], bool], is_standard: Callable[[st
 
 
 def describe(stacks: Mapping[Rank, str]) -> str:
-    """Return the stacks of all ranks. Rare ones come first: most ranks only wait for the one that hangs."""
+    """Format the stacks of all ranks, grouping ranks whose stacks are identical.
+
+    Rare stacks come first, and stacks that wait in taskgraph last, because most ranks merely wait for the one that
+    hangs.
+    """
     ranks_of: dict[str, list[Rank]] = {}
     for rank, text in sorted(stacks.items()):
         ranks_of.setdefault(text, []).append(rank)

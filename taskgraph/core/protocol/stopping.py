@@ -1,14 +1,18 @@
-"""How a job stops early: which boundary it writes, how long it waits for it, and what it says.
+"""Decide how a job stops early: which boundary it saves, how long it waits for that boundary, and what it reports.
 
-1. A job that is asked to stop writes its next boundary, and ends.
-2. If that boundary does not come at once, the job first writes the one before. Its time may run out at any moment.
-3. At the deadline it ends with what it has written.
-4. A job that has no state yet goes on until it has. Only a second signal ends it.
-5. If the checkpoint cannot be written, the job goes on and tries again. A second signal then ends it without one.
-6. An epoch that the signal may have damaged is never finished. The job does not wait for it, and cannot go on either.
-7. If the job finishes first, the request passes to the program's next job.
+1. A job that is asked to stop writes a checkpoint of its next boundary, and ends.
+2. If that boundary is not reached promptly, the job first writes a checkpoint of the previous boundary, because it may
+   be killed at any moment.
+3. At the deadline, the job ends with the checkpoint that it has.
+4. A job that has no state to save yet continues until it has some. Only a second signal ends it sooner.
+5. If the checkpoint cannot be written, the job continues and tries again. A second signal then ends it without a
+   checkpoint.
+6. The signal may also have killed subprocesses that the current epoch depends on. Such a *damaged* epoch is never
+   finished, so the job neither waits for the next boundary nor continues.
+7. If the job finishes before it can stop, the request is passed on to the program's next job.
 
-`Stop` decides all of that, for a job in one process and for the root of a larger one. They only carry it out.
+`Stop` makes these decisions, both for a job in a single process and for the root of a larger job. Its callers only
+execute them.
 """
 
 from __future__ import annotations
@@ -26,38 +30,38 @@ from taskgraph.core.protocol.etcd_keys import StopRequested
 from taskgraph.ids import Epoch, Rank
 
 WARNINGS = (signal.SIGUSR1, signal.SIGUSR2)
-"""The signals by which a batch system announces the end of a job in good time."""
+"""The signals with which a batch system gives advance warning of a job's time limit."""
 PATIENCE_S = 0.5
-"""How long a job waits for its next boundary before it writes the one before, in seconds."""
+"""The seconds that a job waits for its next boundary before it writes a checkpoint of the previous one (rule 2)."""
 TERM_S = 15.0
-"""How long it waits at most after SIGTERM, in seconds. Slurm and Kubernetes send SIGKILL 30 s later."""
+"""The most seconds that a job waits for its next boundary after SIGTERM. Slurm and Kubernetes kill it after 30 s."""
 CALL_CUT_SHORT = (
     "the stop can wait no longer for a call of on_commit or committed on rank %s, so the next run repeats that call"
 )
 _DAMAGE = ", which may have ended its subprocesses too, so the work since its last snapshot is discarded"
 
 Locate: TypeAlias = Callable[[Epoch], str | None]
-"""Says where a job is at a boundary, such as ``"step 4"``. None: it has no state there."""
+"""Describes a boundary for the user, such as ``"step 4"``. Returns None if the job has no state to save there."""
 
 
 def epoch_at(boundary: Epoch) -> str:
-    """Say where a graph program is at a boundary."""
+    """Describe a boundary of a graph for the user. This is the `Locate` function of graphs."""
     return f"epoch {boundary}"
 
 
 def wait_after(number: int, left_s: float = math.inf) -> float:
-    """Return how long a job may wait for its next boundary after a signal, in seconds.
+    """Return how many seconds a job may wait for its next boundary after receiving the signal `number`.
 
     Parameters
     ----------
     left_s
-        The time until the batch system ends the job. Half of it is for writing the checkpoint.
+        The time until the batch system kills the job. Half of it is reserved for writing the checkpoint.
     """
     return min(math.inf if number in WARNINGS else TERM_S, max(left_s, 0) / 2)
 
 
 def after_signal(rank: Rank, number: signal.Signals, count: int, *, is_damaged: bool) -> StopRequested:
-    """Return the request of a rank that has received a signal, for the `count`-th time."""
+    """Return the stop request of a rank that has received a signal for the `count`-th time."""
     why = f"it received {number.name}"
     if not is_damaged:
         return StopRequested(rank, why, count, wait_after(number))
@@ -65,24 +69,27 @@ def after_signal(rank: Rank, number: signal.Signals, count: int, *, is_damaged: 
 
 
 def for_next_job(request: StopRequested) -> StopRequested:
-    """Return what a request means for a later job, whose subprocesses the signal cannot have hit."""
+    """Return the request to pass on to the program's next job.
+
+    That job is not damaged (rule 6), because its subprocesses did not exist when the signal arrived.
+    """
     return StopRequested(request.rank, request.why.removesuffix(_DAMAGE), wait_s=request.wait_s)
 
 
 class StopAction(Enum):
-    """What a job does next that was asked to stop."""
+    """The next thing to do for a job that was asked to stop."""
 
     WRITE = auto()
-    """Write a checkpoint of the boundary, and ask again."""
+    """Write a checkpoint of the boundary, and then call `Stop.decide` again."""
     GO_ON = auto()
-    """Let the program pass the boundary, since it has no state there."""
+    """Let the program continue past the boundary, since it has no state to save there."""
     WAIT = auto()
     """Wait for the next boundary."""
     END = auto()
 
 
 class StopOrder(NamedTuple):
-    """An action, with the ending of the job if it is to end, and with what to tell the user if anything is new."""
+    """An action, with the job's `ending` if the action is `END`, and any message for the user (`news`)."""
 
     action: StopAction
     ending: Ending | None = None
@@ -90,7 +97,7 @@ class StopOrder(NamedTuple):
 
 
 Amend: TypeAlias = Callable[[Ending, Epoch], Ending]
-"""Returns the ending of a job that stops early, given the usual one and the boundary of its checkpoint."""
+"""A hook that adjusts the ending of a job that stops early, given the default ending and the checkpoint's boundary."""
 
 
 def in_turn(first: Amend, second: Amend) -> Amend:
@@ -99,34 +106,34 @@ def in_turn(first: Amend, second: Amend) -> Amend:
 
 
 def as_it_is(ending: Ending, boundary: Epoch) -> Ending:
-    """Amend nothing."""
+    """Return `ending` unchanged. This is the default `Amend` hook."""
     return ending
 
 
 class Stop:
-    """A job that was asked to stop early.
+    """The state machine of a job that was asked to stop early.
 
     Parameters
     ----------
     request
         The first request.
     now
-        The time, in seconds.
+        The current time, in seconds.
     timeout_s
         The option ``stop_timeout_s``.
     amend
-        Has the last word on the ending of a job that has its checkpoint.
+        Adjusts the ending of a job that stops with a checkpoint.
 
     Attributes
     ----------
     request
         The request that the ending names.
     deadline
-        When the job no longer waits for its next boundary.
+        The time at which the job stops waiting for its next boundary.
     is_repeated
-        Whether a process has got a second signal.
+        Whether any process has received a second signal.
     has_failed
-        Whether a checkpoint could not be written since the request.
+        Whether an attempt to write a checkpoint has failed since the request.
     """
 
     def __init__(
@@ -146,8 +153,8 @@ class Stop:
         self.hear(request, now, None)
 
     def hear(self, request: StopRequested, now: float, newest: Name | None) -> Ending | None:
-        """Take in a request, given the newest checkpoint. Return the ending of the job if it ends at once."""
-        if request in self._heard:  # etcd may repeat it
+        """Handle a stop request, given the `newest` checkpoint. Return an ending if the job must end immediately."""
+        if request in self._heard:  # etcd may deliver the same request twice
             return None
         self._heard.add(request)
         self.is_repeated |= request.count > 1
@@ -157,12 +164,12 @@ class Stop:
         return self.ending_without_checkpoint(request.why, newest) if self.has_failed else None
 
     def decide(self, boundary: Epoch, newest: Name | None, now: float, *, is_there: bool) -> StopOrder:
-        """Return what to do, given the last boundary and the newest checkpoint.
+        """Return what to do next, given the last `boundary` that the job has reached and its `newest` checkpoint.
 
         Parameters
         ----------
         is_there
-            Whether the program waits at that boundary. If not, it is in the epoch behind it.
+            Whether the program is waiting at `boundary`. If not, it is running the following epoch.
         """
         if self._is_damaged and (self.has_failed or self._locate(boundary) is None):
             return StopOrder(StopAction.END, self.ending_without_checkpoint(self.request.why, newest))
@@ -178,7 +185,7 @@ class Stop:
         return StopOrder(StopAction.WAIT, news=self._news(newest, now))
 
     def _news(self, newest: Name | None, now: float) -> str | None:
-        """Say why the job has not stopped yet, given its checkpoint. Return None if this has been said."""
+        """Return a message on why the job has not stopped yet, or None if this reason has been reported already."""
         if (newest is None) in self._said:
             return None
         self._said.add(newest is None)
@@ -198,19 +205,19 @@ class Stop:
         )
 
     def ending(self, checkpoint: Name) -> Ending:
-        """Return the ending of the job, which has this checkpoint."""
+        """Return the ending of a job that stops with `checkpoint`."""
         usual = Ending(status=STOPPED_EARLY, message=f"{self._told}; {_saved(checkpoint, self._locate)}")
         return self._amend(usual, checkpoint.boundary)
 
     def ending_without_checkpoint(self, why: str, newest: Name | None) -> Ending:
-        """Return the ending of the job if it cannot go on, and its last state cannot be written."""
+        """Return the ending of a job that has to stop although its latest state cannot be written."""
         resumes = "resumes from the last checkpoint" if newest is not None else "starts from the beginning"
         asked = self._told if self._is_damaged else f"the job was asked to stop a second time: {why}"
         message = f"{asked}; its last state could not be written, and the next run {resumes}"
         return Ending(status=1 if newest is None else STOPPED_EARLY, message=message)
 
     def without_snapshot(self, newest: Name | None, now: float) -> StopOrder:
-        """Return what a job does during an epoch if it has no snapshot to write, given its newest checkpoint."""
+        """Return what to do during an epoch if the job has no snapshot to write, given its `newest` checkpoint."""
         if newest is not None:
             return self.decide(newest.boundary, newest, now, is_there=False)
         if self.is_repeated or self._is_damaged:
@@ -223,11 +230,11 @@ class Stop:
 
 
 NO_STEP = "the start of its loop"
-"""What a `Locate` returns for a boundary before which no step was made."""
+"""The result of a `Locate` function for a boundary that precedes the first step."""
 
 
 class Unrestorable(str):
-    """What a `Locate` returns if a trial has shown that the state at a boundary cannot be restored."""
+    """Marks the result of a `Locate` function if a trial restore of the state at that boundary has failed."""
 
 
 def _saved(checkpoint: Name, locate: Locate) -> str:
@@ -239,7 +246,7 @@ def _saved(checkpoint: Name, locate: Locate) -> str:
 
 
 def saved_before_error(checkpoint: Name, locate: Locate) -> str:
-    """Say what a job has saved that ends because of an error."""
+    """Return a note for the user on the `checkpoint` that a job wrote before it ended with an error."""
     where = locate(checkpoint.boundary)
     work = "" if where == NO_STEP or isinstance(where, Unrestorable) else "the work so far is saved: "
     return f"{work}{_saved(checkpoint, locate)}; pass resume='never' to start over"

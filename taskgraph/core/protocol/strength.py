@@ -1,10 +1,15 @@
-"""On which hosts an attempt runs, and when it pays to launch a job again on more processes.
+"""Choose the hosts on which an attempt runs, and estimate whether a relaunch on more ranks is worthwhile.
 
-1. Hosts that have ranks keep them, since they hold the snapshots. Others follow in their order, the spare ones last.
-2. A spare host gets ranks only in place of another host. It takes that place in the order of the ranks too, so the
-   ranks of the other hosts keep their numbers, and their states stay where they are.
-3. A host whose ranks have died `SUSPECT` times is left out, if the others have room and copies of its snapshots.
-4. A job is launched again if its remaining steps would gain more time than the launch takes.
+In this module, a *slot* is a launcher slot: capacity for one rank on a host. The *strength* of a job is the number of
+slots that it is meant to have. *Spare* hosts are held in reserve to restore that number.
+
+1. Hosts that had ranks in the last attempt keep them, since they hold the snapshots. Other hosts follow in the given
+   order, with spare hosts last.
+2. A spare host gets ranks only as a replacement for another host. It also takes that host's position in the rank order,
+   so the ranks on the other hosts keep their numbers, and their snapshots need not move.
+3. A host on which ranks have died `SUSPECT` times is excluded, if the other hosts have enough slots and hold copies of
+   its snapshots.
+4. A job is relaunched on more ranks if that would save more time on the remaining steps than the launch takes.
 """
 
 from __future__ import annotations
@@ -19,7 +24,7 @@ from taskgraph.core.protocol.placement import without_node
 from taskgraph.core.protocol.pulse import Pulse
 
 SUSPECT = 3
-"""After so many deaths on a host, a spare one takes its place."""
+"""The number of deaths on a host after which it is replaced by a spare host."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +36,7 @@ class Plan:
     ranks_of
         The number of ranks on each host that has any, in the order of the ranks.
     slots
-        The slots of each host that answers.
+        The number of slots on each reachable host.
     """
 
     ranks_of: Mapping[str, int]
@@ -54,12 +59,12 @@ class Plan:
 
 
 def is_same_host(name: str, other: str) -> bool:
-    """Return True if two names mean one host. One of them may lack the domain, or have a user or a node."""
+    """Return True if two names denote the same host, despite a missing domain, a ``user@`` prefix or a node suffix."""
     return bool(same_hosts([name], [other])[name])
 
 
 def same_hosts(hosts: Iterable[str], names: Iterable[str]) -> dict[str, list[str]]:
-    """Return for each host the names that mean it (`is_same_host`), without comparing each pair."""
+    """Return, for each of `hosts`, the `names` that denote it. Like `is_same_host`, without comparing every pair."""
     exact, longer = defaultdict[str, list[str]](list), defaultdict[str, list[str]](list)
     for name in names:
         *shorter, whole = _spellings(name)
@@ -71,7 +76,7 @@ def same_hosts(hosts: Iterable[str], names: Iterable[str]) -> dict[str, list[str
 
 
 def _spellings(name: str) -> list[str]:
-    """Return a name with none of its domain, with more and more of it, and with all."""
+    """Return the forms of a host name from shortest to longest, such as ``a``, ``a.b`` and ``a.b.c`` for ``a.b.c``."""
     return list(itertools.accumulate(without_node(name).rpartition("@")[2].lower().split("."), "{}.{}".format))
 
 
@@ -86,28 +91,30 @@ def place(
     needs_all: bool = False,
     spreads: bool = False,
 ) -> Plan:
-    """Place at most `ranks` ranks.
+    """Distribute at most `ranks` ranks over the hosts.
 
     Parameters
     ----------
     slots
-        The slots of each host that answers.
+        The number of slots on each reachable host.
     before
         The number of ranks that each host had in the last attempt.
     spares, strength
-        Spare hosts are used as long as the others have fewer slots than `strength`.
+        The spare hosts, and the number of slots that the job should have. Spare hosts are used only as far as needed to
+        reach that number.
     suspects
-        The hosts to leave out if there is room, the worst first.
+        The hosts to exclude if the others have enough slots, the worst first.
     needs_all
-        Whether there have to be `ranks` ranks, even if they share slots.
+        Whether exactly `ranks` ranks are required, even if some have to share a slot.
     spreads
-        Whether to give ranks to the hosts in turn. If not, one host is filled after the other.
+        Whether to assign ranks to the hosts round-robin, instead of filling one host after the other.
     """
     usable = {host: slots[host] for host in sorted(slots, key=lambda host: (host not in before, host in spares))}
     usable = {host: usable[host] for host in (*(host for host in before if host in usable), *usable)}
     strength = min(strength, ranks)
     for host in itertools.islice((host for host in suspects if host in usable and host in before), 1):
-        if sum(usable.values()) - usable[host] >= strength:  # only one at a time: two may be each other's backups
+        # Exclude only one host with snapshots per attempt, because two such hosts may be each other's backups.
+        if sum(usable.values()) - usable[host] >= strength:
             del usable[host]
     for host in [host for host in suspects if host in usable and host not in before]:
         if sum(usable.values()) - usable[host] >= strength:
@@ -131,14 +138,14 @@ def place(
 
 
 def _in_order(counts: Mapping[str, int], before: Collection[str]) -> dict[str, int]:
-    """Put new hosts into the gaps that others have left, and the rest of them last."""
+    """Order the hosts as in `before`. New hosts take the positions of hosts that are gone, or else come last."""
     new = (host for host in counts if host not in before)
     order = [host if host in counts else next(new, "") for host in before]
     return {host: counts[host] for host in (*order, *new) if host}
 
 
 def changes(before: Plan, after: Plan) -> str:
-    """Say which hosts are left out although they answer, and which are new. Empty if there are none."""
+    """Return a message that names the reachable hosts that are now excluded, and the new hosts. Empty if none."""
     left_out = [host for host in before.ranks_of if host in after.slots and host not in after.ranks_of]
     new = [host for host in after.ranks_of if host not in before.ranks_of]
     parts = [f"ranks keep dying on {host}, so it is excluded" for host in left_out]
@@ -147,21 +154,23 @@ def changes(before: Plan, after: Plan) -> str:
 
 
 def load_of(plan: Plan, pulse: Pulse) -> int:
-    """Return how many tasks of a job would share the busiest slot."""
+    """Return how many of the job's tasks would share the busiest slot under `plan`."""
     workers = max(1, plan.ranks // pulse.ranks_per_worker)
     return -(-pulse.tasks // workers) * plan.crowding
 
 
 def gain_s(pulse: Pulse, load: int, *, trusts_model: bool) -> float:
-    """Return how much sooner a job would end with another load, in seconds. 0 if that is not known yet.
+    """Return how many seconds sooner the job would finish with `load` tasks on its busiest slot. 0 if not yet known.
 
     Parameters
     ----------
     trusts_model
-        Whether steps count as slower before that was measured. If ranks share cores, fewer of them may be as fast.
+        Whether to assume that the time per step is proportional to the load, until the current time per step has been
+        measured. The assumption fails if ranks share cores, because fewer ranks may then be just as fast.
     """
     ledger = pulse.ledger
     now_s = ledger.current_step_s or (ledger.step_s * ledger.slowdown if trusts_model else 0.0)
     then_s = ledger.step_s * load / ledger.best_load
-    left = pulse.steps_left if pulse.steps_left is not None else ledger.steps or 0  # as many again, for all we know
+    # If the total number of steps is unknown, guess that as many remain as have been done.
+    left = pulse.steps_left if pulse.steps_left is not None else ledger.steps or 0
     return max(left * (now_s - then_s), 0.0) if load < ledger.load else 0.0

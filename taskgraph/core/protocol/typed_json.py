@@ -1,10 +1,10 @@
-"""Write a data class as JSON, and read it back by the types of its fields.
+"""Serialize dataclasses as JSON, and validate and rebuild them from the type hints of their fields.
 
-A reader skips fields that it does not know, and a field that is missing has its default. So a new field needs a
-default, and no new format.
+A reader skips unknown fields, and gives missing fields their defaults. A field can therefore be added without a new
+format version, provided that it has a default.
 
-msgspec does nearly the same, but would change what is stored: it writes an infinite number as ``null``, and refuses the
-surrogates by which Python represents a file name that is not UTF-8.
+msgspec does nearly the same, but would change what is stored: it writes infinity as ``null``, and rejects the
+surrogates with which Python represents file names that are not valid UTF-8.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ def dumps(value: object, fields_of: Callable[[Any], dict[str, Any]] = fields_of)
 
 
 def loads(kind: type[T], content: bytes | str) -> T:
-    """Read a value of a type.
+    """Parse the JSON `content` into a value of type `kind`.
 
     Raises
     ------
     ValueError
-        The content is no JSON, or a value in it is not of the type that its field has.
+        The content is not valid JSON, or a value in it does not have the type of its field.
     """
     try:
         return convert(kind, json.loads(content))
@@ -48,14 +48,17 @@ def loads(kind: type[T], content: bytes | str) -> T:
 
 
 def convert(kind: type[T], value: object, *, is_bounded: bool = False) -> T:
-    """Give a type to what `json.loads` has returned. With `is_bounded`, numbers must be finite and fit into 64 bits."""
+    """Convert a result of `json.loads` to the type `kind`.
+
+    With `is_bounded`, numbers must be finite and fit into 64 bits.
+    """
     converted: T = _reader(kind, is_bounded)(value)  # type: ignore[arg-type]
     return converted
 
 
 @cache
 def _reader(kind: Any, is_bounded: bool) -> Callable[[Any], Any]:
-    """Return the function that checks a value of JSON, and converts it to a type."""
+    """Return a function that validates a parsed JSON value, and converts it to the type `kind`."""
     origin, arguments = get_origin(kind), get_args(kind)
     if kind is Any:
         return lambda value: value
@@ -64,16 +67,16 @@ def _reader(kind: Any, is_bounded: bool) -> Callable[[Any], Any]:
         return lambda value: _make(kind, readers, _checked(value, type(value) is dict, "an object"))
     if origin is Literal:
         return lambda value: _checked(value, value in arguments, f"one of {', '.join(arguments)}")
-    if origin in (types.UnionType, Union):  # with None
+    if origin in (types.UnionType, Union):  # only `X | None` is supported
         return lambda value: None if value is None else _reader(arguments[0], is_bounded)(value)
-    if origin is Mapping:  # with keys that are strings
+    if origin is Mapping:  # the keys must be strings
         item = _reader(arguments[1], is_bounded)
         return lambda value: {key: item(one) for key, one in _checked(value, type(value) is dict, "an object").items()}
     if origin in (list, frozenset) or (origin is tuple and arguments[-1] is Ellipsis):
         return lambda value: origin(map(_reader(arguments[0], is_bounded), _list(value)))
     if origin is tuple:
         return lambda value: tuple(_items(arguments, value, is_bounded))
-    if issubclass(kind, tuple):  # a named one
+    if issubclass(kind, tuple):  # a NamedTuple
         hints = tuple(get_type_hints(kind).values())
         return lambda value: kind(*_items(hints, value, is_bounded))
     if kind in (int, float):

@@ -1,13 +1,20 @@
-"""Decide whether a resumed job is verified, lacks evidence, is in doubt, or is not protected. No I/O.
+"""Decide how far the result of a resumed job can be trusted: verified, not verified, in doubt, or not protected.
 
-Rule 1: a job is verified only if each of its resumes has repeated a step that agreed with its first run. Evidence from
-    one step says nothing about a resume at another, since unsaved state may change at any time in between.
-Rule 2: so a check that has passed verifies no later resume. Its findings belong to the facts under which it ran:
-    source, inputs, ranks and versions of libraries. If one of them changes, they are void.
-Rule 3: a value that has differed in a repeated step revokes all evidence, earlier or later, since the result may
-    already contain the error. Only a passed check that has set this value aside as a timer explains it.
-Rule 4: a failed check outweighs a repeated step that agreed. It has compared more steps, and whole values.
-Rule 5: no comparison covers an object of which a part cannot be read, so such an object prevents verification.
+A resume gives a wrong result if the program has state that was not saved. There are two kinds of evidence about that.
+After a resume, the job *repeats a step* and compares its values with those from before the failure. A *check* is a run
+of ``taskgraph check``, whose result is stored beside the checkpoints.
+
+1. A job is verified only if, after each of its resumes, the repeated step agreed with its original run. Evidence from
+   one step says nothing about a resume at another, since unsaved state may change at any time in between.
+2. For the same reason, a passed check does not verify a later resume. The findings of a check hold only for the *facts*
+   under which it ran: the source code, inputs, ranks and library versions. If any of these changes, the check is
+   ignored.
+3. A value that differed in a repeated step is a *doubt*. It overrides all earlier and later evidence, since the result
+   may already contain the error. A doubt is *excused* only by a passed check that identified the value as a timer, or
+   was told to ignore it.
+4. A failed check outweighs a repeated step that agreed, because a check compares more steps, and whole values rather
+   than samples.
+5. An object that is partly unreadable cannot be compared, so it prevents verification.
 """
 
 from __future__ import annotations
@@ -21,14 +28,17 @@ from typing import NamedTuple
 from taskgraph.core.protocol.paths import differing, listed, matches, outermost
 
 Facts = Mapping[str, str]
-"""What a verdict depends on. A key names a fact for people, such as a file, and its value is a digest or a version."""
+"""The conditions under which a check is valid: for each readable name, such as a file name, a digest or a version."""
 
 _MOST_DOUBTS = 100
-"""Each snapshot contains the doubts. Beyond this number one entry, which no check can explain, stands for the rest."""
+"""The maximum number of paths in a list of doubts or unseen objects, which every snapshot has to carry.
+
+Any further paths are replaced by a single entry that no check can excuse.
+"""
 
 
 class Assurance(IntEnum):
-    """How far the result of a resumed job can be trusted. The highest value among the ranks is that of the job."""
+    """How far the result of a resumed job can be trusted. The job gets the highest (worst) value among its ranks."""
 
     VERIFIED = 0
     NOT_VERIFIED = 1
@@ -38,7 +48,7 @@ class Assurance(IntEnum):
 
 _WORDS = "verified", "not verified", "not verified, and in doubt", "NOT PROTECTED"
 _STORED = Assurance.VERIFIED, Assurance.NOT_VERIFIED, Assurance.NOT_PROTECTED, Assurance.IN_DOUBT
-"""The result of a check contains an index into this."""
+"""The assurances in the order of their codes in a stored `CheckResult`, which differs from the order in `Assurance`."""
 
 
 class ResumeVerdict(NamedTuple):
@@ -52,25 +62,25 @@ class ResumeVerdict(NamedTuple):
 
 
 class Unseen(NamedTuple):
-    """The paths of the saved objects that a comparison says nothing about.
+    """The paths of the saved objects whose correct restoration no comparison can confirm.
 
     Attributes
     ----------
     unread
-        Those whose values cannot be read.
+        Objects whose values taskgraph cannot read.
     copies
-        Compiled objects that a resume replaces, each by a copy of its own.
+        Compiled objects that a resume replaces with separate copies, which may break references between them.
     """
 
     unread: Sequence[str] = ()
     copies: Sequence[str] = ()
 
     def joined(self, other: Unseen) -> Unseen:
-        """Return the objects of both."""
+        """Return the union of these objects and `other`."""
         return Unseen(_bounded((*self.unread, *other.unread)), _bounded((*self.copies, *other.copies)))
 
     def verdict(self, excused: Sequence[str]) -> ResumeVerdict | None:
-        """Return the best verdict that these objects allow. None: all of them match the excused patterns."""
+        """Return the best verdict that these objects allow, or None if all of them match the `excused` patterns."""
         unread, copies = (listed(outermost(path for path in paths if not matches(path, excused))) for paths in self)
         if copies:
             why = (
@@ -88,10 +98,10 @@ def _bounded(paths: Iterable[str]) -> tuple[str, ...]:
 
 
 def changes(then: Facts, now: Facts) -> str:
-    """Return a clause that names the facts that have changed, or an empty string.
+    """Return a clause that names the facts that differ between `then` and `now`, or an empty string.
 
-    Only facts that both sides know are compared. Ranks read different files, and a resumed program may skip the import
-    of a library.
+    Only facts that occur on both sides are compared, because different ranks read different files, and a resumed
+    program may skip the import of a library.
     """
     names = differing(then, now, only_common=True)
     return f"{listed(names)} {'has' if len(names) == 1 else 'have'} changed" if names else ""
@@ -108,7 +118,7 @@ class CheckResult:
     timers
         The paths that the check has recognized as readings of a clock.
     short_budget_s
-        The time budget, if the check did not fit into it.
+        The check's time budget in seconds if the budget was too short for a full check, or else None.
     """
 
     verdict: ResumeVerdict
@@ -118,7 +128,7 @@ class CheckResult:
     short_budget_s: float | None = None
 
     def answers(self, facts: Facts, ignored: Iterable[str], budget_s: float) -> bool:
-        """Return whether another check with these options would only repeat this one."""
+        """Return whether this result makes a new check with these facts and options unnecessary."""
         has_more_time = self.short_budget_s is not None and budget_s > self.short_budget_s
         return not (changes(self.facts, facts) or has_more_time) and set(ignored) == set(self.ignored)
 
@@ -128,7 +138,7 @@ class CheckResult:
 
     @classmethod
     def decode(cls, text: str) -> CheckResult | None:
-        """Return the result that `encode` has written. Anything else, such as a damaged file, is no evidence."""
+        """Decode the result of `encode`. Return None for anything else, such as a corrupted file."""
         try:
             fields = json.loads(text)
             assurance, reason = fields["verdict"]
@@ -146,17 +156,18 @@ class ResumeEvidence:
     Attributes
     ----------
     agreement
-        Describes the step that the latest resume has repeated, if it agreed with its first run apart from `doubts`.
+        A description of the step that was repeated after the latest resume, if it agreed with its original run except
+        for `doubts`. Otherwise empty.
     doubts
-        The paths that have differed in a repeated step, and may be timers as well as lost state.
+        The paths of the values that have differed in a repeated step. They may be harmless timers, or lost state.
     check
-        The check that was made under the facts of this launch.
+        The result of a check whose facts match this launch, or None.
     lack
-        Why there is no evidence, for the case that there is none.
+        The reason to report if the job is not verified because `agreement` is empty.
     unseen
-        The objects that any of the resumes has restored without evidence.
+        The objects that any of the resumes has restored, but that no comparison covers.
     has_uncompared_resume
-        Whether an earlier resume had no agreement.
+        Whether some earlier resume was not followed by a repeated step that agreed.
     """
 
     agreement: str = ""
@@ -176,22 +187,28 @@ class ResumeEvidence:
         return cls("", tuple(doubts), check, unseen=Unseen(*map(tuple, unseen)), has_uncompared_resume=not agreement)
 
     def converted(self) -> ResumeEvidence:
-        """Return the evidence after a resume on another number of ranks. No check exercises that conversion."""
+        """Return the evidence after a resume on a different number of ranks.
+
+        No check tests such a redistribution of the state, so only a failed check still counts.
+        """
         has_failed = self.check is not None and self.check.verdict.assurance is Assurance.NOT_PROTECTED
         lack = "the job has resumed on a different number of ranks"
         return replace(self, check=self.check if has_failed else None, lack=lack)
 
     def agreed(self, agreement: str) -> ResumeEvidence:
-        """Return the evidence after a repeated step has agreed with its first run."""
+        """Return the evidence after a repeated step has agreed with its original run."""
         return replace(self, agreement=agreement)
 
     def doubted(self, step: str, paths: Iterable[str]) -> ResumeEvidence:
-        """Return the evidence after these paths have differed in a repeated step."""
+        """Return the evidence after the values at `paths` have differed in the repeated `step`.
+
+        The `agreement` that is set here is shown only if a check excuses all doubts.
+        """
         agreement = f"{step} was repeated and differs only in values that the check has excluded"
         return replace(self, agreement=agreement, doubts=_bounded((*self.doubts, *paths)))
 
     def restored(self, unseen: Unseen) -> ResumeEvidence:
-        """Return the evidence after a resume has restored these objects."""
+        """Return the evidence after a resume has restored the `unseen` objects."""
         return replace(self, unseen=self.unseen.joined(unseen))
 
     @property
@@ -225,5 +242,5 @@ class ResumeEvidence:
         return ResumeVerdict(Assurance.VERIFIED, self.agreement)
 
     def encode(self) -> str:
-        """Return the part that a snapshot carries to the next launch. The first field of the format is unused."""
+        """Return the evidence that a snapshot carries to the next launch. The first field of the format is unused."""
         return json.dumps([{}, "" if self.has_uncompared_resume else self.agreement, self.doubts, *self.unseen])
