@@ -118,7 +118,7 @@ class LossLimit:
         self._limit_s = limit_s
         self._unit = unit
         self._intervals = 1 + has_backups
-        self._lates_s: list[float] = []
+        self._delays_s: list[float] = []
         self._count = 0
 
     @property
@@ -135,7 +135,7 @@ class LossLimit:
         """
         if self._limit_s is None:
             return math.inf
-        return max(0.0, 0.9 * self.period_s - max(self._lates_s, default=self.period_s / 2))
+        return max(0.0, 0.9 * self.period_s - max(self._delays_s, default=self.period_s / 2))
 
     def note(self, planned_s: float, period_s: float, cost_s: float) -> str | None:
         """Record a snapshot. Once, after `TELL_AFTER` snapshots, return a message on the cost of meeting the limit.
@@ -147,11 +147,11 @@ class LossLimit:
         cost_s
             The time for which this snapshot paused the program.
         """
-        self._lates_s = [*self._lates_s, max(0.0, period_s - planned_s)][-RECENT:]
+        self._delays_s = [*self._delays_s, max(0.0, period_s - planned_s)][-RECENT:]
         self._count += 1
         if self._limit_s is None or self._count != TELL_AFTER:
             return None
-        period_s = period_s if period_s > self.period_s else self.due_s + self._lates_s[-1]
+        period_s = period_s if period_s > self.period_s else self.due_s + self._delays_s[-1]
         cost = f"a snapshot takes {cost_s:.2g} s, at most {cost_s / period_s:.1%} of the time".replace("%", " %")
         if period_s > self.period_s:
             return LimitMissed(
@@ -219,7 +219,7 @@ class GraphPace:
             self._limit_s = self._limit.due_s
             # The first snapshot's discounted cost was only a guess, so drop it as soon as there is a real one.
             earlier_s = self._costs_s[2 - RECENT :] if self._count > 2 else []
-            self._costs_s = [*earlier_s, self._weighed(cost_s)]
+            self._costs_s = [*earlier_s, self._discounted(cost_s)]
         self._count += 1
         self._saved_at, self._spent_s = now, spent_s
         return news
@@ -227,14 +227,14 @@ class GraphPace:
     def pays_at(self, spent_s: float) -> float:
         """Return the time from which the next snapshot pays, given the total time `spent_s` on snapshots so far."""
         # If no time has been spent since `saving`, the newest snapshot has not been taken yet and has no cost.
-        newest_s = [self._weighed(spent_s - self._spent_s)] if spent_s > self._spent_s else []
+        newest_s = [self._discounted(spent_s - self._spent_s)] if spent_s > self._spent_s else []
         return self._saved_at + WORK_PER_COST * min([*self._costs_s, *newest_s], default=0.0)
 
     def allows_calls_at(self, pays_at: float) -> float:
         """Return the earliest time at which ``on_commit`` calls may cause a snapshot, given the result of `pays_at`."""
         return self._saved_at + (pays_at - self._saved_at) * WORK_PER_COST_OF_CALLS / WORK_PER_COST
 
-    def _weighed(self, cost_s: float) -> float:
+    def _discounted(self, cost_s: float) -> float:
         """Return `cost_s`, discounted by `EARLY` if it is the cost of the first snapshot."""
         return cost_s * EARLY if self._count == 1 else cost_s
 

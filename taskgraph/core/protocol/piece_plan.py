@@ -183,7 +183,7 @@ class PiecePlan:
         for unit, own_unit in self._levels:
             has = [_of_unit(held, inner) for inner in unit.inner]
             up.append(self._up(unit, own_unit, size, has))
-            down.append(self._up(unit, own_unit, size, [_others(spans, size) for spans in has]))
+            down.append(self._up(unit, own_unit, size, [_complement(spans, size) for spans in has]))
         return up + _reversed(down)
 
     def _up(self, unit: _Unit, own_unit: _Unit, size: int, moving: Sequence[list[Span]]) -> CopyRound:
@@ -230,7 +230,7 @@ def _of_unit(spans_of: Mapping[int, Sequence[Span]], unit: _Unit) -> list[Span]:
     return joined
 
 
-def _others(spans: Sequence[Span], size: int) -> list[Span]:
+def _complement(spans: Sequence[Span], size: int) -> list[Span]:
     """Return the complement of the sorted `spans` within ``range(size)``."""
     edges = [0, *(edge for span in spans for edge in span), size]
     return list(zip(edges[::2], edges[1::2], strict=True))

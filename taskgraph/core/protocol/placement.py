@@ -287,7 +287,7 @@ def _backups(primary: Rank, hosts: Sequence[Host], wanted: int, load: Load) -> l
     chosen: list[Rank] = []
     used = {hosts[primary]}
     while len(chosen) < wanted:
-        best = _best(primary, hosts, used, {primary, *chosen}, load)
+        best = _best_backup(primary, hosts, used, {primary, *chosen}, load)
         if best is None:
             break
         chosen.append(best)
@@ -295,7 +295,7 @@ def _backups(primary: Rank, hosts: Sequence[Host], wanted: int, load: Load) -> l
     return chosen
 
 
-def _best(primary: Rank, hosts: Sequence[Host], used: Set[Host], taken: Set[Rank], load: Load) -> Rank | None:
+def _best_backup(primary: Rank, hosts: Sequence[Host], used: Set[Host], taken: Set[Rank], load: Load) -> Rank | None:
     nodes = set(map(node_of, used))
     best = load.nearest(primary, lambda rank: node_of(hosts[rank]), nodes, taken)
     if best is not None:

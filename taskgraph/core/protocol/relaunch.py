@@ -258,7 +258,7 @@ def after(attempts: Sequence[EndedAttempt], limit: int) -> Outcome:
     if last.interrupted:
         return GiveUp(128 + last.interrupted, f"ended by signal {last.interrupted}")
     if last.failure is not None and last.failure.is_of_program:
-        return GiveUp(_failure(last), last.failure.why)
+        return GiveUp(_failure_status(last), last.failure.why)
     if last.lost_host and len(attempts) <= min(limit, ATTEMPTS - 1):
         return Relaunch("a host is gone")
     ended_early = not (last.reached or last.hung or last.failure or _is_signal_status(last.status))
@@ -267,17 +267,22 @@ def after(attempts: Sequence[EndedAttempt], limit: int) -> Outcome:
     if ended_early and not (last.status and any(map(_has_met, attempts))):
         return _ended_by_itself(last)
     if _ranks_ended(last) and not last.failure and not any(map(_has_met, attempts)):
-        return GiveUp(_failure(last), f"the launcher {_ended(last)} before all ranks had reached the start of the job")
+        return GiveUp(
+            _failure_status(last),
+            f"the launcher {_describe_exit(last)} before all ranks had reached the start of the job",
+        )
     what = "the job" if last.ending is None else "the program"
-    who = f"the launcher {_ended(last)}" if last.ending is None or last.status < 0 else "a rank was killed"
+    who = f"the launcher {_describe_exit(last)}" if last.ending is None or last.status < 0 else "a rank was killed"
     reason = str(last.failure or last.loss) or f"{who} before {what} had finished"
-    reason += "" if "lack of memory" in reason else _for_memory(last)
+    reason += "" if "lack of memory" in reason else _out_of_memory_note(last)
     fruitless = _fruitless(attempts)
     if fruitless >= FRUITLESS:
-        why = f"{reason}; {fruitless} relaunches in a row made no progress{_suspects(attempts[-FRUITLESS:])}"
-        return GiveUp(_failure(last), why)
+        why = f"{reason}; {fruitless} relaunches in a row made no progress{_suspect_task_note(attempts[-FRUITLESS:])}"
+        return GiveUp(_failure_status(last), why)
     if len(attempts) > min(limit, ATTEMPTS - 1):
-        return GiveUp(_failure(last), f"{reason}; the job has reached the limit of {len(attempts) - 1} relaunches")
+        return GiveUp(
+            _failure_status(last), f"{reason}; the job has reached the limit of {len(attempts) - 1} relaunches"
+        )
     return Relaunch(reason)
 
 
@@ -293,7 +298,7 @@ def _is_unfinished(attempts: Sequence[EndedAttempt]) -> bool:
     return bool(begun) and begun[-1].ending is None
 
 
-def _for_memory(last: EndedAttempt) -> str:
+def _out_of_memory_note(last: EndedAttempt) -> str:
     """Return a clause for a message if the kernel has killed a process for lack of memory, or else an empty string."""
     return ", probably because the kernel killed a process for lack of memory" * last.is_out_of_memory
 
@@ -333,7 +338,7 @@ def _ended_by_itself(last: EndedAttempt) -> Outcome:
     """Return the outcome for a program that never started a job. It may not use taskgraph at all, and may succeed."""
     if last.status == 0 and last.vanished:
         why = "the program has no loop over tg.steps and no job, so nothing was saved"
-        return GiveUp(128 + signal.SIGKILL, f"rank {last.vanished[0]} was killed{_for_memory(last)}; {why}")
+        return GiveUp(128 + signal.SIGKILL, f"rank {last.vanished[0]} was killed{_out_of_memory_note(last)}; {why}")
     if last.status == 0:
         return Done(0)
     return GiveUp(last.status, f"the program ended with status {last.status} before it started a job")
@@ -345,26 +350,26 @@ def _has_met(attempt: EndedAttempt) -> bool:
 
 def _fruitless(attempts: Sequence[EndedAttempt]) -> int:
     """Return how many of the latest relaunches in a row resumed no later than an earlier attempt (rule 6)."""
-    count, furthest = 0, _at(attempts[0])
+    count, furthest = 0, _resume_point(attempts[0])
     for before, attempt in pairwise(attempts):
-        is_stuck = _at(attempt) <= furthest or attempt.position == before.position != ""
+        is_stuck = _resume_point(attempt) <= furthest or attempt.position == before.position != ""
         count = count + (not attempt.lost_host) if is_stuck else 0
-        furthest = max(furthest, _at(attempt))
+        furthest = max(furthest, _resume_point(attempt))
     return count
 
 
-def _suspects(attempts: Sequence[EndedAttempt]) -> str:
+def _suspect_task_note(attempts: Sequence[EndedAttempt]) -> str:
     """Return a sentence that blames a task which was running at the end of all `attempts`, or an empty string."""
     tasks = frozenset.intersection(*(attempt.working for attempt in attempts))
     return "".join(f". Task {task} was running each time, so it is probably the cause" for task in sorted(tasks)[:1])
 
 
-def _at(attempt: EndedAttempt) -> tuple[int, Epoch]:
+def _resume_point(attempt: EndedAttempt) -> tuple[int, Epoch]:
     """Return the job number and the boundary at which an attempt resumed, as a key for comparing progress."""
     return attempt.job, -1 if attempt.boundary is None else attempt.boundary
 
 
-def _ended(attempt: EndedAttempt) -> str:
+def _describe_exit(attempt: EndedAttempt) -> str:
     if attempt.killed_rank:
         return "hung after a rank had been killed"
     if attempt.hung:
@@ -372,5 +377,5 @@ def _ended(attempt: EndedAttempt) -> str:
     return f"was killed by signal {-attempt.status}" if attempt.status < 0 else f"ended with status {attempt.status}"
 
 
-def _failure(attempt: EndedAttempt) -> int:
+def _failure_status(attempt: EndedAttempt) -> int:
     return attempt.status if attempt.status > 0 else 1

@@ -134,7 +134,7 @@ def resume(
     undoes = beyond or may_undo(boundary, safe, before, [task for task in lost if task not in before.stateless])
     source = checkpoint if checkpoint is not None and checkpoint.boundary == boundary else None
     num_tasks = len(before.layout.replicas)
-    why = f"boundary {boundary} is available for all {num_tasks} tasks" + _exceptions(rebuild, source, lost, undoes)
+    why = f"boundary {boundary} is available for all {num_tasks} tasks" + _caveats(rebuild, source, lost, undoes)
     return Resume(
         boundary=boundary,
         holders=spread((len(group.tasks), frozenset(group.snapshots.get(boundary, {}))) for group in held),
@@ -272,7 +272,7 @@ def _recorded_exit_status(commit_point: CommitPoint, boundary: Epoch, history: H
     return commit_point.exit_status if is_recorded else NO_END
 
 
-def _exceptions(rebuild: tuple[TaskId, ...], source: Name | None, lost: tuple[TaskId, ...], undoes: bool) -> str:
+def _caveats(rebuild: tuple[TaskId, ...], source: Name | None, lost: tuple[TaskId, ...], undoes: bool) -> str:
     parts = []
     if rebuild:
         parts.append(f"tasks {few(rebuild)} rebuilt" + (f" from checkpoint {source}" if source else ""))
@@ -357,7 +357,7 @@ def decide(
     find = partial(resume, before, live, history, checkpoint, is_on_disk=is_on_disk)
     found = find()
     if found.boundary is None:
-        return _lost(before, found, backups)
+        return _ending_with_lost_state(before, found, backups)
     newly_dead = tuple(rank for rank in before.live if rank in dead)
     weights = reason.weights if isinstance(reason, Rebalance) else before.weights
     # If the job ends at a checkpoint's boundary, there may be no slot that records the exit status.
@@ -378,7 +378,7 @@ def decide(
         elif isinstance(placed, Fitted):
             placed = placed._replace(warning="balance=True moves no task, because the hosts have no room for that")
     if isinstance(placed, NoRoom):
-        return _without_room(before, placed, can_resume=has_store or checkpoint is not None)
+        return _ending_without_space(before, placed, can_resume=has_store or checkpoint is not None)
     assert found.boundary is not None
     return Decision(
         generation=before.generation + 1,
@@ -427,7 +427,7 @@ def _for_move(move: Rebalance, newest: Resume, before: Decision, below: Callable
     return newest
 
 
-def _without_room(before: Decision, lack: NoRoom, *, can_resume: bool) -> Ending:
+def _ending_without_space(before: Decision, lack: NoRoom, *, can_resume: bool) -> Ending:
     """Return the ending of a job whose tasks do not fit on the remaining hosts. A supervisor may find more hosts.
 
     No state is lost: either the job has a checkpoint, or the remaining hosts have a snapshot of every task, which the
@@ -438,7 +438,7 @@ def _without_room(before: Decision, lack: NoRoom, *, can_resume: bool) -> Ending
     return Ending(status=STOPPED_EARLY if can_resume else 1, message=message, lost=True, hosts_needed=hosts)
 
 
-def _lost(before: Decision, found: Resume, backups: int) -> Ending:
+def _ending_with_lost_state(before: Decision, found: Resume, backups: int) -> Ending:
     """Return the ending of a job that has lost state. It names a lost task, its ranks, and the options that help."""
     task = (found.lost or found.missing)[0]
     ranks = before.layout.replicas[task]

@@ -89,13 +89,13 @@ def first_decision_after_relaunch(
         None if the attempt should start like a first attempt, from the checkpoint if there is one.
     """
     if not inherited:
-        return _without_memory(had_begun, checkpoint, "no host holds a snapshot of an earlier attempt")
+        return _without_snapshots(had_begun, checkpoint, "no host holds a snapshot of an earlier attempt")
     history = max(inherited.values(), key=lambda some: some.generation).history
-    before = replace(_before(attempt, host_of, layout, history), lookahead=lookahead)
+    before = replace(_stand_in_decision(attempt, host_of, layout, history), lookahead=lookahead)
     inventories = {host: _inventory(host, inherited.get(host)) for host in before.ranks_of}
     found = resume(before, inventories, dict(history), below=below)
     if found.boundary is None:
-        return _without_memory(True, checkpoint, found.why)
+        return _without_snapshots(True, checkpoint, found.why)
     if checkpoint is not None and found.boundary < checkpoint:
         return None
     return Decision(
@@ -143,12 +143,14 @@ def handovers(decision: Decision) -> tuple[Decision, dict[TaskId, Rank]]:
     return replace(decision, rebuild=tuple(sorted({*decision.rebuild, *senders})), safe=decision.boundary), senders
 
 
-def _without_memory(had_begun: bool, checkpoint: Epoch | None, why: str) -> StateLost | None:
+def _without_snapshots(had_begun: bool, checkpoint: Epoch | None, why: str) -> StateLost | None:
     """Return the outcome if no snapshots can be used: `StateLost` if work is lost and no checkpoint exists."""
     return StateLost(why) if had_begun and checkpoint is None else None
 
 
-def _before(attempt: int, host_of: Mapping[Rank, Host], layout: Layout, history: Sequence[tuple[int, int]]) -> Decision:
+def _stand_in_decision(
+    attempt: int, host_of: Mapping[Rank, Host], layout: Layout, history: Sequence[tuple[int, int]]
+) -> Decision:
     """Return a stand-in for the last decision of the earlier attempts. It contains only what the snapshots prove."""
     fresh = initial_decision(host_of, layout)
     return Decision(

@@ -147,7 +147,7 @@ class Stop:
     ) -> None:
         self.request, self._locate, self._amend, self._needs = request, locate, amend, needs
         self._heard: set[StopRequested] = set()
-        self._said: set[bool] = set()
+        self._reported: set[bool] = set()
         self.deadline = now + timeout_s
         self.is_repeated = self.has_failed = self._is_damaged = False
         self.hear(request, now, None)
@@ -186,9 +186,9 @@ class Stop:
 
     def _news(self, newest: Name | None, now: float) -> str | None:
         """Return a message on why the job has not stopped yet, or None if this reason has been reported already."""
-        if (newest is None) in self._said:
+        if (newest is None) in self._reported:
             return None
-        self._said.add(newest is None)
+        self._reported.add(newest is None)
         if newest is None and self._needs.calls_engine:
             return (
                 f"{self._told}, but its loop over tg.steps has not saved any state yet. It will stop as soon as it "
