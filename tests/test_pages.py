@@ -291,9 +291,22 @@ def text_of(name):
     return (ROOT / name).read_text(encoding="utf-8")
 
 
-def test_the_table_in_the_readme_has_every_page():
-    listed = re.findall(r"\]\((\S+\.md)\)", text_of("README.md").partition("\n## Documentation\n")[2])
-    assert sorted([*listed, "README.md"]) == sorted(str(page.relative_to(ROOT)) for page in PAGES)
+def pages_below(page):
+    """Return the pages of the manual that a page's toctree lists."""
+    entries = "".join(re.findall(r"(?s)<!-- site\n```\{toctree\}\n:hidden:\n(.*?)```", text_of(page))).split()
+    return [below for entry in entries if (below := page.parent / f"{entry}.md") in PAGES]
+
+
+def test_each_page_is_once_in_the_table_of_the_readme_or_below_a_page_of_it():
+    table = text_of("README.md").partition("\n## Documentation\n")[2]
+    listed = [ROOT / name for name in re.findall(r"\]\((\S+\.md)\)", table)]
+    assert sorted([ROOT / "README.md", *listed, *(below for page in listed for below in pages_below(page))]) == PAGES
+
+
+def test_a_page_links_to_each_page_below_it_without_sphinx():
+    for page in PAGES:
+        linked = {page.parent / name for name in re.findall(r"\]\((\S+?\.md)\)", text_of(page))}
+        assert set(pages_below(page)) <= linked, page.name
 
 
 def test_the_manual_recommends_one_batch_script():

@@ -1,6 +1,6 @@
 """A Sphinx extension that lets the pages be plain Markdown, as readable in the repository as on the site.
 
-- The README is the home page, and its table under "Documentation" is the navigation.
+- The README is the home page, and its table under "Documentation" is the top level of the navigation.
 - What only Sphinx understands stands in a comment that begins with ``<!-- site``. Other readers do not show it.
 - The page of examples ends with the source of each program that it links to.
 """
