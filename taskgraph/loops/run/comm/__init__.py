@@ -1,4 +1,4 @@
-"""`comm`, and all that speaks the language of mpi4py, so that a program for mpi4py runs as tasks.
+"""The `comm` object of `taskgraph.run`, which imitates mpi4py so that a program written for mpi4py can run as tasks.
 
 Read `communicator.py` first.
 """

@@ -1,7 +1,20 @@
-"""The communicator of a loop program. It has methods of mpi4py's communicators, and connects tasks.
+"""The communicator `comm` of `taskgraph.run`, which has the methods of an mpi4py communicator but connects tasks.
 
-Reductions combine values in an order that depends only on the numbers of the tasks. So the result has the same bits on
-any number of processes. MPI does not guarantee this.
+An MPI communicator connects processes, and breaks when one of them dies. `Comm` addresses tasks instead, which can move
+to another process. The most frequent calls are compiled in the base class `NativeComm`. This module adds the other
+calls, and handles the unusual arguments of the compiled ones. As in mpi4py, lower-case methods take Python objects and
+upper-case methods take buffers.
+
+Reductions combine values in an order that depends only on the ranks of the tasks. So the result has the same bits on
+any number of processes, which MPI does not guarantee.
+
+This module uses these terms:
+
+- A task's *rank* is its index in one communicator, and its *task id* is its number in the whole job.
+- A *context* is a number that keeps the messages of one communicator apart from those of all others.
+- After a failure, a task's function is restarted and *replayed* up to the saved step. During the replay, sends are
+  skipped, and receives return the results that the *replay log* has recorded.
+- A long array is sent in chunks, which the code calls *pieces* (`taskgraph.loops.run.comm.pieces`).
 """
 
 from __future__ import annotations
@@ -57,25 +70,25 @@ C = TypeVar("C", bound="Comm")
 
 
 class CommServices(TaskServices, Protocol):
-    """The methods of a task that its communicators call. Tasks are identified by their numbers in the job."""
+    """What a communicator needs from its task. This interface identifies tasks by task id."""
 
     @property
     def mailbox(self) -> Mailbox:
-        """The task's mailbox. While it is live, a communicator calls it directly."""
+        """The task's mailbox. If ``mailbox.is_live``, a communicator may use it without calling `sends` or `once`."""
 
     @property
     def ranks(self) -> Sequence[Rank]:
-        """The rank that runs each task of the job."""
+        """For each task id, the MPI rank of the process that runs the task."""
 
     @property
     def hosts(self) -> Sequence[int]:
-        """The number of the host of each task of the job."""
+        """For each task id, the number of the host that runs the task."""
 
     def sends(self, value: object) -> bool:
-        """Note a value that the task gives to others. Return False if it has done so before it was restarted."""
+        """Record a value that the task is about to send. Return False during a replay, when it must not be sent."""
 
     def once(self, function: Callable[..., T], *arguments: Any) -> T:
-        """Call a function of the mailbox, or return what it returned before the task was restarted."""
+        """Call `function`, which communicates, and log its result. During a replay, return the logged result."""
 
 
 class Comm(NativeComm, ProgramMethods):
@@ -84,7 +97,8 @@ class Comm(NativeComm, ProgramMethods):
     Attributes
     ----------
     rank, size
-        This task's index in the group, and the size of the group. When a process dies, its tasks move to others.
+        This task's index in the group, and the size of the group. Neither changes when a process dies, because its
+        tasks move to other processes.
     rng
         A random number generator, seeded from the `seed` option and the task id. All of a task's communicators share
         it.
@@ -106,7 +120,9 @@ class Comm(NativeComm, ProgramMethods):
 
     def __init__(self, services: CommServices, group: Sequence[int], own: int, context: int = 0) -> None:
         super().__init__(services, group, group.index(own), context)
-        let_mpi4py_wait()  # now: `MPI.Request.Waitall([comm.isend(...)])` finds the function before it makes a request
+        # Patching mpi4py at the first request would be too late: in `MPI.Request.Waitall([comm.isend(...)])`, Python
+        # looks up `Waitall` before it creates the request.
+        let_mpi4py_wait()
 
     def __reduce__(self) -> Any:
         return (
@@ -116,7 +132,7 @@ class Comm(NativeComm, ProgramMethods):
         )
 
     def __deepcopy__(self, memo: object = None) -> Comm:
-        """Return the communicator itself. A copy would count its collectives apart."""
+        """Return `self`. A copy would number its collectives separately, so they would not match other tasks' calls."""
         return self
 
     __copy__ = __deepcopy__
@@ -138,12 +154,12 @@ class Comm(NativeComm, ProgramMethods):
         """Return `size`."""
         return self.size
 
-    # ---- from one task to another ----
+    # ---- point-to-point communication ----
 
     _request_type = Request
 
     def issend(self, obj: object, dest: int, tag: int = 0) -> Request:
-        """Send a copy of an object. The request is complete when the other task has a receive for it."""
+        """Send a copy of an object. The request completes once `dest` has posted a matching receive."""
         task, tag = self._task(dest, "dest"), self._special_tag(tag, is_receive=False)
         send = self._services.mailbox.send_synchronously
         self._services.sends(obj)
@@ -151,24 +167,24 @@ class Comm(NativeComm, ProgramMethods):
         return cast(Request, self._request(number, False, None))
 
     def ssend(self, obj: object, dest: int, tag: int = 0) -> None:
-        """Send a copy of an object, and wait until the other task has a receive for it."""
+        """Send a copy of an object, and wait until `dest` has posted a matching receive."""
         self.issend(obj, dest, tag).wait()
 
     bsend = NativeComm.send
     ibsend = NativeComm.isend
 
     def probe(self, source: int | None = None, tag: int | None = None, status: Any = None) -> bool:
-        """Wait until an object that fits has arrived. Do not receive it."""
+        """Wait until a message that matches `source` and `tag` has arrived, without receiving it."""
         return self._look(source, tag, status, wait=True)
 
     def iprobe(self, source: int | None = None, tag: int | None = None, status: Any = None) -> bool:
-        """Return whether an object that fits has arrived."""
+        """Return whether a message that matches `source` and `tag` has arrived."""
         return self._look(source, tag, status, wait=False)
 
     Probe, Iprobe = probe, iprobe
 
     def mprobe(self, source: int | None = None, tag: int | None = None, status: Any = None) -> Message:
-        """Wait until an object that fits has arrived. Take it out, so that only the message can receive it."""
+        """Wait for a matching message, and remove it from the mailbox. Only the returned `Message` can receive it."""
         task, number = self._wanted(source, tag)
         message = None if task == NOBODY else self._once(self._services.mailbox.receive, self._context, task, number)
         if status is not None:
@@ -176,12 +192,13 @@ class Comm(NativeComm, ProgramMethods):
         return Message(self, message)
 
     def improbe(self, source: int | None = None, tag: int | None = None, status: Any = None) -> Message | None:
-        """Do the same as `mprobe`, if an object has arrived. Otherwise return None."""
+        """Like `mprobe`, but return None instead of waiting if no matching message has arrived."""
         return self.mprobe(source, tag, status) if self.iprobe(source, tag) else None
 
     Mprobe, Improbe = mprobe, improbe
 
     def _look(self, source: int | None, tag: int | None, status: Any, *, wait: bool) -> bool:
+        """Implement `probe` and `iprobe`. As in MPI, a probe for `MPI.PROC_NULL` succeeds at once."""
         task, number = self._wanted(source, tag)
         found = None
         if task != NOBODY:
@@ -191,11 +208,11 @@ class Comm(NativeComm, ProgramMethods):
         return found is not None or task == NOBODY
 
     def Issend(self, buf: Any, dest: int, tag: int = 0) -> Request:
-        """Send a copy of a buffer. The request is complete when the other task has a receive for it."""
+        """Send a copy of a buffer. The request completes once `dest` has posted a matching receive."""
         return self.issend(np.asarray(self._as_target(buf, "buf")), dest, tag)
 
     def Ssend(self, buf: Any, dest: int, tag: int = 0) -> None:
-        """Send a copy of a buffer, and wait until the other task has a receive for it."""
+        """Send a copy of a buffer, and wait until `dest` has posted a matching receive."""
         self.Issend(buf, dest, tag).wait()
 
     def Send_init(self, buf: Any, dest: int, tag: int = 0) -> PersistentRequest:
@@ -227,26 +244,25 @@ class Comm(NativeComm, ProgramMethods):
         self.Send(buf, dest, sendtag)
         self.Recv(buf, source, recvtag, status)
 
-    # ---- what the compiled methods leave to Python ----
+    # ---- argument handling, including the unusual cases that `NativeComm` delegates to Python ----
 
     def _wanted(self, source: int | None, tag: int | None) -> tuple[int, int]:
-        """Return the task and the tag that a receive asks for."""
+        """Convert the `source` and `tag` of a receive to the task id and the tag that the mailbox matches."""
         return self._task(source, "source"), ANY if tag is None else self._special_tag(tag, is_receive=True)
 
     def _special_rank(self, rank: Any, argument: str) -> int:
-        """Return the task for a rank that is no plain number in range, `ANY` or `NOBODY`."""
+        """Convert a rank that is not a plain `int` in range to a task id, `ANY` or `NOBODY`, or raise `UsageError`."""
         if rank == proc_null():
             return NOBODY
         if argument == "source" and rank == any_source():
             return ANY
-        if isinstance(rank, int | float | np.integer | np.ndarray) and rank in range(
-            self.size
-        ):  # `comm.size / 2` is a float
+        # Floats are accepted because programs compute ranks such as `comm.size / 2`.
+        if isinstance(rank, int | float | np.integer | np.ndarray) and rank in range(self.size):
             return self._group[int(rank)]
         raise UsageError(f"{argument}={rank!r} is out of range: valid tasks are 0 to {self.size - 1}")
 
     def _special_tag(self, tag: Any, is_receive: bool) -> int:
-        """Return a tag that may be no plain number, or `ANY`."""
+        """Convert a tag of any numeric type to an `int`, and the `MPI.ANY_TAG` of a receive to `ANY`."""
         if is_receive and tag == any_tag():
             return ANY
         if isinstance(tag, int | float | np.integer | np.ndarray) and 0 <= int(tag) <= MOST_TAG:
@@ -258,11 +274,11 @@ class Comm(NativeComm, ProgramMethods):
     _form_of = staticmethod(pieces.form_of)
 
     def _read_buffer(self, buffer: Any, argument: str) -> NDArray[Any]:
-        """Return the memory of a buffer argument, or what its derived datatype selects."""
+        """Return a flat view of a buffer argument, or a `Selection` if the argument has a derived datatype."""
         return select(buffer, argument) if is_selection(buffer) else flat(buffer, argument)
 
     def _fill_buffer(self, buffer: NDArray[Any], value: object, source: int) -> None:
-        """Copy a received array into a contiguous buffer of any shape."""
+        """Copy an array that was received from task id `source` into a contiguous buffer of any shape."""
         whence = f"task {self._group.index(source)}"
         if isinstance(buffer, Selection):
             buffer.receive(value, whence)
@@ -270,11 +286,11 @@ class Comm(NativeComm, ProgramMethods):
             fill(buffer.reshape(-1), value, whence)
 
     def _content(self, buffer: Any) -> NDArray[Any]:
-        """Return what the send buffer of a collective contains."""
+        """Return the data in a collective's send buffer as a plain flat array."""
         return np.asarray(select(buffer, "sendbuf")) if is_selection(buffer) else flat(buffer, "sendbuf")
 
     def _vector(self, buffer: Any, argument: str, *, may_differ: bool) -> Vector | Selections:
-        """Read a buffer that has a part for each task."""
+        """Parse a buffer argument that has a part for each task. `may_differ` allows parts of unequal size."""
         read = selections if is_selection(buffer) else vector
         return read(buffer, self.size, argument, may_differ=may_differ)
 
@@ -283,7 +299,10 @@ class Comm(NativeComm, ProgramMethods):
         fill_reduced(buffer.reshape(-1), found)
 
     def _fill_status(self, status: Any, message: TaskMessage | None) -> None:
-        """Store source, tag and size of a value in a status of mpi4py. None: the value of `MPI.PROC_NULL`."""
+        """Store the source, tag and size of `message` in an mpi4py status.
+
+        If `message` is None, the status describes a receive from `MPI.PROC_NULL`.
+        """
         if message is None:
             status.source, status.tag = proc_null(), any_tag()
         else:
@@ -293,14 +312,21 @@ class Comm(NativeComm, ProgramMethods):
             status.Set_elements(loaded().BYTE, value.nbytes if isinstance(value, np.ndarray) else 0)
             status.Set_cancelled(False)
 
-    # ---- all together: objects ----
+    # ---- collectives for objects ----
 
     def _apart(self, found: Any, given: Any) -> Any:
-        """Return the result of a collective, or a copy if it is the object that this task has given itself."""
+        """Return a collective's result `found`, or a copy if it is the very object that this task has passed in.
+
+        Without the copy, changing the result would also change the caller's argument `given`.
+        """
         return _as_if_sent(found) if found is given else found
 
     def _to_combine(self, given: Any, op: Any) -> Any:
-        """Return the object that a reduction begins with: a copy, if it may be changed or become part of the result."""
+        """Return this task's operand for a reduction: `given` itself if that is safe, and otherwise a copy.
+
+        `op` may modify its operands, and the result may refer to parts of them, as a sum of lists does. So only a plain
+        array is left uncopied, and only if `op` is known not to modify it.
+        """
         is_array = type(given) is np.ndarray and not given.dtype.hasobject
         return given if is_array and not may_change(op) else _as_if_sent(given)
 
@@ -313,7 +339,11 @@ class Comm(NativeComm, ProgramMethods):
         return self._apart(self._broadcast("bcast", obj, root), obj)
 
     def _broadcast(self, what: str, value: Any, root: int, into: NDArray[Any] | None = None) -> Any:
-        """Return the value of the root. A long array is written into `into`, if that has its form."""
+        """Implement `bcast` and `Bcast`, as named by `what`. Return the root's value.
+
+        For a very long array, the root first broadcasts a `Placeholder` with the shape and dtype, and the data follows
+        in chunks. The chunks are written straight to `into` if it is writable and has that shape and dtype.
+        """
         call = self._call(what, root)
         is_long = self.rank == root and self.size > 2 and pieces.is_very_long(value)
         found = call.down(Placeholder((value.shape, value.dtype)) if is_long else value)
@@ -326,7 +356,10 @@ class Comm(NativeComm, ProgramMethods):
         return value if is_long else found
 
     def _broadcast_in_pieces(self, tag: int, array: NDArray[Any], root: int) -> NDArray[Any] | None:
-        """Fill an array and return it. The root returns None, so that its array is not recorded for a restart."""
+        """Fill `array` with the root's data, in chunks and after a barrier, and return it.
+
+        The root returns None instead, which keeps its array out of the replay log.
+        """
         self._together_now(tag, 0, operator.add)
         pieces.broadcast(self, tag, array.reshape(-1).view(np.uint8), root, self._tree())
         return None if self.rank == root else array
@@ -337,7 +370,7 @@ class Comm(NativeComm, ProgramMethods):
         return self._apart(self._reduce("reduce", given, op, root), sendobj)
 
     def _reduce(self, what: str, given: Any, op: Any, root: int) -> Any:
-        """Return the result of `reduce` or `Reduce` on the root."""
+        """Implement `reduce` and `Reduce`, as named by `what`. Return the result on the root, and None elsewhere."""
         call, combine = self._call(what, root, op), for_objects(op) if what.islower() else for_buffers(op)
         form = pieces.form_of(given, combine, thresholds.VERY_LONG_ARRAY_BYTES) if self.size > 2 else None
         found = call.reduce(given, combine if what.islower() else checked(combine), form)
@@ -346,6 +379,7 @@ class Comm(NativeComm, ProgramMethods):
         return found
 
     def _reduce_in_pieces(self, tag: int, given: NDArray[Any], combine: Combine, root: int) -> Any:
+        """Reduce long arrays in chunks, after a barrier. Return the result on the root, and None elsewhere."""
         self._together_now(tag, 0, operator.add)
         found = pieces.reduce(self, tag, given.reshape(-1), combine, self._tree(), root)
         return None if found is None else found.reshape(given.shape)
@@ -364,14 +398,14 @@ class Comm(NativeComm, ProgramMethods):
         return found
 
     def scatter(self, sendobj: Iterable[Any] | None, root: int = 0) -> Any:
-        """Return the item for this task from those that `root` gives."""
+        """Distribute the items of the root's `sendobj`, one to each task. Return this task's item."""
         if self.rank != root:
             return self._call("scatter", root).scatter(())
         parts = self._one_for_each("scatter", sendobj)
         return self._apart(self._call("scatter", root).scatter(parts), parts[self.rank])
 
     def alltoall(self, sendobj: Iterable[Any] | None) -> list[Any]:
-        """Give one item to each task. Return the list of the items that the tasks give to this one."""
+        """Send one item of `sendobj` to each task. Return the items received from all tasks, in rank order."""
         parts = self._one_for_each("alltoall", sendobj)
         found = self._call("alltoall").alltoall(parts)
         found[self.rank] = self._apart(found[self.rank], parts[self.rank])
@@ -384,7 +418,7 @@ class Comm(NativeComm, ProgramMethods):
         return parts
 
     def scan(self, sendobj: Any, op: Any = None) -> Any:
-        """Combine the objects of the tasks up to this one."""
+        """Combine the objects of the tasks from rank 0 up to and including this task."""
         return self._apart(self._scan("scan", self._to_combine(sendobj, op), op), sendobj)
 
     def exscan(self, sendobj: Any, op: Any = None) -> Any:
@@ -392,7 +426,7 @@ class Comm(NativeComm, ProgramMethods):
         return self._scan("exscan", self._to_combine(sendobj, op), op, is_exclusive=True)
 
     def _scan(self, what: str, given: Any, op: Any, *, is_exclusive: bool = False) -> Any:
-        """Return the result of one of the four scans."""
+        """Implement `scan`, `exscan`, `Scan` and `Exscan`, as named by `what`."""
         call, combine = self._call(what, 0, op), for_objects(op) if what.islower() else for_buffers(op)
         least_bytes = max(thresholds.VERY_LONG_ARRAY_BYTES, self.size * thresholds.LEAST_SCAN_PIECE_BYTES)
         form = pieces.form_of(given, combine, least_bytes)
@@ -403,7 +437,7 @@ class Comm(NativeComm, ProgramMethods):
         found = pieces.scan(self, call.tag, given.reshape(-1), combine, is_exclusive=is_exclusive)
         return None if found is None else found.reshape(given.shape)
 
-    # ---- all together: buffers ----
+    # ---- collectives for buffers ----
 
     Barrier = barrier
 
@@ -419,13 +453,15 @@ class Comm(NativeComm, ProgramMethods):
         """Combine the buffers of all tasks, element by element, into `recvbuf` of `root`."""
         given = flat(recvbuf, "recvbuf") if is_in_place(sendbuf) else flat(sendbuf, "sendbuf")
         found = self._reduce("Reduce", given, op, root)
-        if self.rank == root:  # only now, because a program that catches the error has heard all messages of the call
+        # Check `recvbuf` only after the communication. If the program catches the error, no messages of this call are
+        # then left over for the next collective.
+        if self.rank == root:
             into = flat(recvbuf, "recvbuf")
             check_reduction(given, into)
             fill_reduced(into, found)
 
     def _allreduce(self, sendbuf: Any, recvbuf: Any, op: Any) -> None:
-        """Do the same as `Allreduce`, for any arguments."""
+        """Implement `Allreduce` for the arguments that the compiled fast path does not handle."""
         (given, into), combine = self._buffers(sendbuf, recvbuf), for_buffers(op)
         if self._is_long(given) and isinstance(combine, np.ufunc):
             tag = self._numbered(describe("Allreduce of a long buffer", 0, name_of(op)))
@@ -438,7 +474,7 @@ class Comm(NativeComm, ProgramMethods):
             fill_reduced(into, found)
 
     def _in_pieces(self, tag: int, given: NDArray[Any], combine: Combine, out: NDArray[Any]) -> NDArray[Any]:
-        """Combine long contiguous arrays of all tasks into `out`, and return it."""
+        """All-reduce long contiguous arrays in chunks. Write the result to `out`, and return `out`."""
         pieces.allreduce(self, tag, given.reshape(-1), checked(combine), self._tree(), out.reshape(-1))
         return out
 
@@ -470,12 +506,12 @@ class Comm(NativeComm, ProgramMethods):
         fill(into, found[start : start + count], "the reduction")
 
     def Scan(self, sendbuf: Any, recvbuf: Any, op: Any = None) -> None:
-        """Combine the buffers of the tasks up to this one."""
+        """Combine the buffers of the tasks from rank 0 up to and including this task."""
         given, into = self._buffers(sendbuf, recvbuf)
         fill_reduced(into, self._scan("Scan", given, op))
 
     def Exscan(self, sendbuf: Any, recvbuf: Any, op: Any = None) -> None:
-        """Combine the buffers of the tasks before this one. The first task keeps its `recvbuf`."""
+        """Combine the buffers of the tasks before this one. On the first task, `recvbuf` is left unchanged."""
         given, into = self._buffers(sendbuf, recvbuf)
         found = self._scan("Exscan", given, op, is_exclusive=True)
         if self.rank:
@@ -535,7 +571,7 @@ class Comm(NativeComm, ProgramMethods):
         self._join(into, self._call("Alltoall").alltoall(given.parts()))
 
     def _buffers(self, sendbuf: Any, recvbuf: Any) -> tuple[NDArray[Any], NDArray[Any]]:
-        """Return the buffers of a reduction."""
+        """Return a reduction's send and receive buffers as flat arrays. With `MPI.IN_PLACE`, they are the same."""
         into = flat(recvbuf, "recvbuf")
         if is_in_place(sendbuf):
             return into, into
@@ -544,64 +580,80 @@ class Comm(NativeComm, ProgramMethods):
         return given, into
 
     def _join(self, into: Vector | Selections, parts: Sequence[Any]) -> None:
-        """Fill a buffer. The own part comes first, because it may lie in the memory of that buffer."""
+        """Copy each task's entry of `parts` to its place in the receive buffer `into`. Skip entries that are None.
+
+        This task's own entry is copied first, because it may be a view of memory that the other entries overwrite.
+        """
         for rank in (*range(self.rank, self.size), *range(self.rank)):
             if parts[rank] is not None:
                 self._fill(into.part(rank), parts[rank], self._group[rank])
 
     def _call(self, what: str, root: int = 0, op: Any = None) -> Collective:
-        """Return a new call of a collective."""
+        """Begin the next collective call on this communicator. `what` is the name of the collective."""
         root = int(root)
         if not 0 <= root < self.size:
             raise UsageError(f"root={root!r} is out of range: valid tasks are 0 to {self.size - 1}")
         return Collective(self, self._numbered(describe(what, root, name_of(op))), root)
 
-    # ---- for the compiled reductions ----
+    # ---- support for the compiled collectives of `NativeComm` ----
 
     def _reduction(self, op: Any) -> tuple[int, Combine, int, Combine | None, bool]:
-        """Return tag and function of `allreduce` and of `Allreduce`, and whether the former may change objects.
+        """Return what the compiled all-reduces need to know about `op`. `NativeComm` caches the result.
 
-        The second function is None if the slow way is needed.
+        Returns
+        -------
+        tuple
+            The tag and the combining function for `allreduce`, the tag and the ufunc for `Allreduce`, and whether `op`
+            may modify the objects that it combines. The ufunc is None if `op` has none, and `Allreduce` then falls back
+            to `_allreduce`.
         """
         name, elementwise = name_of(op), for_buffers(op)
         fast = elementwise if isinstance(elementwise, np.ufunc) else None
         return describe("allreduce", 0, name), for_objects(op), describe("Allreduce", 0, name), fast, may_change(op)
 
     def _make_tree(self) -> RankTree:
-        """Return the tree for reductions. After a failure, when tasks have moved, there are new communicators."""
+        """Return the reduction tree for the current placement of the tasks.
+
+        `NativeComm` may cache the tree, because communicators are created anew after a failure has moved tasks.
+        """
         return tree(self._services.ranks, self._services.hosts, self._group, self.rank)
 
     def _mismatch(self, tag: int, source: int, other: int) -> UsageError:
-        """Return the error for tasks that call different collectives."""
+        """Return the error for a mismatch between this task's collective (`tag`) and that of `source` (`other`)."""
         return UsageError(
             f"task {self.rank} called {describe_tag(tag)}, but task {source} called {describe_tag(other)}: all tasks "
             "have to call the same collectives in the same order"
         )
 
     def _once(self, function: Callable[..., T], *arguments: Any) -> T:
-        """Call a function of the mailbox. A restarted task gets what it returned the first time."""
+        """Call `function`, which communicates, and return its result. During a replay, return the logged result."""
         services = self._services
         return function(*arguments) if services.mailbox.is_live else services.once(function, *arguments)
 
-    # ---- other communicators ----
+    # ---- creating and managing communicators ----
 
     def Dup(self, info: object = None) -> Comm:
         """Return a separate communicator of the same tasks."""
         found = self._split(type(self), 0, self.rank)
         assert found is not None
-        vars(found).update(vars(self), _name="")  # a grid stays a grid
+        vars(found).update(vars(self), _name="")  # this also copies the layout of a `Grid`
         return found
 
     Clone = Dup
 
     def Split(self, color: int = 0, key: int = 0) -> Comm | None:
-        """Return a communicator of the tasks with the same color, ordered by key.
+        """Return a communicator of the tasks with the same `color`, ordered by `key`.
 
-        With `MPI.UNDEFINED` as color, return `MPI.COMM_NULL`. It is None if the program does not use mpi4py.
+        If `color` is `MPI.UNDEFINED`, return `MPI.COMM_NULL`, or None if the program has not imported mpi4py.
         """
         return self._split(Comm, int(color), int(key)) or comm_null()
 
     def _split(self, cls: type[C], color: int, key: int) -> C | None:
+        """Implement `Split`, with a result of type `cls`. Return None if `color` is negative.
+
+        The tasks also exchange bit masks of the contexts that they use, so that the members of the new communicator all
+        choose the same free context.
+        """
         mailbox = self._services.mailbox
         said = self._together(_SPLIT, [(color, key, self.rank, mailbox.used_contexts())], operator.add)
         if color < 0:
@@ -638,7 +690,10 @@ class Comm(NativeComm, ProgramMethods):
         return found
 
     def Create_cart(self, dims: Sequence[int], periods: Any = None, reorder: bool = False) -> Grid | None:
-        """Do the same as `grid`. No task changes its number. Those beyond the product of `dims` get `MPI.COMM_NULL`."""
+        """Like `grid`, but tasks whose rank is at least the product of `dims` get `MPI.COMM_NULL`.
+
+        `reorder` is ignored: every task keeps its rank.
+        """
         needed = prod(dims)
         members = self if not 0 < needed < self.size else self.Split(0 if self.rank < needed else -1, self.rank)
         if not members:
@@ -657,7 +712,7 @@ class Comm(NativeComm, ProgramMethods):
         return True
 
     def Get_name(self) -> str:
-        """Return the name that `Set_name` has given."""
+        """Return the name that was set by `Set_name`."""
         return self._name
 
     def Set_name(self, name: str) -> None:
@@ -669,7 +724,7 @@ class Comm(NativeComm, ProgramMethods):
     is_inter, is_intra = property(Is_inter), property(Is_intra)
 
     def Free(self) -> None:
-        """End the use of this communicator. That of the whole job stays usable."""
+        """Release this communicator. Freeing the communicator of the whole job does nothing, so it stays usable."""
         if self._context and not self._is_freed:
             self._once(self._services.mailbox.free_context, self._context)
             self._is_freed = True
@@ -677,10 +732,10 @@ class Comm(NativeComm, ProgramMethods):
     free = Disconnect = Free
 
     def Abort(self, errorcode: int = 0) -> NoReturn:
-        """End the job on all processes, with `errorcode` as its status, or 1 in place of 0."""
+        """End the job on all processes. The exit status is `errorcode`, or 1 if `errorcode` is 0."""
         raise SystemExit(errorcode or 1)
 
-    if not TYPE_CHECKING:  # or a type checker would take any name for a method
+    if not TYPE_CHECKING:  # a type checker that saw `__getattr__` would accept any attribute name
 
         def __getattr__(self, name: str) -> NoReturn:
             instead = instead_of(name)
@@ -693,7 +748,7 @@ class Grid(Comm, GridMethods):
     """A communicator whose tasks form a grid."""
 
     def Sub(self, remain_dims: Sequence[bool]) -> Grid:
-        """Return the grid of the tasks that differ from this one only in the dimensions to keep."""
+        """Return the subgrid that contains this task, and has only the dimensions for which `remain_dims` is true."""
         keep = [at for at, one in enumerate(remain_dims) if one]
         others = [0 if at in keep else one for at, one in enumerate(self._coords)]
         found = self._split(Grid, int(np.ravel_multi_index(others, self._dims)), self.rank)
@@ -702,7 +757,10 @@ class Grid(Comm, GridMethods):
         return found
 
     def Shift(self, direction: int, disp: int) -> tuple[int, int]:
-        """Return the neighbors from which and to which values move, or `MPI.PROC_NULL` beyond a border."""
+        """Return the source and destination ranks for a shift by `disp` along the dimension `direction`.
+
+        A rank is `MPI.PROC_NULL` if it would lie beyond the edge of a non-periodic dimension.
+        """
         steps = [[sign * disp if at == direction else 0 for at in range(len(self._dims))] for sign in (-1, 1)]
         source, dest = (self.neighbor(*step) for step in steps)
         return proc_null() if source is None else source, proc_null() if dest is None else dest
@@ -712,15 +770,15 @@ _BARRIER, _ALLGATHER, _ALLGATHER_BUFFERS, _SPLIT = map(describe, ("barrier", "al
 
 
 def _as_if_sent(value: object) -> Any:
-    """Return the copy of a value that another task would get."""
+    """Copy `value` in the same way as sending it to another task would."""
     return own_copy(value, Codec())
 
 
 def _on_copies(combine: Combine) -> Combine:
-    """Return an operation that leaves its arguments as they are."""
+    """Wrap `combine` so that it works on copies, and cannot modify the original operands."""
     return lambda a, b: combine(_as_if_sent(a), _as_if_sent(b))
 
 
 def _same(cls: type[Comm], *arguments: Any) -> Comm:
-    """Return a communicator that a snapshot contains."""
+    """Recreate a communicator when a snapshot is unpickled (see `Comm.__reduce__`)."""
     return cls(*arguments)

@@ -1,4 +1,8 @@
-"""Constants of MPI. Libraries have different values, so they come from the one that the program has loaded."""
+"""MPI's special values, such as ``MPI.ANY_SOURCE``, without importing mpi4py.
+
+The values differ between MPI libraries, so they are read from mpi4py if it has been imported. Otherwise, the functions
+here return the mailbox's own constants, or None.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +10,9 @@ import sys
 from typing import Any
 
 ANY = -1
-"""Any source or any tag, in a `Mailbox`."""
+"""The wildcard with which a `Mailbox` matches any source or any tag."""
 NOBODY = -2
-"""No task, in a `Mailbox`: a send to it does nothing, and a receive from it returns None at once."""
+"""The task id for ``MPI.PROC_NULL``: a send to it does nothing, and a receive from it returns None at once."""
 
 
 def loaded() -> Any:
@@ -17,30 +21,30 @@ def loaded() -> Any:
 
 
 def proc_null() -> int:
-    """Return the rank that stands for no task."""
+    """Return ``MPI.PROC_NULL``, the rank that means "no task", or `NOBODY` without mpi4py."""
     mpi = loaded()
     return NOBODY if mpi is None else int(mpi.PROC_NULL)
 
 
 def any_source() -> int:
-    """Return the rank that stands for any task."""
+    """Return ``MPI.ANY_SOURCE``, or `ANY` without mpi4py."""
     mpi = loaded()
     return ANY if mpi is None else int(mpi.ANY_SOURCE)
 
 
 def any_tag() -> int:
-    """Return the tag that stands for any tag."""
+    """Return ``MPI.ANY_TAG``, or `ANY` without mpi4py."""
     mpi = loaded()
     return ANY if mpi is None else int(mpi.ANY_TAG)
 
 
 def comm_null() -> Any:
-    """Return the communicator of a task that belongs to none."""
+    """Return ``MPI.COMM_NULL``, which a task gets if a new communicator excludes it, or None without mpi4py."""
     mpi = loaded()
     return None if mpi is None else mpi.COMM_NULL
 
 
 def in_place() -> Any:
-    """Return the send buffer that stands for the receive buffer."""
+    """Return ``MPI.IN_PLACE``, which makes a collective use one buffer for input and output, or None without mpi4py."""
     mpi = loaded()
     return None if mpi is None else mpi.IN_PLACE

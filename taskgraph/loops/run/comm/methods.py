@@ -1,4 +1,9 @@
-"""The methods of `comm` that mpi4py does not have: the loop, and what a program does outside of itself."""
+"""The methods of `comm` that mpi4py does not have: the protected loop, and side effects that are safe in it.
+
+A failure rolls a task back and repeats some of its steps (the iterations of its loop). So taskgraph has to know the
+loop, which the program marks with ``comm.steps``. Output must not be repeated with the steps, so ``comm.on_commit``,
+``comm.log`` and ``comm.open`` pass it through taskgraph.
+"""
 
 from __future__ import annotations
 
@@ -22,40 +27,40 @@ class TaskServices(Protocol):
     """The methods of a task that `ProgramMethods` calls."""
 
     def begin_steps(self, steps: StepRange, frame: types.FrameType) -> TaskSteps:
-        """Return the iterator of a loop in this frame."""
+        """Return the iterator for a loop over `steps` that runs in `frame`."""
 
     def on_commit(
         self, function: Callable[..., object], arguments: tuple[Any, ...], keywords: Mapping[str, Any]
     ) -> None:
-        """Call a function when the current step can no longer be undone."""
+        """Call `function` once the current step can no longer be rolled back."""
 
     def log_numbers(self, numbers: dict[str, SupportsFloat]) -> None:
         """Record numbers for the current step."""
 
     def open_log(self, path: str, *, append: bool) -> None:
-        """Begin to write a file, or a file anew."""
+        """Open a file for ``comm.open``. The file is truncated unless `append` is true."""
 
     def write_log(self, path: str, data: bytes) -> None:
         """Append to a file."""
 
     def tell_log(self, path: str) -> int:
-        """Return the size that a file will have."""
+        """Return the size that a file will have once the buffered data is written."""
 
     def close_log(self, path: str) -> None:
         """Close a file."""
 
 
 class StepRange:
-    """What ``comm.steps(n)`` returns. Like a `range`, it can be in a variable, and be the range of several loops.
+    """The result of ``comm.steps(n)``. Like a `range`, it can be stored in a variable and used by several loops.
 
     Attributes
     ----------
     start, stop
-        The first step, and the one after the last, or None.
+        The bounds, as for `range`. `stop` is None for an endless loop.
     label
-        A name for people.
+        The name that the progress display shows for the loop.
     name
-        Which call of ``comm.steps`` this is in its function.
+        Identifies the call of ``comm.steps`` within its function, as in ``"loop 1 of 2 in main"``.
     """
 
     def __init__(self, comm: ProgramMethods, start: int, stop: int | None, label: str, frame: types.FrameType) -> None:
@@ -66,7 +71,7 @@ class StepRange:
 
     def __iter__(self) -> Iterator[int]:
         frame = loop_frame(sys._getframe(1))
-        if frame is None:
+        if frame is None:  # the caller is not a `for` loop, so let `__next__` raise its error
             return next(self)
         return self._comm._services.begin_steps(self, frame)
 
@@ -83,7 +88,7 @@ class StepRange:
 
 
 class ProgramMethods:
-    """The methods of `comm` for the whole program. They are the same for every group of tasks."""
+    """The methods of `comm` that concern the task as a whole, and so behave the same on all of its communicators."""
 
     _services: TaskServices
 
@@ -136,7 +141,7 @@ class ProgramMethods:
     def log(self, /, **numbers: SupportsFloat) -> None:
         """Record numbers for this step, as in ``comm.log(loss=0.3)``. See `taskgraph.Context.log`.
 
-        Their epoch is the number of steps that the task has finished, without those of inner loops.
+        The numbers are logged with the count of finished steps as their epoch. Steps of inner loops are not counted.
         """
         self._services.log_numbers(numbers)
 
@@ -176,7 +181,7 @@ class ProgramMethods:
 
 
 def _start_and_stop(bounds: tuple[int | None, ...]) -> tuple[int, int | None]:
-    """Return the first step of a loop, and the one after the last."""
+    """Convert the arguments of ``comm.steps`` to ``(start, stop)``. `stop` is None for an endless loop."""
     said = f"comm.steps({', '.join(map(repr, bounds))})"
     if len(bounds) > 2:
         raise UsageError(f"{said}: comm.steps has no step size: pass the number of steps, and multiply in the loop")

@@ -1,4 +1,9 @@
-"""What mpi4py has and `comm` does not, and what to use instead."""
+"""Advice for programs that use a feature of mpi4py that `comm` does not have.
+
+A bare `AttributeError`, or a `TypeError` from inside a library, would not tell the user how to port the program. So
+this module lists a replacement for each unsupported method, and recognizes the errors of libraries that need a real MPI
+communicator.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +15,7 @@ from taskgraph.loops.run.hints import hints
 from taskgraph.state.adapter import USE_STEPS
 
 _OF_COMM = r"got (\S+\.)?(Comm|Grid)\)|Cannot convert (Comm|Grid) to"
-"""What Cython says if it gets `comm` in place of a communicator."""
+"""Matches the `TypeError` that Cython code raises when it expects an mpi4py communicator and is given `comm`."""
 
 _EACH_STEP = "call {} in each step"
 _NO_WAIT = "use {}, which blocks"
@@ -73,15 +78,18 @@ for name in _NEIGHBORS:
 
 
 def instead_of(name: str) -> str | None:
-    """Return what to use instead of a method, or None if mpi4py has no such method."""
+    """Return advice on what to use instead of ``comm.<name>``, or None if `name` is not a known mpi4py feature."""
     instead = _INSTEAD.get(name)
     return instead and f"{instead}. {USE_STEPS}"
 
 
 def hint(error: BaseException) -> str:
-    """Return what to write instead, if mpi4py has refused something that works without taskgraph; else ""."""
+    """Return advice to attach to a task's exception, or "" if there is none.
+
+    There is advice for errors that mpi4py or another library raises only because the program runs as tasks.
+    """
     text = str(error) if isinstance(error, TypeError | ValueError | RuntimeError | UsageError) else ""
-    if isinstance(error, AssertionError):  # it has no text, so the place has to tell
+    if isinstance(error, AssertionError):  # usually has no message, so match the function names in its traceback
         text = "".join(frame.f_code.co_name for frame, _ in traceback.walk_tb(error.__traceback__))
     if isinstance(error, TypeError) and re.search(_OF_COMM, text):
         return f"comm is not an mpi4py communicator, so no library can use it. {USE_STEPS}"

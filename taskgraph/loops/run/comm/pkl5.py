@@ -1,6 +1,7 @@
 """Let programs use ``mpi4py.util.pkl5`` with `comm`.
 
-That module sends large objects without copies of their arrays. `comm` does so itself, so it needs no wrapper.
+``pkl5`` wraps an MPI communicator in order to send large objects without copying their arrays. It cannot wrap `comm`,
+which is not an MPI communicator. But `comm` already avoids those copies, so we patch ``pkl5`` to use `comm` directly.
 """
 
 from __future__ import annotations
@@ -20,11 +21,12 @@ _MODULE = "mpi4py.util.pkl5"
 
 
 def adapt_pkl5() -> None:
-    """Let ``pkl5.Intracomm(comm)`` return `comm`, and the functions of the module take `comm` and its requests."""
+    """Patch ``pkl5`` so that ``Intracomm(comm)`` returns `comm`, and its functions accept `comm` and our requests."""
     if "mpi4py.MPI" not in sys.modules:
         return
-    pkl5: Any = import_module(_MODULE)  # the program may import it only within a step
-    if not hasattr(pkl5, "Intracomm"):  # it is being imported
+    # Import the module ourselves, because the program might not import it until it is inside its loop.
+    pkl5: Any = import_module(_MODULE)
+    if not hasattr(pkl5, "Intracomm"):  # the module's own import is still in progress
         return
     patches.wrap(When.JOB, f"{_MODULE}.Comm", partial(_making, (pkl5.Comm, pkl5.Intracomm)), "__new__")
     for name in ("waitall", "testall"):
@@ -34,17 +36,25 @@ def adapt_pkl5() -> None:
 
 
 def _making(plain: tuple[type, ...], theirs: Callable[..., Any]) -> Any:
-    def new(cls: type, comm: Any = None) -> Any:  # `comm` lacks the methods of another subclass
+    """Return a ``__new__`` with which the classes in `plain` return `comm` itself instead of wrapping it.
+
+    Other subclasses still use the original, `theirs`, because `comm` lacks the methods that they add.
+    """
+
+    def new(cls: type, comm: Any = None) -> Any:
         return comm if cls in plain and isinstance(comm, NativeComm) else theirs(cls, comm)
 
     return staticmethod(new)
 
 
 def _completing(method: str, theirs: Callable[..., Any]) -> Any:
+    """Return a replacement for the static method `theirs` that passes our requests to ``Request.<method>``."""
     return staticmethod(for_both(theirs, getattr(Request, method)))
 
 
 def _probing(method: str, theirs: Callable[..., Any]) -> Any:
+    """Return a replacement for the static method `theirs` that calls ``comm.<method>`` if it is given our `comm`."""
+
     def probe(comm: Any, *arguments: Any, **keywords: Any) -> Any:
         if isinstance(comm, NativeComm):
             return getattr(comm, method)(*arguments, **keywords)

@@ -1,4 +1,13 @@
-"""What the calls of `comm` return that do not wait: sends and receives that may not be complete."""
+"""The request objects that the nonblocking sends and receives of `comm` return.
+
+They imitate mpi4py's ``Request``, ``Prequest`` and ``Message``, but refer to the task's mailbox instead of MPI, so a
+snapshot can contain them. Many programs pass requests to functions such as ``MPI.Request.Waitall``, so this module also
+patches those functions.
+
+A request is *complete* once its operation has finished. It is *open* (MPI says "active") until a wait or a successful
+test has returned its result. While a request waits for a value, or for the acknowledgment of a synchronous send, its
+`_number` identifies the pending receive in the mailbox. Otherwise `_number` is None.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +25,7 @@ from taskgraph.state.patches import When
 T = TypeVar("T")
 
 UNDEFINED = -32766
-"""The index that `waitany` returns if no request is open: `MPI.UNDEFINED` of all MPI libraries."""
+"""The index that `waitany` returns if no request is open. `MPI.UNDEFINED` has this value in all MPI libraries."""
 
 
 class _Services(Protocol):
@@ -66,12 +75,12 @@ class Message:
 
 
 class Request(NativeRequest):
-    """A send or receive that may not be complete. It may stay open from one step to the next."""
+    """A nonblocking send or receive. It may stay open from one step of the loop to the next."""
 
     _comm: _Comm
 
     def __bool__(self) -> bool:
-        """Return whether the request is open. Once it is complete, it equals ``MPI.REQUEST_NULL``."""
+        """Return whether the request is open. A closed request equals ``MPI.REQUEST_NULL``."""
         return self._is_open
 
     def __eq__(self, other: object) -> bool:
@@ -81,11 +90,11 @@ class Request(NativeRequest):
     __hash__ = object.__hash__
 
     def _ask(self, method: Callable[..., T], *arguments: Any) -> T:
-        """Call a method of the mailbox."""
+        """Call the unbound `Mailbox` method on the task's mailbox. During a replay, return the logged result."""
         return self._comm._once(method, self._comm._services.mailbox, *arguments)
 
     def _describe(self, status: Any, message: TaskMessage | None) -> None:
-        """Fill a status. It is empty unless the request receives a value."""
+        """Fill `status` from `message`. A send, or a closed or cancelled request, gets MPI's empty status."""
         has_value = self._is_open and self._receives and not self._is_cancelled
         self._comm._fill_status(status, message if has_value else None)
         if not has_value:
@@ -104,21 +113,23 @@ class Request(NativeRequest):
         return self.test(status)[0]
 
     def Get_status(self, status: Any = None) -> bool:
-        """Return whether the request is complete, and leave it open."""
+        """Return whether the request is complete, without closing it. A complete receive fills its buffer."""
         message = self._message if self._number is None else self._ask(Mailbox.peek, self._number)
         if message is None and self._number is not None:
             return False
         if message is not None and self._buffer is not None:
             self._comm._fill(self._comm._as_target(self._buffer, "buf"), message.value, message.source)
-            self._buffer = message.value  # the program may change its buffer now, so `wait` must not fill it again
+            # The program may change its buffer from here on, so `wait` must not fill it again. With this assignment,
+            # `wait` copies the value onto itself instead.
+            self._buffer = message.value
         if status is not None:
             self._describe(status, message)
         return True
 
     def Cancel(self) -> None:
-        """Complete a receive without a value, unless one has arrived. The status of `wait` says which it was.
+        """Cancel a receive, unless its value has already arrived. A send is never cancelled.
 
-        A send is never cancelled.
+        The status from a later `wait` shows whether the receive was cancelled.
         """
         if self._receives and self._number is not None and self._ask(Mailbox.cancel, self._number):
             self._number, self._is_cancelled = None, True
@@ -142,7 +153,10 @@ class Request(NativeRequest):
 
     @staticmethod
     def testall(requests: Sequence[Request], statuses: Any = None) -> tuple[bool, list[Any] | None]:
-        """Return whether all requests are complete, and in this case the received objects. Otherwise close none."""
+        """Return ``(True, received objects)`` if all requests are complete, or else ``(False, None)``.
+
+        In the second case no request is closed, not even a complete one.
+        """
         if len(_complete(requests, wait=False) or ()) < sum(map(_is_open, requests)):
             return False, None
         return True, Request.waitall(requests, statuses)
@@ -155,7 +169,11 @@ class Request(NativeRequest):
 
     @staticmethod
     def testany(requests: Sequence[Request], status: Any = None) -> tuple[int, bool, Any]:
-        """Return index and object of an open request that is complete. The second item is False if none is."""
+        """Return ``(index, True, received object)`` for the first open request that is complete, and close it.
+
+        If there is no such request, return ``(UNDEFINED, flag, None)``, where `flag` is True only if no request is
+        open.
+        """
         places = _complete(requests, wait=False)
         return (places[0], True, requests[places[0]].wait(status)) if places else (UNDEFINED, places is None, None)
 
@@ -167,7 +185,7 @@ class Request(NativeRequest):
 
     @staticmethod
     def testsome(requests: Sequence[Request], statuses: Any = None) -> tuple[list[int] | None, list[Any] | None]:
-        """Return indices and objects of the open requests that are complete. Both are None if none is open."""
+        """Return the indices and objects of the open requests that are complete, or two Nones if none is open."""
         places = _complete(requests, wait=False)
         return places, None if places is None else Request.waitall([requests[at] for at in places], statuses)
 
@@ -189,7 +207,7 @@ class Request(NativeRequest):
 
     @staticmethod
     def Testany(requests: Sequence[Request], status: Any = None) -> tuple[int, bool]:
-        """Return the index of an open request that is complete, and whether there is one."""
+        """Like `testany`, but return only the index and the flag."""
         return Request.testany(requests, status)[:2]
 
     @staticmethod
@@ -204,17 +222,17 @@ class Request(NativeRequest):
 
 
 class PersistentRequest(Request):
-    """A send or receive of a buffer that begins anew with each `Start`, by a call of a method such as ``Isend``."""
+    """A reusable send or receive of a buffer. Each `Start` calls a method of `comm`, such as ``Isend``, again."""
 
     def __init__(self, comm: _Comm, method: str, arguments: tuple[Any, ...]) -> None:
         self._comm, self._method, self._arguments = comm, method, arguments
 
     def __bool__(self) -> bool:
-        """Return whether the request can be started: `Free` has not been called."""
+        """Return True until `Free` is called."""
         return bool(self._arguments)
 
     def Start(self) -> None:
-        """Send the buffer, or open a receive for it."""
+        """Send the buffer, or post a receive into it."""
         if not self or self._number is not None:
             raise UsageError(
                 "Start was called on a request that is active or freed: call Wait before Start, and Free at the end"
@@ -224,7 +242,7 @@ class PersistentRequest(Request):
         self._is_open, self._is_cancelled = True, False
 
     def Free(self) -> None:
-        """Close the request for good."""
+        """Close the request, so that it cannot be started again."""
         super().Free()
         self._arguments = ()
 
@@ -243,7 +261,10 @@ def _is_open(request: Any) -> bool:
 
 
 def _complete(requests: Sequence[Request], *, wait: bool) -> list[int] | None:
-    """Return the indices of the open requests that are complete, or None if none is open. `wait` waits for one."""
+    """Return the indices of the open requests that are complete, or None if no request is open.
+
+    If `wait` is true, first wait until at least one of them is complete.
+    """
     numbers = {at: one._number for at, one in enumerate(requests) if _is_open(one)}
     if not numbers:
         return None
@@ -253,7 +274,7 @@ def _complete(requests: Sequence[Request], *, wait: bool) -> list[int] | None:
 
 
 def let_mpi4py_wait() -> None:
-    """Let functions such as ``MPI.Request.Waitall`` take the requests of this module too. Many programs call them."""
+    """Patch functions such as ``MPI.Request.Waitall``, which many programs call, to accept our requests too."""
     mpi = loaded()
     if mpi is None or patches.is_applied(When.JOB, "mpi4py.MPI.Request.Wait"):
         return
@@ -263,12 +284,13 @@ def let_mpi4py_wait() -> None:
 
 
 def _method_for_both(own: type, name: str, theirs: Callable[..., Any]) -> Any:
-    call = for_both(theirs, getattr(own, name))  # also for `MPI.Request.Wait(request)`
+    """Return the replacement for mpi4py's method `theirs`, which passes our requests to the class `own`."""
+    call = for_both(theirs, getattr(own, name))  # instance methods too, as in `MPI.Request.Wait(request)`
     return staticmethod(call) if isinstance(vars(own).get(name), staticmethod) else call
 
 
 def for_both(theirs: Callable[..., T], own: Callable[..., T]) -> Callable[..., T]:
-    """Return a function that calls `own` for the requests of this module, and `theirs` for those of mpi4py."""
+    """Return a function that calls `own` if it is given any request of this module, and otherwise mpi4py's `theirs`."""
 
     def call(requests: Any, *arguments: Any, **keywords: Any) -> T:
         for one in requests if hasattr(requests, "__len__") else [requests]:
