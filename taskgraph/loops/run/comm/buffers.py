@@ -1,4 +1,12 @@
-"""Convert the buffer arguments of mpi4py's upper-case methods to flat NumPy arrays."""
+"""Convert the buffer arguments of mpi4py's upper-case methods to flat NumPy arrays.
+
+mpi4py accepts a *buffer argument* in many forms, from a bare array to a list such as
+``[data, count, displacement, datatype]``. `comm` sends NumPy arrays, so this module parses each form into a view of the
+caller's memory. It also copies received arrays into such views, after checking their size and type.
+
+Throughout the module, `argument` is the name of the parameter being parsed, and `whence` describes the sender of a
+value, as in ``"task 3"``. Both are used only in error messages. `starts` are MPI's displacements.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +25,12 @@ from taskgraph.loops.run.comm.item_types import have_same_numbers, is_raw, is_sa
 
 
 def is_in_place(buffer: object) -> bool:
-    """Return whether an argument is ``MPI.IN_PLACE``. mpi4py takes None for it too."""
+    """Return whether `buffer` is ``MPI.IN_PLACE``, or None, which mpi4py treats the same way."""
     return buffer is None or buffer is in_place()
 
 
 def flat(buffer: Any, argument: str) -> NDArray[Any]:
-    """Return the memory of a buffer as an array of one dimension.
+    """Return a one-dimensional view of the memory that a buffer argument describes.
 
     Parameters
     ----------
@@ -35,7 +43,7 @@ def flat(buffer: Any, argument: str) -> NDArray[Any]:
     Raises
     ------
     UsageError
-        The argument is no buffer, its memory is not contiguous, or it has fewer items than `count`.
+        The argument is not a buffer, its memory is not contiguous, or it has fewer items than `count`.
     """
     if type(buffer) is np.ndarray and buffer.flags.c_contiguous:
         return buffer.ravel()
@@ -48,7 +56,7 @@ def flat(buffer: Any, argument: str) -> NDArray[Any]:
 
 
 class Vector(NamedTuple):
-    """A buffer with a part for each task."""
+    """A buffer that is divided into one part per task, as for `Gatherv` or `Scatterv`."""
 
     array: NDArray[Any]
     counts: Sequence[int]
@@ -64,11 +72,13 @@ class Vector(NamedTuple):
 
 
 def vector(buffer: Any, size: int, argument: str, *, may_differ: bool = False) -> Vector:
-    """Read a buffer that has a part for each task.
+    """Parse a buffer argument that has a part for each of `size` tasks.
 
-    Besides the forms of `flat` there are ``[data, counts]``, ``[data, (counts, displacements)]`` and the same with a
-    datatype. One number in place of the counts is the count of each task. Without counts the buffer is divided evenly.
-    If the parts may differ, as in `Gatherv`, the first tasks share the remainder.
+    Besides the forms that `flat` accepts, the argument may be ``[data, counts]`` or ``[data, (counts,
+    displacements)]``, optionally followed by a datatype. If `counts` is a single number, it applies to every task.
+
+    Without counts, the buffer is divided evenly. A remainder is an error unless `may_differ` is true, as for `Gatherv`,
+    in which case the first tasks get one more item each.
     """
     message = split(buffer, argument)
     array = memory(message, argument)
@@ -78,7 +88,7 @@ def vector(buffer: Any, size: int, argument: str, *, may_differ: bool = False) -
 def divide(
     message: BufferMessage, items: int, size: int, argument: str, *, may_differ: bool
 ) -> tuple[list[int], list[int]]:
-    """Return the counts and the displacements of `vector`, for a buffer with so many items."""
+    """Return each task's count and displacement in a buffer of length `items`, by the rules described in `vector`."""
     counts, starts = message.counts, message.starts
     if counts is None:
         if items % size and not may_differ:
@@ -97,7 +107,7 @@ def divide(
 
 
 class BufferMessage(NamedTuple):
-    """The parts of an argument. Those that were not given are None."""
+    """The fields of a buffer argument, which mpi4py calls a message. Fields that were omitted are None."""
 
     data: Any
     counts: Any = None
@@ -106,7 +116,7 @@ class BufferMessage(NamedTuple):
 
 
 def split(buffer: Any, argument: str) -> BufferMessage:
-    """Split an argument into its parts, by the rules of mpi4py."""
+    """Split a buffer argument into its fields, by the rules of mpi4py."""
     if not isinstance(buffer, (list, tuple)):
         return BufferMessage(buffer)
     if not 2 <= len(buffer) <= 4:
@@ -125,7 +135,7 @@ def split(buffer: Any, argument: str) -> BufferMessage:
 
 
 def memory(message: BufferMessage, argument: str) -> NDArray[Any]:
-    """Return the whole memory of an argument as an array of one dimension."""
+    """Return a flat view of all of ``message.data``, with the item type that ``message.datatype`` specifies, if any."""
     array = _exported(bytearray() if message.data is None else message.data, argument)
     if not (array.flags.c_contiguous or array.flags.f_contiguous):
         raise UsageError(f"{argument} is an array of shape {array.shape} that is not contiguous: send a copy of it")
@@ -134,7 +144,7 @@ def memory(message: BufferMessage, argument: str) -> NDArray[Any]:
         return array
     dtype = _dtype(message.datatype, argument)
     if not array.dtype.isnative and not is_raw(dtype) and have_same_numbers(array.dtype, dtype):
-        dtype = dtype.newbyteorder(array.dtype.byteorder)  # a datatype of MPI says nothing about the byte order
+        dtype = dtype.newbyteorder(array.dtype.byteorder)  # MPI datatypes have no byte order, so keep the array's
     if dtype == array.dtype:
         return array
     if array.nbytes % dtype.itemsize:
@@ -143,7 +153,10 @@ def memory(message: BufferMessage, argument: str) -> NDArray[Any]:
 
 
 def _describes_records(datatype: Any, dtype: np.dtype[Any]) -> bool:
-    """Return whether a derived datatype has all fields of a structured type, as one of ``mpi4py.util.dtlib`` has."""
+    """Return whether `datatype` is a derived datatype with the same layout as the structured `dtype`.
+
+    This is true of the datatypes that ``mpi4py.util.dtlib`` builds from a dtype.
+    """
     if dtype.names is None or isinstance(datatype, str) or datatype.is_predefined:
         return False
     from mpi4py.util.dtlib import to_numpy_dtype
@@ -156,7 +169,7 @@ def _describes_records(datatype: Any, dtype: np.dtype[Any]) -> bool:
 
 
 def _exported(data: Any, argument: str) -> NDArray[Any]:
-    """Return an array with the memory that an object exports, by the buffer protocol or by DLPack."""
+    """Return an array that shares the memory of `data`, through the buffer protocol or DLPack."""
     with suppress(TypeError):
         return np.asarray(data if isinstance(data, np.ndarray) else memoryview(data))
     if not hasattr(data, "__dlpack__"):
@@ -178,11 +191,11 @@ def _check_range(items: int, counts: Sequence[int], starts: Sequence[int], argum
 
 
 def _is_integer(value: object) -> bool:
-    return isinstance(value, (int, np.integer))  # `|` would make a new type in each call
+    return isinstance(value, (int, np.integer))  # `int | np.integer` would build a new union on every call
 
 
 def fill(target: NDArray[Any], value: object, whence: str) -> int:
-    """Copy a received value into a buffer. Return the number of bytes."""
+    """Copy the received array `value` to the beginning of the flat array `target`. Return the number of bytes."""
     if not isinstance(value, np.ndarray):
         raise UsageError(f"{whence} sent {type(value).__name__}, not a buffer: receive it with the lower-case method")
     if value.nbytes > target.nbytes:
@@ -197,7 +210,10 @@ def fill(target: NDArray[Any], value: object, whence: str) -> int:
 
 
 def _bytes_for(dtype: np.dtype[Any], given: NDArray[Any], whence: str) -> NDArray[np.uint8]:
-    """Return the bytes of an array as a buffer of another type needs them. Refuse if they would be other numbers."""
+    """Return the bytes of `given`, in the byte order that a buffer of type `dtype` needs.
+
+    Raises `UsageError` if the buffer would interpret these bytes as different numbers, such as integers as floats.
+    """
     if is_raw(dtype) or is_raw(given.dtype):
         return np.ascontiguousarray(given).view(np.uint8)
     if is_same_but_for_order(given.dtype, dtype):
@@ -218,11 +234,12 @@ def check_writable(target: NDArray[Any]) -> None:
 
 
 def check_buffers(one: NDArray[Any], other: NDArray[Any]) -> None:
-    """Raise `UsageError` if two tasks give different buffers to a reduction. NumPy would broadcast or convert them."""
-    is_same_type = is_same_but_for_order(one.dtype, other.dtype) or bool in (
-        one.dtype,
-        other.dtype,
-    )  # `MPI.LAND` makes booleans
+    """Raise `UsageError` if two tasks' buffers for a reduction differ in size or type.
+
+    Without this check, NumPy would silently broadcast or convert them.
+    """
+    # Booleans match any type, because the partial results of logical operations such as `MPI.LAND` are boolean.
+    is_same_type = is_same_but_for_order(one.dtype, other.dtype) or bool in (one.dtype, other.dtype)
     if one.size != other.size or not is_same_type:
         raise UsageError(
             f"a reduction combines {one.size} items of type {one.dtype} with {other.size} of type {other.dtype}: all "
@@ -231,12 +248,12 @@ def check_buffers(one: NDArray[Any], other: NDArray[Any]) -> None:
 
 
 def check_reduction(given: NDArray[Any], target: NDArray[Any], name: str = "sendbuf") -> None:
-    """Check that a receive buffer has as many items as there are to combine, and of the same type.
+    """Check that a reduction's input `given` and its receive buffer `target` have the same size and item type.
 
     Raises
     ------
     UsageError
-        It has not. mpi4py refuses this too.
+        The size or the type differs, which mpi4py rejects too. The message refers to `given` as `name`.
     """
     if not is_same_but_for_order(given.dtype, target.dtype) or given.size != target.size:
         raise UsageError(
@@ -246,7 +263,7 @@ def check_reduction(given: NDArray[Any], target: NDArray[Any], name: str = "send
 
 
 def fill_reduced(target: NDArray[Any], found: object) -> None:
-    """Copy the result of a reduction into a buffer. `MPI.LAND` makes booleans of numbers, which become 0 and 1."""
+    """Copy a reduction's result `found` into `target`. Booleans, as from `MPI.LAND`, are stored as 0 and 1."""
     if not isinstance(found, np.ndarray):
         raise UsageError(f"op returned {type(found).__name__}, not an array: use the lower-case method")
     if found.size != target.size or not np.can_cast(found.dtype, target.dtype):
@@ -258,7 +275,7 @@ def fill_reduced(target: NDArray[Any], found: object) -> None:
 
 
 def dtype_of(datatype: Any) -> np.dtype[Any] | None:
-    """Return the equivalent of a basic datatype such as ``MPI.DOUBLE``, or None for anything else."""
+    """Return the NumPy dtype for a predefined MPI datatype such as ``MPI.DOUBLE``, or None for anything else."""
     with suppress(UsageError):
         return _dtype(datatype, "buf") if hasattr(datatype, "Get_extent") else None
     return None
@@ -267,7 +284,7 @@ def dtype_of(datatype: Any) -> np.dtype[Any] | None:
 def _dtype(datatype: Any, argument: str) -> np.dtype[Any]:
     if isinstance(datatype, str):
         return np.dtype(datatype)
-    if not datatype.is_predefined:  # it may have gaps, or put the items into another order
+    if not datatype.is_predefined:  # a derived datatype may skip or reorder items
         raise UsageError(
             f"{argument} has a derived datatype that does not describe the items of its array, so it cannot be "
             "reduced. Omit the datatype and pass a contiguous copy, such as np.ascontiguousarray(array[:, 0])"

@@ -1,13 +1,21 @@
-"""The messages of the collectives, and the order in which they combine values.
+"""The algorithms of the collectives of `comm`: which messages they send, and in which order they combine values.
 
-Rule 1: values are combined along a binary tree over the tasks: first neighbors, then pairs, then groups of four. The
-order depends on the number of tasks alone, so the result has the same bits on any number of processes.
-Rule 2: a task may return from some collectives before others have called them, and a failure may move tasks in between.
-So their messages depend on the tasks alone.
-Rule 3: no task returns from an allreduce before all tasks have called it. So its messages may depend on where the tasks
-run: the tasks of one process combine their values first, then the processes of one host (`_native.messaging.comm`).
+A failure moves tasks to other processes. That must neither change a result, nor confuse a collective that some tasks
+have finished and others have not. Three rules ensure this:
 
-Long arrays travel in pieces (`taskgraph.loops.run.comm.pieces`).
+- Rule 1: values are combined along a binary tree over the tasks: first neighbors, then adjacent pairs, then adjacent
+  groups of four, and so on. This order depends only on the number of tasks, so the result has the same bits on any
+  number of processes.
+- Rule 2: in some collectives, such as a broadcast, one task may return before another has made the call. A failure may
+  move tasks in between, and both sides must still agree on the messages. So the messages of these collectives must not
+  depend on where the tasks run. `Collective` implements them.
+- Rule 3: no task returns from an all-reduce before all tasks have called it, so its messages may depend on where the
+  tasks run. Values are combined first within each process, and then within each host. `RankTree` describes this route,
+  and `taskgraph._native.messaging.comm` follows it.
+
+Tasks are identified by their rank in the communicator. A `Placeholder` is sent in place of a large value, and announces
+that the value comes separately. The *form* of an array is its shape and dtype. Long arrays are sent in chunks by
+`taskgraph.loops.run.comm.pieces`.
 """
 
 from __future__ import annotations
@@ -25,20 +33,21 @@ from taskgraph.loops.run.comm.operations import Combine
 
 
 class RankTree(NamedTuple):
-    """The tree over the tasks of a communicator, as one process sees it.
+    """A communicator's reduction tree, as seen by one task. Each process is represented by its first task.
 
     Attributes
     ----------
     first_task
-        The first task of this process. It sends and receives for the others.
+        The lowest rank among the tasks in this process. That task communicates with other processes on behalf of the
+        rest.
     others
-        The other tasks of this process, if this task is the first.
+        The other tasks in this process. Empty unless this task is `first_task`.
     root
-        The whole tree, if this task is the first.
+        The root node of the tree. None unless this task is `first_task`.
     first_tasks, hosts
-        For each task the first task of its process, and the number of its host.
+        For each task, the first task in its process, and the number of its host.
     processes
-        The number of processes.
+        The number of processes that run tasks of the communicator.
     """
 
     first_task: int
@@ -50,16 +59,16 @@ class RankTree(NamedTuple):
 
 
 def tree(ranks: Sequence[Rank], hosts: Sequence[int], group: Sequence[TaskId], own: int) -> RankTree:
-    """Return the tree for a task.
+    """Return the reduction tree as seen by the task `own`.
 
     Parameters
     ----------
     ranks, hosts
-        The rank that runs each task of the job, and the number of its host.
+        For each task of the job, the MPI rank of its process, and the number of its host.
     group
-        The tasks of the communicator.
+        The task ids of the communicator's members.
     own
-        The place of the task in the group.
+        This task's index in `group`.
     """
     firsts: dict[Rank, int] = {}
     first_tasks = [firsts.setdefault(ranks[task], at) for at, task in enumerate(group)]
@@ -70,34 +79,34 @@ def tree(ranks: Sequence[Rank], hosts: Sequence[int], group: Sequence[TaskId], o
 
 
 class Members(Protocol):
-    """The communicator that a collective belongs to."""
+    """What a collective needs from its communicator."""
 
     @property
     def rank(self) -> int:
-        """The number of this task."""
+        """The rank of this task in the communicator."""
 
     @property
     def size(self) -> int:
         """The number of tasks."""
 
     def _say(self, tag: int, to: int, value: object) -> None:
-        """Send a value."""
+        """Send `value` to the task with the rank `to`, as part of the collective call that `tag` identifies."""
 
     def _hear(self, tag: int, source: int) -> Any:
-        """Receive a value. Raises UsageError if it comes from another call."""
+        """Receive the next value from `source`. Raise `UsageError` if it belongs to a call with another tag."""
 
 
 class Collective:
-    """One call of a collective by one task. Its messages depend on the tasks alone.
+    """One task's part in one collective call. Its messages do not depend on where the tasks run (rule 2).
 
     Parameters
     ----------
     members
         The communicator.
     tag
-        The description of the call. All tasks have to make the same one.
+        Identifies the call (see `describe`). It must be the same on all tasks.
     root
-        The root of the call.
+        The rank of the call's root.
     """
 
     def __init__(self, members: Members, tag: int, root: int = 0) -> None:
@@ -114,9 +123,11 @@ class Collective:
         return self._members._hear(self.tag, source)
 
     def reduce(self, value: Any, combine: Combine, form: object = None) -> Any:
-        """Combine the values of all tasks in their order. Return the result on the root.
+        """Combine the values of all tasks in rank order. Return the result on the root, and None on the other tasks.
 
-        If all tasks give the same `form`, that of a long array, nothing is combined, and each gets a `Placeholder`.
+        `form` is the shape and dtype of `value` if it is a long array that can be combined in chunks, and otherwise
+        None. If all tasks pass the same shape and dtype, nothing is combined here: every task gets a `Placeholder`, and
+        the caller must do the reduction in chunks.
         """
         totals = self._up(value, combine, form)
         if not totals:
@@ -128,7 +139,7 @@ class Collective:
         return self._hear(0) if self._root else totals[-1]
 
     def _way_up(self) -> tuple[int, list[int]]:
-        """Return the task that gets the total of this one, and those whose totals this one gets. Task 0 is the top."""
+        """Return this task's parent and children in the reduction tree, which is a binomial tree rooted at task 0."""
         below, step = [], 1
         while self._rank + step < self._size and not self._rank & step:
             below.append(self._rank + step)
@@ -136,9 +147,13 @@ class Collective:
         return self._rank & self._rank - 1, below
 
     def _up(self, value: Any, combine: Combine, form: object) -> list[Any]:
-        """Combine values towards task 0. Return the own value, and the total after each task below this one.
+        """Combine values up the tree towards task 0. Return this task's running totals.
 
-        A task with a long array sends its form first, and is told whether all have the same. If so, return nothing.
+        The first total is `value`, and each further total also includes the subtree of one more child.
+
+        If all tasks in this task's subtree have long arrays of the same `form`, it first sends only that form to its
+        parent. The parent replies whether the same holds for the whole communicator. If so, nothing is combined and the
+        result is an empty list. If not, the values are sent as usual.
         """
         above, below = self._way_up()
         heard = [self._hear(task) for task in below]
@@ -159,9 +174,10 @@ class Collective:
         return totals
 
     def _way_down(self) -> tuple[int | None, list[tuple[int, range]]]:
-        """Return the task above this one, seen from the root, and those below it, each with the tasks that it serves.
+        """Return this task's parent and children in the tree that distributes data from the call's root.
 
-        The tree divides the tasks as that of reductions does. So a value reaches a block of neighbors once.
+        The root's parent is None. Each child comes with the range of the tasks in its subtree. The ranks are split in
+        the same way as in the reduction tree, so a value enters each block of neighboring tasks only once.
         """
         above, below, holder = None, [], self._root
         start, end = 0, self._size
@@ -176,7 +192,7 @@ class Collective:
         return above, below
 
     def down(self, value: Any) -> Any:
-        """Return the value of the root on all tasks."""
+        """Broadcast the root's `value`, and return it on all tasks."""
         above, below = self._way_down()
         if above is not None:
             value = self._hear(above)
@@ -185,7 +201,7 @@ class Collective:
         return value
 
     def gather(self, value: Any) -> list[Any] | None:
-        """Return the values of all tasks on the root."""
+        """Return the list of all tasks' values on the root, and None on the other tasks."""
         short = self._if_short(value)
         found = self.reduce([short], operator.add) if self._size > thresholds.FEW_TASKS else [short] * self._size
         if self._rank == self._root:
@@ -195,7 +211,7 @@ class Collective:
         return None
 
     def scatter(self, parts: Sequence[Any]) -> Any:
-        """Return the part for this task. Only the root gives the parts."""
+        """Return this task's item of the root's `parts`. The other tasks pass an empty sequence."""
         short = dict(enumerate(map(self._if_short, parts)))
         if self._size > thresholds.FEW_TASKS:
             above, below = self._way_down()
@@ -210,9 +226,11 @@ class Collective:
         return self._hear(self._root) if isinstance(found, Placeholder) else found
 
     def alltoall(self, parts: Sequence[Any]) -> list[Any]:
-        """Send each task its part. Return the parts that the tasks send to this one.
+        """Send ``parts[i]`` to task i. Return the parts that this task receives, in rank order.
 
-        Short parts move by one bit of their distance in each round (Bruck et al. 1997).
+        With many tasks, short parts are forwarded in about log2(size) rounds (Bruck et al. 1997). A part's distance is
+        the number of ranks from its sender to its receiver. In round k, each part whose distance has bit k set moves
+        2**k ranks ahead. All other parts are sent directly.
         """
         rank, size = self._rank, self._size
         by_distance = [self._if_short(parts[(rank + distance) % size]) for distance in range(size)]
@@ -227,25 +245,34 @@ class Collective:
         return self._completed([by_distance[(rank - source) % size] for source in range(size)], parts[rank])
 
     def _if_short(self, value: Any) -> Any:
-        """Return a value if it travels over other tasks, or else a placeholder."""
+        """Return `value` if other tasks should forward it, or a placeholder if it should be sent directly.
+
+        Forwarding bundles values into fewer messages, which pays off only for short values and many tasks.
+        """
         return value if self._size > thresholds.FEW_TASKS and is_short(value) else _LONG
 
     def _send_long(self, parts: Sequence[Any]) -> None:
-        """Send the parts that do not travel over other tasks. Each task begins with another receiver."""
+        """Send each part that is not forwarded directly to its receiver.
+
+        Each task starts with the next higher rank, so that the tasks do not all send to the same receiver at once.
+        """
         for task in (*range(self._rank + 1, self._size), *range(self._rank)):
             if self._if_short(parts[task]) is _LONG:
                 self._say(task, parts[task])
 
     def _completed(self, found: list[Any], own: Any) -> list[Any]:
-        """Return a value of each task: receive those for which placeholders have come."""
+        """Return `found`, which has an entry per task, with each placeholder replaced by the value from that task.
+
+        This task's entry is `own`. The other missing values are received here.
+        """
         found[self._rank] = own
         return [self._hear(task) if isinstance(one, Placeholder) else one for task, one in enumerate(found)]
 
     def scan(self, value: Any, combine: Combine, form: object = None) -> Any:
-        """Return the combination of the values of the tasks up to this one. `form` is as in `reduce`.
+        """Combine the values of the tasks from rank 0 up to and including this task. `form` is as in `reduce`.
 
-        Totals go up the tree. Then each task gets the total of all before it (Blelloch 1990). Some are used twice, so
-        `combine` must not change its arguments.
+        First, totals go up the tree. Then each task receives from its parent the total of all lower ranks (Blelloch
+        1990). Some totals are used twice, so `combine` must not modify its arguments.
         """
         totals = self._up(value, combine, form)
         if not totals:
@@ -254,12 +281,12 @@ class Collective:
         if self._rank:
             before = self._hear(above)
             totals = [combine(before, total) for total in totals[: len(below) or 1]]
-        for at in reversed(range(len(below))):  # the last one has most tasks below it
+        for at in reversed(range(len(below))):  # start with the last child, whose subtree is usually the largest
             self._say(below[at], totals[at])
         return totals[0]
 
     def shift(self, value: Any) -> Any:
-        """Return the value of the previous task, or None on the first."""
+        """Send `value` to the next task. Return the value from the previous task, or None on task 0."""
         if self._rank + 1 < self._size:
             self._say(self._rank + 1, value)
         return self._hear(self._rank - 1) if self._rank else None
@@ -279,13 +306,17 @@ OPERATIONS = (
 
 
 def describe(what: str, root: int = 0, operation: str = "SUM") -> int:
-    """Return the description of a call as a tag of 21 bits. High bits of a large root are left out."""
+    """Encode a collective call as a tag of 21 bits, which lets tasks detect that they have made different calls.
+
+    The tag has 5 bits for the collective `what`, 4 for the operation, and the low 12 bits of `root`. The communicator
+    later puts the call's sequence number above these bits.
+    """
     kind = OPERATIONS.index(operation) if operation in OPERATIONS else len(OPERATIONS)
     return KINDS.index(what) << 16 | kind << 12 | root % 4096
 
 
 def describe_tag(tag: int) -> str:
-    """Return the call that a tag describes, in words."""
+    """Decode the tag of a collective call into words, for error messages."""
     operation, root = tag >> 12 & 15, tag % 4096
     name = OPERATIONS[operation] if operation < len(OPERATIONS) else "a user-defined operation"
     details = [f"root={root}"] * bool(root) + [f"op={name}"] * (name != "SUM")

@@ -1,4 +1,8 @@
-"""Use the memory of an object that speaks DLPack as an array, with the same leniency as mpi4py."""
+"""View the memory of a DLPack object as a NumPy array that is writable whenever mpi4py would write to it.
+
+`numpy.from_dlpack` is not enough for a receive buffer. It returns a read-only array if the object uses a version of
+DLPack before 1.0, whereas mpi4py accepts such an object for writing.
+"""
 
 from __future__ import annotations
 
@@ -11,14 +15,14 @@ from taskgraph.state.adapter import adapter_of
 
 
 def exported_by_dlpack(data: Any) -> NDArray[Any]:
-    """Return an array with the memory of an object. It is writable unless the object says otherwise.
+    """Return an array that shares the memory of `data`. It is writable unless `data` marks the memory as read-only.
 
     Raises
     ------
     BufferError, RuntimeError
         NumPy cannot use the memory.
     """
-    if adapter_of(type(data)).arrays:  # a tensor is the usual case, and needs no help
+    if adapter_of(type(data)).arrays:  # fast path: tensors of known libraries rarely need the `_Export` wrapper
         array = np.from_dlpack(data)
         if array.flags.writeable:
             return array
@@ -26,7 +30,11 @@ def exported_by_dlpack(data: Any) -> NDArray[Any]:
 
 
 class _Export:
-    """The memory of an object, for NumPy. The capsule and the object outlive the export, as they may own its parts."""
+    """A wrapper that passes an object's DLPack export to NumPy, with a corrected read-only flag.
+
+    The wrapper keeps the object and its DLPack capsule alive until the export has been released, because either may own
+    the structures that describe the exported memory.
+    """
 
     def __init__(self, data: Any) -> None:
         self._data = data
@@ -43,10 +51,10 @@ class _Export:
         return self._data.__dlpack_device__()
 
     def _has_unversioned_export(self) -> bool:
-        """Return whether the object exports its memory by DLPack before 1.0.
+        """Return whether the object can export its memory with a version of DLPack before 1.0.
 
-        That version has no flag for read-only memory, so such memory is not exported. NumPy assumes the worst all the
-        same.
+        Those versions have no read-only flag, so objects refuse to export read-only memory with them. A successful
+        export therefore shows that the memory is writable, although NumPy marks it as read-only.
         """
         try:
             self._data.__dlpack__()
@@ -55,5 +63,6 @@ class _Export:
         return True
 
     def __del__(self) -> None:
-        # Here Python has put a pending exception aside, which a deleter that is written in Python could not bear.
+        # Dropping the array calls the exporter's DLPack deleter. A deleter written in Python would fail if an exception
+        # were pending, so drop the array here: Python sets any pending exception aside while `__del__` runs.
         self._array = None

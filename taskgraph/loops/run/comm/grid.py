@@ -1,4 +1,9 @@
-"""Tasks in a grid: coordinates, neighbors, and the exchange of the borders of their arrays."""
+"""Cartesian grids of tasks: coordinates, neighbors, and halo exchange.
+
+Stencil codes split an array over a grid of tasks. Each task surrounds its part with a border (the *halo*) that holds
+copies of its neighbors' values. This module has the methods of mpi4py's ``Cartcomm`` that describe such a grid, and
+`GridMethods.halo`, which updates the border.
+"""
 
 from __future__ import annotations
 
@@ -14,12 +19,14 @@ from taskgraph.loops.run.comm.collectives import describe
 
 
 def balanced(size: int, dims: Sequence[int]) -> tuple[int, ...]:
-    """Return the extents of a grid with `size` tasks, as even as possible in place of each 0.
+    """Return the dimensions of a grid of `size` tasks, like ``MPI.Compute_dims``.
+
+    Each 0 in `dims` is replaced by a factor of `size`. The factors are chosen greedily to be close to each other.
 
     Raises
     ------
     UsageError
-        No extents fit.
+        No grid with these dimensions has `size` tasks.
     """
     fixed = prod(extent for extent in dims if extent)
     free = sum(extent == 0 for extent in dims)
@@ -30,7 +37,9 @@ def balanced(size: int, dims: Sequence[int]) -> tuple[int, ...]:
         )
     found: list[int] = []
     rest = size // fixed
-    for left in range(free, 0, -1):  # the largest divisor first, as MPI does
+    # With `left` dimensions to fill, take the smallest divisor of `rest` that is at least its `left`-th root. This
+    # tends to put the larger dimensions first, as MPI does.
+    for left in range(free, 0, -1):
         found.append(min(one for one in range(1, rest + 1) if rest % one == 0 and one**left >= rest))
         rest //= found[-1]
     missing = iter(found)
@@ -45,7 +54,7 @@ class GridMethods:
     dims
         Number of tasks in each dimension. The last dimension varies fastest with the rank.
     periods
-        Whether each dimension is a ring.
+        Whether each dimension is periodic (wraps around).
     coords
         The coordinates of this task.
     """
@@ -55,17 +64,17 @@ class GridMethods:
     _coords: tuple[int, ...]
 
     def _arrange(self, rank: int, dims: Sequence[int], periods: Sequence[bool]) -> None:
-        """Make a grid of the tasks, in which this one has a rank."""
+        """Set the layout of the grid, and compute this task's coordinates from its `rank`."""
         self._dims, self._periods = tuple(dims), tuple(periods)
         self._coords = tuple(self.Get_coords(rank))
 
-    # The program may change the lists, as in `there = grid.coords; there[0] += 1`.
+    # Each access returns a new list, because the program may modify it, as in `there = grid.coords; there[0] += 1`.
     dims = property(lambda self: list(self._dims))
     periods = property(lambda self: [int(one) for one in self._periods])
     coords = property(lambda self: list(self._coords))
 
     def neighbor(self, *offset: int) -> int | None:
-        """Return the rank of the task at an offset from this one, or None beyond a border."""
+        """Return the rank of the task at `offset` from this task, or None if that position is outside the grid."""
         if len(offset) != len(self._dims):
             raise UsageError(f"neighbor{offset}: the grid has {len(self._dims)} dimensions")
         place = [own + one for own, one in zip(self._coords, offset, strict=True)]
@@ -100,15 +109,17 @@ class GridMethods:
                 f"dimensions: it needs at least {3 * max(width, 1)} elements in each"
             )
         tag = self._numbered(describe("halo"))
-        for axis in range(len(self._dims)):  # one after the other: so the corners travel over two neighbors
+        # Each exchange includes the borders that the earlier axes have filled. So a corner value reaches the diagonal
+        # neighbor by way of a direct neighbor, and needs no message of its own.
+        for axis in range(len(self._dims)):
             _exchange(self, tag, np.moveaxis(array, axis, 0), axis, width)
 
     def Get_coords(self, rank: int) -> list[int]:
-        """Return the coordinates of a task."""
+        """Return the coordinates of the task with this `rank`."""
         return [int(one) for one in np.unravel_index(rank, self._dims)]
 
     def Get_cart_rank(self, coords: Sequence[int]) -> int:
-        """Return the rank of a task."""
+        """Return the rank of the task at `coords`."""
         found = self.neighbor(*(there - here for there, here in zip(coords, self._coords, strict=True)))
         if found is None:
             raise UsageError(f"coords={tuple(coords)} are outside the grid {self._dims}")
@@ -127,14 +138,18 @@ class GridMethods:
 
 
 def _exchange(members: Any, tag: int, array: NDArray[Any], axis: int, width: int) -> None:
-    """Exchange the borders along the first axis of an array."""
+    """Exchange borders with both neighbors along the grid's `axis`, which must be the first axis of `array`."""
     steps = [[side if at == axis else 0 for at in range(len(members._dims))] for side in (-1, 1)]
     below, above = (members.neighbor(*step) for step in steps)
-    inner = slice(None), *[slice(width, -width)] * (len(members._dims) - 1)  # borders may come from `np.empty`
+    # After a failure, repeated sends are compared with the original ones. The borders along the other axes may be
+    # uninitialized memory from `np.empty`, so only the `inner` part of each message is compared.
+    inner = slice(None), *[slice(width, -width)] * (len(members._dims) - 1)
     if below is not None:
         members._say(tag, below, array[width : 2 * width], inner)
     if above is not None:
         members._say(tag, above, array[-2 * width : -width], inner)
-        array[-width:] = members._hear(tag, above)  # in a ring of two, the first message comes from above
+        # Receive the upper border first. In a periodic dimension of two tasks, `above` and `below` are the same task,
+        # and its first message is the one for our upper border.
+        array[-width:] = members._hear(tag, above)
     if below is not None:
         array[:width] = members._hear(tag, below)

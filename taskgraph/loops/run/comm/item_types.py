@@ -1,4 +1,9 @@
-"""Tell whether the bytes of an array mean the same in a buffer of another type."""
+"""Decide whether the bytes of an array keep their meaning in a buffer with a different dtype.
+
+MPI programs may send with one type and receive with another, for example complex numbers as pairs of floats. That must
+work, whereas receiving integers as floats is a mistake that should be reported. To distinguish the two cases, each
+dtype is broken down into the integers and floats that make up one item.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +16,7 @@ import numpy as np
 
 
 class _Number(NamedTuple):
-    """A number within an item: where it lies, ``"i"`` or ``"f"`` for an integer or a float, and its bytes."""
+    """One scalar in an array item: its byte offset, its kind (``"i"`` integer, ``"f"`` float), and its byte size."""
 
     offset: int
     kind: str
@@ -29,21 +34,24 @@ def is_same_but_for_order(one: np.dtype[Any], other: np.dtype[Any]) -> bool:
 
 
 def is_raw(dtype: np.dtype[Any]) -> bool:
-    """Return whether a type stands for bytes without a meaning, as ``MPI.BYTE`` does."""
+    """Return whether `dtype` represents uninterpreted bytes, as ``MPI.BYTE`` does."""
     return dtype.names is None and (dtype.kind in "SV" or (dtype.kind in "iu" and dtype.itemsize == 1))
 
 
 @lru_cache(256)
 def have_same_numbers(one: np.dtype[Any], other: np.dtype[Any]) -> bool:
-    """Return whether arrays of two types have the same kinds of numbers at the same places, in any byte order.
+    """Return whether arrays of the two dtypes have the same kinds of scalars at the same offsets, ignoring byte order.
 
-    For example, a complex number is two floats, and a date is an integer. MPI lets programs mix these.
+    For example, a complex number is two floats, and a date is an integer. MPI lets programs mix such types.
     """
     return _pattern(one) == _pattern(other)
 
 
 def _pattern(dtype: np.dtype[Any]) -> tuple[list[_Number], int]:
-    """Return the numbers that repeat in an array, and after how many bytes they do."""
+    """Return the sequence of scalars that repeats throughout an array of `dtype`, and its period in bytes.
+
+    If an item consists of scalars of a single type without padding, the sequence is just one scalar.
+    """
     numbers = sorted(_numbers(dtype, 0))
     is_uniform = len({(one.kind, one.size) for one in numbers}) == 1
     if is_uniform and sum(one.size for one in numbers) == dtype.itemsize:
@@ -52,6 +60,7 @@ def _pattern(dtype: np.dtype[Any]) -> tuple[list[_Number], int]:
 
 
 def _numbers(dtype: np.dtype[Any], offset: int) -> Iterator[_Number]:
+    """Yield the scalars in an item of `dtype` that begins at the byte `offset`."""
     if dtype.fields is not None:
         for name in dtype.names or ():
             yield from _numbers(dtype.fields[name][0], offset + dtype.fields[name][1])

@@ -1,4 +1,9 @@
-"""The operations of reductions, for objects and for arrays."""
+"""Convert the `op` argument of a reduction to a function that combines two values.
+
+taskgraph reduces values itself instead of calling MPI, so it needs a Python function for each operation. `op` may be
+None (a sum), a predefined operation such as ``MPI.MAX``, an operation from ``MPI.Op.Create``, or any callable. As in
+mpi4py, lower-case methods apply it to whole objects, and upper-case methods to each element of a buffer.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +24,10 @@ Combine = Callable[[Any, Any], Any]
 
 
 def _located(better: Callable[[Any, Any], Any]) -> Combine:
-    """Return an operation for pairs of value and place, as in ``MPI.DOUBLE_INT``. Equal values keep the lower place."""
+    """Return MAXLOC or MINLOC for arrays of (value, index) pairs, such as ``MPI.DOUBLE_INT``.
+
+    The pair whose value is `better` wins. If the values are equal, the pair with the lower index wins.
+    """
 
     def combine(a: Any, b: Any) -> Any:
         value, place = a.dtype.names
@@ -53,25 +61,28 @@ _OPERATORS: dict[str, Combine] = {
     "BOR": operator.or_,
     "BXOR": operator.xor,
 }
-"""What mpi4py does with objects for some of these."""
+"""The Python operators that mpi4py applies to objects for these operations. For the rest, we call the ``MPI.Op``."""
 
 _SAME_AS = {"add": "SUM", "max": "MAX", "maximum": "MAX", "min": "MIN", "minimum": "MIN"}
-"""Functions of Python and NumPy, and the operations that they stand for."""
+"""Maps the names of Python and NumPy functions to the equivalent MPI operations."""
 
 _OWN = "an operation"
-"""The name of each operation that a program has made by ``MPI.Op.Create``."""
+"""The name that `name_of` returns for every user-defined operation from ``MPI.Op.Create``."""
 
 
 def for_objects(op: Any) -> Combine:
-    """Return the operation of a lower-case method. The default is ``+``, which joins lists."""
+    """Return the function with which a lower-case method combines two objects. The default is ``+``.
+
+    Note that ``+`` concatenates lists, instead of adding their elements.
+    """
     if op is None:
         return operator.add
     is_of_mpi = isinstance(op, getattr(loaded(), "Op", ()))
-    return _OPERATORS.get(name_of(op), op) if is_of_mpi else op  # an MPI.Op can be called
+    return _OPERATORS.get(name_of(op), op) if is_of_mpi else op  # an `MPI.Op` is itself callable
 
 
 def may_change(op: Any) -> bool:
-    """Return whether an operation may change the objects that it combines, such as one that calls ``a.update(b)``."""
+    """Return whether `op` might modify its operands, as a function that calls ``a.update(b)`` does."""
     mpi = loaded()
     if mpi is not None and isinstance(op, mpi.Op):
         return name_of(op) == _OWN
@@ -79,7 +90,7 @@ def may_change(op: Any) -> bool:
 
 
 def for_buffers(op: Any) -> Combine:
-    """Return the operation of an upper-case method, which works element by element."""
+    """Return the function with which an upper-case method combines two arrays, element by element."""
     if op is None:
         return np.add
     mpi = loaded()
@@ -92,7 +103,7 @@ def for_buffers(op: Any) -> Combine:
 
 
 def checked(combine: Combine) -> Combine:
-    """Return an operation for buffers that refuses different ones."""
+    """Wrap `combine` so that it raises `UsageError` if its two arrays differ in size or type."""
 
     def check_and_combine(a: Any, b: Any) -> Any:
         check_buffers(np.asarray(a), np.asarray(b))
@@ -102,9 +113,11 @@ def checked(combine: Combine) -> Combine:
 
 
 def _in_place(op: Any, mpi: Any) -> Combine:
-    """Return an operation that the program has made by ``MPI.Op.Create``. Its function writes into the second buffer.
+    """Return a combining function for an operation from ``MPI.Op.Create``.
 
-    MPI could call the function too. But then an error in it would end the process, as if this were a failure.
+    The user's function writes its result into its second buffer, so it is given a copy of that operand. We extract the
+    function from `op` and call it directly. If MPI called it, an exception would abort the process, which would look
+    like a process failure.
     """
     made = op.__reduce__()
     if isinstance(made, str):
@@ -122,14 +135,14 @@ def _in_place(op: Any, mpi: Any) -> Combine:
 
 @cache
 def _datatype(dtype: np.dtype[Any]) -> Any:
-    """Return the datatype of MPI for the items of an array."""
+    """Return the MPI datatype that corresponds to `dtype`."""
     from mpi4py.util.dtlib import from_numpy_dtype
 
     return from_numpy_dtype(dtype).Commit() if dtype.names else loaded().Datatype.fromcode(dtype.char)
 
 
 def name_of(op: Any) -> str:
-    """Return a name of an operation that is the same in all tasks."""
+    """Return a name for `op` that is the same in all tasks, so that their calls can be compared."""
     mpi = loaded()
     if op is None:
         return "SUM"

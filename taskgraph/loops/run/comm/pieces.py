@@ -1,8 +1,12 @@
-"""Collectives of long arrays. They travel in pieces, as `taskgraph.core.protocol.piece_plan` describes.
+"""Collectives for long arrays, which are split into chunks (*pieces*) so that all processes share the traffic.
 
-The messages depend on where the tasks run. So no task may return before all have begun the call (rule 3 of
-`loops.run.comm.collectives`): a broadcast, and a reduction to a root, follow a barrier. Only the messages of a
-scan depend on the tasks alone.
+`taskgraph.core.protocol.piece_plan` decides which process sends which chunk. One task in each process, its *speaker*,
+communicates with the other processes on behalf of all tasks there, and the plan identifies a process by its speaker's
+rank.
+
+These messages depend on where the tasks run, so no task may return before all tasks have begun the call (rule 3 of
+`taskgraph.loops.run.comm.collectives`). An all-reduce guarantees that by itself, but the caller must run a barrier
+before `broadcast` and `reduce`. `scan` needs no barrier, because its messages do not depend on where the tasks run.
 """
 
 from __future__ import annotations
@@ -33,7 +37,10 @@ def is_very_long(value: Any) -> bool:
 
 
 def form_of(value: Any, combine: Combine, least_bytes: int) -> object:
-    """Return shape and dtype of a long array that can be combined piece by piece, or else None."""
+    """Return ``(shape, dtype)`` if `value` can be reduced in chunks, and otherwise None.
+
+    That requires a numeric array of at least `least_bytes` bytes, and a `combine` that works element by element.
+    """
     if type(value) is not np.ndarray or value.nbytes < least_bytes or value.dtype.kind not in "biufc":
         return None
     is_elementwise = combine.signature is None if isinstance(combine, np.ufunc) else combine in _OPERATORS
@@ -44,9 +51,10 @@ _OPERATORS = operator.add, operator.mul, operator.and_, operator.or_, operator.x
 
 
 def scan(members: Members, tag: int, value: NDArray[Any], combine: Combine, *, is_exclusive: bool) -> Any:
-    """Return the combination of the flat arrays of the tasks up to this one, or of those before it.
+    """Combine the flat arrays of all lower ranks, and also this task's array unless `is_exclusive` is true.
 
-    Each piece passes through all tasks in their order. So a task receives one array, and sends one.
+    The chunks pass through the tasks in rank order, as in a pipeline. So each task receives and sends only one array's
+    worth of data. An exclusive scan returns None on task 0.
     """
     trace.took("scan of tg.run in pieces")
     rank, found = members.rank, list[Any]()
@@ -60,7 +68,7 @@ def scan(members: Members, tag: int, value: NDArray[Any], combine: Combine, *, i
 
 
 def broadcast(members: Members, tag: int, memory: NDArray[np.uint8], root: int, tree: RankTree) -> None:
-    """Fill the memory of all tasks with that of the root."""
+    """Copy the root's `memory` into the `memory` of all other tasks."""
     trace.took("broadcast of tg.run in pieces")
     speakers = _speakers(tree, root)
     own = speakers[members.rank]
@@ -111,11 +119,12 @@ def reduce(members: Members, tag: int, value: NDArray[Any], combine: Combine, tr
 
 
 def _speakers(tree: RankTree, root: int) -> tuple[int, ...]:
-    """Return for each task the task that sends and receives for its process. The root does so for its own."""
+    """Return the speaker of each task's process: `root` in the root's process, and the first task in all others."""
     return tuple(root if first_task == tree.first_tasks[root] else first_task for first_task in tree.first_tasks)
 
 
 def _others(speakers: Sequence[int], own: int) -> list[int]:
+    """Return the tasks for which `own` is the speaker, except for `own` itself."""
     return [task for task, speaker in enumerate(speakers) if speaker == own != task]
 
 
@@ -127,7 +136,10 @@ def _plan(speakers: tuple[int, ...], hosts: tuple[int, ...], own: int) -> PieceP
 def _reduce_scatter(
     members: Members, tag: int, value: NDArray[Any], combine: Combine, plan: PiecePlan
 ) -> tuple[slice, NDArray[Any] | None]:
-    """Combine the arrays of this process, then take part in `taskgraph.core.tasks.pieces.reduce_scatter`."""
+    """Combine the arrays of this process's tasks, then run `taskgraph.core.tasks.pieces.reduce_scatter`.
+
+    Return the slice of the result that this process owns, and the values in that slice (None if it is empty).
+    """
     values = {plan.own: value} | {task: members._hear(tag, task) for task in _others(plan.sources, plan.own)}
     for other in values.values():
         check_buffers(value, other)
@@ -137,6 +149,7 @@ def _reduce_scatter(
 
 
 def _combined(values: dict[int, NDArray[Any]], start: int, end: int, combine: Combine) -> Any:
+    """Combine the arrays of the tasks in ``range(start, end)``, in the order of the reduction tree."""
     if end - start == 1:
         return values[start]
     middle = middle_of(start, end)
@@ -144,12 +157,15 @@ def _combined(values: dict[int, NDArray[Any]], start: int, end: int, combine: Co
 
 
 def _sender(members: Members, tag: int) -> Send:
-    """Return a function that sends pieces. They need no labels, since the values of a task arrive in order."""
+    """Return a function that sends a chunk. It ignores the chunk's label, since a task's messages arrive in order."""
     return lambda process, label, piece: members._say(tag, process, piece)
 
 
 def _carry_out(members: Members, tag: int, work: Waiting[_Result]) -> _Result:
-    """Run a generator of `taskgraph.core.tasks.pieces` to its end, and wait for each piece that it needs."""
+    """Run the generator `work` from `taskgraph.core.tasks.pieces`, and return its result.
+
+    Whenever the generator yields a process, receive the next chunk from that process and pass it to the generator.
+    """
     try:
         process, _ = next(work)
         while True:

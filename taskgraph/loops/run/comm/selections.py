@@ -1,4 +1,8 @@
-"""Send and receive what a derived datatype of MPI selects from a buffer, such as a column of a matrix."""
+"""Send and receive buffers with a derived MPI datatype, such as one that selects a column of a matrix.
+
+`comm` transfers contiguous arrays, but a derived datatype may select scattered bytes. So the sender packs the selected
+bytes into a contiguous array with MPI's ``Pack``, and the receiver puts them in place with ``Unpack``.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +21,14 @@ from taskgraph.loops.run.comm.item_types import native
 
 
 class Selection(np.ndarray[Any, np.dtype[np.uint8]]):
-    """The selected bytes, one after the other."""
+    """A packed copy of the bytes that a derived datatype selects, which remembers the buffer that they came from."""
 
     _memory: NDArray[np.uint8]
     _datatype: Any
     _dtype: np.dtype[Any]
 
     def receive(self, value: object, whence: str) -> None:
-        """Write a received array into the buffer that the bytes come from."""
+        """Unpack the received array `value` into the original buffer. `whence` names the sender in error messages."""
         if isinstance(value, np.ndarray):
             value = value.astype(native(value.dtype), copy=False)
         fill(self, value, whence)
@@ -33,7 +37,7 @@ class Selection(np.ndarray[Any, np.dtype[np.uint8]]):
 
 
 def _swapped(packed: NDArray[np.uint8], dtype: np.dtype[Any]) -> NDArray[np.uint8]:
-    """Convert packed bytes between the byte order of their buffer and that of the machine, in which they travel."""
+    """Swap the byte order of `packed` if its buffer's `dtype` is not native. Messages use the native byte order."""
     return packed if dtype.isnative else packed.view(dtype).byteswap().view(np.uint8)
 
 
@@ -45,7 +49,10 @@ def is_selection(buffer: Any) -> bool:
 
 
 def with_own_datatype(buffer: Any) -> tuple[Any, ...]:
-    """Return a buffer argument with a copy of its derived datatype. MPI allows to free that while a request is open."""
+    """Return the buffer argument with a private copy of its derived datatype.
+
+    A request needs the copy because MPI allows the program to free a datatype while a request still uses it.
+    """
     return *buffer[:-1], _datatype_from(pickle.dumps(buffer[-1]))
 
 
@@ -55,7 +62,7 @@ def _datatype_from(description: bytes) -> Any:
 
 
 def select(buffer: Any, argument: str) -> Selection:
-    """Return what a buffer argument selects, as in ``[array, 1, column]``.
+    """Pack the bytes that a buffer argument with a derived datatype selects, as in ``[array, 1, column]``.
 
     Raises
     ------
@@ -75,9 +82,10 @@ def _select(array: NDArray[Any], count: Any, start: int, datatype: Any, argument
     extent = datatype.extent
     own = array.view(np.uint8)[start * extent :]
     if count is None:
-        count = len(own) // extent or min(len(own), 1)  # memory that is too short for one item is a mistake
+        # If the memory is not empty but too short for one item, use a count of 1 so that the check below fails.
+        count = len(own) // extent or min(len(own), 1)
     count = int(count)
-    # The items of a resized datatype, such as the columns of a matrix, reach beyond their extent.
+    # An item of a resized datatype, such as a matrix column, may reach beyond its extent. `true_ub` is its real end.
     end = max(count * extent, (count - 1) * extent + datatype.true_ub) if count else 0
     if count < 0 or start < 0 or end > len(own):
         raise UsageError(
@@ -92,7 +100,7 @@ def _select(array: NDArray[Any], count: Any, start: int, datatype: Any, argument
 
 
 class Selections(NamedTuple):
-    """A buffer with a part for each task, whose counts and displacements are in items of a derived datatype."""
+    """Like `buffers.Vector`, but the counts and displacements are measured in items of a derived datatype."""
 
     array: NDArray[Any]
     counts: Sequence[int]
