@@ -1,4 +1,8 @@
-"""cffi: the static variables of what it loads belong to the tasks."""
+"""cffi: give each task its own static variables in the shared libraries that cffi loads.
+
+The tasks in a process would otherwise share these variables, so `taskgraph.run` wraps ``FFI.dlopen`` to learn which
+libraries are loaded. The internal state of cffi itself stays shared by all tasks.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +10,7 @@ from taskgraph.loops.run.hints import hints
 from taskgraph.state import patches
 from taskgraph.state.patches import When
 
+# Only declare the patch here. `taskgraph.loops.run.process.libraries.statics` applies it.
 patches.TABLE[When.JOB]["cffi.FFI.dlopen"] = None
 hints.loaders.append("cffi.FFI.dlopen")
 hints.of_process.add("cffi")

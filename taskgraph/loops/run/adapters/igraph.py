@@ -1,4 +1,8 @@
-"""igraph: its import lets it draw from the module `random`, but only in the thread that imports it."""
+"""igraph: make it use Python's `random` module in the thread of every task.
+
+igraph selects `random` as its random number generator when it is imported, but only for the importing thread. Each task
+runs in its own thread, so the selection has to be repeated there.
+"""
 
 from __future__ import annotations
 

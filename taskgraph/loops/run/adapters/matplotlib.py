@@ -1,4 +1,8 @@
-"""matplotlib: each task has its own options and color maps."""
+"""matplotlib: give each task its own ``rcParams`` and its own registry of color maps.
+
+Both are global, so one task's changes would otherwise affect the other tasks in its process. The rest of matplotlib's
+internal state stays shared.
+"""
 
 from __future__ import annotations
 

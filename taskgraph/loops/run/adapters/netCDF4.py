@@ -1,4 +1,8 @@
-"""netCDF4: a restarted function does not empty the files that it has created."""
+"""netCDF4: keep netCDF files intact when a failure restarts a task's function.
+
+The restarted function repeats its setup code (the code before the loop), which would truncate the files that it created
+the first time. Such a call gets a throwaway dataset in memory instead.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""numba: each task has its own number of threads, and a compiled function stands for its source."""
+"""numba: give each task its own thread count, and expose the Python source of compiled functions.
+
+numba freezes the values of global variables when it compiles a function. If the loop changes such a variable, a
+recompilation after a failure would use a different value. To detect this, taskgraph inspects the original Python
+function, ``py_func``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""pandas: each task has its own options."""
+"""pandas: give each task its own options.
+
+The options are global, so one task's ``set_option`` would otherwise affect the other tasks in its process. The rest of
+pandas' internal state stays shared.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""PETSc: its objects connect processes, so no task can keep them."""
+"""PETSc: recognize its errors, and recommend `taskgraph.steps` instead of `taskgraph.run`.
+
+PETSc's objects are tied to MPI communicators between processes. A task may move to another process after a failure, so
+it cannot keep such objects.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Rich: its console belongs to the process."""
+"""Rich: let all tasks in a process share its console.
+
+The console is not part of any task's state, so `taskgraph.run` does not search Rich for variables to save.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""SciPy: each task has its own options."""
+"""SciPy: give each task its own options, such as the error handling of ``scipy.special``.
+
+To find the variables that hold other options, `taskgraph.run` searches only the SciPy functions whose names start with
+"set".
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""scikit-learn: each thread has its own options."""
+"""scikit-learn: give each task its own configuration, starting from the script's.
+
+scikit-learn stores its configuration per thread. Each task runs in a new thread, which would begin with the defaults,
+so the configuration is copied into that thread.
+"""
 
 from __future__ import annotations
 

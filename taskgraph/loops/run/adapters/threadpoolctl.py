@@ -1,4 +1,7 @@
-"""threadpoolctl: each task has its own limits for the threads of compiled libraries."""
+"""threadpoolctl: give each task its own limits on the thread pools of compiled libraries, such as BLAS.
+
+The limits apply to the whole process, so one task's ``threadpool_limits`` would otherwise affect the other tasks there.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +12,7 @@ from taskgraph.loops.run.hints import Accessors, hints
 
 
 def _limits(module: Any, setter: Any) -> Accessors:
+    """Return a getter and a setter for the sizes of all thread pools, as a dict keyed by each library's path."""
     pools = {one.filepath: one for one in module.ThreadpoolController().lib_controllers}
 
     def assign(sizes: dict[str, int]) -> None:

@@ -1,4 +1,9 @@
-"""PyTorch: each task has its own options."""
+"""PyTorch: give each task its own settings, such as the default dtype, the gradient mode and the thread count.
+
+PyTorch stores these settings per process or per thread, mostly in compiled code, so this module lists a getter and a
+setter for each. It also refuses to save the iterator of a DataLoader with worker processes, and recognizes the errors
+of ``torch.distributed``, which works only with `taskgraph.steps`.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,7 @@ torch: Any = import_module("torch")
 
 
 class _DefaultType(Kind):
-    """The type of new tensors, given the module."""
+    """Saves and restores the default dtype of new tensors. The `value` that the methods get is the `torch` module."""
 
     levels = 1
 
@@ -38,10 +43,12 @@ def _threads(module: Any, setter: Any) -> Accessors:
 
 
 def _has_workers(cls: type) -> bool:
+    """Return whether `cls` iterates over a DataLoader with worker processes, unless the program uses `tg.steps`."""
     return cls is workers.Batches and not is_for_steps()
 
 
-# A restore runs the code before the loop again, with files that are only replayed, and workers would inherit that.
+# A restore repeats the code before the loop, while file operations are replayed instead of performed. DataLoader
+# workers that were forked at that time would inherit the replay mode, so an iterator with workers is refused.
 add_rule(_has_workers, Adapter(refuse=workers.refuse), steps_only=False, is_ours=False)
 hints.for_new_thread.append(lambda: partial(torch.set_grad_enabled, torch.is_grad_enabled()))
 hints.settings["torch"] = lambda module: ("the default type of torch", module, _DefaultType())
@@ -52,9 +59,12 @@ hints.options |= {
     "torch.autograd.set_detect_anomaly": lambda _, setter: (torch.is_anomaly_enabled, setter),
     "torch.set_deterministic_debug_mode": _determinism,
     "torch.set_float32_matmul_precision": option("get_float32_matmul_precision"),
+    # This option has no getter. Half of the smallest normal float is denormal, so it is 0 exactly if the option is on.
     "torch.set_flush_denormal": lambda _, setter: (lambda: not sys.float_info.min / 2, setter),
     "torch.set_grad_enabled": option("is_grad_enabled"),
     "torch.set_num_threads": _threads,
-    "torch._C.set_num_threads": _threads,  # the same, if the script took it before `script_calls` wrapped it
+    # The unwrapped original, which a script has if it imported the function before
+    # `taskgraph.core.rank.threads.script_calls` wrapped `torch.set_num_threads`.
+    "torch._C.set_num_threads": _threads,
     "torch.use_deterministic_algorithms": _determinism,
 }
