@@ -22,7 +22,7 @@ from taskgraph.state.patches import When
 _OPEN = "an open HDF5 file, or a part of one: open the file within each step"
 
 
-def _why_not(value: Any) -> str:
+def _refusal_message(value: Any) -> str:
     """Return the message for refusing to save `value`. For a file that uses MPI-IO, also recommend `tg.steps`."""
     return f"{_OPEN}. {USE_STEPS}" if value and value.file.driver == "mpio" else _OPEN
 
@@ -52,6 +52,6 @@ def _opening(open_: Callable[..., Any]) -> Callable[..., Any]:
 
 patches.add(When.RESTART, "h5py.h5f.create", _creating)
 patches.add(When.FAILURE, "h5py.h5f.open", _opening)
-declare(lambda cls: cls.__module__ in ("h5py._hl.files", "h5py._hl.group", "h5py._hl.dataset"), refuse=_why_not)
+declare(lambda cls: cls.__module__ in ("h5py._hl.files", "h5py._hl.group", "h5py._hl.dataset"), refuse=_refusal_message)
 hints.of_process.add("h5py")
 hints.with_own_communicators.append("set_fapl_mpio")

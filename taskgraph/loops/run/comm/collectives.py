@@ -129,7 +129,7 @@ class Collective:
         None. If all tasks pass the same shape and dtype, nothing is combined here: every task gets a `Placeholder`, and
         the caller must do the reduction in chunks.
         """
-        totals = self._up(value, combine, form)
+        totals = self._reduce_up(value, combine, form)
         if not totals:
             return _LONG
         if self._rank == 0 and self._root:
@@ -138,15 +138,15 @@ class Collective:
             return None
         return self._hear(0) if self._root else totals[-1]
 
-    def _way_up(self) -> tuple[int, list[int]]:
+    def _reduction_links(self) -> tuple[int, list[int]]:
         """Return this task's parent and children in the reduction tree, which is a binomial tree rooted at task 0."""
-        below, step = [], 1
+        children, step = [], 1
         while self._rank + step < self._size and not self._rank & step:
-            below.append(self._rank + step)
+            children.append(self._rank + step)
             step *= 2
-        return self._rank & self._rank - 1, below
+        return self._rank & self._rank - 1, children
 
-    def _up(self, value: Any, combine: Combine, form: object) -> list[Any]:
+    def _reduce_up(self, value: Any, combine: Combine, form: object) -> list[Any]:
         """Combine values up the tree towards task 0. Return this task's running totals.
 
         The first total is `value`, and each further total also includes the subtree of one more child.
@@ -155,69 +155,69 @@ class Collective:
         parent. The parent replies whether the same holds for the whole communicator. If so, nothing is combined and the
         result is an empty list. If not, the values are sent as usual.
         """
-        above, below = self._way_up()
-        heard = [self._hear(task) for task in below]
-        is_long = form is not None and all(isinstance(one, Placeholder) and one.form == form for one in heard)
+        parent, children = self._reduction_links()
+        received = [self._hear(task) for task in children]
+        is_long = form is not None and all(isinstance(one, Placeholder) and one.form == form for one in received)
         if is_long and self._rank:
-            self._say(above, Placeholder(form))
-            is_long = self._hear(above)
-        for task, one in zip(below, heard, strict=True):
+            self._say(parent, Placeholder(form))
+            is_long = self._hear(parent)
+        for task, one in zip(children, received, strict=True):
             if isinstance(one, Placeholder):
                 self._say(task, is_long)
         if is_long:
             return []
         totals = [value]
-        for task, one in zip(below, heard, strict=True):
+        for task, one in zip(children, received, strict=True):
             totals.append(combine(totals[-1], self._hear(task) if isinstance(one, Placeholder) else one))
         if self._rank:
-            self._say(above, totals[-1])
+            self._say(parent, totals[-1])
         return totals
 
-    def _way_down(self) -> tuple[int | None, list[tuple[int, range]]]:
+    def _broadcast_links(self) -> tuple[int | None, list[tuple[int, range]]]:
         """Return this task's parent and children in the tree that distributes data from the call's root.
 
         The root's parent is None. Each child comes with the range of the tasks in its subtree. The ranks are split in
         the same way as in the reduction tree, so a value enters each block of neighboring tasks only once.
         """
-        above, below, holder = None, [], self._root
+        parent, children, holder = None, [], self._root
         start, end = 0, self._size
         while end - start > 1:
             middle = middle_of(start, end)
             far = range(middle, end) if holder < middle else range(start, middle)
             if holder == self._rank:
-                below.append((far.start, far))
+                children.append((far.start, far))
             elif self._rank in far:
-                above, holder = holder, far.start
+                parent, holder = holder, far.start
             start, end = (start, middle) if self._rank < middle else (middle, end)
-        return above, below
+        return parent, children
 
     def down(self, value: Any) -> Any:
         """Broadcast the root's `value`, and return it on all tasks."""
-        above, below = self._way_down()
-        if above is not None:
-            value = self._hear(above)
-        for task, _ in below:
+        parent, children = self._broadcast_links()
+        if parent is not None:
+            value = self._hear(parent)
+        for task, _ in children:
             self._say(task, value)
         return value
 
     def gather(self, value: Any) -> list[Any] | None:
         """Return the list of all tasks' values on the root, and None on the other tasks."""
-        short = self._if_short(value)
+        short = self._short_or_placeholder(value)
         found = self.reduce([short], operator.add) if self._size > thresholds.FEW_TASKS else [short] * self._size
         if self._rank == self._root:
-            return self._completed(found, value)
+            return self._receive_missing(found, value)
         if isinstance(short, Placeholder):
             self._say(self._root, value)
         return None
 
     def scatter(self, parts: Sequence[Any]) -> Any:
         """Return this task's item of the root's `parts`. The other tasks pass an empty sequence."""
-        short = dict(enumerate(map(self._if_short, parts)))
+        short = dict(enumerate(map(self._short_or_placeholder, parts)))
         if self._size > thresholds.FEW_TASKS:
-            above, below = self._way_down()
-            if above is not None:
-                short = self._hear(above)
-            for task, served in below:
+            parent, children = self._broadcast_links()
+            if parent is not None:
+                short = self._hear(parent)
+            for task, served in children:
                 self._say(task, {one: short[one] for one in served})
         if self._rank == self._root:
             self._send_long(parts)
@@ -233,7 +233,7 @@ class Collective:
         2**k ranks ahead. All other parts are sent directly.
         """
         rank, size = self._rank, self._size
-        by_distance = [self._if_short(parts[(rank + distance) % size]) for distance in range(size)]
+        by_distance = [self._short_or_placeholder(parts[(rank + distance) % size]) for distance in range(size)]
         step = 1
         while size > thresholds.FEW_TASKS and step < size:
             moving = [distance for distance in range(size) if distance & step]
@@ -242,9 +242,9 @@ class Collective:
                 by_distance[distance] = part
             step *= 2
         self._send_long(parts)
-        return self._completed([by_distance[(rank - source) % size] for source in range(size)], parts[rank])
+        return self._receive_missing([by_distance[(rank - source) % size] for source in range(size)], parts[rank])
 
-    def _if_short(self, value: Any) -> Any:
+    def _short_or_placeholder(self, value: Any) -> Any:
         """Return `value` if other tasks should forward it, or a placeholder if it should be sent directly.
 
         Forwarding bundles values into fewer messages, which pays off only for short values and many tasks.
@@ -257,10 +257,10 @@ class Collective:
         Each task starts with the next higher rank, so that the tasks do not all send to the same receiver at once.
         """
         for task in (*range(self._rank + 1, self._size), *range(self._rank)):
-            if self._if_short(parts[task]) is _LONG:
+            if self._short_or_placeholder(parts[task]) is _LONG:
                 self._say(task, parts[task])
 
-    def _completed(self, found: list[Any], own: Any) -> list[Any]:
+    def _receive_missing(self, found: list[Any], own: Any) -> list[Any]:
         """Return `found`, which has an entry per task, with each placeholder replaced by the value from that task.
 
         This task's entry is `own`. The other missing values are received here.
@@ -274,15 +274,15 @@ class Collective:
         First, totals go up the tree. Then each task receives from its parent the total of all lower ranks (Blelloch
         1990). Some totals are used twice, so `combine` must not modify its arguments.
         """
-        totals = self._up(value, combine, form)
+        totals = self._reduce_up(value, combine, form)
         if not totals:
             return _LONG
-        above, below = self._way_up()
+        parent, children = self._reduction_links()
         if self._rank:
-            before = self._hear(above)
-            totals = [combine(before, total) for total in totals[: len(below) or 1]]
-        for at in reversed(range(len(below))):  # start with the last child, whose subtree is usually the largest
-            self._say(below[at], totals[at])
+            before = self._hear(parent)
+            totals = [combine(before, total) for total in totals[: len(children) or 1]]
+        for at in reversed(range(len(children))):  # start with the last child, whose subtree is usually the largest
+            self._say(children[at], totals[at])
         return totals[0]
 
     def shift(self, value: Any) -> Any:

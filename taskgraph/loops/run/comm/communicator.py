@@ -175,17 +175,17 @@ class Comm(NativeComm, ProgramMethods):
 
     def probe(self, source: int | None = None, tag: int | None = None, status: Any = None) -> bool:
         """Wait until a message that matches `source` and `tag` has arrived, without receiving it."""
-        return self._look(source, tag, status, wait=True)
+        return self._probe(source, tag, status, wait=True)
 
     def iprobe(self, source: int | None = None, tag: int | None = None, status: Any = None) -> bool:
         """Return whether a message that matches `source` and `tag` has arrived."""
-        return self._look(source, tag, status, wait=False)
+        return self._probe(source, tag, status, wait=False)
 
     Probe, Iprobe = probe, iprobe
 
     def mprobe(self, source: int | None = None, tag: int | None = None, status: Any = None) -> Message:
         """Wait for a matching message, and remove it from the mailbox. Only the returned `Message` can receive it."""
-        task, number = self._wanted(source, tag)
+        task, number = self._source_and_tag(source, tag)
         message = None if task == NOBODY else self._once(self._services.mailbox.receive, self._context, task, number)
         if status is not None:
             self._fill_status(status, message)
@@ -197,9 +197,9 @@ class Comm(NativeComm, ProgramMethods):
 
     Mprobe, Improbe = mprobe, improbe
 
-    def _look(self, source: int | None, tag: int | None, status: Any, *, wait: bool) -> bool:
+    def _probe(self, source: int | None, tag: int | None, status: Any, *, wait: bool) -> bool:
         """Implement `probe` and `iprobe`. As in MPI, a probe for `MPI.PROC_NULL` succeeds at once."""
-        task, number = self._wanted(source, tag)
+        task, number = self._source_and_tag(source, tag)
         found = None
         if task != NOBODY:
             found = self._once(self._services.mailbox.look, self._context, task, number, wait)
@@ -246,7 +246,7 @@ class Comm(NativeComm, ProgramMethods):
 
     # ---- argument handling, including the unusual cases that `NativeComm` delegates to Python ----
 
-    def _wanted(self, source: int | None, tag: int | None) -> tuple[int, int]:
+    def _source_and_tag(self, source: int | None, tag: int | None) -> tuple[int, int]:
         """Convert the `source` and `tag` of a receive to the task id and the tag that the mailbox matches."""
         return self._task(source, "source"), ANY if tag is None else self._special_tag(tag, is_receive=True)
 
@@ -344,7 +344,7 @@ class Comm(NativeComm, ProgramMethods):
         For a very long array, the root first broadcasts a `Placeholder` with the shape and dtype, and the data follows
         in chunks. The chunks are written straight to `into` if it is writable and has that shape and dtype.
         """
-        call = self._call(what, root)
+        call = self._begin_collective(what, root)
         is_long = self.rank == root and self.size > 2 and pieces.is_very_long(value)
         found = call.down(Placeholder((value.shape, value.dtype)) if is_long else value)
         if not isinstance(found, Placeholder):
@@ -371,7 +371,7 @@ class Comm(NativeComm, ProgramMethods):
 
     def _reduce(self, what: str, given: Any, op: Any, root: int) -> Any:
         """Implement `reduce` and `Reduce`, as named by `what`. Return the result on the root, and None elsewhere."""
-        call, combine = self._call(what, root, op), for_objects(op) if what.islower() else for_buffers(op)
+        call, combine = self._begin_collective(what, root, op), for_objects(op) if what.islower() else for_buffers(op)
         form = pieces.form_of(given, combine, thresholds.VERY_LONG_ARRAY_BYTES) if self.size > 2 else None
         found = call.reduce(given, combine if what.islower() else checked(combine), form)
         if isinstance(found, Placeholder):
@@ -386,7 +386,7 @@ class Comm(NativeComm, ProgramMethods):
 
     def gather(self, sendobj: Any, root: int = 0) -> list[Any] | None:
         """Return the list of the objects of all tasks on `root`, and None on the others."""
-        found = self._call("gather", root).gather(sendobj)
+        found = self._begin_collective("gather", root).gather(sendobj)
         if found is not None:
             found[self.rank] = self._apart(found[self.rank], sendobj)
         return found
@@ -400,14 +400,14 @@ class Comm(NativeComm, ProgramMethods):
     def scatter(self, sendobj: Iterable[Any] | None, root: int = 0) -> Any:
         """Distribute the items of the root's `sendobj`, one to each task. Return this task's item."""
         if self.rank != root:
-            return self._call("scatter", root).scatter(())
+            return self._begin_collective("scatter", root).scatter(())
         parts = self._one_for_each("scatter", sendobj)
-        return self._apart(self._call("scatter", root).scatter(parts), parts[self.rank])
+        return self._apart(self._begin_collective("scatter", root).scatter(parts), parts[self.rank])
 
     def alltoall(self, sendobj: Iterable[Any] | None) -> list[Any]:
         """Send one item of `sendobj` to each task. Return the items received from all tasks, in rank order."""
         parts = self._one_for_each("alltoall", sendobj)
-        found = self._call("alltoall").alltoall(parts)
+        found = self._begin_collective("alltoall").alltoall(parts)
         found[self.rank] = self._apart(found[self.rank], parts[self.rank])
         return found
 
@@ -427,11 +427,11 @@ class Comm(NativeComm, ProgramMethods):
 
     def _scan(self, what: str, given: Any, op: Any, *, is_exclusive: bool = False) -> Any:
         """Implement `scan`, `exscan`, `Scan` and `Exscan`, as named by `what`."""
-        call, combine = self._call(what, 0, op), for_objects(op) if what.islower() else for_buffers(op)
+        call, combine = self._begin_collective(what, 0, op), for_objects(op) if what.islower() else for_buffers(op)
         least_bytes = max(thresholds.VERY_LONG_ARRAY_BYTES, self.size * thresholds.LEAST_SCAN_PIECE_BYTES)
         form = pieces.form_of(given, combine, least_bytes)
-        careful = checked(combine) if what.istitle() else _on_copies(combine) if may_change(op) else combine
-        found = call.scan(given, careful, form)
+        safe_combine = checked(combine) if what.istitle() else _on_copies(combine) if may_change(op) else combine
+        found = call.scan(given, safe_combine, form)
         if not isinstance(found, Placeholder):
             return call.shift(found) if is_exclusive else found
         found = pieces.scan(self, call.tag, given.reshape(-1), combine, is_exclusive=is_exclusive)
@@ -526,9 +526,9 @@ class Comm(NativeComm, ProgramMethods):
         self._gather(sendbuf, recvbuf, root, may_differ=True)
 
     def _gather(self, sendbuf: Any, recvbuf: Any, root: int, *, may_differ: bool) -> None:
-        parts = self._call("Gather", root).gather(None if is_in_place(sendbuf) else self._content(sendbuf))
+        parts = self._begin_collective("Gather", root).gather(None if is_in_place(sendbuf) else self._content(sendbuf))
         if parts is not None:
-            self._join(self._vector(recvbuf, "recvbuf", may_differ=may_differ), parts)
+            self._fill_parts(self._vector(recvbuf, "recvbuf", may_differ=may_differ), parts)
 
     def Allgather(self, sendbuf: Any, recvbuf: Any) -> None:
         """Concatenate the buffers of all tasks in `recvbuf` of each task."""
@@ -540,7 +540,7 @@ class Comm(NativeComm, ProgramMethods):
 
     def _allgather(self, sendbuf: Any, into: Vector | Selections) -> None:
         own = np.asarray(into.part(self.rank)) if is_in_place(sendbuf) else self._content(sendbuf)
-        self._join(into, self._together(_ALLGATHER_BUFFERS, [own], operator.add))
+        self._fill_parts(into, self._together(_ALLGATHER_BUFFERS, [own], operator.add))
 
     def Scatter(self, sendbuf: Any, recvbuf: Any, root: int = 0) -> None:
         """Divide the buffer of `root` among all tasks."""
@@ -553,7 +553,7 @@ class Comm(NativeComm, ProgramMethods):
     def _scatter(self, sendbuf: Any, recvbuf: Any, root: int, *, may_differ: bool) -> None:
         is_root = self.rank == root
         parts = self._vector(sendbuf, "sendbuf", may_differ=may_differ).parts() if is_root else []
-        found = self._call("Scatter", root).scatter(parts)
+        found = self._begin_collective("Scatter", root).scatter(parts)
         if not (is_root and is_in_place(recvbuf)):
             self._fill(self._read_buffer(recvbuf, "recvbuf"), found, self._group[root])
 
@@ -568,7 +568,7 @@ class Comm(NativeComm, ProgramMethods):
     def _alltoall(self, sendbuf: Any, recvbuf: Any, *, may_differ: bool) -> None:
         into = self._vector(recvbuf, "recvbuf", may_differ=may_differ)
         given = into if is_in_place(sendbuf) else self._vector(sendbuf, "sendbuf", may_differ=may_differ)
-        self._join(into, self._call("Alltoall").alltoall(given.parts()))
+        self._fill_parts(into, self._begin_collective("Alltoall").alltoall(given.parts()))
 
     def _buffers(self, sendbuf: Any, recvbuf: Any) -> tuple[NDArray[Any], NDArray[Any]]:
         """Return a reduction's send and receive buffers as flat arrays. With `MPI.IN_PLACE`, they are the same."""
@@ -579,7 +579,7 @@ class Comm(NativeComm, ProgramMethods):
         check_reduction(given, into)
         return given, into
 
-    def _join(self, into: Vector | Selections, parts: Sequence[Any]) -> None:
+    def _fill_parts(self, into: Vector | Selections, parts: Sequence[Any]) -> None:
         """Copy each task's entry of `parts` to its place in the receive buffer `into`. Skip entries that are None.
 
         This task's own entry is copied first, because it may be a view of memory that the other entries overwrite.
@@ -588,7 +588,7 @@ class Comm(NativeComm, ProgramMethods):
             if parts[rank] is not None:
                 self._fill(into.part(rank), parts[rank], self._group[rank])
 
-    def _call(self, what: str, root: int = 0, op: Any = None) -> Collective:
+    def _begin_collective(self, what: str, root: int = 0, op: Any = None) -> Collective:
         """Begin the next collective call on this communicator. `what` is the name of the collective."""
         root = int(root)
         if not 0 <= root < self.size:
@@ -655,10 +655,10 @@ class Comm(NativeComm, ProgramMethods):
         choose the same free context.
         """
         mailbox = self._services.mailbox
-        said = self._together(_SPLIT, [(color, key, self.rank, mailbox.used_contexts())], operator.add)
+        entries = self._together(_SPLIT, [(color, key, self.rank, mailbox.used_contexts())], operator.add)
         if color < 0:
             return None
-        members = sorted(one for one in said if one[0] == color)
+        members = sorted(one for one in entries if one[0] == color)
         context = self._once(mailbox.allocate_context, reduce(operator.or_, (used for *_, used in members)))
         found = cls(self._services, [self._group[rank] for _, _, rank, _ in members], self._group[self.rank], context)
         found.rng = self.rng

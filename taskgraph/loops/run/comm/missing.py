@@ -14,7 +14,7 @@ from taskgraph.errors import UsageError
 from taskgraph.loops.run.hints import hints
 from taskgraph.state.adapter import USE_STEPS
 
-_OF_COMM = r"got (\S+\.)?(Comm|Grid)\)|Cannot convert (Comm|Grid) to"
+_COMM_TYPE_ERROR = r"got (\S+\.)?(Comm|Grid)\)|Cannot convert (Comm|Grid) to"
 """Matches the `TypeError` that Cython code raises when it expects an mpi4py communicator and is given `comm`."""
 
 _EACH_STEP = "call {} in each step"
@@ -91,7 +91,7 @@ def hint(error: BaseException) -> str:
     text = str(error) if isinstance(error, TypeError | ValueError | RuntimeError | UsageError) else ""
     if isinstance(error, AssertionError):  # usually has no message, so match the function names in its traceback
         text = "".join(frame.f_code.co_name for frame, _ in traceback.walk_tb(error.__traceback__))
-    if isinstance(error, TypeError) and re.search(_OF_COMM, text):
+    if isinstance(error, TypeError) and re.search(_COMM_TYPE_ERROR, text):
         return f"comm is not an mpi4py communicator, so no library can use it. {USE_STEPS}"
     if USE_STEPS not in text and any(re.search(pattern, text) for pattern in hints.with_own_communicators):
         return f"this library connects processes, but a task moves to another one after a failure. {USE_STEPS}"

@@ -23,7 +23,7 @@ from taskgraph.loops.run.comm.item_types import native
 Combine = Callable[[Any, Any], Any]
 
 
-def _located(better: Callable[[Any, Any], Any]) -> Combine:
+def _extremum_with_index(better: Callable[[Any, Any], Any]) -> Combine:
     """Return MAXLOC or MINLOC for arrays of (value, index) pairs, such as ``MPI.DOUBLE_INT``.
 
     The pair whose value is `better` wins. If the values are equal, the pair with the lower index wins.
@@ -48,8 +48,8 @@ _ELEMENTWISE: dict[str, Combine] = {
     "BAND": np.bitwise_and,
     "BOR": np.bitwise_or,
     "BXOR": np.bitwise_xor,
-    "MAXLOC": _located(np.greater),
-    "MINLOC": _located(np.less),
+    "MAXLOC": _extremum_with_index(np.greater),
+    "MINLOC": _extremum_with_index(np.less),
     "REPLACE": lambda a, b: b,
     "NO_OP": lambda a, b: a,
 }
@@ -66,7 +66,7 @@ _OPERATORS: dict[str, Combine] = {
 _SAME_AS = {"add": "SUM", "max": "MAX", "maximum": "MAX", "min": "MIN", "minimum": "MIN"}
 """Maps the names of Python and NumPy functions to the equivalent MPI operations."""
 
-_OWN = "an operation"
+_USER_DEFINED = "an operation"
 """The name that `name_of` returns for every user-defined operation from ``MPI.Op.Create``."""
 
 
@@ -85,7 +85,7 @@ def may_change(op: Any) -> bool:
     """Return whether `op` might modify its operands, as a function that calls ``a.update(b)`` does."""
     mpi = loaded()
     if mpi is not None and isinstance(op, mpi.Op):
-        return name_of(op) == _OWN
+        return name_of(op) == _USER_DEFINED
     return not (op is None or isinstance(op, np.ufunc) or op in (max, min, operator.add))
 
 
@@ -98,7 +98,7 @@ def for_buffers(op: Any) -> Combine:
         for name, combine in _ELEMENTWISE.items():
             if op == getattr(mpi, name):
                 return combine
-        return _in_place(op, mpi)
+        return _from_user_op(op, mpi)
     return op if isinstance(op, np.ufunc) else lambda a, b: op(a.copy(), b.copy())
 
 
@@ -112,7 +112,7 @@ def checked(combine: Combine) -> Combine:
     return check_and_combine
 
 
-def _in_place(op: Any, mpi: Any) -> Combine:
+def _from_user_op(op: Any, mpi: Any) -> Combine:
     """Return a combining function for an operation from ``MPI.Op.Create``.
 
     The user's function writes its result into its second buffer, so it is given a copy of that operand. We extract the
@@ -147,6 +147,6 @@ def name_of(op: Any) -> str:
     if op is None:
         return "SUM"
     if mpi is not None and isinstance(op, mpi.Op):
-        return next((name for name in _ELEMENTWISE if op == getattr(mpi, name)), _OWN)
+        return next((name for name in _ELEMENTWISE if op == getattr(mpi, name)), _USER_DEFINED)
     name = getattr(op, "__name__", type(op).__name__)
     return _SAME_AS.get(name, name)

@@ -76,7 +76,7 @@ def broadcast(members: Members, tag: int, memory: NDArray[np.uint8], root: int, 
         memory[:] = members._hear(tag, own)
         return
     rounds = _plan(speakers, tuple(tree.hosts), own).spreading(memory.size, {root: [(0, memory.size)]})
-    _carry_out(members, tag, copy_pieces(rounds, own, memory, _sender(members, tag)))
+    _run_to_completion(members, tag, copy_pieces(rounds, own, memory, _sender(members, tag)))
     for task in _others(speakers, own):
         members._say(tag, task, memory)
 
@@ -95,7 +95,7 @@ def allreduce(
     owned, piece = _reduce_scatter(members, tag, value, combine, plan)
     if piece is not None:
         out[owned] = piece
-    _carry_out(members, tag, copy_pieces(plan.returning(value.size), own, out, _sender(members, tag)))
+    _run_to_completion(members, tag, copy_pieces(plan.returning(value.size), own, out, _sender(members, tag)))
     for task in tree.others:
         members._say(tag, task, out)
 
@@ -114,7 +114,7 @@ def reduce(members: Members, tag: int, value: NDArray[Any], combine: Combine, tr
     if piece is not None:
         out[owned] = piece
     rounds = plan.returning(value.size, {root: [(0, value.size)]})
-    _carry_out(members, tag, copy_pieces(rounds, own, out, _sender(members, tag)))
+    _run_to_completion(members, tag, copy_pieces(rounds, own, out, _sender(members, tag)))
     return out if own == root else None
 
 
@@ -145,7 +145,7 @@ def _reduce_scatter(
         check_buffers(value, other)
     parts = {subtree: _combined(values, *subtree, combine) for subtree in plan.subtrees}
     work = reduce_scatter(plan, value.size, parts, lambda left, right, out: combine(left, right), _sender(members, tag))
-    return _carry_out(members, tag, work)
+    return _run_to_completion(members, tag, work)
 
 
 def _combined(values: dict[int, NDArray[Any]], start: int, end: int, combine: Combine) -> Any:
@@ -161,7 +161,7 @@ def _sender(members: Members, tag: int) -> Send:
     return lambda process, label, piece: members._say(tag, process, piece)
 
 
-def _carry_out(members: Members, tag: int, work: Waiting[_Result]) -> _Result:
+def _run_to_completion(members: Members, tag: int, work: Waiting[_Result]) -> _Result:
     """Run the generator `work` from `taskgraph.core.tasks.pieces`, and return its result.
 
     Whenever the generator yields a process, receive the next chunk from that process and pass it to the generator.

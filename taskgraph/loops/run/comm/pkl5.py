@@ -28,14 +28,14 @@ def adapt_pkl5() -> None:
     pkl5: Any = import_module(_MODULE)
     if not hasattr(pkl5, "Intracomm"):  # the module's own import is still in progress
         return
-    patches.wrap(When.JOB, f"{_MODULE}.Comm", partial(_making, (pkl5.Comm, pkl5.Intracomm)), "__new__")
+    patches.wrap(When.JOB, f"{_MODULE}.Comm", partial(_wrap_new, (pkl5.Comm, pkl5.Intracomm)), "__new__")
     for name in ("waitall", "testall"):
-        patches.wrap(When.JOB, f"{_MODULE}.Request", partial(_completing, name), name)
+        patches.wrap(When.JOB, f"{_MODULE}.Request", partial(_wrap_request_method, name), name)
     for name, own in ("probe", "mprobe"), ("iprobe", "improbe"):
-        patches.wrap(When.JOB, f"{_MODULE}.Message", partial(_probing, own), name)
+        patches.wrap(When.JOB, f"{_MODULE}.Message", partial(_wrap_probe, own), name)
 
 
-def _making(plain: tuple[type, ...], theirs: Callable[..., Any]) -> Any:
+def _wrap_new(plain: tuple[type, ...], theirs: Callable[..., Any]) -> Any:
     """Return a ``__new__`` with which the classes in `plain` return `comm` itself instead of wrapping it.
 
     Other subclasses still use the original, `theirs`, because `comm` lacks the methods that they add.
@@ -47,12 +47,12 @@ def _making(plain: tuple[type, ...], theirs: Callable[..., Any]) -> Any:
     return staticmethod(new)
 
 
-def _completing(method: str, theirs: Callable[..., Any]) -> Any:
+def _wrap_request_method(method: str, theirs: Callable[..., Any]) -> Any:
     """Return a replacement for the static method `theirs` that passes our requests to ``Request.<method>``."""
     return staticmethod(for_both(theirs, getattr(Request, method)))
 
 
-def _probing(method: str, theirs: Callable[..., Any]) -> Any:
+def _wrap_probe(method: str, theirs: Callable[..., Any]) -> Any:
     """Return a replacement for the static method `theirs` that calls ``comm.<method>`` if it is given our `comm`."""
 
     def probe(comm: Any, *arguments: Any, **keywords: Any) -> Any:

@@ -89,7 +89,7 @@ class Request(NativeRequest):
 
     __hash__ = object.__hash__
 
-    def _ask(self, method: Callable[..., T], *arguments: Any) -> T:
+    def _call_mailbox(self, method: Callable[..., T], *arguments: Any) -> T:
         """Call the unbound `Mailbox` method on the task's mailbox. During a replay, return the logged result."""
         return self._comm._once(method, self._comm._services.mailbox, *arguments)
 
@@ -104,7 +104,7 @@ class Request(NativeRequest):
 
     def test(self, status: Any = None) -> tuple[bool, Any]:
         """Return whether the request is complete, and the received object."""
-        if self._number is not None and not self._ask(Mailbox.arrived, [self._number], False):
+        if self._number is not None and not self._call_mailbox(Mailbox.arrived, [self._number], False):
             return False, None
         return True, self.wait(status)
 
@@ -114,7 +114,7 @@ class Request(NativeRequest):
 
     def Get_status(self, status: Any = None) -> bool:
         """Return whether the request is complete, without closing it. A complete receive fills its buffer."""
-        message = self._message if self._number is None else self._ask(Mailbox.peek, self._number)
+        message = self._message if self._number is None else self._call_mailbox(Mailbox.peek, self._number)
         if message is None and self._number is not None:
             return False
         if message is not None and self._buffer is not None:
@@ -131,7 +131,7 @@ class Request(NativeRequest):
 
         The status from a later `wait` shows whether the receive was cancelled.
         """
-        if self._receives and self._number is not None and self._ask(Mailbox.cancel, self._number):
+        if self._receives and self._number is not None and self._call_mailbox(Mailbox.cancel, self._number):
             self._number, self._is_cancelled = None, True
 
     def Free(self) -> None:
@@ -157,15 +157,15 @@ class Request(NativeRequest):
 
         In the second case no request is closed, not even a complete one.
         """
-        if len(_complete(requests, wait=False) or ()) < sum(map(_is_open, requests)):
+        if len(_completed_indices(requests, wait=False) or ()) < sum(map(_is_open, requests)):
             return False, None
         return True, Request.waitall(requests, statuses)
 
     @staticmethod
     def waitany(requests: Sequence[Request], status: Any = None) -> tuple[int, Any]:
         """Wait for one of the open requests. Return its index and the received object."""
-        places = _complete(requests, wait=True)
-        return (places[0], requests[places[0]].wait(status)) if places else (UNDEFINED, None)
+        indices = _completed_indices(requests, wait=True)
+        return (indices[0], requests[indices[0]].wait(status)) if indices else (UNDEFINED, None)
 
     @staticmethod
     def testany(requests: Sequence[Request], status: Any = None) -> tuple[int, bool, Any]:
@@ -174,20 +174,20 @@ class Request(NativeRequest):
         If there is no such request, return ``(UNDEFINED, flag, None)``, where `flag` is True only if no request is
         open.
         """
-        places = _complete(requests, wait=False)
-        return (places[0], True, requests[places[0]].wait(status)) if places else (UNDEFINED, places is None, None)
+        indices = _completed_indices(requests, wait=False)
+        return (indices[0], True, requests[indices[0]].wait(status)) if indices else (UNDEFINED, indices is None, None)
 
     @staticmethod
     def waitsome(requests: Sequence[Request], statuses: Any = None) -> tuple[list[int] | None, list[Any] | None]:
         """Wait until some of the open requests are complete. Return their indices and objects."""
-        places = _complete(requests, wait=True)
-        return places, None if places is None else Request.waitall([requests[at] for at in places], statuses)
+        indices = _completed_indices(requests, wait=True)
+        return indices, None if indices is None else Request.waitall([requests[at] for at in indices], statuses)
 
     @staticmethod
     def testsome(requests: Sequence[Request], statuses: Any = None) -> tuple[list[int] | None, list[Any] | None]:
         """Return the indices and objects of the open requests that are complete, or two Nones if none is open."""
-        places = _complete(requests, wait=False)
-        return places, None if places is None else Request.waitall([requests[at] for at in places], statuses)
+        indices = _completed_indices(requests, wait=False)
+        return indices, None if indices is None else Request.waitall([requests[at] for at in indices], statuses)
 
     @staticmethod
     def Waitall(requests: Sequence[Request], statuses: Any = None) -> bool:
@@ -260,7 +260,7 @@ def _is_open(request: Any) -> bool:
     return isinstance(request, Request) and request._is_open
 
 
-def _complete(requests: Sequence[Request], *, wait: bool) -> list[int] | None:
+def _completed_indices(requests: Sequence[Request], *, wait: bool) -> list[int] | None:
     """Return the indices of the open requests that are complete, or None if no request is open.
 
     If `wait` is true, first wait until at least one of them is complete.
@@ -269,7 +269,10 @@ def _complete(requests: Sequence[Request], *, wait: bool) -> list[int] | None:
     if not numbers:
         return None
     awaited = [number for number in numbers.values() if number is not None]
-    arrived = {None, *requests[min(numbers)]._ask(Mailbox.arrived, awaited, wait and len(awaited) == len(numbers))}
+    arrived = {
+        None,
+        *requests[min(numbers)]._call_mailbox(Mailbox.arrived, awaited, wait and len(awaited) == len(numbers)),
+    }
     return [at for at, number in numbers.items() if number in arrived]
 
 
