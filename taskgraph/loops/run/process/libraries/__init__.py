@@ -1,4 +1,4 @@
-"""The state that a program has within libraries, and within its own compiled code.
+"""Give each task its own values of the state inside libraries, and inside the program's own compiled code.
 
 Read `values.py` first.
 """

@@ -1,6 +1,9 @@
-"""Find the static variables of the program's own compiled code: those of C, and Fortran's modules, COMMON and SAVE.
+"""Find the static variables of the program's own compiled code: C statics, and Fortran's modules, COMMON and SAVE.
 
-Their bytes are all that is known of them. So a pointer can be exchanged between the tasks of a process, but not saved.
+The variables are found in the ELF symbol tables of the loaded shared objects. These give a variable's address and size,
+but not its type, so each variable is treated as raw bytes. A pointer can thus be swapped between the tasks of a
+process, but cannot be saved, because it means nothing in another process. `pointed_at` guesses whether a variable holds
+pointers.
 """
 
 from __future__ import annotations
@@ -21,12 +24,12 @@ from taskgraph.core.system.origin import is_library, own_work
 from taskgraph.state.kinds import LOWEST_ADDRESS
 
 _OF_TOOLS = re.compile(
-    r"completed\.|__dso_|DW\.|\.gomp|__gcov|_ZStL8__ioinit"  # of compilers
-    r"|_Z(GV)?(Z*NK?(8pybind11|8nanobind|St|9__gnu_cxx|10__cxxabi)|Z\d+PyInit_|L?\d+(pybind11|nanobind)_)"  # of C++
+    r"completed\.|__dso_|DW\.|\.gomp|__gcov|_ZStL8__ioinit"  # C compilers
+    r"|_Z(GV)?(Z*NK?(8pybind11|8nanobind|St|9__gnu_cxx|10__cxxabi)|Z\d+PyInit_|L?\d+(pybind11|nanobind)_)"  # C++
     r"|_?Py[A-Z_]|_?npy_|_?f2py_|_active_cb_|doc_f2py|capi_kwlist|moduledef|_cffi_|(_ZL\d+)?_?([Ss]wig|SWIG)"
-    r"|(_ZZ?L\d+)?(__[Pp]yx(?!_v_)|__pyx_v_\w+View)|(generic|strided|indirect|(indirect_)?contiguous)$"  # of Cython
+    r"|(_ZZ?L\d+)?(__[Pp]yx(?!_v_)|__pyx_v_\w+View)|(generic|strided|indirect|(indirect_)?contiguous)$"  # Cython
 )
-"""The beginnings of the names of variables that compilers and generators of wrappers add."""
+"""Matches the names of variables that compilers and wrapper generators add. They are not the program's state."""
 
 _INSTALLED = re.compile(r"^/(usr|opt|memfd)|/lib(64|exec)?/|\.libs/|/\.cache/(?!torch_extensions)")  # wheels have .libs
 _OF_MPI = re.compile("libmpi|libopen-|libpmix|libuc[mpst]|libfabric|mca_")
@@ -35,7 +38,7 @@ _DELETED = " (deleted)"
 
 
 class _Mapping(NamedTuple):
-    """A range of addresses of this process, and the file behind it."""
+    """A range of this process's addresses, and the file that is mapped there. Anonymous memory has an empty name."""
 
     start: int
     end: int
@@ -49,13 +52,14 @@ def _mappings() -> list[_Mapping]:
 
 
 def own_files() -> dict[str, int]:
-    """Return the shared objects of this process that were not installed, each with its first address."""
+    """Return the path and base address of each loaded shared object that is the program's own, and not installed."""
     files = {one.file: one.start for one in reversed(_mappings())}
     shared = (file for file in sorted(files) if re.search(r"\.so(\.\d+)*$", file.removesuffix(_DELETED)))
     return {file: files[file] for file in shared if _is_own(file)}
 
 
 def _is_own(file: str) -> bool:
+    """Guess from its path whether a shared object is the program's own, and not part of taskgraph, MPI or a library."""
     name = os.path.basename(file)
     if file.startswith(_OURS + "/") or _OF_MPI.match(name) or name in os.environ.get("LD_PRELOAD", ""):
         return False
@@ -69,14 +73,16 @@ def _is_own(file: str) -> bool:
 
 
 class Symbols(NamedTuple):
-    """What the symbol tables of a shared object tell.
+    """The information in the symbol tables of a shared object.
 
     Attributes
     ----------
     variables
-        The name and the memory of each variable that can change. The memory is None if it cannot be found.
+        The name of each writable variable, and a view of its memory. The memory is None if it cannot be located, as for
+        a thread-local variable. If the file is stripped or unreadable, an entry with a description instead of a name
+        stands for the unknown variables.
     imported
-        The names of the functions and variables that it needs from other shared objects.
+        The names of the functions and variables that the file needs from other shared objects.
     """
 
     variables: list[tuple[str, NDArray[np.uint8] | None]]
@@ -84,7 +90,7 @@ class Symbols(NamedTuple):
 
 
 def symbols_of(file: str, address: int) -> Symbols:
-    """Read the symbol tables of a shared object, given its first address in this process."""
+    """Read the symbol tables of the shared object `file`, whose base address in this process is `address`."""
     with suppress(OSError), _opened(file) as elf:
         exported, whole = elf.get_section_by_name(".dynsym"), elf.get_section_by_name(".symtab")
         found = Symbols([], [one.name for one in exported.iter_symbols() if one["st_shndx"] == "SHN_UNDEF"])
@@ -113,14 +119,21 @@ def _opened(file: str) -> Iterator[Any]:
 
 
 def pointed_at(memory: NDArray[np.uint8]) -> set[str]:
-    """Return the files into which a variable seems to point. Allocated memory has an empty name."""
+    """Return the names of the mapped files into which the bytes of a variable seem to point.
+
+    The empty name stands for allocated memory, that is, the heap or an anonymous mapping.
+    """
     words = memory[: memory.size // 8 * 8].view(np.uint64)
-    may_be_low = (id(None) < LOWEST_ADDRESS) & (words.size <= 64) & (words % 16 == 0)  # as the heap of some Pythons is
+    # Some builds of Python are loaded at a low address, and have their heap there too. Low addresses resemble ordinary
+    # integers, so they count only in a small variable, and only with the alignment of `malloc`.
+    may_be_low = (id(None) < LOWEST_ADDRESS) & (words.size <= 64) & (words % 16 == 0)
     words = words[((words > 1 << 46) | (may_be_low & (words > 1 << 22))) & (words < 1 << 48)]
     if not words.size:
         return set()
     mappings = [one for one in _mappings() if one.start > LOWEST_ADDRESS or one.file == "[heap]"]
     places = np.searchsorted(np.array([one[:2] for one in mappings], np.uint64).ravel(), words, side="right")
-    if 10 * np.count_nonzero(places % 2) < words.size:  # some pairs of integers look like addresses by chance
+    # An odd index means that the word lies inside a mapping. A pair of 32-bit integers may look like such an address by
+    # chance, so at least a tenth of the candidates must lie inside mappings.
+    if 10 * np.count_nonzero(places % 2) < words.size:
         return set()
     return {mappings[at // 2].file.removeprefix("[heap]") for at in np.unique(places) if at % 2}

@@ -1,4 +1,8 @@
-"""Read and assign the options that libraries keep in compiled code, such as that of `locale.setlocale`."""
+"""Read and assign the options that libraries keep in compiled code, such as the locale of `locale.setlocale`.
+
+No Python variable holds such an option, so it can be reached only through functions. This module lists the known
+setters, each with a way to read its option. Each task of a program that uses a setter then gets its own value.
+"""
 
 from __future__ import annotations
 
@@ -48,11 +52,11 @@ OPTIONS: dict[str, Callable[[Any, Any], Accessors]] = {
     "sys.setrecursionlimit": option("getrecursionlimit"),
     "numpy.setbufsize": option("getbufsize"),
 }
-"""By the function that assigns an option: what returns its accessors, given the module and this function."""
+"""For the name of each setter, a function that takes its module and the setter, and returns the `Accessors`."""
 
 
 def known_setters() -> dict[int, tuple[str, Callable[[], Option]]]:
-    """Return the name of each such function that has been imported, and what makes its option, by its id."""
+    """Return the known setters of all imported modules. The id of each maps to its name and a factory of its option."""
     found: dict[int, tuple[str, Callable[[], Option]]] = {}
     for path, make in (OPTIONS | hints.options).items():
         name, _, function = path.rpartition(".")

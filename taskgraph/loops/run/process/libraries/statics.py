@@ -1,6 +1,8 @@
-"""Give each task its own values of the static variables of the program's compiled code.
+"""Give each task its own values of the static variables in the program's compiled code.
 
-A variable that points to memory which was allocated before the job stays with the process. The user gets a warning.
+`compiled.py` finds the variables, and this module adds their memory to `PrivateValues`. A variable stays shared by the
+tasks of a process if it is too large, cannot be located, or already points to allocated memory when it is found, since
+the size of that memory is unknown. The user then gets a warning.
 """
 
 from __future__ import annotations
@@ -26,11 +28,11 @@ from taskgraph.state.register import is_registered
 from taskgraph.state.walk import Unkeepable
 
 _GUARD = "_ZGV"
-"""Begins the name of the flag that tells whether C++ has initialized a static variable."""
+"""The prefix of the mangled name of a C++ guard variable, which records whether a static variable is initialized."""
 
 
 class _Static(Kind):
-    """The memory of a static variable. Its content has the form of that of an array."""
+    """The kind of a static variable's memory. Its content has the same form as the content of an array."""
 
     levels = 2
 
@@ -56,12 +58,12 @@ _STATIC = _Static()
 
 
 class StaticValues:
-    """Adds these variables to what each task has for itself.
+    """Adds the static variables of the program's shared objects to `PrivateValues`.
 
     Attributes
     ----------
     loaded
-        The shared objects of the program that were loaded since the job began.
+        The paths of the program's shared objects that were loaded since the job began.
     """
 
     def __init__(self, private: PrivateValues) -> None:
@@ -74,7 +76,7 @@ class StaticValues:
         self.loaded.clear()
 
     def begin(self) -> None:
-        """Begin to notice what `ctypes` loads, and the other libraries that have been imported."""
+        """Wrap the functions that load shared objects: that of `ctypes`, and those of the libraries imported so far."""
         for row in ("ctypes.CDLL.__init__", *hints.loaders):
             patches.wrap(When.JOB, row, self._noticing)
 
@@ -89,19 +91,23 @@ class StaticValues:
         return load
 
     def end(self) -> None:
-        """Give the process back to the script."""
+        """Reset the C++ static variables that tasks have initialized and that hold pointers. Call this after the job.
+
+        Each task has initialized such a variable, and so has registered its destructor. At exit, the destructor would
+        run once per task, and free the same memory each time.
+        """
         for guard, variable in self._guarded:
-            if pointed_at(variable):  # each task has registered the destructor, and it would free the memory as often
+            if pointed_at(variable):
                 guard[:] = variable[:] = 0
 
     def load(self, file: str) -> None:
-        """Load a shared object that another process had loaded, unless this one has its own copy."""
+        """Load a shared object that another process had loaded, unless one with the same file name is loaded here."""
         if os.path.basename(file) not in map(os.path.basename, self._files):
             with suppress(OSError):
                 ctypes.CDLL(file)
 
     def add_loaded(self) -> None:
-        """Add the variables of the shared objects that are new."""
+        """Add the variables and random number generators of the shared objects loaded since the last call."""
         files = {file: address for file, address in own_files().items() if file not in self._files}
         self._files.update(files)
         self.loaded += files
@@ -121,7 +127,7 @@ class StaticValues:
                 continue
             targets = set(map(os.path.basename, pointed_at(memory)))
             if any(one.startswith(("python", "libpython")) for one in targets):
-                continue  # it describes a type or a module to Python
+                continue  # it points into the interpreter, so it defines an extension type or module
             if "" in targets:
                 warn_of_shared(f"the memory that belongs to {path}")
             else:

@@ -1,9 +1,14 @@
-"""Give each task its own values of the variables that the program changes within libraries and compiled code.
+"""Give each task its own values of the variables that the program changes inside libraries and compiled code.
 
-Some turn out to belong to the process, and are left to it from then on:
+`Search` finds the library variables that the program may change, and this module adds them to `PrivateValues`. Some
+variables that a library's own functions change turn out to belong to the process. All tasks share them from then on:
 
-Rule 1: what an import changes, such as a table of formats. Python imports a module once for all tasks.
-Rule 2: what cannot be copied, such as a connection, and the flags of its module. The user gets a warning.
+Rule 1: a variable is shared if an import changes it, as with a table of file formats. Python imports a module only once
+for all tasks.
+
+Rule 2: a variable is shared if its new value cannot be pickled, as with a connection. The user gets a warning. The
+setup flags of the same module, such as ``_initialized``, become shared too, so that they stay consistent with the
+variable.
 """
 
 from __future__ import annotations
@@ -37,29 +42,35 @@ from taskgraph.state.kind import Kind
 from taskgraph.state.kinds import AS_IT_IS, can_be_pickled
 
 _SET_UP = re.compile("init|load|regist|patch|install|start|set_?up", re.IGNORECASE)
-"""The names of flags by which a library sets up its process once."""
+"""Matches the names of flags by which a library records that it has done its one-time setup of the process."""
 
 
 class LibraryValues:
-    """Adds such variables to what each task has for itself."""
+    """Adds the library variables and static variables that the program may change to `PrivateValues`."""
 
     def __init__(self, private: PrivateValues) -> None:
         self._imported: list[str] = []
         self._private = private
         self._search = Search(private, hints, known_setters)
-        self._homes: dict[str, str] = {}  # the module of each path, unless the program itself assigns it
+        # For each path, the library module whose functions change it. Paths that the program assigns are absent.
+        self._homes: dict[str, str] = {}
         self._examined: set[str] = set()
-        self._statics = StaticValues(private)  # before the program, because pointers differ between the processes
+        # Static variables are added before `begin_program`, so that they are not compared between the processes. Any
+        # pointers in them would differ.
+        self._statics = StaticValues(private)
         note_constants()
         private.begin_program()
         private.of_tasks = self._of_tasks
 
     def add_used_by(self, functions: Mapping[types.CodeType, Mapping[str, Any]], objects: Mapping[str, object]) -> None:
-        """Add what a part of the program may change (`Search.from_program`)."""
+        """Add the library variables that the program's `functions` and `objects` may change (`Search.from_program`)."""
         self._add(self._search.from_program(functions, objects))
 
     def add_imported(self, modules: Iterable[str], changed: Iterable[str]) -> None:
-        """Add what the program may change of new modules, given the paths of what their import has changed."""
+        """Add the variables that the program may change in newly imported `modules`.
+
+        `changed` has the paths of the objects that the import has changed, to which rule 1 applies.
+        """
         self._private.leave_to_process(path for path in changed if path in self._homes)
         note_constants()
         for name in sorted(modules):
@@ -71,11 +82,11 @@ class LibraryValues:
 
     @property
     def loaded(self) -> tuple[str, ...]:
-        """The modules and shared objects with such variables that were loaded since the job began."""
+        """The modules and shared objects that were loaded since the job began, and in which variables are tracked."""
         return *self._imported, *self._statics.loaded
 
     def load(self, names: Iterable[str]) -> None:
-        """Load what another process had `loaded`. A saved state refers to it."""
+        """Load the modules and shared objects that another process listed in `loaded`. A snapshot refers to them."""
         for name in names:
             if os.path.isabs(name):
                 self._statics.load(name)
@@ -84,11 +95,11 @@ class LibraryValues:
                     importlib.import_module(name)
 
     def begin(self) -> None:
-        """Begin to notice the shared objects that the program loads."""
+        """Start to watch for shared objects that the program loads."""
         self._statics.begin()
 
     def end(self) -> None:
-        """Give the process back to the script."""
+        """Prepare the static variables for the rest of the script, after the job (`StaticValues.end`)."""
         self._statics.end()
 
     def _add(self, variables: Iterable[SearchResult]) -> None:
@@ -106,7 +117,10 @@ class LibraryValues:
             warn_of_shared(f"the generator of {name}")
 
     def _of_tasks(self, changed: list[FirstContent], is_to_save: bool) -> list[FirstContent]:
-        """Return those of the changed objects that belong to the task that runs."""
+        """Apply rule 2 to the `changed` objects, and return those that remain private.
+
+        An object is checked when it first changes, and again whenever it is about to be saved.
+        """
         own = [one for one in changed if one.path in self._homes]
         if not own:
             return changed
@@ -117,14 +131,18 @@ class LibraryValues:
         return [one for one in changed if one.value in self._private]
 
     def _examine(self, one: FirstContent, neighbors: list[FirstContent]) -> None:
-        """Apply rule 2 to an object that has changed, given all changed ones of its module."""
+        """Apply rule 2 to the changed object `one`. `neighbors` are all changed objects of the same module."""
         if not _can_be_copied(one.kind.content(one.value), self._private):
             warn_of_shared(one.path)
             self._private.leave_to_process(other.path for other in neighbors if other is one or _is_flag(other))
 
 
 def _others_within(objects: Iterable[tuple[str, object, Kind]]) -> Iterator[tuple[str, object, Kind]]:
-    """Yield the objects of libraries that some containers have at the start. A restart shall not copy them."""
+    """Yield the library objects that the containers among `objects` hold initially.
+
+    Once such an object is registered, a snapshot refers to it by its path, so a restore does not replace it with a
+    copy.
+    """
     for path, value, kind in objects:
         for label, part in kind.parts(value):
             module = part.__module__ if isinstance(part, type | types.FunctionType) else type(part).__module__
@@ -133,12 +151,13 @@ def _others_within(objects: Iterable[tuple[str, object, Kind]]) -> Iterator[tupl
 
 
 def _is_flag(start: FirstContent) -> bool:
+    """Return whether a variable is a setup flag: its value is True, and its name suggests a one-time setup."""
     is_true = isinstance(start.value, Attribute) and start.value.get() is True
     return is_true and bool(_SET_UP.search(start.path.rpartition(".")[2]))
 
 
 def _can_be_copied(content: object, private: PrivateValues) -> bool:
-    """Return whether all that belongs to libraries in the content of an object can be pickled."""
+    """Return whether the library objects within `content` can be pickled. The program's own objects are skipped."""
 
     class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         def persistent_id(self, value: object) -> int | None:
