@@ -1,6 +1,7 @@
-"""Call what a task gives to `atexit` once, although a restarted task registers it again.
+"""Run each `atexit` handler of a task only once, although a restarted task registers it again.
 
-The earlier handler would run last, and see the objects as they were at the failure.
+Otherwise both handlers would run. The one from before the failure would run last, and see its objects as they were at
+the failure. So `atexit.register` is replaced during a job, and the new handler takes the place of the old one.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ _REGISTER = atexit.register
 
 
 def register(function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
-    """Do the same as `atexit.register`."""
+    """Register an exit handler like `atexit.register`, but pass the program's handlers to the active `ExitHandlers`."""
     caller = sys._getframe(1)
     if not _active or not is_of_program(caller.f_globals.get("__name__")):
         return _REGISTER(function, *arguments, **keywords)
@@ -37,7 +38,7 @@ _active: list[ExitHandlers] = []
 
 
 def replace_register() -> None:
-    """Replace the function for a job, also in modules of the program that have ``from atexit import register``."""
+    """Replace `atexit.register` until the job ends, also where the program has ``from atexit import register``."""
     _replace_in_program(_REGISTER, register)
     patches.note(When.JOB, "atexit.register", partial(_replace_in_program, register, _REGISTER), "imported register")
     patches.wrap(When.JOB, "atexit.register", lambda _: register)
@@ -50,7 +51,7 @@ def _replace_in_program(old: object, new: object) -> None:
 
 @dataclass(eq=False)
 class _Handler:
-    """A call at the exit, with the global variables of its task."""
+    """An exit handler that runs with the global variables of the task that registered it."""
 
     function: object
     call: Callable[[], object]
@@ -68,7 +69,11 @@ class _Handler:
             self.private.let_run(self.task if other is None else other)
 
     def __eq__(self, other: object) -> bool:
-        """Only `atexit.unregister` compares handlers. Return True if the task itself gives it the function."""
+        """Return whether `other` is this handler's function and its task is running. If so, mark it as unregistered.
+
+        Only `atexit.unregister` compares handlers, and it removes those that are equal to its argument. A task can thus
+        unregister its own handlers, but not those of other tasks.
+        """
         is_meant = other == self.function and self.private.runs == self.task
         self.is_registered = self.is_registered and not is_meant
         return is_meant
@@ -77,12 +82,12 @@ class _Handler:
 
 
 class ExitHandlers:
-    """Lets the handlers of a restarted task replace those that the same line has registered in the same step.
+    """Lets each handler of a restarted task replace the one that the same line registered in the same step.
 
     Parameters
     ----------
     step_of
-        Returns the step of a task, or None outside of its loops.
+        Returns the current step of a task, or None if the task is outside its loops.
     """
 
     def __init__(self, private: PrivateValues, step_of: Callable[[TaskId], int | None]) -> None:
@@ -97,12 +102,14 @@ class ExitHandlers:
         _active.remove(self)
 
     def add(self, function: object, call: Callable[[], object], caller: types.FrameType) -> None:
-        """Register a call of a function, given the frame of the program that asks for it."""
+        """Register `call`, which is `function` bound to its arguments. `caller` is the frame that registers it."""
         thread, task = threading.current_thread(), self._private.runs
         if task is None:
             _REGISTER(call)
             return
-        place = task, thread.name, self._step_of(task), caller.f_code, caller.f_lineno  # a restart keeps the name
+        # A restarted task runs in a new thread with the same name. So a handler with the same key but another thread
+        # object was registered before the restart.
+        place = task, thread.name, self._step_of(task), caller.f_code, caller.f_lineno
         handlers = self._registered[place]
         new = _Handler(function, call, thread, task, self._private)
         earlier = next((one for one in handlers if one.is_registered and one.thread is not thread), None)
@@ -110,4 +117,4 @@ class ExitHandlers:
             handlers.append(new)
             _REGISTER(new)
         else:
-            vars(earlier).update(vars(new))  # it keeps its place in the order of the calls
+            vars(earlier).update(vars(new))  # update in place, to keep the order in which the handlers run

@@ -1,7 +1,8 @@
-"""Let ``from parallel import comm`` give each task its own value, in a module that the function is the first to import.
+"""Let ``from parallel import comm`` give each task its own value, in a module that is first imported during the job.
 
-Python runs such a module once in each process. So its variable would keep what the first task had assigned to
-``parallel.comm``, also after that task has ended. Here the statement is noted, and repeated for each task.
+Python runs such a module only once in each process. The module's variable `comm` would therefore keep the value that
+the first task had assigned to ``parallel.comm``, even after that task has ended. So the statement is recorded, and
+`LateImports` repeats it for each task.
 """
 
 from __future__ import annotations
@@ -16,7 +17,10 @@ MISSING: Any = object()
 
 
 class ImportedName(NamedTuple):
-    """The effect of ``from source import name as target`` on the variables of a module, and the first value."""
+    """A record of the statement ``from source import name as target``.
+
+    `variables` is the namespace of the importing module, and `value` is the value that was first imported.
+    """
 
     source: types.ModuleType
     name: str
@@ -24,21 +28,21 @@ class ImportedName(NamedTuple):
     target: str
     value: object
     is_read: bool
-    """Whether the module has code outside of its functions that reads the variable."""
+    """Whether the importing module reads the variable at module level, that is, while it is being imported."""
 
     @property
     def is_bound(self) -> bool:
-        """Whether the variable and its source still have the value that was imported."""
+        """Whether both the imported variable and the variable in `source` still have the value that was imported."""
         return self.variables.get(self.target, MISSING) is self.value is vars(self.source).get(self.name, MISSING)
 
     def repeat(self) -> None:
-        """Give the variable the value that the source has now."""
+        """Repeat the import: assign the current value of ``source.name`` to the imported variable."""
         if self.name in vars(self.source):
             self.variables[self.target] = vars(self.source)[self.name]
 
 
 def imported_names(frame: types.FrameType, source: types.ModuleType, names: Sequence[str]) -> Iterator[ImportedName]:
-    """Yield the variables that a statement ``from source import names`` is about to assign, given its frame."""
+    """Yield the variables that the statement ``from source import names``, running in `frame`, is about to assign."""
     read = read_by_module(frame.f_code)
     if "*" in names:
         public = vars(source).get("__all__") or [name for name in vars(source) if name[0] != "_"]

@@ -1,7 +1,11 @@
-"""Notice modules of the program that its function, or a step, is the first to import.
+"""Give each task the effects of the modules that are first imported inside the function, or inside a step.
 
-Python runs a module once in each process, but each task of a process expects its effects when it imports the module,
-such as an entry in a table of plugins, or its own `comm` after ``from parallel import comm`` (`imported_names`).
+Python runs a module only once in each process. But each task expects to see the effects of the module when it imports
+it, such as a new entry in a table of plugins. So the import functions are wrapped. The first import records what it has
+changed outside the new modules, and these changes are repeated for every other task that imports the same module.
+
+Each task also expects its own `comm` in a module that has ``from parallel import comm``. `imported_names.py` describes
+how such statements are repeated.
 """
 
 from __future__ import annotations
@@ -38,27 +42,28 @@ _ONCE = "Python runs a module only once for all tasks of a process, and not agai
 
 
 _Effects = Mapping[str, tuple[Any, Any]]
-"""What an import has changed outside of the new modules: contents before it and after it, by path."""
+"""What an import has changed outside the new modules: for each path, the contents before and after the import."""
 
 
 class LateImports:
-    """Lets each task have the effects of the modules that it imports.
+    """Records the effects of imports during the job, and repeats them for each task that imports the same modules.
 
     Parameters
     ----------
     share
-        Called with each new module of the program, before anybody uses it.
+        Called with each new module of the program, before any task uses it, to register the module's variables.
     private, process_wide, libraries
-        What each task has outside of the function.
+        These hold each task's own state outside the function.
 
     Attributes
     ----------
     after_import
-        Called after each import.
+        A hook that is called after each import that has loaded new modules.
     repeats_names
-        Whether each task gets its own values of imported variables. Some checkpoints have none, and are resumed so.
+        Whether ``from ... import`` statements are repeated, so that each task gets its own values of imported
+        variables. It is set to False when resuming from a checkpoint that was written without such values.
     names
-        The names of these modules, and of libraries with options.
+        The names of the modules imported during the job: the program's modules, and libraries that have settings.
     """
 
     def __init__(
@@ -75,40 +80,55 @@ class LateImports:
         self._share = share
         self._private, self._process_wide, self._libraries = private, process_wide, libraries
         self._known = set(sys.modules)
-        self._tried: set[str] = set()  # what libraries have looked for in vain, and may do so in each call
+        # Modules that libraries have failed to import. A library may try again in each call, so these attempts skip
+        # the slow step of recording all contents.
+        self._tried: set[str] = set()
         self._effects: dict[str, _Effects] = {}
         self._done: dict[TaskId | None, list[_Effects]] = defaultdict(list)
-        self._imports: dict[str, list[str | ImportedName]] = defaultdict(list)  # the modules and names of each module
+        self._imports: dict[str, list[str | ImportedName]] = defaultdict(list)  # what each module imports, in order
         self._has_imported: dict[TaskId | None, set[str]] = defaultdict(set)
         self._of_thread = threading.local()
 
     def begin(self, task: TaskId, names: Iterable[str], comm_type: type) -> None:
-        """Begin to notice imports. A task starts its function, and other processes have imported these modules.
+        """Start to intercept imports. Call this when `task` starts or restarts its function.
 
-        `comm_type` is the class of `comm`. A module must not depend on the `comm` of one task.
+        Parameters
+        ----------
+        names
+            The modules that the task's snapshot lists, possibly from another process. They are imported now, so that
+            their objects exist. The task sees their effects only once it imports them itself.
+        comm_type
+            The class of `comm`. It is used to reject a module that depends on the `comm` of one task.
         """
         self._comm_type = comm_type
         self._done.pop(task, None)
         patches.wrap(When.JOB, "builtins.__import__", partial(self._noticing, _named_in_statement))
         patches.wrap(When.JOB, "importlib.import_module", partial(self._noticing, _named_in_call))
         for name in names:
-            with suppress(Exception):  # it may need what the function assigns first, which then imports it again
+            # The import may fail because it needs a value that the function has yet to assign. The function then
+            # imports the module itself later.
+            with suppress(Exception):
                 importlib.import_module(name)
         self._done.pop(task, None)
         self._has_imported.pop(task, None)
         self._private.fill({})
 
     def imported_by(self, task: TaskId) -> tuple[str, ...] | None:
-        """Return the modules in which a task has its own values of imported variables. None: see `repeats_names`."""
+        """Return the modules in which `task` has its own values of imported variables, or None without `repeats_names`.
+
+        A snapshot stores the result, for `restore`.
+        """
         return tuple(sorted(self._has_imported[task])) if self.repeats_names else None
 
     def restore(self, task: TaskId, modules: Iterable[str]) -> None:
-        """Note that a task has got these values back from a snapshot. Another import must not assign them again."""
+        """Record that a snapshot has restored the imported variables of `modules`, so no import may reassign them."""
         self._has_imported[task].update(modules)
 
     def _noticing(self, named: Callable[..., list[str]], function: Callable[..., T]) -> Callable[..., T]:
+        """Wrap the import function `function`. `named` maps its arguments to the modules that it may load."""
+
         def import_(*arguments: Any, **keywords: Any) -> T:
-            if getattr(self._of_thread, "imports", False):  # a module imports others, and is not complete yet
+            if getattr(self._of_thread, "imports", False):  # a nested import: the outermost one records the effects
                 found = function(*arguments, **keywords)
                 frame = sys._getframe(1)
                 is_module = frame.f_code.co_name == "<module>"
@@ -116,7 +136,7 @@ class LateImports:
                     self._note_statement(frame, named(*arguments, **keywords), *arguments[3:4])
                 return found
             if not (self._effects or keywords or any(arguments[3:5])) and arguments[0] in sys.modules:
-                return function(*arguments)  # as pickle does for each class
+                return function(*arguments)  # a fast path, since pickle makes such a call for each class
             names, number = named(*arguments, **keywords), len(sys.modules)
             self._of_thread.imports = True
             before = None
@@ -141,7 +161,7 @@ class LateImports:
 
     @contextmanager
     def _without_comm(self) -> Iterator[None]:
-        """Refuse that a module uses `comm` while it is imported. Only its size is the same for all tasks."""
+        """Raise `UsageError` if the program uses `comm` during an import. Only its size is the same for all tasks."""
 
         def refuse(comm: object, name: str) -> Any:
             frame = sys._getframe(1)
@@ -158,11 +178,14 @@ class LateImports:
         try:
             yield
         finally:
-            with suppress(AttributeError):  # another thread has imported something too
+            with suppress(AttributeError):  # a concurrent import in another thread has already removed the hook
                 del self._comm_type.__getattribute__
 
     def _note_statement(self, frame: types.FrameType, modules: list[str], names: Sequence[str] | None = None) -> None:
-        """Note what a module of the program imports from others, given its frame."""
+        """Record an import statement that a module of the program executes in `frame`, so that it can be repeated.
+
+        `modules` are the modules that the statement may load, and `names` are the names after ``from ... import``.
+        """
         own = [name for name in modules if name in sys.modules and is_of_program(name)]
         for name in own:
             self._repeat_imports(name)
@@ -173,7 +196,7 @@ class LateImports:
             imports += imported_names(frame, sys.modules[modules[0]], names)
 
     def _repeat_imports(self, module: str) -> None:
-        """Let a module have the values of the task that runs in the variables that it has imported."""
+        """Repeat the import statements of `module` once per task, to give its variables the running task's values."""
         done = self._has_imported[self._private.runs]
         if package := module.rpartition(".")[0]:
             self._repeat_imports(package)
@@ -187,9 +210,10 @@ class LateImports:
                 one.repeat()
 
     def _imported_from_task(self, modules: Iterable[str]) -> list[ImportedName]:
-        """Return the variables of new modules that have a value which the task has assigned elsewhere."""
+        """Return the variables that the new `modules` have imported, and whose values the running task had assigned."""
         found: dict[tuple[int, str], ImportedName] = {}
-        for module in modules:  # in the order in which their imports have ended, so a source comes first
+        # The modules are in the order in which their imports finished, so a module follows those that it imports from.
+        for module in modules:
             self._imports[module] = [one for one in self._imports[module] if isinstance(one, str) or one.is_bound]
             for one in self._imports[module]:
                 if isinstance(one, str) or is_found_by_name(one.value):
@@ -201,7 +225,11 @@ class LateImports:
         return list(found.values())
 
     def _share_modules(self, modules: Sequence[str]) -> None:
-        """Let all tasks share new modules, without what these have imported from the task that runs."""
+        """Register the variables of the new `modules`, so that each task gets its own values of them.
+
+        Values that were imported from the running task are replaced by None during the registration. Otherwise they
+        would become part of the initial contents, which every task starts with.
+        """
         of_task, known = self._imported_from_task(modules), len(self._private.objects)
         for one in of_task:
             one.variables[one.target] = None
@@ -223,7 +251,7 @@ class LateImports:
                 )
 
     def _note(self, before: Mapping[str, Any]) -> None:
-        """Note the effects of an import."""
+        """Register the newly imported modules and record their effects, given the contents `before` the import."""
         load_adapters()
         new = [name for name in list(sys.modules) if name not in self._known]
         self._known.update(new)
@@ -241,7 +269,7 @@ class LateImports:
         self._share_modules(own)
 
     def _apply(self, name: str) -> None:
-        """Let the task that runs have the effects of a module that another task was the first to import."""
+        """Repeat the recorded effects of importing the module `name` for the running task, once per task."""
         effects, done = self._effects.get(name), self._done[self._private.runs]
         if effects is None or any(one is effects for one in done):
             return
@@ -260,17 +288,18 @@ def _named_in_statement(name: str, *arguments: Any, **keywords: Any) -> list[str
 
 
 def _named_in_call(name: str, package: str | None = None) -> list[str]:
+    """Return the module that `importlib.import_module` loads for these arguments."""
     with suppress(ImportError):
         name = resolve_name(name, package)
     return [name]
 
 
 def _is_by_program(names: object = None, *_: object) -> bool:
-    """Return whether the program imports something, given the attributes of the module that does so, if known."""
+    """Return whether an import comes from the program. `names` are the importer's globals; if unknown, return True."""
     return not isinstance(names, dict) or is_of_program(names.get("__name__"))
 
 
 def _may_be_new(name: str) -> bool:
-    """Return whether a name is neither a module that was imported nor another attribute of one."""
+    """Return whether importing `name` may load a module: it is neither a loaded module nor an attribute of one."""
     package, _, last = name.rpartition(".")
     return name not in sys.modules and last not in getattr(sys.modules.get(package), "__dict__", ())

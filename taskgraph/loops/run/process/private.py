@@ -1,8 +1,13 @@
-"""Give each task its own values of what lies outside of its function, as each process of an MPI program has them.
+"""Give each task its own values of the state outside its function, as each process of an MPI program would have.
 
-These are the variables of the program's modules and classes, and all objects that they lead to. The tasks of a process
-share the objects, but not what these contain: that is exchanged when another task runs. A task that starts again finds
-what was there when the job began.
+That state consists of the variables of the program's modules and classes, and all objects reachable from them. The
+tasks of a process share these objects, but each task has its own *content* of an object: the elements of an array, the
+items of a container, or the attributes of an instance. Only one task runs at a time, so the contents are swapped in
+place whenever another task gets its turn.
+
+The *initial content* is what an object contained when the job began. A task that starts or restarts finds the initial
+contents. An object is *private* if each task has its own content of it, and *shared* otherwise, as a read-only array
+is. An object's `Kind` defines how its content is read and written.
 """
 
 from __future__ import annotations
@@ -30,23 +35,23 @@ from taskgraph.state.random_state import is_of_process
 log = shared_logger(__name__)
 
 MOST_COPIED = 64 << 20
-"""An array with more bytes stays as it is. No task may change it."""
+"""The size limit in bytes for private arrays. A larger array is shared, and no task may change it."""
 
 
 _PLAIN, _MANY = (dict, list), 100
-"""Containers with this number of items are exchanged as a whole."""
+"""A container of one of these types with at least `_MANY` items is swapped out whole, instead of being copied."""
 
 _LONG_S, _MUCH = 1.0, 0.2
-"""If exchanges have taken more seconds, and a larger part of the time, the user is told how to avoid them."""
+"""The user is warned once swapping has taken `_LONG_S` seconds in total, and the fraction `_MUCH` of the time."""
 _WORTH_MOVING = 1 << 14
-"""No object with fewer bytes is named then."""
+"""The warning about swapping is omitted if the largest private object has fewer bytes than this."""
 
 Contents = Mapping[str, tuple[type | None, Any]]
-"""The content of objects, by path, and the class that the program has given them by ``__class__``, or None."""
+"""For each path: the class that the program has assigned to the object's ``__class__`` or None, and its content."""
 
 
 class FirstContent(NamedTuple):
-    """An object, and what it contained when the job began."""
+    """A private object and its initial content. `cls` is the class that the object had when the job began."""
 
     path: str
     value: Any
@@ -55,18 +60,28 @@ class FirstContent(NamedTuple):
     content: Any
 
     def is_same(self) -> bool:
-        """Return whether the object still contains that. If in doubt, it does not."""
+        """Return whether the object still has its initial class and content. If in doubt, return False."""
         return type(self.value) is self.cls and is_same(self.kind.content(self.value), self.content, self.kind.levels)
 
     @property
     def new_class(self) -> type | None:
-        """The class that the program has given to the object, or None."""
+        """The class that the program has assigned to the object's ``__class__``, or None if the class is unchanged."""
         return None if type(self.value) is self.cls else type(self.value)
 
     def names(self, differing: Container[str] = ()) -> tuple[dict[str, object], list[str], list[str]] | None:
-        """Return the variables that were assigned, those that were deleted, and those that the function makes again.
+        """Return how the variables of the object, such as a module or a class, differ from their initial values.
 
-        Variables with a path in `differing` count as assigned. None: it has no variables.
+        Parameters
+        ----------
+        differing
+            The paths of variables that count as assigned even if they have not changed.
+
+        Returns
+        -------
+        tuple or None
+            The assigned variables with their values, the names of the deleted variables, and the names of the variables
+            that a restarted function assigns again by itself. None if the object's content does not consist of
+            variables.
         """
         if not self.kind.has_names:
             return None
@@ -76,7 +91,8 @@ class FirstContent(NamedTuple):
             for name, one in now.items()
             if self.path + name in differing or not is_same(one, before.get(name, _MISSING), 0)
         }
-        # After ``if pool is None: pool = ThreadPoolExecutor()`` a restarted task does the same again.
+        # A stateless object that is created lazily, as in ``if pool is None: pool = ThreadPoolExecutor()``, need not
+        # be saved: a restarted task finds None, and creates the object again.
         tools = [name for name, one in assigned.items() if before.get(name, 0) is None and _is_tool(one)]
         lasting = {name: one for name, one in assigned.items() if name not in tools}
         return lasting, [name for name in before if name not in now], tools
@@ -86,26 +102,29 @@ _MISSING = object()
 
 
 class PrivateValues:
-    """What the tasks of a process have outside of their functions.
+    """The objects outside the function, and each task's own content of the private ones.
 
     Attributes
     ----------
     objects
-        All objects that tasks share, by path. They are the same in each process.
+        All known objects, private or shared, by path. A path denotes the corresponding object in every process.
     differing
-        The paths of what was not the same in each process when the job began (`keep`).
+        The paths of the objects and variables that differed between the processes when the job began. Set by `keep`.
     only_here
-        The paths of the objects that another process lacks. A snapshot cannot refer to them, so it has copies.
+        The paths of the objects that some other process lacks. A snapshot cannot refer to such an object by its path,
+        so it stores a copy.
     tensors
-        The tensors of which each task has its own content, each with its kind, by path.
+        The private tensors, each with its kind, by path.
     thread_locals
-        The objects that have other values in each thread.
+        The instances of `threading.local` among the objects.
     runs
-        The task that runs.
+        The task whose contents the objects currently hold, or None.
     add_new
-        Adds the objects that were made since the last call. Called before each look at all objects.
+        A hook that adds the objects created since its last call, such as loggers. It is called before each scan for
+        changes.
     of_tasks
-        Returns those of the changed objects that belong to tasks, given whether they are about to be saved.
+        A hook that filters the changed objects, and returns those that stay private. Its second argument is True if the
+        objects are about to be saved in a snapshot.
     """
 
     def __init__(self) -> None:
@@ -116,11 +135,13 @@ class PrivateValues:
         self._starts: list[FirstContent] = []
         self._differing: list[FirstContent] = []
         self._num_of_process = 0
-        self._seen: list[Seen | None] = []  # in the same order
-        self._places: dict[int, int | None] = {}  # where an object lies in both lists, by its id
+        self._seen: list[Seen | None] = []  # a fast change detector for each object, in the order of the list above
+        self._places: dict[int, int | None] = {}  # by an object's id: its index in both lists, or None if it is shared
         self._of_tasks: dict[TaskId, Contents] = {}
         self.tensors: dict[str, tuple[Any, Kind]] = {}
-        self._aside: dict[TaskId | None, dict[str, Callable[[], None]]] = {None: {}}  # None: when the job began
+        # For each task and path, a function that restores a tensor's hooks and version counter (`Kind.set_aside`).
+        # The functions under the key None restore the initial ones.
+        self._aside: dict[TaskId | None, dict[str, Callable[[], None]]] = {None: {}}
         self.runs: TaskId | None = None
         self.add_new: Callable[[], None] = lambda: None
         self.of_tasks: Callable[[list[FirstContent], bool], list[FirstContent]] = lambda changed, is_to_save: changed
@@ -128,19 +149,24 @@ class PrivateValues:
         self._has_warned = False
 
     def __contains__(self, value: object) -> bool:
-        """Return whether each task has its own content of an object."""
+        """Return whether `value` is private, that is, whether each task has its own content of it."""
         return self._places.get(id(value)) is not None
 
     def is_shared(self, value: object) -> bool:
-        """Return whether all tasks have the same object with the same content."""
+        """Return whether `value` is a known object whose content all tasks share."""
         return id(value) in self._places and value not in self
 
     def add(self, objects: Iterable[tuple[str, object, Kind]], start: Any = None) -> None:
-        """Add objects, given with their paths. They began with what they contain now, or with `start`."""
+        """Add objects, each given with its path and kind. Objects that are already known are skipped.
+
+        An object becomes private if its kind can copy its content, unless it is a large, read-only or memory-mapped
+        array, or one of the process's global random number generators. Its initial content is `start` if that is given,
+        and otherwise its current content.
+        """
         for path, value, kind in objects:
             if id(value) in self._places:
                 continue
-            self.objects[path] = value  # it stays alive, so that no id is used twice
+            self.objects[path] = value  # keeps the object alive, so that its id is not reused
             self._places[id(value)] = None
             if isinstance(value, threading.local):
                 self.thread_locals.append(value)
@@ -156,13 +182,13 @@ class PrivateValues:
                 self._seen.append(_seen(self._starts[-1]) if start is None or self._starts[-1].is_same() else None)
 
     def unused(self, path: str) -> str:
-        """Return a path that no object has yet. Two functions or classes may have the same name."""
+        """Return `path`, with primes appended until it is unique. Two functions or classes may have the same name."""
         while path in self.objects:
             path += "'"
         return path
 
     def leave_to_process(self, paths: Iterable[str]) -> None:
-        """Let all tasks share some objects from now on, as they are."""
+        """Make the objects at `paths` shared from now on. They keep their current contents."""
         for path in paths:
             place = self._places.get(id(self.objects.get(path)))
             if place is not None:
@@ -170,12 +196,12 @@ class PrivateValues:
                 self._differing = [one for one in self._differing if one.path != path]
 
     def with_id(self, number: int) -> object:
-        """Return the object of which each task has its own content, given its id, or None."""
+        """Return the private object whose id is `number`, or None."""
         place = self._places.get(number)
         return None if place is None else self._starts[place].value
 
     def changed(self, *, is_to_save: bool = False) -> list[FirstContent]:
-        """Return the objects that no longer contain what they did when the job began."""
+        """Return the private objects that no longer have their initial contents."""
         self.add_new()
         found = [
             one
@@ -185,7 +211,11 @@ class PrivateValues:
         return found and self.of_tasks(found, is_to_save)
 
     def to_save(self) -> list[FirstContent]:
-        """Return those of `changed` that a restarted function would not change again, and the differing ones."""
+        """Return the objects that a snapshot must save.
+
+        These are the changed objects, except those that a restarted function changes again by itself, and the objects
+        whose initial contents differed between the processes.
+        """
         found = [one for one in self.changed(is_to_save=True) if not one.kind.is_made_again]
         if self.differing:
             known = {one.path for one in found}
@@ -193,15 +223,19 @@ class PrivateValues:
         return found
 
     def begin_program(self) -> None:
-        """Let all objects that are added from now on belong to the program, and not to the process."""
+        """Count all objects that are added from now on as the program's. Earlier ones are process-wide state."""
         self._num_of_process = len(self._starts)
 
     def of_program(self) -> list[FirstContent]:
-        """Return the objects that do not belong to the process."""
+        """Return the private objects that were added after `begin_program`."""
         return self._starts[self._num_of_process :]
 
     def keep(self, differing: Container[str], only_here: Collection[str]) -> None:
-        """Let tasks take along objects and variables, given by path, when they move to another process."""
+        """Set the attributes `differing` and `only_here`.
+
+        Snapshots then include the differing objects and variables even if they are unchanged, so that a task keeps
+        their values when it moves to another process.
+        """
         self.differing, self.only_here = differing, only_here
         for one in self.of_program():
             names = one.content if one.kind.has_names else ()
@@ -213,27 +247,27 @@ class PrivateValues:
         return None if place is None else self._starts[place]
 
     def at_start(self, path: str) -> Any:
-        """Return what an object contained when the job began. None: tasks have no own content of it."""
+        """Return the initial content of the object at `path`, or None if the object is not private."""
         start = self._start_of(self.objects.get(path))
         return start and start.content
 
     def content_of(self, path: str) -> Any:
-        """Return what an object contains now."""
+        """Return the current content of the object at `path`, or None if the object is not private."""
         start = self._start_of(self.objects[path])
         return start and start.kind.content(start.value)
 
     def variables_at_start(self, module: object) -> Mapping[str, Any] | None:
-        """Return the variables that a module had when the job began. None: tasks have no own values of them."""
+        """Return the variables that `module` had when the job began, or None if the module is not private."""
         start = self._start_of(module)
         return None if start is None else start.content
 
     def names_at_start(self, names: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Return the attributes of a module as they were when the job began."""
+        """Return a module's namespace `names`, with the values that its variables had when the job began."""
         start = self._start_of(sys.modules.get(str(names.get("__name__"))))
         return names if start is None else {**names, **start.content}
 
     def let_run(self, task: TaskId) -> None:
-        """Let the objects contain what a task has left there, or what they contained when the job began."""
+        """Swap out the contents of the running task, and swap in those of `task`. A new task gets the initial ones."""
         if task == self.runs:
             return
         start = time.perf_counter()
@@ -249,7 +283,7 @@ class PrivateValues:
         self._look_at_costs(start)
 
     def _look_at_costs(self, start: float) -> None:
-        """Tell the user once if the exchanges slow the program down, given when the last one has started."""
+        """Warn once if swapping slows the program down. `start` is the time at which the latest swap began."""
         now = time.perf_counter()
         self._began = self._began or start
         self._exchanged_s += now - start
@@ -258,7 +292,7 @@ class PrivateValues:
         self._has_warned = True
         largest = max(self._starts, key=lambda one: max(sys.getsizeof(one.value), size_of_data(one.value)))
         if max(sys.getsizeof(largest.value), size_of_data(largest.value)) < _WORTH_MOVING:
-            return  # the tasks take turns very often, and no object is to blame
+            return  # the cost comes from frequent task switches, and not from a large object
         log.warning(
             "%.0f %% of the time is spent swapping module-level data between the tasks of this process, such as %s: "
             "create or load it in the function, or make an array read-only with array.flags.writeable = False",
@@ -266,11 +300,11 @@ class PrivateValues:
         )  # fmt: skip
 
     def contents(self) -> dict[str, Any]:
-        """Return the contents that differ from those at the start, by path."""
+        """Return the current contents of the changed objects, by path."""
         return {one.path: one.kind.content(one.value) for one in self.changed()}
 
     def changed_since(self, before: Mapping[str, Any]) -> dict[str, tuple[Any, Any]]:
-        """Return the contents that have changed since `contents`, as they were then and as they are now."""
+        """Return the old and new content of each object that has changed since `contents` returned `before`."""
         found = {}
         for one in self.changed():
             then, now = before.get(one.path, one.content), one.kind.content(one.value)
@@ -279,25 +313,29 @@ class PrivateValues:
         return found
 
     def repeat(self, path: str, before: Any, after: Any) -> None:
-        """Change an object as another task has changed it."""
+        """Apply another task's change, from `before` to `after`, to the running task's content of the object at `path`.
+
+        If the running task has changed the object too, the two changes are merged.
+        """
         start = self._start_of(self.objects[path])
-        if start is None:  # it belongs to the process by now
+        if start is None:  # the object has become shared in the meantime
             return
         now = start.kind.content(start.value)
         start.kind.fill(start.value, after if is_same(now, before, start.kind.levels) else _merged(now, before, after))
 
     def start_again(self, task: TaskId) -> None:
-        """Forget what a task has left there."""
+        """Discard the contents of `task`, so that it finds the initial contents when it next runs."""
         self._of_tasks.pop(task, None)
         self._aside.pop(task, None)
         if self.runs == task:
             self.runs = None
 
     def fill(self, contents: Contents) -> None:
-        """Put saved contents into place. Other objects get what they contained when the job began."""
+        """Restore saved `contents` in place. The other objects of `to_save` get their initial contents back."""
         self._put(contents, self.to_save())
 
     def _put(self, contents: Contents, changed: list[FirstContent]) -> None:
+        """Write `contents` into their objects, and reset the other objects in `changed` to their initial contents."""
         others = [start for path in contents if (start := self._start_of(self.objects[path]))]
         for one in sorted({one.path: one for one in changed + others}.values(), key=lambda one: one.kind.order):
             cls, content = contents.get(one.path, (None, one.content))
@@ -316,39 +354,43 @@ class PrivateValues:
 
 
 class _Taken(NamedTuple):
-    """The whole content of a container, which another task does not see."""
+    """The content of a large container, which was moved into another container while its task does not run."""
 
     container: Any
 
 
 def _taken_from(start: FirstContent) -> Any:
-    """Return the content of an object. A large container is empty then, because to copy it would take long."""
+    """Return an object's content, to swap it out. A large dict or list is emptied, since copying it would be slow."""
     value = start.value
     if type(value) in _PLAIN and len(value) >= _MANY:
         empty = type(value)()
-        with suppress(TypeError):  # it is the `__dict__` of an object
+        with suppress(TypeError):  # an object's `__dict__` cannot be exchanged, so it is copied
             exchange(value, empty)
             return _Taken(empty)
     return start.kind.content(value)
 
 
 def _merged(now: Any, before: Any, after: Any) -> Any:
-    """Return a content with what has been added to another one: attributes, elements, or items."""
+    """Return the content `now`, plus the attributes, items or elements that were set between `before` and `after`.
+
+    Contents of other forms cannot be merged, and the result is then `after`.
+    """
     if isinstance(now, dict):
         return now | {name: one for name, one in after.items() if name not in before or before[name] is not one}
-    if isinstance(now, tuple) and len(now) == 3 and isinstance(now[1], list):  # of a dictionary
+    if isinstance(now, tuple) and len(now) == 3 and isinstance(now[1], list):  # the content of a dictionary
         items = _merged(*(dict(zip(keys, values, strict=True)) for keys, values, _ in (now, before, after)))
         return list(items), list(items.values()), now[2]
-    if isinstance(now, tuple) and len(now) == 2 and isinstance(now[0], list):  # of a list
+    if isinstance(now, tuple) and len(now) == 2 and isinstance(now[0], list):  # the content of a list
         return now[0] + after[0][len(before[0]) :], now[1]
     return after
 
 
 _CONSTANT = Seen([])
+"""A change detector that never reports a change."""
 
 
 def _seen(start: FirstContent) -> Seen | None:
-    """Return what tells quickly whether an object has changed. None: there is nothing of the kind."""
+    """Return a fast change detector for an object, or None if its content must be compared in full."""
     value, kind = start.value, start.kind
     if kind.is_given:
         return None
@@ -361,12 +403,14 @@ def _seen(start: FirstContent) -> Seen | None:
 
 
 def _is_tool(value: object) -> bool:
-    """Return whether an object has no state of its own, such as an executor."""
+    """Return whether `value` has no state that needs restoring, as is true of an executor or a logger."""
     types_: tuple[Any, ...] = IDENTITIES
     return isinstance(value, types_) and not isinstance(value, ContextVar)
 
 
 def _is_small(value: Any) -> bool:
+    """Return whether `value` may be copied for each task. Large, read-only and memory-mapped arrays are not."""
     if isinstance(value, np.ndarray) and (not value.flags.writeable or isinstance(value, np.memmap)):
         return False
-    return size_of_data(value) <= MOST_COPIED or bool(getattr(value, "requires_grad", False))  # what is trained changes
+    # Training changes a tensor that requires gradients, so each task needs its own content, whatever its size.
+    return size_of_data(value) <= MOST_COPIED or bool(getattr(value, "requires_grad", False))

@@ -1,6 +1,8 @@
-"""Give each task its own values of what there is once in a process, as if it had a process of its own.
+"""Give each task its own values of process-wide settings, as if the task had a process of its own.
 
-These are the environment, the command line, `print`, warnings, loggers, and what libraries call their options.
+These settings are the environment, `sys.argv` and `sys.path`, `print`, warning filters, loggers, and the options of
+libraries. `ProcessWide` adds them to `PrivateValues`, which swaps them whenever another task runs. The subclasses of
+`Kind` in this module define how each setting is read and written.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ from taskgraph.state.settings import set_filters
 
 
 class _Environment(Kind):
-    """The variables of the environment."""
+    """The kind of `os.environ`."""
 
     levels = 1
     has_names = True
@@ -58,7 +60,7 @@ class _Environment(Kind):
 
 
 class _Log(Kind):
-    """A logger. Its handlers and filters have a place of their own."""
+    """The kind of a logger. Its lists of handlers and filters are tracked as separate objects."""
 
     levels = 2
 
@@ -68,7 +70,7 @@ class _Log(Kind):
     def fill(self, value: Any, content: Any) -> None:
         level, value.propagate, value.disabled, added = content
         set_added(value, added)
-        if level != value.level:  # this visits all loggers
+        if level != value.level:  # `setLevel` is slow, because it clears the cache of every logger
             value.setLevel(level)
 
     def items(self, value: Any) -> object:
@@ -76,7 +78,7 @@ class _Log(Kind):
 
 
 class _Disabled(Kind):
-    """What `logging.disable` has set, given the manager of all loggers."""
+    """The kind of the manager of all loggers. Its content is the level that `logging.disable` has set."""
 
     levels = 1
 
@@ -92,7 +94,7 @@ class _Disabled(Kind):
 
 
 class _Replaced(Kind):
-    """Some attributes of a module of Python that programs replace, such as `builtins.print`."""
+    """The kind of a standard module, limited to named attributes that programs replace, such as `builtins.print`."""
 
     levels = 1
     is_made_again = True
@@ -113,7 +115,11 @@ class _Replaced(Kind):
 
 
 class _Filters(Kind):
-    """The filters of warnings. They are saved with the settings, because `catch_warnings` replaces the list."""
+    """The kind of the list `warnings.filters`.
+
+    A snapshot does not save this object's content, because `catch_warnings` replaces the list with another one.
+    `taskgraph.state.settings` saves the filters instead.
+    """
 
     levels = 1
     is_made_again = True
@@ -135,7 +141,10 @@ _LOG = _Log()
 
 
 def own_outputs() -> dict[str, object]:
-    """Return the handlers and filters of loggers, and the streams, that the program itself has defined, by path."""
+    """Return the log handlers, log filters and standard streams whose classes the program defines, by path.
+
+    An `io.StringIO` that replaces a standard stream is included too.
+    """
     found: dict[str, object] = {"sys.stdout": sys.stdout, "sys.stderr": sys.stderr}
     for log in loggers():
         found.update((f"logger {log.name}.handlers[{at}]", one) for at, one in enumerate(log.handlers))
@@ -146,13 +155,17 @@ def own_outputs() -> dict[str, object]:
 
 
 def _is_within_library(logger: logging.Logger) -> bool:
-    """Return whether a logger is that of an inner module of a library. Its import has set it up for all tasks."""
-    module = logger.name.partition(".__")[0]  # a library may have several for a module, with such endings
+    """Return whether `logger` belongs to a submodule of a library. The import configures it once for all tasks."""
+    module = logger.name.partition(".__")[0]  # a module may have further loggers, named "module.__topic"
     return "." in module and module in sys.modules and not is_of_program(module)
 
 
 def _in_place(remove: Callable[..., None]) -> Callable[..., None]:
-    """Let a logger keep its list of handlers, whose content each task has for itself. Newer Pythons replace it."""
+    """Wrap `Logger.removeHandler` so that it modifies the logger's list of handlers in place.
+
+    Newer versions of Python replace the list with a copy. `PrivateValues` tracks the original list, so the logger has
+    to keep that object.
+    """
 
     def remove_handler(self: logging.Logger, hdlr: logging.Handler) -> None:
         handlers = self.handlers
@@ -165,13 +178,14 @@ def _in_place(remove: Callable[..., None]) -> Callable[..., None]:
 
 
 def _let_append() -> None:
-    """Let the files of loggers and of the program's own streams write at their ends.
+    """Put the files of log handlers and of the program's own streams into append mode until the job ends.
 
-    A task that moves to another process writes to the file that this one has opened. It is at the beginning there.
+    A task that moves to another process continues with that process's descriptor for the file. The offset of that
+    descriptor is still at the beginning, so the task would otherwise overwrite its earlier output.
     """
     holders = [*(one for log in loggers() for one in log.handlers), *own_outputs().values()]
     for file in (one for holder in holders for one in attributes_of(holder).values() if isinstance(one, io.IOBase)):
-        with suppress(OSError, ValueError):  # it has no descriptor
+        with suppress(OSError, ValueError):  # the stream has no file descriptor
             flags = fcntl.fcntl(file, fcntl.F_GETFL)
             if stat.S_ISREG(os.fstat(file.fileno()).st_mode) and not flags & os.O_APPEND:
                 fcntl.fcntl(file, fcntl.F_SETFL, flags | os.O_APPEND)
@@ -179,26 +193,27 @@ def _let_append() -> None:
 
 
 def _stop_appending(file: io.IOBase, flags: int) -> None:
-    with suppress(OSError, ValueError):  # the program has closed it
+    with suppress(OSError, ValueError):  # the program has closed the file
         file.flush()
-        file.seek(0, os.SEEK_END)  # behind what tasks have written in other processes
+        file.seek(0, os.SEEK_END)  # skip the output that tasks have appended from other processes
         fcntl.fcntl(file, fcntl.F_SETFL, flags)
 
 
 class ProcessWide:
-    """Adds such values to those that each task has for itself.
+    """Adds the process-wide settings to `PrivateValues`.
 
     Parameters
     ----------
     private
-        What each task has for itself.
+        Holds each task's own values, and swaps them.
 
     Attributes
     ----------
     holdings
-        What libraries hold for the script, such as its figures. Each task begins with it.
+        The objects that libraries held for the script when the job began, such as its open figures. Each task starts
+        with these objects.
     new_loggers
-        The names of the loggers that were made since the job began.
+        The names of the loggers that were created since the job began.
     """
 
     def __init__(self, private: PrivateValues) -> None:
@@ -218,7 +233,7 @@ class ProcessWide:
         self._add_loggers()
         private.add_new = self._add_loggers
         texts = {path: one for path, one in own_outputs().items() if isinstance(one, io.StringIO)}
-        private.add((path, one, AS_IT_IS) for path, one in texts.items())  # they get what all tasks print
+        private.add((path, one, AS_IT_IS) for path, one in texts.items())  # shared, to collect the output of all tasks
         private.add(reach_private(own_outputs()))
         _let_append()
         patches.wrap(When.JOB, "logging.Logger.removeHandler", _in_place)
@@ -229,7 +244,7 @@ class ProcessWide:
 
     @contextmanager
     def with_globals(self) -> Iterator[None]:
-        """Let each task have its own of what `taskgraph.register_global` was given, or is given in this context."""
+        """Make the states registered with `taskgraph.register_global` private, also if registered in this context."""
         self._add_globals()
         libraries.on_global.append(self._add_globals)
         try:
@@ -241,12 +256,16 @@ class ProcessWide:
         self._private.add((path, one, one.kind) for path, one in libraries.globals.items())
 
     def begin_thread(self) -> None:
-        """Give a new thread the registered states that the job began with. A library may have one for each thread."""
+        """Set the registered global states to their initial values in a new thread, since they may be thread-local."""
         for path, one in libraries.globals.items():
             one.kind.fill(one, self._private.at_start(path))
 
     def _add_loggers(self) -> None:
-        """Add the handlers, filters and levels of loggers that were made since the last call."""
+        """Add the handlers, filters and levels of the loggers that were created since the last call.
+
+        If a task has created a logger, its initial content is that of an unconfigured logger. Other tasks therefore do
+        not see how the first task has configured it.
+        """
         number = len(logging.Logger.manager.loggerDict)
         if number == self._num_loggers:
             return
@@ -254,7 +273,7 @@ class ProcessWide:
         for one in loggers():
             if one in self._private:
                 continue
-            if is_new and not one.name.startswith("taskgraph."):  # the engine makes its own again
+            if is_new and not one.name.startswith("taskgraph."):  # the engine recreates its own loggers
                 self.new_loggers.append(one.name)
             is_of_task = is_new and not _is_within_library(one)
             lists = (
@@ -265,7 +284,7 @@ class ProcessWide:
             self._private.add([(f"logger {one.name}", one, _LOG)], (0, True, False, {}) if is_of_task else None)
 
     def add_options(self, modules: Iterable[str]) -> list[str]:
-        """Add the options of those libraries among some modules that have been imported. Return the names of these."""
+        """Add the settings of those imported `modules` that have an entry in `hints.settings`. Return their names."""
         found = sorted(hints.settings.keys() & modules)
         for name in found:
             path, value, *kind = hints.settings[name](sys.modules[name])

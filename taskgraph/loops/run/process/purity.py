@@ -1,6 +1,8 @@
-"""Find functions that must not be cached, because they do more than return a result for their arguments.
+"""Find functions that must not be cached, because they do more than compute a result from their arguments.
 
-After a failure a cache may lack results that the program has already used. It then calls the function again.
+After a failure, a cache may lack results that the program has already used, so the function is called again. Any side
+effect, such as drawing a random number, would then happen more often than in a run without failures. The checks here
+read the function's bytecode.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from taskgraph.state.walk import SharedByTasks
 
 
 def look_at_caches(cached: Mapping[str, Any]) -> None:
-    """Raise `SharedByTasks` if one of these functions, given by path, is cached and must not be."""
+    """Raise `SharedByTasks` if one of the `cached` functions, which are given by path, has a side effect."""
     for path, value in cached.items():
         effect = side_effect(value.__wrapped__) if isinstance(value.__wrapped__, types.FunctionType) else None
         if effect:
@@ -31,14 +33,16 @@ def look_at_caches(cached: Mapping[str, Any]) -> None:
 
 
 def depends_on_task(function: types.FunctionType, assigned: Container[str], private: Container[object]) -> bool:
-    """Return whether a function, or one that it calls, reads what each task has for itself.
+    """Return whether `function`, or a function that it calls, reads a value that may differ between tasks.
+
+    A method always counts, since it may read any attribute of its object.
 
     Parameters
     ----------
     assigned
-        The names of global variables that the program assigns.
+        The names of the global variables that the program assigns.
     private
-        Tells of which objects each task has its own content. A method may read any attribute of its object.
+        The objects of which each task has its own content.
     """
     if function.__code__.co_varnames[:1] == ("self",):
         return True
@@ -50,9 +54,10 @@ def depends_on_task(function: types.FunctionType, assigned: Container[str], priv
 
 
 def _called(function: types.FunctionType) -> list[tuple[list[types.CodeType], Mapping[str, Any]]]:
-    """Return the code of a function and of those that it calls by name, each with the attributes of its module.
+    """Return the code objects of `function` and of each function that it calls by name, with its module's namespace.
 
-    Closures and objects are left out: a timer in a decorator, or a method that is never called, must refuse no program.
+    Closures and objects are not followed. Otherwise a timer in a decorator, or a method that is never called, could
+    cause a correct program to be rejected.
     """
     used = Globals(function.__module__, Way.MODULES)
     used.add_code(function.__code__, function.__globals__)
@@ -60,7 +65,7 @@ def _called(function: types.FunctionType) -> list[tuple[list[types.CodeType], Ma
 
 
 def side_effect(function: types.FunctionType) -> str | None:
-    """Return what a function does besides returning a result, or None if nothing was found."""
+    """Describe a side effect of `function`, such as "draws random numbers", or return None if none was found."""
     if changed := changed_argument(function.__code__):
         return f"changes {changed}"
     for codes, names in _called(function):

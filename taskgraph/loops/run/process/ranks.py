@@ -1,6 +1,7 @@
-"""Refuse variables at module level that depend on the rank, as in ``RANK = MPI.COMM_WORLD.rank``.
+"""Reject module-level variables that depend on the rank, as in ``RANK = MPI.COMM_WORLD.rank``.
 
-A task moves to another process after a failure, where such a variable has another value.
+After a failure, a task may move to another process, where such a variable has another value. The module-level code has
+already run when the job starts, so the dependence is found by following the assignments in each module's source.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from taskgraph.state.cpython.flow import code_within
 from taskgraph.state.cpython.names import globals_read
 
 _DATA = int, float, str, bytes, tuple, list, dict, set, np.generic, np.ndarray
-"""Other objects may well belong to the process, such as a GPU or a logger."""
+"""Only variables of these types are rejected. A GPU or a logger, for example, may rightly depend on the process."""
 
 _OF_RANK = "rank", "Get_rank", "scatter"
 _SAME_EVERYWHERE = "bcast", "allreduce", "allgather"
@@ -34,16 +35,19 @@ _SAME_EVERYWHERE = "bcast", "allreduce", "allgather"
 def look_for_ranks(
     functions: Mapping[types.CodeType, Mapping[str, Any]], assigned: Container[str], private: PrivateValues
 ) -> None:
-    """Raise `UsageError` if a function reads such a variable. An attribute may have the same name, as in ``self.comm``.
+    """Raise `UsageError` if one of `functions` reads a module-level variable that depends on the rank.
+
+    An attribute that merely has the same name, such as ``self.rank``, does not count.
 
     Parameters
     ----------
     functions
-        The code of the functions, each with the attributes of its module.
+        The code of each function, mapped to the namespace of its module.
     assigned
-        The variables that the functions themselves assign, as in ``rank = comm.rank`` after ``global rank``.
+        The global variables that the functions assign, as in ``rank = comm.rank`` after ``global rank``. These are
+        allowed.
     private
-        Tells what the modules contained when the job began.
+        Provides the values that the modules' variables had when the job began.
     """
     ranks = _Ranks(private)
     suspects = ranks.names({id(names): names for names in functions.values()})
@@ -66,7 +70,7 @@ def _is_own_module(value: Any) -> bool:
 
 
 def _variables_read(code: types.CodeType, names: Mapping[str, Any]) -> Iterator[tuple[Mapping[str, Any], str]]:
-    """Yield what code reads at module level, as in ``RANK`` or ``parallel.RANK``: the module, and the name there."""
+    """Yield the namespace and name of each global variable that `code` reads, as in ``RANK`` or ``parallel.RANK``."""
     for name, attribute in globals_read(code):
         yield names, name
         if attribute is not None and _is_own_module(names.get(name)):
@@ -74,24 +78,24 @@ def _variables_read(code: types.CodeType, names: Mapping[str, Any]) -> Iterator[
 
 
 class _Ranks:
-    """The variables of modules that depend on the rank, with the line of each."""
+    """Finds and caches the rank-dependent variables of the program's modules."""
 
     def __init__(self, private: PrivateValues) -> None:
         self._private = private
         self._known: dict[str, Mapping[str, int]] = {}
 
     def names(self, modules: Mapping[int, Mapping[str, Any]]) -> set[str]:
-        """Return the names of all such variables in some modules, and in those that they have imported."""
+        """Return the names of the rank-dependent variables in `modules` and in the program modules that they import."""
         inner = [vars(one) for names in modules.values() for one in list(names.values()) if _is_own_module(one)]
         return {name for names in (*modules.values(), *inner) for name in self.of(names)}
 
     def of(self, names: Mapping[str, Any]) -> Mapping[str, int]:
-        """Return the variables of a module, given its attributes."""
+        """Return the rank-dependent variables of the module with the namespace `names`, each with its line number."""
         name, file = names.get("__name__"), names.get("__file__")
         if name not in sys.modules or not file or not is_of_program(name):
             return {}
         if name not in self._known:
-            self._known[name] = {}  # two modules may import each other
+            self._known[name] = {}  # ends the recursion if two modules import each other
             found = _Assignments(self._private.names_at_start(names), self)
             for tree in _parsed(file):
                 found.visit(tree)
@@ -101,7 +105,7 @@ class _Ranks:
 
 @lru_cache(1000)
 def _parsed(file: str) -> tuple[ast.AST, ...]:
-    """Return the syntax tree of a file. It may have none."""
+    """Return a tuple with the syntax tree of `file`, or an empty tuple if the file cannot be read or parsed."""
     try:
         with tokenize.open(file) as source:
             return (ast.parse(source.read()),)
@@ -110,19 +114,19 @@ def _parsed(file: str) -> tuple[ast.AST, ...]:
 
 
 class _Assignments(ast.NodeVisitor):
-    """Follows the rank through the assignments of a module, in their order.
+    """Tracks which variables depend on the rank, by visiting the assignments of a module in source order.
 
     Parameters
     ----------
     names
-        The attributes of the module.
+        The namespace of the module.
     others
-        Those of other modules.
+        Provides the rank-dependent variables of the modules that this module imports from.
 
     Attributes
     ----------
     ranks
-        The variables that depend on the rank, with the line of each.
+        The variables that depend on the rank, each with the line that assigns it.
     """
 
     def __init__(self, names: Mapping[str, Any], others: _Ranks) -> None:
@@ -130,12 +134,12 @@ class _Assignments(ast.NodeVisitor):
         self._names, self._others = names, others
 
     def visit_FunctionDef(self, node: ast.AST) -> None:
-        """Skip a function or a class. Its variables are its own."""
+        """Skip a function or a class, since its variables are not at module level."""
 
     visit_AsyncFunctionDef = visit_ClassDef = visit_Lambda = visit_FunctionDef
 
     def visit_Assign(self, node: ast.Assign | ast.AnnAssign | ast.AugAssign) -> None:
-        """Note or forget the variables that are assigned."""
+        """Mark the targets if the value depends on the rank. Unmark them if it comes from `bcast` or the like."""
         for target in node.targets if isinstance(node, ast.Assign) else [node.target]:
             if isinstance(target, ast.Tuple) and isinstance(node.value, ast.Tuple):  # as in `rank, size = ...`
                 for one, value in zip(target.elts, node.value.elts, strict=False):
@@ -155,16 +159,16 @@ class _Assignments(ast.NodeVisitor):
             self.ranks.update(dict.fromkeys(own, value.lineno))
 
     def visit_Call(self, node: ast.Call) -> None:
-        """Forget an array that all processes get from one."""
+        """Unmark an array that is passed to ``Bcast``, since it is the same in all processes afterwards."""
         if self._is_of_world(node.func, ("Bcast",)):
             for one in ast.walk(node):
                 self.ranks.pop(getattr(one, "id", ""), None)
 
     def visit_ImportFrom(self, node: ast.ImportFrom) -> None:
-        """Note what another module of the program has computed from the rank."""
+        """Mark the imported variables that depend on the rank in the module that they come from."""
         try:
             name = resolve_name("." * node.level + (node.module or ""), self._names.get("__package__") or "")
-        except ImportError:  # the program has caught it too
+        except ImportError:  # the program's own import has failed in the same way, and the program caught the error
             return
         ranks = self._others.of(vars(sys.modules[name])) if name in sys.modules else {}
         self.ranks.update((one.asname or one.name, node.lineno) for one in node.names if one.name in ranks)
@@ -175,7 +179,7 @@ class _Assignments(ast.NodeVisitor):
         return (isinstance(node, ast.Name) and node.id in self.ranks) or self._is_of_world(node, _OF_RANK)
 
     def _is_of_world(self, node: ast.AST, attributes: tuple[str, ...]) -> bool:
-        """Return whether an expression is one of these attributes of a communicator of MPI."""
+        """Return whether `node` reads one of `attributes` from `COMM_WORLD` or another multi-process communicator."""
         if not isinstance(node, ast.Attribute) or node.attr not in attributes:
             return False
         return any(

@@ -1,6 +1,9 @@
-"""Find what lies outside of the function and is not the same in each process when the job begins.
+"""Find the state outside the function that differs between the processes when the job begins.
 
-Examples are random numbers without a seed, and the time. A task keeps these values when it moves to another process.
+Every process runs the same module-level code, so a snapshot normally omits the objects that a task has not changed.
+That would be wrong for values such as unseeded random numbers or the current time: a task that moves to another process
+would find other values there. So the processes compare checksums at the start, and snapshots always include whatever
+differs.
 """
 
 from __future__ import annotations
@@ -24,12 +27,14 @@ if TYPE_CHECKING:
 
 
 def keep_differing(private: PrivateValues, communicator: Intracomm) -> None:
-    """Let tasks keep what differs between the processes of a communicator. Call this in each of them.
+    """Find the values that differ between the processes of `communicator`, and make snapshots include them.
+
+    This is a collective call.
 
     Raises
     ------
     UsageError
-        An array that differs is too large to be kept, or read-only.
+        An array differs, and cannot be saved for each task because it is too large or read-only.
     """
     from mpi4py import MPI
 
@@ -39,7 +44,7 @@ def keep_differing(private: PrivateValues, communicator: Intracomm) -> None:
     communicator.Allreduce(MPI.IN_PLACE, differs, MPI.MAX)
     found = [path for path, one in zip(first, differs, strict=True) if one]
     private.keep(frozenset(found), _not_in_all(private, communicator) if found else ())
-    for path in found:  # after all collectives, since only some processes may raise
+    for path in found:  # this follows all collectives, since a process that raises would leave the others waiting
         if path in private.objects and private.objects[path] not in private:
             raise UsageError(
                 f"{path} is not the same in each process, and a task that moves to another one would find different "
@@ -60,7 +65,10 @@ def _not_in_all(private: PrivateValues, communicator: Intracomm) -> frozenset[st
 
 
 def _prints(private: PrivateValues) -> dict[str, int]:
-    """Return checksums of arrays, tables, generators, numbers and text, by path, but not those of other objects."""
+    """Return checksums of the arrays, tables, random number generators, numbers and strings, by path.
+
+    Containers and instances are compared only if they hold nothing but plain values, such as numbers and strings.
+    """
     found: dict[str, int] = {}
     for one in private.of_program():
         if one.kind.has_names:

@@ -1,4 +1,11 @@
-"""Find what lies outside of the function with the loop, and watch what the tasks of a process share there."""
+"""Find the state outside the function that contains a loop, and check that the loop leaves the shared part unchanged.
+
+Each task has its own content of most objects outside the function (`private.py`). The remaining objects, such as very
+large arrays, are shared by the tasks of a process and are not saved. A change to one of them would leak into other
+tasks and be lost in a failure, so their checksums are compared at each snapshot. This module also rejects other ways
+for tasks to affect each other: caches with side effects, globals that are compiled into a function, and
+``__subclasses__()``.
+"""
 
 from __future__ import annotations
 
@@ -23,38 +30,39 @@ from taskgraph.state.walk import TEACH, Refused, SharedByTasks, reach_outside
 
 
 class SharedObjects(Outside):
-    """The variables outside of the function that the program uses, and all objects that they lead to.
+    """The variables outside the function that the program uses, and all objects reachable from them.
 
-    Each task has its own values of most (`PrivateValues`). The others must stay as they are.
+    Each task has its own content of most of these objects (`PrivateValues`). The others must not change.
 
     Parameters
     ----------
     top
         The function that the job runs.
     frames
-        Those of the functions around the loop.
+        The frames of the function that contains the loop, and of its callers up to `top`.
     leave_out
         Types of objects to skip.
     inside
-        The objects that belong to the function. Their methods are a part of the program.
+        The objects reachable from the local variables. The code of their methods is searched for globals too.
     modules
-        The modules that these objects refer to.
+        The modules that the objects in `inside` refer to.
     private
-        The values of the task that runs.
+        Each task's own contents of the objects outside the function.
 
     Attributes
     ----------
     functions
-        The code of the functions that the program uses, each with the attributes of its module.
+        The code of each function that the program uses, mapped to the namespace of its module.
     assigned
         The names of the global variables that these functions assign.
     variables
-        The variables that the program uses.
+        The variables that the program uses: for each path, the namespace and the name in it.
 
     Raises
     ------
     SharedByTasks
-        A cached function has a side effect.
+        A cached function has a side effect, or the tasks could affect each other through a compiled function or
+        ``__subclasses__()``.
     """
 
     def __init__(
@@ -88,7 +96,7 @@ class SharedObjects(Outside):
         self._begin()
 
     def _begin(self) -> None:
-        """Begin to watch what must stay as it is."""
+        """Select the shared objects that could change, and record their first checksums."""
         self._watched = {
             path: value
             for path, kind in self._reached.kinds.items()
@@ -101,7 +109,7 @@ class SharedObjects(Outside):
         self._first = self._prints()
 
     def unseen(self) -> list[str]:
-        """Return the objects of compiled libraries whose changes nobody would notice, because they cannot be copied."""
+        """Describe the shared objects of compiled libraries that cannot be pickled. Changes to them go undetected."""
         opaque = [one for one in self._watched.items() if self._reached.kinds[one[0]] is OPAQUE]
         of_each_type = {(path, type(one)): one for path, one in (*opaque, *self._caches.results())}
         return [
@@ -114,11 +122,11 @@ class SharedObjects(Outside):
         return fingerprint(self._watched, self._leave_out, shared=True, known=self._private)
 
     def data(self) -> dict[str, int]:
-        """Return the first checksums of arrays, tensors and tables that must stay as they are, by path."""
+        """Return the first checksums of the shared arrays, tensors and tables, by path."""
         return {path: number for path, number in self._first.items() if is_data(self.objects.get(path))}
 
     def look_for_changes(self) -> None:
-        """Raise `SharedByTasks` if the loop has changed an object that must stay as it is."""
+        """Raise `SharedByTasks` if the loop has changed a shared object or a cached result."""
         changed = differing(self._first, self._prints()) if self._watched else []
         changed = changed or self._caches.changed()
         if changed and adapter_of(cls := type(self.objects.get(changed[0]))).source:
@@ -138,7 +146,10 @@ class SharedObjects(Outside):
 
 
 def _look_at_compiled(values: Mapping[str, object], assigned: Container[str]) -> None:
-    """Raise `SharedByTasks` if a library compiles the value of a global variable that the program assigns."""
+    """Raise `SharedByTasks` if a JIT-compiled function among `values` reads a global variable in `assigned`.
+
+    The compiler freezes the variable's value, and all tasks of the process then use that value.
+    """
     for path, value in values.items():
         source = adapter_of(type(value)).source
         function = source and source(value)
@@ -152,7 +163,10 @@ def _look_at_compiled(values: Mapping[str, object], assigned: Container[str]) ->
 
 
 def _look_at_subclasses(classes: Mapping[str, type]) -> None:
-    """Raise `SharedByTasks` if a function has derived classes from one of these, which lie outside of it."""
+    """Raise `SharedByTasks` if a function has defined a subclass of one of the module-level `classes`.
+
+    Each task defines its own subclass, so ``__subclasses__()`` would also list the subclasses of other tasks.
+    """
     for path, cls in classes.items():
         subclasses: list[type] = type.__subclasses__(cls)
         for one in subclasses:
@@ -165,7 +179,7 @@ def _look_at_subclasses(classes: Mapping[str, type]) -> None:
 
 
 def _is_constant(value: object) -> bool:
-    """Return whether a value is a number, and not the time, in seconds or nanoseconds since 1970."""
+    """Return whether `value` is a number that does not look like a Unix timestamp in seconds or nanoseconds."""
     return isinstance(value, int | float) and not (1e9 < value < 1e10 or 1e18 < value < 1e19)
 
 

@@ -1,4 +1,9 @@
-"""Find what the tasks of a process share outside of their function, and let each have its own values there."""
+"""Find the objects outside the function that the tasks of a process have in common, and add them to `PrivateValues`.
+
+The search starts at the function given to `taskgraph.run`. It covers the program's modules and classes, the objects
+reachable from their variables, and the library variables that the program may change. To *share* an object here means
+to register it, so that each task gets its own content of it where that is possible.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +21,7 @@ from taskgraph.state.kinds import AS_IT_IS, NAMES
 
 
 def share(top: types.FunctionType, inside: Sequence[object], private: PrivateValues, libraries: LibraryValues) -> None:
-    """Let the tasks of this process share what lies outside of a function, each with its own values.
+    """Register all state outside the function `top` in `private` and `libraries`.
 
     Parameters
     ----------
@@ -33,12 +38,12 @@ def share(top: types.FunctionType, inside: Sequence[object], private: PrivateVal
 
 
 def share_module(home: str, private: PrivateValues, libraries: LibraryValues, module: types.ModuleType) -> None:
-    """Let the tasks share also what a module contains that one of them was the first to import.
+    """Register the variables of `module`, which a task has imported after the job began.
 
     Parameters
     ----------
     home
-        The name of the module with the function that the job runs.
+        The name of the module that defines the function that the job runs.
     """
     used = Globals(home)
     used.add_module(module)
@@ -46,6 +51,10 @@ def share_module(home: str, private: PrivateValues, libraries: LibraryValues, mo
 
 
 def _share(used: Globals, reached: Reached, private: PrivateValues, libraries: LibraryValues) -> None:
+    """Register the reached objects, and the modules, classes and library variables that `used` leads to.
+
+    A cached function gets a separate cache for each task only if its results may depend on the task.
+    """
     cached, assigned = cached_functions(reached.objects, used.classes), used.changed()
     private.add((path, reached.objects[path], kind) for path, kind in reached.kinds.items() if path not in cached)
     for path, one in cached.items():
@@ -58,6 +67,6 @@ def _share(used: Globals, reached: Reached, private: PrivateValues, libraries: L
 
 
 def _with_code(objects: Mapping[str, object]) -> dict[str, object]:
-    """Return the classes of some objects, and those of the objects that can be called, by path."""
+    """Return the starting points for a search of library code: the classes of `objects`, and the callable objects."""
     classes: dict[str, object] = {repr(type(one)): type(one) for one in objects.values()}
     return classes | {path: one for path, one in objects.items() if callable(one)}
