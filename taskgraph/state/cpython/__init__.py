@@ -1,4 +1,4 @@
-"""All that depends on the version of Python: bytecode and frames.
+"""Code that depends on the version of CPython: bytecode, frames, and the memory layout of built-in objects.
 
-A new Python needs changes here alone. Read `internal.py` first.
+Start here when porting taskgraph to a new version of Python. Read `internal.py` first.
 """

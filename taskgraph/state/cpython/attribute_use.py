@@ -1,10 +1,13 @@
-"""Tell from the bytecode what a function does with an attribute that it has just loaded.
+"""Find out from the bytecode what a function does with an attribute that it has just loaded.
 
-``self.buffer[:] = x`` loads ``self.buffer`` as ``self.total += x`` does, but it does not depend on the old content. The
-instruction that uses a value is the next one whose source text contains that of the value. That holds in all versions
-of Python, whereas the layout of the stack differs.
+Both ``self.buffer[:] = x`` and ``self.total += x`` load an attribute, but only the second depends on its old content. A
+graph's audit needs this distinction to decide whether an attribute carries state from one epoch to the next.
 
-If the value is given to a function of the program, `uses_of_parameter` tells what that one does with it.
+To follow a loaded value, this module uses each instruction's *span*: the range of source text that it was compiled
+from. The instruction that consumes a value is the next one whose span contains the value's span. That holds in all
+versions of Python, whereas the layout of the stack differs.
+
+If the value is passed to a function of the program, `uses_of_parameter` finds what that function does with it.
 """
 
 from __future__ import annotations
@@ -20,25 +23,25 @@ from taskgraph.state.cpython.bytecode import ATTRIBUTE_LOADS, instructions_of
 _OVERWRITING_METHODS = ("clear", "fill", "fill_", "zero_", "copy_", "load_state_dict", "seed")
 _FORM = ("shape", "dtype", "ndim", "size", "device")
 _PART_METHODS = ("parameters", "named_parameters", "buffers", "named_buffers", "state_dict", "items", "values")
-"""These hand out parts of an object, and do not read them."""
+"""Methods that return parts of an object without reading the values in those parts."""
 _OVERWRITING_CALLS = ("copy_", "load_state_dict", "vector_to_parameters", "copyto")
 _UPDATES = ("+=", "-=", "*=", "/=", "//=", "**=", "@=", "^=", "<<=", ">>=")
 _VARIABLES = ("LOAD_FAST", "LOAD_FAST_CHECK", "LOAD_DEREF", "LOAD_GLOBAL")
 _BEFORE_CALL = ("PRECALL", "KW_NAMES", "LOAD_CONST", "EXTENDED_ARG")
-"""These have the source of the whole call, in one version of Python or another."""
+"""Instructions that precede a call and, in some versions of Python, have the span of the whole call."""
 _Span = tuple[tuple[int, int], tuple[int, int]]
 
 
 class Call(NamedTuple):
-    """A call that gets a value.
+    """A call that receives the loaded value.
 
     Attributes
     ----------
     function
-        The names that lead to the function, such as ``("self", "load")``. Empty: it is a method of the value itself,
-        whose name is the last label of the use.
+        The parts of the function's dotted name, such as ``("self", "load")``. It is empty for a call of one of the
+        value's own methods. The method's name is then the last item of `AttributeUse.labels`.
     argument
-        The position or the keyword of the value.
+        The position or the keyword with which the value is passed.
     """
 
     function: tuple[str, ...]
@@ -46,21 +49,22 @@ class Call(NamedTuple):
 
 
 class AttributeUse(NamedTuple):
-    """What becomes of an attribute.
+    """What the code does with a loaded attribute.
 
     Attributes
     ----------
     labels
-        The way from the attribute to the part that is used, such as ``(".layers", "[0]")``. It ends before the first
-        index that is no constant.
+        The path from the attribute to the part that is used, such as ``(".layers", "[0]")``. It ends before the first
+        index that is not a constant.
     overwrites
-        True if that part is assigned, or written without regard to its content.
+        True if that part is assigned, or written without regard to its old content.
     is_doubtful
-        True if the code may overwrite it, and does not show whether it does so before any read.
+        True if the code may overwrite that part, but the bytecode does not show whether this happens before any read.
     call
-        The call that gets that part, or None.
+        The call that receives that part, or None.
     updates
-        True if that part is the target of an assignment such as ``+=``, which gives another result if it is repeated.
+        True if that part is the target of an augmented assignment such as ``+=``, whose result changes if it is
+        repeated.
     """
 
     labels: tuple[str, ...] = ()
@@ -72,23 +76,26 @@ class AttributeUse(NamedTuple):
 
 @lru_cache(1024)
 def use_of(code: CodeType, offset: int, name: str) -> AttributeUse | None:
-    """Return the use of the attribute that is loaded at an offset. None: only its shape or type is read."""
+    """Return the use of the attribute `name` that is loaded at `offset`, or None if only its metadata is read.
+
+    Metadata means attributes such as `shape` and `dtype`.
+    """
     instructions = instructions_of(code)
     at = max(index for index, instruction in enumerate(instructions) if instruction.offset <= offset)
-    if instructions[at].opname not in ATTRIBUTE_LOADS or instructions[at].argval != name:  # as by `getattr`
+    if instructions[at].opname not in ATTRIBUTE_LOADS or instructions[at].argval != name:  # such as a `getattr` call
         return AttributeUse()
     return _use_at(code, instructions, at)
 
 
 @lru_cache(1024)
 def uses_of_parameter(code: CodeType, name: str) -> tuple[AttributeUse, ...]:
-    """Return what a function does with a parameter, in the order of its code. What a branch overwrites is doubtful."""
+    """Return the uses of the parameter `name`, in code order. An overwrite after a branch is marked as doubtful."""
     return tuple(_uses_of_parameter(code, name))
 
 
 @lru_cache(1024)
 def uses_of_variable(code: CodeType, name: str) -> tuple[AttributeUse, ...]:
-    """Return each use of a local or captured variable, also in inner functions, but not under other names."""
+    """Return the uses of the local or closure variable `name`, also in inner functions. Aliases are not searched."""
     instructions = instructions_of(code)
     loads = [at for at, one in enumerate(instructions) if one.opname in _VARIABLES[:-1] and one.argval == name]
     inner = [one for one in code.co_consts if isinstance(one, CodeType) and name in one.co_freevars]
@@ -105,15 +112,17 @@ def _uses_of_parameter(code: CodeType, name: str) -> Iterator[AttributeUse]:
         if instruction.offset % 2:
             instructions[at] = _with_own_source(instructions, at)
         if not instruction.opname.startswith("LOAD_FAST") or instructions[at + 1].opname == "STORE_FAST":
-            yield AttributeUse()  # it has another name from here on, or an inner function has it
+            yield AttributeUse()  # rebound, aliased or captured by an inner function, so assume that it is read
         elif (use := _use_at(code, instructions, at)) is not None:
             yield use._replace(is_doubtful=use.is_doubtful or (use.overwrites and has_branched))
 
 
 def _with_own_source(instructions: Sequence[dis.Instruction], at: int) -> dis.Instruction:
-    """Return the second of two loads that Python 3.13 has joined, and given the source of the first.
+    """Return the load at the index `at`, which is the second half of a superinstruction, with its span corrected.
 
-    Its own source is the start of the next subscript or attribute that begins with no other instruction.
+    Python 3.13 merges two loads into one instruction, which has only the span of the first. The second variable is
+    taken to begin where the next subscript or attribute expression begins, skipping those that begin at the same
+    position as an earlier instruction.
     """
     load = instructions[at]
     for index, one in enumerate(instructions[at + 1 :], at + 1):
@@ -127,7 +136,7 @@ def _with_own_source(instructions: Sequence[dis.Instruction], at: int) -> dis.In
 
 
 def _use_at(code: CodeType, instructions: Sequence[dis.Instruction], at: int) -> AttributeUse | None:
-    """Return the use of the value that an instruction loads."""
+    """Return the use of the value that the instruction at the index `at` loads, or None if only metadata is read."""
     if at >= 2 and instructions[at - 2].argval == "copyto":
         return AttributeUse(overwrites=True)
     labels: list[str] = []
@@ -154,13 +163,17 @@ def _use_at(code: CodeType, instructions: Sequence[dis.Instruction], at: int) ->
         at = user
     following = instructions[_through_variable(instructions, at) + 1]
     call = _call_with(code, instructions, at) if is_exact else None
-    is_target = instructions[at + 1].opname != "STORE_FAST"  # a variable may hold a copy
+    # After ``n = self.n``, the statement ``n += 1`` may change only the local variable.
+    is_target = instructions[at + 1].opname != "STORE_FAST"
     updates = is_target and user is not None and instructions[user].argrepr in _UPDATES
     return AttributeUse(tuple(labels), overwrites=_is_out_argument(following, code), call=call, updates=updates)
 
 
 def _may_overwrite(instructions: Sequence[dis.Instruction], at: int) -> bool:
-    """Return whether a function overwrites tensors or arrays by a call, from the line of an instruction on."""
+    """Return whether a function may overwrite tensors or arrays on the line of instruction `at`, or on a later line.
+
+    This looks for calls such as ``copy_``, and for assignments to ``.data``.
+    """
     line = (_span(instructions[at]) or ((0, 0),))[0][0]
     later = [one for one in instructions if (span := _span(one)) is not None and span[1][0] >= line]
     has_call = any(one.opcode in dis.hasname and one.argval in _OVERWRITING_CALLS for one in later)
@@ -168,7 +181,11 @@ def _may_overwrite(instructions: Sequence[dis.Instruction], at: int) -> bool:
 
 
 def _call_with(code: CodeType, instructions: Sequence[dis.Instruction], at: int) -> Call | None:
-    """Return the call that gets the value of an instruction as it is, or None if there is none or it is not plain."""
+    """Return the call that directly receives the value of instruction `at`, or None.
+
+    Only simple calls are recognized: the function must be a dotted name, and no arguments may be unpacked with ``*`` or
+    ``**``.
+    """
     spans = [_span(one) for one in instructions]
     if (own := spans[at]) is None:
         return None
@@ -201,7 +218,10 @@ def _is_inside(inner: _Span, outer: _Span | None) -> bool:
 
 
 def _through_variable(instructions: Sequence[dis.Instruction], at: int) -> int:
-    """Return where a value is loaded again if it is only given a local name, as in ``buffer = self.buffer``."""
+    """Follow a value through a local alias, as in ``buffer = self.buffer``.
+
+    Return the index of the next load of the alias, or `at` itself if the value of that instruction gets no alias.
+    """
     following = instructions[at + 1]
     if following.opname == "STORE_FAST":
         for index in range(at + 2, len(instructions)):
@@ -211,7 +231,7 @@ def _through_variable(instructions: Sequence[dis.Instruction], at: int) -> int:
 
 
 def _user_of(instructions: Sequence[dis.Instruction], at: int) -> int | None:
-    """Return the instruction that uses a value as its first operand, or None if it is used in another way."""
+    """Return the index of the instruction whose first operand is the value of instruction `at`, or None."""
     at = _through_variable(instructions, at)
     span = _span(instructions[at])
     if span is None:
@@ -226,7 +246,7 @@ def _user_of(instructions: Sequence[dis.Instruction], at: int) -> int | None:
 
 
 def _span(instruction: dis.Instruction) -> _Span | None:
-    """Return the line and the column at which the source of an instruction begins, and those at which it ends."""
+    """Return the line and column at which an instruction's source begins, and those at which it ends, or None."""
     first, last, start, end = instruction.positions or (None,) * 4
     if first is None or last is None or start is None or end is None:
         return None
@@ -239,12 +259,12 @@ def _is_subscript(instruction: dis.Instruction) -> bool:
 
 
 def _is_out_argument(following: dis.Instruction, code: CodeType) -> bool:
-    """Return whether a value is the last argument of a call and is named ``out``, given the next instruction."""
+    """Return whether a value is passed as ``out=``, last in a call. `following` is the instruction after its load."""
     return _keywords(following, code)[-1:] == ("out",)
 
 
 def _keywords(instruction: dis.Instruction, code: CodeType) -> tuple[int | str, ...]:
-    """Return the keywords of a call if an instruction names them, or else nothing."""
+    """Return the names of a call's keyword arguments if `instruction` provides them, or else an empty tuple."""
     if instruction.opname not in ("KW_NAMES", "LOAD_CONST") or instruction.arg is None:
         return ()
     names = code.co_consts[instruction.arg] if instruction.opname == "KW_NAMES" else instruction.argval

@@ -1,4 +1,8 @@
-"""Read the bytecode of functions, which differs between the versions of Python."""
+"""Read the bytecode of functions in a form that hides most differences between the versions of Python.
+
+`instructions_of` decodes all instructions, and translates newer ones into their older equivalents. `occurrences` scans
+the raw bytes for a few operations, which is fast enough for whole libraries.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +16,14 @@ from typing import NamedTuple
 ATTRIBUTE_LOADS = ("LOAD_ATTR", "LOAD_METHOD")
 
 _PLAIN = {"LOAD_FAST_BORROW": "LOAD_FAST", "LOAD_SMALL_INT": "LOAD_CONST", "NOT_TAKEN": "NOP", "POP_ITER": "POP_TOP"}
-"""Operations of Python 3.14, and the earlier ones that mean the same to a reader."""
+"""Maps operations that are new in Python 3.14 to older ones that are equivalent for our analyses."""
 
 
 def instructions_of(code: CodeType) -> list[dis.Instruction]:
-    """Return the instructions of a function, each of which uses one variable at most.
+    """Return the instructions of a function, normalized so that each uses at most one variable.
 
-    Since Python 3.13 one instruction may stand for two, as in STORE_FAST_LOAD_FAST. The second of them gets the odd
-    offset that follows, where no instruction begins.
+    Since Python 3.13, a superinstruction such as ``STORE_FAST_LOAD_FAST`` combines two operations. It is split in two,
+    and the second half gets the offset of the first plus 1. Real instructions have even offsets, so this one is unique.
     """
     found: list[dis.Instruction] = []
     for one in dis.get_instructions(code):
@@ -37,7 +41,7 @@ def instructions_of(code: CodeType) -> list[dis.Instruction]:
 
 
 class Occurrence(NamedTuple):
-    """An instruction that `occurrences` has found, and whether the one before it loads ``self``."""
+    """An instruction found by `occurrences`. `follows_self` is True if the previous instruction loads ``self``."""
 
     code: CodeType
     argument: int
@@ -45,14 +49,14 @@ class Occurrence(NamedTuple):
 
 
 def occurrences(codes: Iterable[CodeType], *operations: str) -> Iterator[Occurrence]:
-    """Yield the instructions of some kinds. This is much faster than `instructions_of`, which decodes all of them."""
+    """Yield the instructions in `codes` whose names are in `operations`. This is much faster than `instructions_of`."""
     for code in codes:
         kinds, arguments = code.co_code[::2], code.co_code[1::2]
         for kind in filter(None, map(dis.opmap.get, operations)):
             at = 0
             while (at := kinds.find(kind, at + 1)) > 0:
                 before, high = dis.opname[kinds[at - 1]], arguments[at - 1]
-                # An instruction that stands for two has the second variable in the low four bits of its argument.
+                # A superinstruction has the index of its second variable in the low four bits of its argument.
                 variable = high & 15 if before.count("_FAST") == 2 else high
                 is_load = before.endswith(("LOAD_FAST", "LOAD_FAST_BORROW"))
                 is_self = is_load and variable == 0 and code.co_varnames[0] == "self"
@@ -63,5 +67,5 @@ def occurrences(codes: Iterable[CodeType], *operations: str) -> Iterator[Occurre
 
 
 def names_of(found: Iterable[Occurrence]) -> frozenset[str]:
-    """Return the names that some instructions refer to. Their argument must be a plain index into ``co_names``."""
+    """Return the names that the `found` instructions refer to. Their arguments must be indices into ``co_names``."""
     return frozenset(instruction.code.co_names[instruction.argument] for instruction in found)

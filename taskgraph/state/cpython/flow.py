@@ -1,7 +1,12 @@
-"""Analyze the bytecode of a function that contains a loop.
+"""Analyze the control flow of a function that contains a loop, using its bytecode.
 
-The state of a loop consists of the local variables that may be read later. A file that only the code before the loop
-reads is a local variable too, but need not be kept.
+The state of a loop consists of the *live* local variables: those that may be read later, before they are assigned
+again. Other locals need not be saved, such as a file that only the setup code reads. This module finds the live
+variables, and also the ways in which a program can leave a loop.
+
+An *offset* is an instruction's position in bytes, as in `frame.f_lasti`. An *index* is its position in the list of
+instructions. The *head* of a loop is the offset of its ``FOR_ITER`` instruction, which fetches the next item. A *step*
+is one iteration of the loop.
 """
 
 from __future__ import annotations
@@ -19,14 +24,14 @@ from taskgraph.state.cpython.bytecode import instructions_of
 
 _ENDS = frozenset({"RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE"})
 SEE_ALL = frozenset({"locals", "vars", "dir", "eval", "exec"})
-"""Names of functions that see all local variables of their caller."""
+"""The names of built-in functions that can access all local variables of their caller."""
 _OF_MODULE = ("LOAD_NAME", "STORE_NAME", "DELETE_NAME")
 _ALWAYS_JUMP = ("JUMP_FORWARD", "JUMP_BACKWARD")
 
 
 @lru_cache(256)
 def live_after(code: CodeType, offset: int) -> frozenset[str]:
-    """Return the variables that may be read after an instruction before they are assigned again.
+    """Return the variables that are live after an instruction: they may be read before they are assigned again.
 
     Parameters
     ----------
@@ -41,6 +46,7 @@ def live_after(code: CodeType, offset: int) -> frozenset[str]:
 def _live_after(
     code: CodeType, offset: int, instructions: list[dis.Instruction], follow: list[set[int]]
 ) -> frozenset[str]:
+    """Compute `live_after` by backward data-flow analysis. `follow` has the successors of each instruction."""
     if _sees_all(instructions):
         own = code.co_varnames + code.co_cellvars + code.co_freevars
         return frozenset(own if code.co_flags & inspect.CO_OPTIMIZED else code.co_names)
@@ -58,7 +64,11 @@ def _live_after(
 
 
 def set_by_next_step(code: CodeType, head: int) -> frozenset[str]:
-    """Return the variables that are read before they are assigned only after an exception, or a loop without steps."""
+    """Return the variables that are live at `head`, but that the next step normally assigns before it reads them.
+
+    "Normally" assumes that the next step takes place, that no exception is raised, and that every ``for`` loop runs at
+    least once.
+    """
     instructions, follow = _flow(code)
     follow = [{at for at in some if instructions[at].opname != "PUSH_EXC_INFO"} for some in follow]
     for at, instruction in enumerate(instructions):
@@ -73,7 +83,7 @@ def set_by_next_step(code: CodeType, head: int) -> frozenset[str]:
 
 
 def _sees_all(instructions: list[dis.Instruction]) -> bool:
-    """Return whether a function may read its variables by their names."""
+    """Return whether a function may look up its variables dynamically, for example through `locals` or `eval`."""
     return any(
         (one.opname == "LOAD_GLOBAL" and one.argval in SEE_ALL)
         or (one.opname == "LOAD_NAME" and one.argval in (*SEE_ALL, "globals"))
@@ -83,13 +93,13 @@ def _sees_all(instructions: list[dis.Instruction]) -> bool:
 
 @lru_cache(256)
 def rebound_after(code: CodeType, offset: int) -> frozenset[str]:
-    """Return the variables that inner functions see and that may be assigned after an instruction."""
+    """Return the variables in closure cells that may be assigned after the instruction at `offset`."""
     return assigned_after(code, offset).intersection(code.co_cellvars + code.co_freevars)
 
 
 @lru_cache(256)
 def assigned_after(code: CodeType, offset: int) -> frozenset[str]:
-    """Return the variables that may be assigned after an instruction."""
+    """Return the variables that may be assigned after the instruction at `offset`."""
     instructions, follow = _flow(code)
     todo = list(follow[_place(code, offset)])
     seen: set[int] = set()
@@ -109,21 +119,23 @@ _LOADS = ("LOAD_", "PUSH_NULL", "KW_NAMES", "PRECALL", "BUILD_TUPLE", "BUILD_LIS
 
 @lru_cache(256)
 def begins_with_receive(code: CodeType, loop: int, offset: int) -> bool:
-    """Return whether the current call receives a value, and a step has done nothing before.
+    """Return whether the current call is a receive, and is the first thing that the step does.
+
+    Probes and waits count as receives. Only loads of the call's arguments may precede the call.
 
     Parameters
     ----------
     loop
-        The offset of the instruction that begins each step.
+        The head of the loop.
     offset
         The offset of the current instruction.
     """
     instructions, _ = _flow(code)
     start, here = _place(code, loop) + 1, _place(code, offset)
-    if here <= start or not instructions[start].opname.startswith("STORE_FAST"):  # the number of the step
+    if here <= start or not instructions[start].opname.startswith("STORE_FAST"):  # it stores the loop variable
         return False
     before = instructions[start + 1 : here]
-    if any(one.is_jump_target for one in before):  # an inner loop may have come back here
+    if any(one.is_jump_target for one in before):  # an inner loop may have jumped back, after doing other work
         return False
     called = [one.argval for one in before if _loads_method(one)][-1:]
     return not _RECEIVES.isdisjoint(called) and all(one.opname.startswith(_LOADS) for one in before)
@@ -138,14 +150,14 @@ def _loads_method(instruction: dis.Instruction) -> bool:
 
 @lru_cache(256)
 def assigned(code: CodeType) -> frozenset[str]:
-    """Return the variables of the functions around it that a function assigns, by ``nonlocal``."""
+    """Return the variables of enclosing functions that `code` assigns through ``nonlocal``."""
     stores = {one.argval for one in instructions_of(code) if one.opname == "STORE_DEREF"}
     return frozenset(stores.intersection(code.co_freevars))
 
 
 @lru_cache(256)
 def name_of_loop(code: CodeType, offset: int) -> str:
-    """Return a name for the call of ``comm.steps`` that is being made: which one it is in its function."""
+    """Return a name for the call of ``steps`` at `offset`, such as "loop 1 of 2 in main"."""
     calls = [
         instruction.offset
         for instruction in instructions_of(code)
@@ -157,7 +169,10 @@ def name_of_loop(code: CodeType, offset: int) -> str:
 
 @lru_cache(256)
 def _flow(code: CodeType) -> tuple[list[dis.Instruction], list[set[int]]]:
-    """Return all instructions, and the places of the possible successors of each, including exception handlers."""
+    """Return the control-flow graph: all instructions, and for each the indices of its possible successors.
+
+    The successors of an instruction include its exception handler.
+    """
     instructions = instructions_of(code)
     place = {instruction.offset: at for at, instruction in enumerate(instructions)}
     follow: list[set[int]] = [set() for _ in instructions]
@@ -185,7 +200,7 @@ def _accesses(instruction: dis.Instruction) -> tuple[frozenset[str], frozenset[s
 
 
 def code_within(code: CodeType) -> Iterator[CodeType]:
-    """Yield the code of all functions and classes that a function defines."""
+    """Yield the code of all functions and classes that are defined within `code`, at any depth."""
     for one in code.co_consts:
         if isinstance(one, CodeType):
             yield one
@@ -215,9 +230,11 @@ _SHORT = 8
 
 
 def _goes_on_at(code: CodeType, index: int) -> object:
-    """Return what tells where a program goes on from an instruction, without jumps and the end of the loop itself.
+    """Return a key for the code that runs from the instruction at `index`. Equal keys mean the same continuation.
 
-    Compilers copy a short way to a return. The instructions of the copies are equal.
+    Unconditional jumps and the cleanup at the end of a loop are skipped. The key is normally the index of the next
+    instruction after those. But the compiler may duplicate a short block that ends in a return, instead of jumping to
+    it. The key of such a block is its sequence of instructions, which is equal for all copies.
     """
     instructions, follow = _flow(code)
     while instructions[index].opname in _JOINS or instructions[index].opname.startswith(_ALWAYS_JUMP):
@@ -233,47 +250,55 @@ def _goes_on_at(code: CodeType, index: int) -> object:
 
 
 def _place(code: CodeType, offset: int) -> int:
-    """Return the place of the instruction at an offset, which may lie in the cache behind it."""
+    """Return the index of the instruction at `offset`. The offset may point into the instruction's inline cache."""
     instructions, _ = _flow(code)
     return max(at for at, instruction in enumerate(instructions) if instruction.offset <= offset)
 
 
 def _end(code: CodeType, head: int) -> object:
-    """Return what tells where a program goes on after the last step of a loop."""
+    """Return the key of the code that runs after the last step of the loop at `head`."""
     instructions, _ = _flow(code)
     return _goes_on_at(code, _place(code, instructions[_place(code, head)].argval))
 
 
 def is_left_as_at_its_end(code: CodeType, head: int, offset: int) -> bool:
-    """Tell whether a loop that is left at `offset` goes on where it does after its last step.
+    """Return whether a loop that is left at `offset` continues with the same code as after its last step.
 
-    A `break` does, unless the loop has an `else`. `return` and exceptions do not.
+    That is true of a `break`, unless the loop has an `else`. It is not true of a `return` or an exception.
 
     Parameters
     ----------
     code
         The code of the function.
     head
-        The offset of the instruction that asks for the next step.
+        The offset of the instruction that fetches the next step.
     offset
         The offset of the instruction that leaves the loop.
     """
-    is_closed = _flow(code)[0][_place(code, offset)].opname in ("YIELD_VALUE", "RESUME")  # a generator
+    is_closed = _flow(code)[0][_place(code, offset)].opname in ("YIELD_VALUE", "RESUME")  # a generator being closed
     return not is_closed and _end(code, head) == _goes_on_at(code, _place(code, offset))
 
 
 def is_left_on_purpose(code: CodeType, offset: int) -> bool:
-    """Tell whether a loop that is left at `offset` is left by `break` or `return`, and not by an exception."""
+    """Return whether a loop is left at `offset` by `break` or `return`, and not by an exception.
+
+    Both statements discard the loop's iterator with ``POP_TOP``.
+    """
     return _flow(code)[0][_place(code, offset)].opname == "POP_TOP"
 
 
 @lru_cache(256)
 def last_exit(code: CodeType, head: int) -> int:
-    """Return the last line of a loop from which a step may come to a `break` or `return` that leaves the loop."""
-    if code.co_flags & inspect.CO_GENERATOR:  # its caller may close it
+    """Return the last line in the loop at `head` from which a step can still reach a `break` or `return` out of it.
+
+    The result is 0 if the loop has no such exit, and `sys.maxsize` if the function is a generator.
+    """
+    if code.co_flags & inspect.CO_GENERATOR:  # the caller may close the generator, which leaves the loop
         return sys.maxsize
     instructions, follow = _flow(code)
     first, depths, handlers = _place(code, head), _depths(code), _handlers(code)
+    # Search forward through one step, recording predecessors. The loop has been left when its iterator is no longer on
+    # the stack. Then search backward from the exits.
     before: dict[int, list[int]] = {first + 1: []}
     todo, exits = [first + 1], []
     while todo:
@@ -295,8 +320,8 @@ def last_exit(code: CodeType, head: int) -> int:
 
 @lru_cache(256)
 def may_be_left_otherwise(code: CodeType, head: int) -> bool:
-    """Tell whether the program may leave a loop, and go on elsewhere than after its last step."""
-    if code.co_flags & inspect.CO_GENERATOR:  # its caller may close it
+    """Return whether the program may leave the loop at `head` and continue with other code than after its last step."""
+    if code.co_flags & inspect.CO_GENERATOR:  # the caller may close the generator, which leaves the loop
         return True
     instructions, follow = _flow(code)
     first, end, depths, handlers = _place(code, head), _end(code, head), _depths(code), _handlers(code)
@@ -317,13 +342,13 @@ def may_be_left_otherwise(code: CodeType, head: int) -> bool:
 
 @lru_cache(256)
 def may_catch(code: CodeType, offset: int) -> bool:
-    """Tell whether a function may go on after an exception in the call at `offset`."""
+    """Return whether a function may catch an exception from the call at `offset`, and continue without raising."""
     handlers = _handlers(code)
     return any(_may_return(code, to) for to in _flow(code)[1][_place(code, offset)] if to in handlers)
 
 
 def _may_return(code: CodeType, start: int) -> bool:
-    """Tell whether a way leads from an instruction to a return, and not only to an exception."""
+    """Return whether some path from the instruction with the index `start` leads to a return."""
     instructions, follow = _flow(code)
     todo, seen = [start], set[int]()
     while todo:
@@ -336,13 +361,16 @@ def _may_return(code: CodeType, start: int) -> bool:
 
 
 def _handlers(code: CodeType) -> dict[int, tuple[int, int]]:
-    """Return the places of the exception handlers: how many values an exception leaves on the stack, and adds."""
+    """Map the index of each exception handler to the depth to which the stack is unwound, and the number of pushes.
+
+    Before it enters the handler, the interpreter pushes the exception, and for some handlers also the current offset.
+    """
     table = dis._parse_exception_table(code)  # type: ignore[attr-defined]
     return {_place(code, entry.target): (entry.depth, entry.lasti + 1) for entry in table}
 
 
 def _depths(code: CodeType) -> dict[int, int]:
-    """Return how many values are on the stack before each instruction that can be reached."""
+    """Return the depth of the value stack before each reachable instruction, by index."""
     instructions, follow = _flow(code)
     depths, handlers, todo = {0: 0}, _handlers(code), [0]
     while todo:
@@ -361,7 +389,10 @@ def _is_anonymous(code: CodeType) -> bool:
 
 @lru_cache(256)
 def is_loop(code: CodeType, offset: int) -> bool:
-    """Return whether a ``for`` loop asks for its iterator at `offset`."""
+    """Return whether the instruction at `offset` gets the iterator of a ``for`` statement.
+
+    Loops in comprehensions and in asynchronous functions do not count.
+    """
     if code.co_flags & _ASYNCHRONOUS or _is_anonymous(code):
         return False
     here = [one.opname for one in instructions_of(code) if one.offset >= offset and one.opname != "EXTENDED_ARG"]
@@ -370,9 +401,10 @@ def is_loop(code: CodeType, offset: int) -> bool:
 
 @lru_cache(256)
 def iterated_over(code: CodeType, offset: int) -> tuple[str, ...]:
-    """Return the name of what a ``for`` loop iterates over, or of the function that makes it, in its parts.
+    """Return the parts of the dotted name that a ``for`` loop iterates over, or calls to get its iterable.
 
-    `offset` is that of the instruction which asks for the next item. The result is empty if there is no name.
+    For ``for step in comm.steps(9)``, the result is ``("comm", "steps")``. It is empty if the expression does not begin
+    with a name. `offset` is the head of the loop.
     """
     instructions, _ = _flow(code)
     at = _place(code, offset)
@@ -393,7 +425,7 @@ def iterated_over(code: CodeType, offset: int) -> tuple[str, ...]:
 
 @lru_cache(256)
 def variables_of_loops(code: CodeType, offset: int) -> tuple[str, ...]:
-    """Return the variables of the ``for`` loops around an instruction."""
+    """Return the loop variables of all ``for`` loops that enclose the instruction at `offset`."""
     instructions = instructions_of(code)
     names: list[str] = []
     for at, one in enumerate(instructions):
@@ -407,14 +439,17 @@ def variables_of_loops(code: CodeType, offset: int) -> tuple[str, ...]:
 
 
 def _stored_by(store: dis.Instruction) -> tuple[str, ...]:
-    """Return the variables that an instruction assigns. From Python 3.13 on, it may name two."""
+    """Return the variables that a store instruction assigns. Since Python 3.13, one instruction may name two."""
     variables = store.argval if isinstance(store.argval, tuple) else (store.argval,)
     return variables[: store.opname.count("STORE_")]
 
 
 @lru_cache(256)
 def targets_of_loop(code: CodeType, head: int) -> tuple[str, ...]:
-    """Return the variables to which the ``for`` loop at `head` assigns an item. Empty: not only to variables."""
+    """Return the variables to which the ``for`` loop at `head` assigns each item.
+
+    The result is empty if any target is not a plain variable, as in ``for self.step in ...``.
+    """
     following = (one for one in instructions_of(code) if one.offset >= head and one.opname != "EXTENDED_ARG")
     if getattr(next(following, None), "opname", "") != "FOR_ITER":
         return ()

@@ -1,4 +1,8 @@
-"""Test what rests on the internals of CPython before its use: a new Python gets a refusal, and no wrong result."""
+"""Test each use of CPython's internals first, so that an unsupported Python gives an error and not a wrong result.
+
+taskgraph relies on details that any release of Python may change, such as bytecode and the layout of sets. Each such
+feature is declared as an `Internal` with a small self-test, which runs once, when the feature is first needed.
+"""
 
 from __future__ import annotations
 
@@ -12,16 +16,17 @@ from taskgraph.errors import UsageError
 
 @dataclass(frozen=True)
 class Internal:
-    """Something that taskgraph does although Python does not promise that it works.
+    """A feature of taskgraph that relies on behavior that Python does not guarantee.
 
     Attributes
     ----------
     name
-        What it is, to complete "taskgraph cannot ...".
+        Describes the feature, in words that complete "taskgraph cannot ...".
     instead
-        What a program can do without it.
+        The workaround that the error message suggests.
     trial
-        Does it once, and returns whether the result is right. It may also raise anything.
+        The self-test. It uses the feature once, and returns whether the result is right. Any exception counts as a
+        failure.
     """
 
     name: str
@@ -30,7 +35,7 @@ class Internal:
 
     @cached_property
     def failure(self) -> str | None:
-        """Why it does not work on this Python, or None."""
+        """A message that says why the feature does not work on this Python, or None if it works."""
         try:
             if self.trial():
                 return None
@@ -40,6 +45,6 @@ class Internal:
         return f"taskgraph cannot {self.name} on Python {platform.python_version()} (its test gave {found})"
 
     def require(self) -> None:
-        """Raise `UsageError` unless it works."""
+        """Raise `UsageError` unless the feature works on this Python."""
         if self.failure:
             raise UsageError(f"{self.failure}: {self.instead}, or use Python 3.11 to 3.14")

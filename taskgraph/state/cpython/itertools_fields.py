@@ -1,4 +1,8 @@
-"""Copy the iterators of `itertools` field by field. Since Python 3.14 they have no pickles."""
+"""Copy the iterators of `itertools` field by field, because they cannot be pickled since Python 3.14.
+
+The fields of an iterator's C struct are read with `ctypes`. To rebuild the iterator, a sample of the same type is
+created, and its fields are overwritten. A self-test checks the assumed layout of each type before its first use.
+"""
 
 from __future__ import annotations
 
@@ -33,9 +37,11 @@ _LAYOUTS: dict[str, tuple[str, Callable[[], Any]]] = {
     "starmap": ("OO", lambda: itertools.starmap(operator.add, [(1, 2), (3, 4), (5, 6), (7, 8)])),
     "takewhile": ("OOn", lambda: itertools.takewhile(bool, [1, 2, 3, 4, 0, 5])),
 }
-"""The fields of each type, a word each, and a sample.
+"""For each type, the layout of its C struct after the object header, and a function that creates a sample.
 
-O: an object or NULL. n: a number. i: an int of C. a: an array of numbers. -: what any object of the type may have.
+Each character describes a field of one machine word. ``O`` is a pointer to an object, or NULL. ``n`` is a
+``Py_ssize_t``, ``i`` is a C ``int``, and ``a`` is a pointer to an array of ``Py_ssize_t``. ``-`` is a field that is not
+copied, because the sample's value works for any iterator of the type.
 """
 
 _WORD = ctypes.sizeof(ctypes.c_void_p)
@@ -46,12 +52,12 @@ _release = ctypes.PYFUNCTYPE(None, ctypes.c_void_p)(("Py_DecRef", ctypes.pythona
 
 
 def reduce_iterator(iterator: Any) -> tuple[Any, ...]:
-    """Return how to make an iterator of `itertools` again at its position.
+    """Return a function and arguments that recreate `iterator` at its current position, as ``__reduce__`` would.
 
     Raises
     ------
     TypeError
-        That is not possible for its type.
+        Iterators of this type cannot be copied.
     """
     name = "count" if isinstance(iterator, itertools.count) else type(iterator).__name__
     if name not in _LAYOUTS:
@@ -76,6 +82,7 @@ def _copying(name: str) -> Internal:
 
 
 def _copies(name: str) -> bool:
+    """Test the layout of the type `name`: a sample that is copied repeatedly must yield the same items as usual."""
     layout, make = _LAYOUTS[name]
     sample = make()
     if type(sample).__basicsize__ != object.__basicsize__ + len(layout) * _WORD:
@@ -89,26 +96,33 @@ def _copies(name: str) -> bool:
 
 
 def _places(name: str, iterator: object) -> list[tuple[str, int]]:
+    """Return the layout character and the address of each field of `iterator` that is copied."""
     first = id(iterator) + object.__basicsize__
     return [(kind, first + at * _WORD) for at, kind in enumerate(_LAYOUTS[name][0]) if kind != "-"]
 
 
 def _fields(name: str, iterator: object) -> tuple[Any, ...]:
-    """Return the name, the numbers and the objects. The last number tells which objects are NULL."""
+    """Return `name`, a tuple of the numeric fields and arrays, and then each object that `iterator` points to.
+
+    The last item of the tuple has a flag for each object, which is True if the pointer is NULL.
+    """
     places = _places(name, iterator)
-    # No address becomes an object unless the iterator itself names that object.
+    # Addresses are looked up among the iterator's referents, so a wrong layout raises KeyError instead of crashing.
     known = {None: None} | {id(one): one for one in gc.get_referents(iterator)}
     addresses = [ctypes.c_void_p.from_address(place).value for kind, place in places if kind == "O"]
     objects = [known[address] for address in addresses]
     numbers: list[Any] = [_NUMBERS[kind].from_address(place).value for kind, place in places if kind in _NUMBERS]
     arrays = [ctypes.POINTER(ctypes.c_ssize_t).from_address(place) for kind, place in places if kind == "a"]
-    if arrays:  # the indices into the pools of a product, or into one pool of which numbers[0] are chosen
+    # The arrays hold indices. A product has one for each of its input sequences. The other types choose numbers[0]
+    # elements from one sequence, and have an array of that length. Permutations also have one index for each element.
+    if arrays:
         lengths = {"product": [len(objects[0] or ())], "permutations": [len(objects[0] or ()), numbers[0]]}
         numbers += [tuple(one[:n]) for one, n in zip(arrays, lengths.get(name, numbers[:1]), strict=True)]
     return name, (*numbers, tuple(address is None for address in addresses)), *_own(name, objects)
 
 
 def _made(name: str, numbers: tuple[Any, ...], *objects: Any) -> Any:
+    """Create a sample iterator of the type `name`, and overwrite its fields with a result of `_fields`."""
     made = _LAYOUTS[name][1]()
     places = _places(name, made)
     *plain, missing = numbers
@@ -131,5 +145,5 @@ def _made(name: str, numbers: tuple[Any, ...], *objects: Any) -> Any:
 
 
 def _own(name: str, objects: list[Any]) -> list[Any]:
-    """Return the objects, with a copy of the list to which a `cycle` adds its elements."""
+    """Return `objects`. For a `cycle`, copy its list of saved elements, so that two iterators do not append to it."""
     return [objects[0], list(objects[1])] if name == "cycle" else objects

@@ -1,4 +1,8 @@
-"""Read in bytecode which names a function uses, and for what."""
+"""Find out from bytecode which names a function uses, and whether it reads, assigns or imports them.
+
+These queries let taskgraph find the variables that a function can reach or change, without running the function and
+without its source.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +17,12 @@ from taskgraph.state.cpython.bytecode import ATTRIBUTE_LOADS, instructions_of, n
 
 
 def constants_loaded(code: types.CodeType) -> list[object]:
-    """Return the constants that a function uses. Its docstring is none of them."""
+    """Return the constants that a function loads. Unlike ``co_consts``, these do not include its docstring."""
     return [argument for name, argument in _operations(code) if name == "LOAD_CONST"]
 
 
 def globals_read(code: types.CodeType) -> Iterator[tuple[str, str | None]]:
-    """Yield each global variable that code reads, and the attribute that it reads of it at once, or None."""
+    """Yield each global variable that `code` reads, with an attribute: "b" for ``a.b``, and None for a bare ``a``."""
     for (name, variable), (then, attribute) in pairwise(_operations(code)):
         if name == "LOAD_GLOBAL":
             yield variable, attribute if then in ATTRIBUTE_LOADS else None
@@ -30,7 +34,7 @@ def globals_loaded(code: types.CodeType) -> list[str]:
 
 
 def modules_imported(codes: Iterable[types.CodeType]) -> list[types.ModuleType]:
-    """Return the loaded modules that some functions import by an absolute name."""
+    """Return the modules that `codes` import by an absolute name, as far as they are already loaded."""
     names = sorted(names_of(occurrences(codes, "IMPORT_NAME")))
     return [sys.modules[name] for name in names if issubclass(type(sys.modules.get(name)), types.ModuleType)]
 
@@ -46,19 +50,19 @@ def globals_assigned(code: types.CodeType) -> set[str]:
 
 
 def globals_given_attributes(code: types.CodeType) -> set[str]:
-    """Return the global variables of which a function assigns an attribute."""
+    """Return the global variables on which a function sets an attribute, such as `config` in ``config.rate = 1``."""
     pairs = pairwise(_operations(code) if any(occurrences([code], "STORE_ATTR")) else [])
     return {variable for (name, variable), (then, _) in pairs if (name, then) == ("LOAD_GLOBAL", "STORE_ATTR")}
 
 
 def attributes_assigned(code: types.CodeType) -> set[str]:
-    """Return the names of the attributes that code assigns, of whatever object."""
+    """Return the names of the attributes that `code` assigns on any object."""
     return set(names_of(occurrences([code], "STORE_ATTR")))
 
 
 @cache
 def attributes_extended(code: types.CodeType) -> set[str]:
-    """Return the attributes to which code adds a list or a tuple that it spells out, as in ``self.losses += [x]``."""
+    """Return the attributes that `code` extends with a list or tuple literal, as in ``self.losses += [x]``."""
     found = instructions_of(code)
     return {
         store.argval
@@ -70,7 +74,11 @@ def attributes_extended(code: types.CodeType) -> set[str]:
 
 @cache
 def attributes_needed(method: types.CodeType) -> set[str]:
-    """Return the attributes of ``self`` that a method reads, except those that it also sets or asks for by name."""
+    """Return the attributes of ``self`` that must exist before `method` runs.
+
+    These are the attributes that it reads, except those that it also assigns, or may pass as a string to `hasattr`,
+    `getattr` or `setattr`.
+    """
     if not method.co_argcount:
         return set()
     pairs = pairwise(instructions_of(method))
@@ -85,7 +93,10 @@ def attributes_needed(method: types.CodeType) -> set[str]:
 
 
 def names_used(code: types.CodeType, names: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the attributes that code reads or imports, and the own names of the functions that it reads in `names`."""
+    """Yield the attribute names that `code` reads or imports, and the names of the global functions that it uses.
+
+    `names` is the namespace of its module. A function or class is reported by its ``__name__``, and not by an alias.
+    """
     for name, argument in _operations(code):
         if name in (*ATTRIBUTE_LOADS, "IMPORT_FROM"):
             yield argument
@@ -97,14 +108,17 @@ _NAMED = types.FunctionType, types.BuiltinFunctionType, type
 
 
 def targets_of_import(frame: types.FrameType) -> list[tuple[str, str]]:
-    """Return the pairs of ``name as target`` of the import that a frame executes. `__import__` is not told them."""
+    """Return the pairs ``(name, target)`` of the statement ``from ... import name as target`` that `frame` executes.
+
+    They are read from the bytecode, because `__import__` does not receive the targets.
+    """
     following = _operations(frame.f_code, after=frame.f_lasti)
     own = takewhile(lambda one: one[0] in ("IMPORT_FROM", "STORE_NAME", "STORE_GLOBAL"), following)
     return [(imported, target) for (name, imported), (_, target) in pairwise(own) if name == "IMPORT_FROM"]
 
 
 def may_wait_for_lock(frame: types.FrameType) -> bool:
-    """Return whether a frame enters a ``with``, or calls a method `acquire`."""
+    """Return whether `frame` is currently entering a ``with`` block, or calling a method named `acquire`."""
     begun = list(takewhile(lambda one: one.offset <= frame.f_lasti, instructions_of(frame.f_code)))
     is_acquired = begun[-1].opname.startswith("CALL") and any(one.argval == "acquire" for one in begun[-5:])
     enters = [(one.opname, one.argrepr) for one in begun[-2:-1]] == [("LOAD_SPECIAL", "__enter__")]  # since 3.14
@@ -112,13 +126,17 @@ def may_wait_for_lock(frame: types.FrameType) -> bool:
 
 
 def _operations(code: types.CodeType, after: int = -1) -> list[tuple[str, Any]]:
-    """Return the name and the argument of each instruction."""
+    """Return the operation name and the argument of each instruction whose offset is greater than `after`."""
     following = (one for one in instructions_of(code) if one.offset > after)
     return [(one.opname, one.argval) for one in following if one.opname != "EXTENDED_ARG"]
 
 
 def objects_loaded(codes: Iterable[types.CodeType], names: Mapping[str, Any]) -> Iterator[object]:
-    """Yield what a function and those within it use of their module, and of other modules, as `np.random.normal`."""
+    """Yield the global objects that `codes` load, including attributes of modules, such as `np.random.normal`.
+
+    `codes` are a function and the functions nested in it, and `names` is the namespace of their module. One value is
+    yielded for each instruction: None if the instruction loads no known object.
+    """
     shared: dict[str, object] = {}
     for code in codes:
         own: dict[str, object] = {}
@@ -142,7 +160,10 @@ def objects_loaded(codes: Iterable[types.CodeType], names: Mapping[str, Any]) ->
 
 
 def changed_outside(code: types.CodeType, function: types.CodeType) -> str | None:
-    """Return a variable outside of a function that its code, or that of a function within it, assigns."""
+    """Return the name of a global variable, or of a variable enclosing `function`, that `code` assigns, or None.
+
+    `code` is the code of `function` itself, or of a function nested in it.
+    """
     for name, argument in _operations(code):
         if name == "STORE_GLOBAL" or (name == "STORE_DEREF" and argument in function.co_freevars):
             return str(argument)
@@ -150,7 +171,10 @@ def changed_outside(code: types.CodeType, function: types.CodeType) -> str | Non
 
 
 def changed_argument(code: types.CodeType) -> str | None:
-    """Return an attribute of an argument that a function assigns. An argument that it assigns itself does not count."""
+    """Return an argument's attribute that a function assigns, such as "self.calls", or None.
+
+    An argument is ignored if the function rebinds its name, since the name may then refer to another object.
+    """
     instructions = _operations(code)
     assigned = {argument for name, argument in instructions if name in ("STORE_FAST", "STORE_DEREF")}
     arguments = set(code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]) - assigned

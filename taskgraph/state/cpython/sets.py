@@ -1,4 +1,9 @@
-"""Read and restore the layout of sets, if this Python has the layout that `taskgraph._native.state.sets` knows."""
+"""Save and restore the layout of a set's hash table, so that a restored set iterates in the same order.
+
+The order of a set depends on its history of insertions and removals, so adding the same elements to a new set is not
+enough. `taskgraph._native.state.sets` accesses the table directly. The wrappers here first check that this works on the
+running Python.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +12,7 @@ from typing import Any
 
 from taskgraph.state.cpython.internal import Internal
 
-with suppress(ImportError):  # the build leaves it out if a new Python does not compile it
+with suppress(ImportError):  # the build omits this extension if it does not compile with a new Python
     from taskgraph._native.state import sets
 
 
@@ -27,12 +32,12 @@ SETS = Internal("keep the order of a set", "use a dictionary or a list", _keeps_
 
 
 def layout_of(elements: set[Any] | frozenset[Any]) -> bytes:
-    """Return where the elements of a set lie, for `fill_set`."""
+    """Return the positions of a set's elements in its hash table, encoded for `fill_set`."""
     SETS.require()
     return sets.layout_of(elements)
 
 
 def fill_set(elements: set[Any] | frozenset[Any], values: list[Any], layout: bytes) -> None:
-    """Put values into an empty set, as they lay in the set that `layout_of` has seen."""
+    """Put `values` into the empty set `elements`, at the positions that `layout_of` has recorded in `layout`."""
     SETS.require()
     sets.fill_set(elements, values, layout)

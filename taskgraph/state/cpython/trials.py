@@ -1,4 +1,7 @@
-"""Try what each loop needs of the interpreter: reading bytecode, and exchanging the content of objects."""
+"""Test the CPython internals that every loop needs: reading bytecode, and swapping the contents of two objects.
+
+`taskgraph.run` and `taskgraph.steps` call `require_loops` first, so that they fail early on an unsupported Python.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from taskgraph.state.cpython import flow, names
 from taskgraph.state.cpython.internal import Internal
 from taskgraph.state.cpython.use import use_of
 
-# As text, so that no tool rewrites it.
+# The sample is a string, so that no tool can rewrite its code and change the expected results.
 _SAMPLE = """
 def sample(owner, steps):
     unread, total = 1, start
@@ -25,7 +28,7 @@ def sample(owner, steps):
 
 
 class _Steps:
-    """Notes where its caller asks for the iterator, and for a step."""
+    """An endless iterator that records the bytecode offsets at which its caller calls `__iter__` and `__next__`."""
 
     def __init__(self, offsets: list[int]) -> None:
         self._offsets = offsets

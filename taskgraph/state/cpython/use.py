@@ -1,4 +1,8 @@
-"""Tell by which names code may read and change objects. This is rough, but quick enough for thousands of functions."""
+"""Summarize the names through which a function may read and change objects.
+
+The search for state inside libraries has to examine thousands of functions. So this analysis is fast but approximate:
+it collects names from the bytecode, and does not work out which object each name refers to.
+"""
 
 from __future__ import annotations
 
@@ -14,22 +18,23 @@ from taskgraph.state.cpython.flow import code_within
 
 
 class Use(NamedTuple):
-    """What a function does, with the functions within it.
+    """A summary of what a function and the functions nested in it may do.
 
     Attributes
     ----------
     names
-        The global variables and the attributes that it uses.
+        The names of the global variables and attributes that the function uses.
     imports
         The modules that it imports.
     assigned, assigned_globals
-        The attributes, and the global variables, that it assigns or deletes.
+        The attributes and the global variables, respectively, that it assigns or deletes.
     assigned_elsewhere
-        Those attributes without the ones of `self`.
+        The attributes that it assigns or deletes on objects other than `self`.
     assigns_by_text
-        Whether it may assign attributes whose names it computes.
+        Whether it may assign attributes whose names are given as strings, as with `setattr`. If so, each string
+        constant that is an identifier counts as a used and assigned attribute.
     changes_items
-        Whether it may change a container.
+        Whether it may modify a container in place.
     """
 
     names: frozenset[str]
@@ -46,7 +51,7 @@ CHANGING = frozenset({
     "popleft", "remove", "reverse", "rotate", "setdefault", "sort", "subtract", "update", "move_to_end", "heappush",
     "heappop", "insort", "shuffle", "copyto",
 })  # fmt: skip
-"""Methods and functions that change a container."""
+"""The names of methods and functions that modify a container in place."""
 
 _IN_PLACE = range(13, 26)
 """With these arguments, ``BINARY_OP`` stands for an operator such as ``+=``."""
@@ -54,7 +59,7 @@ _IN_PLACE = range(13, 26)
 
 @lru_cache(20_000)
 def use_of(function: types.CodeType) -> Use:
-    """Return what the code of a function does."""
+    """Return the summary of what the code object `function` may do."""
     codes = [function, *code_within(function)]
     names = frozenset(name for code in codes for name in code.co_names)
     texts = frozenset(one for code in codes for one in code.co_consts if isinstance(one, str) and one.isidentifier())
@@ -75,14 +80,15 @@ def use_of(function: types.CodeType) -> Use:
 
 
 class Access(NamedTuple):
-    """What code does with a variable or an attribute.
+    """What some code does with a variable or an attribute.
 
     Attributes
     ----------
     reads
-        Whether it uses the value for anything but to update it. A statistic such as ``calls += 1`` is never read.
+        Whether the code uses the value for anything except updating it. A statistic that is only incremented, as in
+        ``calls += 1``, does not count as read.
     accumulates
-        Whether it assigns the variable after it has loaded it, as a counter does.
+        Whether the code assigns the variable after loading it, as it would for a counter.
     """
 
     reads: bool
@@ -93,14 +99,15 @@ _ADDING = frozenset({"add", "append", "appendleft", "extend"})
 
 
 def access_to(name: str, functions: Iterable[types.CodeType]) -> Access:
-    """Return what some functions do with the variables and attributes that have a name."""
+    """Return what `functions` do with all variables and attributes that are called `name`."""
     reads = accumulates = False
     for code in {one for function in functions for one in (function, *code_within(function))}:
         if name not in (*code.co_names, *code.co_freevars):
             continue
         instructions = [one for one in instructions_of(code) if one.opname != "EXTENDED_ARG"]
         stores = [one for one in instructions if one.opname.startswith("STORE_")]
-        # In ``a.n += 1`` and ``a.n[key] = 1`` the load begins at the same place of the source as the store.
+        # In ``a.n += 1`` and ``a.n[key] = 1`` the load starts at the same source position as the store. Such a load
+        # only serves the update, so it is not a read.
         targets = {_start_of(one) for one in stores} - {None}
         for one, following in pairwise(instructions):
             if one.opname.startswith("LOAD_") and one.opname != "LOAD_CONST" and one.argval == name:
