@@ -21,7 +21,7 @@ from typing import NamedTuple
 from taskgraph.state.cpython.bytecode import ATTRIBUTE_LOADS, instructions_of
 
 _OVERWRITING_METHODS = ("clear", "fill", "fill_", "zero_", "copy_", "load_state_dict", "seed")
-_FORM = ("shape", "dtype", "ndim", "size", "device")
+_METADATA = ("shape", "dtype", "ndim", "size", "device")
 _PART_METHODS = ("parameters", "named_parameters", "buffers", "named_buffers", "state_dict", "items", "values")
 """Methods that return parts of an object without reading the values in those parts."""
 _OVERWRITING_CALLS = ("copy_", "load_state_dict", "vector_to_parameters", "copyto")
@@ -110,14 +110,14 @@ def _uses_of_parameter(code: CodeType, name: str) -> Iterator[AttributeUse]:
         if instruction.argval != name or instruction.opcode not in (*dis.haslocal, *dis.hasfree):
             continue
         if instruction.offset % 2:
-            instructions[at] = _with_own_source(instructions, at)
+            instructions[at] = _with_corrected_span(instructions, at)
         if not instruction.opname.startswith("LOAD_FAST") or instructions[at + 1].opname == "STORE_FAST":
             yield AttributeUse()  # rebound, aliased or captured by an inner function, so assume that it is read
         elif (use := _use_at(code, instructions, at)) is not None:
             yield use._replace(is_doubtful=use.is_doubtful or (use.overwrites and has_branched))
 
 
-def _with_own_source(instructions: Sequence[dis.Instruction], at: int) -> dis.Instruction:
+def _with_corrected_span(instructions: Sequence[dis.Instruction], at: int) -> dis.Instruction:
     """Return the load at the index `at`, which is the second half of a superinstruction, with its span corrected.
 
     Python 3.13 merges two loads into one instruction, which has only the span of the first. The second variable is
@@ -147,7 +147,7 @@ def _use_at(code: CodeType, instructions: Sequence[dis.Instruction], at: int) ->
             is_exact = is_exact and before.opname == "LOAD_CONST" and isinstance(before.argval, int | str)
             label = f"[{before.argval!r}]"
         elif instruction.opname in (*ATTRIBUTE_LOADS, "STORE_ATTR"):
-            if instruction.argval in _FORM:
+            if instruction.argval in _METADATA:
                 return None
             if instruction.argval in _OVERWRITING_METHODS:
                 return AttributeUse(tuple(labels), overwrites=True)

@@ -15,7 +15,12 @@ from typing import NamedTuple
 
 ATTRIBUTE_LOADS = ("LOAD_ATTR", "LOAD_METHOD")
 
-_PLAIN = {"LOAD_FAST_BORROW": "LOAD_FAST", "LOAD_SMALL_INT": "LOAD_CONST", "NOT_TAKEN": "NOP", "POP_ITER": "POP_TOP"}
+_OLDER_EQUIVALENTS = {
+    "LOAD_FAST_BORROW": "LOAD_FAST",
+    "LOAD_SMALL_INT": "LOAD_CONST",
+    "NOT_TAKEN": "NOP",
+    "POP_ITER": "POP_TOP",
+}
 """Maps operations that are new in Python 3.14 to older ones that are equivalent for our analyses."""
 
 
@@ -33,7 +38,7 @@ def instructions_of(code: CodeType) -> list[dis.Instruction]:
                 one._replace(opname=name, opcode=dis.opmap[name], argval=variable, offset=one.offset + at)
                 for at, (name, variable) in enumerate(zip(names, one.argval, strict=True))
             )
-        elif name := _PLAIN.get(one.opname):
+        elif name := _OLDER_EQUIVALENTS.get(one.opname):
             found.append(one._replace(opname=name, opcode=dis.opmap[name]))
         else:
             found.append(one)

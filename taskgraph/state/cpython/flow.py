@@ -101,7 +101,7 @@ def rebound_after(code: CodeType, offset: int) -> frozenset[str]:
 def assigned_after(code: CodeType, offset: int) -> frozenset[str]:
     """Return the variables that may be assigned after the instruction at `offset`."""
     instructions, follow = _flow(code)
-    todo = list(follow[_place(code, offset)])
+    todo = list(follow[_index_at(code, offset)])
     seen: set[int] = set()
     while todo:
         at = todo.pop()
@@ -131,7 +131,7 @@ def begins_with_receive(code: CodeType, loop: int, offset: int) -> bool:
         The offset of the current instruction.
     """
     instructions, _ = _flow(code)
-    start, here = _place(code, loop) + 1, _place(code, offset)
+    start, here = _index_at(code, loop) + 1, _index_at(code, offset)
     if here <= start or not instructions[start].opname.startswith("STORE_FAST"):  # it stores the loop variable
         return False
     before = instructions[start + 1 : here]
@@ -225,11 +225,11 @@ def digest_of_code(code: CodeType) -> str:
     return found.hexdigest()
 
 
-_JOINS = frozenset({"POP_TOP", "NOP", "END_FOR", "EXTENDED_ARG", "CACHE"})
-_SHORT = 8
+_SKIPPED = frozenset({"POP_TOP", "NOP", "END_FOR", "EXTENDED_ARG", "CACHE"})
+_MAX_DUPLICATED = 8
 
 
-def _goes_on_at(code: CodeType, index: int) -> object:
+def _continuation_at(code: CodeType, index: int) -> object:
     """Return a key for the code that runs from the instruction at `index`. Equal keys mean the same continuation.
 
     Unconditional jumps and the cleanup at the end of a loop are skipped. The key is normally the index of the next
@@ -237,28 +237,28 @@ def _goes_on_at(code: CodeType, index: int) -> object:
     it. The key of such a block is its sequence of instructions, which is equal for all copies.
     """
     instructions, follow = _flow(code)
-    while instructions[index].opname in _JOINS or instructions[index].opname.startswith(_ALWAYS_JUMP):
-        jumps = instructions[index].opname not in _JOINS
+    while instructions[index].opname in _SKIPPED or instructions[index].opname.startswith(_ALWAYS_JUMP):
+        jumps = instructions[index].opname not in _SKIPPED
         index = (
             next(to for to in follow[index] if instructions[to].offset == instructions[index].argval)
             if jumps
             else index + 1
         )
-    way = [(one.opname, repr(one.argval)) for one in instructions[index : index + _SHORT]]
+    way = [(one.opname, repr(one.argval)) for one in instructions[index : index + _MAX_DUPLICATED]]
     returns = next((last for last, (name, _) in enumerate(way) if name.startswith(("RETURN_", "POP_JUMP"))), None)
     return index if returns is None or not way[returns][0].startswith("RETURN_") else tuple(way[: returns + 1])
 
 
-def _place(code: CodeType, offset: int) -> int:
+def _index_at(code: CodeType, offset: int) -> int:
     """Return the index of the instruction at `offset`. The offset may point into the instruction's inline cache."""
     instructions, _ = _flow(code)
     return max(at for at, instruction in enumerate(instructions) if instruction.offset <= offset)
 
 
-def _end(code: CodeType, head: int) -> object:
+def _continuation_after(code: CodeType, head: int) -> object:
     """Return the key of the code that runs after the last step of the loop at `head`."""
     instructions, _ = _flow(code)
-    return _goes_on_at(code, _place(code, instructions[_place(code, head)].argval))
+    return _continuation_at(code, _index_at(code, instructions[_index_at(code, head)].argval))
 
 
 def is_left_as_at_its_end(code: CodeType, head: int, offset: int) -> bool:
@@ -275,8 +275,8 @@ def is_left_as_at_its_end(code: CodeType, head: int, offset: int) -> bool:
     offset
         The offset of the instruction that leaves the loop.
     """
-    is_closed = _flow(code)[0][_place(code, offset)].opname in ("YIELD_VALUE", "RESUME")  # a generator being closed
-    return not is_closed and _end(code, head) == _goes_on_at(code, _place(code, offset))
+    is_closed = _flow(code)[0][_index_at(code, offset)].opname in ("YIELD_VALUE", "RESUME")  # a generator being closed
+    return not is_closed and _continuation_after(code, head) == _continuation_at(code, _index_at(code, offset))
 
 
 def is_left_on_purpose(code: CodeType, offset: int) -> bool:
@@ -284,7 +284,7 @@ def is_left_on_purpose(code: CodeType, offset: int) -> bool:
 
     Both statements discard the loop's iterator with ``POP_TOP``.
     """
-    return _flow(code)[0][_place(code, offset)].opname == "POP_TOP"
+    return _flow(code)[0][_index_at(code, offset)].opname == "POP_TOP"
 
 
 @lru_cache(256)
@@ -296,7 +296,7 @@ def last_exit(code: CodeType, head: int) -> int:
     if code.co_flags & inspect.CO_GENERATOR:  # the caller may close the generator, which leaves the loop
         return sys.maxsize
     instructions, follow = _flow(code)
-    first, depths, handlers = _place(code, head), _depths(code), _handlers(code)
+    first, depths, handlers = _index_at(code, head), _depths(code), _handlers(code)
     # Search forward through one step, recording predecessors. The loop has been left when its iterator is no longer on
     # the stack. Then search backward from the exits.
     before: dict[int, list[int]] = {first + 1: []}
@@ -324,7 +324,12 @@ def may_be_left_otherwise(code: CodeType, head: int) -> bool:
     if code.co_flags & inspect.CO_GENERATOR:  # the caller may close the generator, which leaves the loop
         return True
     instructions, follow = _flow(code)
-    first, end, depths, handlers = _place(code, head), _end(code, head), _depths(code), _handlers(code)
+    first, end, depths, handlers = (
+        _index_at(code, head),
+        _continuation_after(code, head),
+        _depths(code),
+        _handlers(code),
+    )
     todo, seen = [first + 1], {first}
     while todo:
         at = todo.pop()
@@ -335,7 +340,7 @@ def may_be_left_otherwise(code: CodeType, head: int) -> bool:
             kept = handlers[to][0] if to in handlers else depths[to]
             if kept >= depths[first]:  # the iterator of the loop is still on the stack
                 todo += {to} - seen
-            elif _may_return(code, to) if to in handlers else _goes_on_at(code, to) != end:
+            elif _may_return(code, to) if to in handlers else _continuation_at(code, to) != end:
                 return True
     return False
 
@@ -344,7 +349,7 @@ def may_be_left_otherwise(code: CodeType, head: int) -> bool:
 def may_catch(code: CodeType, offset: int) -> bool:
     """Return whether a function may catch an exception from the call at `offset`, and continue without raising."""
     handlers = _handlers(code)
-    return any(_may_return(code, to) for to in _flow(code)[1][_place(code, offset)] if to in handlers)
+    return any(_may_return(code, to) for to in _flow(code)[1][_index_at(code, offset)] if to in handlers)
 
 
 def _may_return(code: CodeType, start: int) -> bool:
@@ -366,7 +371,7 @@ def _handlers(code: CodeType) -> dict[int, tuple[int, int]]:
     Before it enters the handler, the interpreter pushes the exception, and for some handlers also the current offset.
     """
     table = dis._parse_exception_table(code)  # type: ignore[attr-defined]
-    return {_place(code, entry.target): (entry.depth, entry.lasti + 1) for entry in table}
+    return {_index_at(code, entry.target): (entry.depth, entry.lasti + 1) for entry in table}
 
 
 def _depths(code: CodeType) -> dict[int, int]:
@@ -407,7 +412,7 @@ def iterated_over(code: CodeType, offset: int) -> tuple[str, ...]:
     with a name. `offset` is the head of the loop.
     """
     instructions, _ = _flow(code)
-    at = _place(code, offset)
+    at = _index_at(code, offset)
     before = next((one.opname for one in reversed(instructions[:at]) if one.opname != "EXTENDED_ARG"), "")
     if _is_anonymous(code) or before != "GET_ITER" or instructions[at].opname != "FOR_ITER":
         return ()  # a comprehension

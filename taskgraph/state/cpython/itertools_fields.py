@@ -47,8 +47,8 @@ copied, because the sample's value works for any iterator of the type.
 _WORD = ctypes.sizeof(ctypes.c_void_p)
 _NUMBERS: dict[str, Any] = {"n": ctypes.c_ssize_t, "i": ctypes.c_int}
 _resize = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)(("PyMem_Realloc", ctypes.pythonapi))
-_hold = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("Py_IncRef", ctypes.pythonapi))
-_release = ctypes.PYFUNCTYPE(None, ctypes.c_void_p)(("Py_DecRef", ctypes.pythonapi))
+_incref = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("Py_IncRef", ctypes.pythonapi))
+_decref = ctypes.PYFUNCTYPE(None, ctypes.c_void_p)(("Py_DecRef", ctypes.pythonapi))
 
 
 def reduce_iterator(iterator: Any) -> tuple[Any, ...]:
@@ -73,15 +73,15 @@ def reduce_iterator(iterator: Any) -> tuple[Any, ...]:
 def iterator_of(name: str, numbers: tuple[Any, ...], *objects: Any) -> Any:
     """Return a new iterator with the fields that `reduce_iterator` has found."""
     _copying(name).require()
-    return _made(name, numbers, *objects)
+    return _rebuild(name, numbers, *objects)
 
 
 @cache
 def _copying(name: str) -> Internal:
-    return Internal(f"copy an itertools.{name}", "use a generator", partial(_copies, name))
+    return Internal(f"copy an itertools.{name}", "use a generator", partial(_test_layout, name))
 
 
-def _copies(name: str) -> bool:
+def _test_layout(name: str) -> bool:
     """Test the layout of the type `name`: a sample that is copied repeatedly must yield the same items as usual."""
     layout, make = _LAYOUTS[name]
     sample = make()
@@ -90,9 +90,9 @@ def _copies(name: str) -> bool:
     expected = list(itertools.islice(make(), 9))
     found = [next(sample)]
     for _ in range(2):
-        sample = _made(*_fields(name, sample))
+        sample = _rebuild(*_fields(name, sample))
         found.append(next(sample))
-    return [*found, *itertools.islice(_made(*_fields(name, sample)), 6)] == expected
+    return [*found, *itertools.islice(_rebuild(*_fields(name, sample)), 6)] == expected
 
 
 def _places(name: str, iterator: object) -> list[tuple[str, int]]:
@@ -118,10 +118,10 @@ def _fields(name: str, iterator: object) -> tuple[Any, ...]:
     if arrays:
         lengths = {"product": [len(objects[0] or ())], "permutations": [len(objects[0] or ()), numbers[0]]}
         numbers += [tuple(one[:n]) for one, n in zip(arrays, lengths.get(name, numbers[:1]), strict=True)]
-    return name, (*numbers, tuple(address is None for address in addresses)), *_own(name, objects)
+    return name, (*numbers, tuple(address is None for address in addresses)), *_unshared(name, objects)
 
 
-def _made(name: str, numbers: tuple[Any, ...], *objects: Any) -> Any:
+def _rebuild(name: str, numbers: tuple[Any, ...], *objects: Any) -> Any:
     """Create a sample iterator of the type `name`, and overwrite its fields with a result of `_fields`."""
     made = _LAYOUTS[name][1]()
     places = _places(name, made)
@@ -136,14 +136,14 @@ def _made(name: str, numbers: tuple[Any, ...], *objects: Any) -> Any:
         else:
             _NUMBERS[kind].from_address(place).value = value
     pointers = [ctypes.c_void_p.from_address(place) for kind, place in places if kind == "O"]
-    for pointer, value, is_missing in zip(pointers, _own(name, list(objects)), missing, strict=True):
+    for pointer, value, is_missing in zip(pointers, _unshared(name, list(objects)), missing, strict=True):
         if not is_missing:
-            _hold(ctypes.py_object(value))
+            _incref(ctypes.py_object(value))
         old, pointer.value = pointer.value, None if is_missing else id(value)
-        _release(old)
+        _decref(old)
     return made
 
 
-def _own(name: str, objects: list[Any]) -> list[Any]:
+def _unshared(name: str, objects: list[Any]) -> list[Any]:
     """Return `objects`. For a `cycle`, copy its list of saved elements, so that two iterators do not append to it."""
     return [objects[0], list(objects[1])] if name == "cycle" else objects

@@ -148,13 +148,13 @@ class LateImports:
             finally:
                 try:
                     if len(sys.modules) != number:
-                        self._note(self._private.contents() if before is None else before)
+                        self._record_import(self._private.contents() if before is None else before)
                     elif before is not None and not _is_by_program(*arguments[1:2]):
                         self._tried.update(names)
                 finally:
                     self._of_thread.imports = False
                 for name in names if self._effects else ():
-                    self._apply(name)
+                    self._repeat_effects(name)
                     self._repeat_imports(name)
 
         return import_
@@ -250,7 +250,7 @@ class LateImports:
                     "each task calls"
                 )
 
-    def _note(self, before: Mapping[str, Any]) -> None:
+    def _record_import(self, before: Mapping[str, Any]) -> None:
         """Register the newly imported modules and record their effects, given the contents `before` the import."""
         load_adapters()
         new = [name for name in list(sys.modules) if name not in self._known]
@@ -268,7 +268,7 @@ class LateImports:
             self._effects[name] = effects
         self._share_modules(own)
 
-    def _apply(self, name: str) -> None:
+    def _repeat_effects(self, name: str) -> None:
         """Repeat the recorded effects of importing the module `name` for the running task, once per task."""
         effects, done = self._effects.get(name), self._done[self._private.runs]
         if effects is None or any(one is effects for one in done):

@@ -38,12 +38,12 @@ MOST_COPIED = 64 << 20
 """The size limit in bytes for private arrays. A larger array is shared, and no task may change it."""
 
 
-_PLAIN, _MANY = (dict, list), 100
-"""A container of one of these types with at least `_MANY` items is swapped out whole, instead of being copied."""
+_MOVABLE_TYPES, _MIN_ITEMS_TO_MOVE = (dict, list), 100
+"""A container of one of these types with at least this many items is swapped out whole, instead of being copied."""
 
-_LONG_S, _MUCH = 1.0, 0.2
-"""The user is warned once swapping has taken `_LONG_S` seconds in total, and the fraction `_MUCH` of the time."""
-_WORTH_MOVING = 1 << 14
+_WARN_AFTER_S, _WARN_FRACTION = 1.0, 0.2
+"""The user is warned once swapping has taken this many seconds in total, and this fraction of the elapsed time."""
+_MIN_BYTES_TO_WARN = 1 << 14
 """The warning about swapping is omitted if the largest private object has fewer bytes than this."""
 
 Contents = Mapping[str, tuple[type | None, Any]]
@@ -93,7 +93,7 @@ class FirstContent(NamedTuple):
         }
         # A stateless object that is created lazily, as in ``if pool is None: pool = ThreadPoolExecutor()``, need not
         # be saved: a restarted task finds None, and creates the object again.
-        tools = [name for name, one in assigned.items() if before.get(name, 0) is None and _is_tool(one)]
+        tools = [name for name, one in assigned.items() if before.get(name, 0) is None and _is_stateless(one)]
         lasting = {name: one for name, one in assigned.items() if name not in tools}
         return lasting, [name for name in before if name not in now], tools
 
@@ -172,7 +172,7 @@ class PrivateValues:
                 self.thread_locals.append(value)
             if (
                 kind.levels
-                and (kind.is_given or _is_small(value))
+                and (kind.is_given or _may_be_copied(value))
                 and not (kind.has_hidden_state and is_of_process(value))
             ):
                 self._places[id(value)] = len(self._starts)
@@ -206,7 +206,7 @@ class PrivateValues:
         found = [
             one
             for one in map(self._starts.__getitem__, may_have_changed(self._seen))
-            if type(one.value) in _PLAIN or not (one.kind.has(one.value, one.content) or one.is_same())
+            if type(one.value) in _MOVABLE_TYPES or not (one.kind.has(one.value, one.content) or one.is_same())
         ]
         return found and self.of_tasks(found, is_to_save)
 
@@ -273,25 +273,29 @@ class PrivateValues:
         start = time.perf_counter()
         changed = self.changed()
         if self.runs is not None:
-            self._of_tasks[self.runs] = {one.path: (one.new_class, _taken_from(one)) for one in changed}
+            self._of_tasks[self.runs] = {one.path: (one.new_class, _swap_out(one)) for one in changed}
             if self.tensors:
                 self._aside[self.runs] = {path: kind.set_aside(one) for path, (one, kind) in self.tensors.items()}
         self._put(self._of_tasks.pop(task, {}), changed)
         for restore in (self._aside[None] | self._aside.pop(task, {})).values():
             restore()
         self.runs = task
-        self._look_at_costs(start)
+        self._warn_if_slow(start)
 
-    def _look_at_costs(self, start: float) -> None:
+    def _warn_if_slow(self, start: float) -> None:
         """Warn once if swapping slows the program down. `start` is the time at which the latest swap began."""
         now = time.perf_counter()
         self._began = self._began or start
         self._exchanged_s += now - start
-        if self._exchanged_s < _LONG_S or self._exchanged_s < _MUCH * (now - self._began) or self._has_warned:
+        if (
+            self._exchanged_s < _WARN_AFTER_S
+            or self._exchanged_s < _WARN_FRACTION * (now - self._began)
+            or self._has_warned
+        ):
             return
         self._has_warned = True
         largest = max(self._starts, key=lambda one: max(sys.getsizeof(one.value), size_of_data(one.value)))
-        if max(sys.getsizeof(largest.value), size_of_data(largest.value)) < _WORTH_MOVING:
+        if max(sys.getsizeof(largest.value), size_of_data(largest.value)) < _MIN_BYTES_TO_WARN:
             return  # the cost comes from frequent task switches, and not from a large object
         log.warning(
             "%.0f %% of the time is spent swapping module-level data between the tasks of this process, such as %s: "
@@ -359,10 +363,10 @@ class _Taken(NamedTuple):
     container: Any
 
 
-def _taken_from(start: FirstContent) -> Any:
+def _swap_out(start: FirstContent) -> Any:
     """Return an object's content, to swap it out. A large dict or list is emptied, since copying it would be slow."""
     value = start.value
-    if type(value) in _PLAIN and len(value) >= _MANY:
+    if type(value) in _MOVABLE_TYPES and len(value) >= _MIN_ITEMS_TO_MOVE:
         empty = type(value)()
         with suppress(TypeError):  # an object's `__dict__` cannot be exchanged, so it is copied
             exchange(value, empty)
@@ -402,13 +406,13 @@ def _seen(start: FirstContent) -> Seen | None:
     return items if isinstance(items, Seen | None) else Seen(items)
 
 
-def _is_tool(value: object) -> bool:
+def _is_stateless(value: object) -> bool:
     """Return whether `value` has no state that needs restoring, as is true of an executor or a logger."""
     types_: tuple[Any, ...] = IDENTITIES
     return isinstance(value, types_) and not isinstance(value, ContextVar)
 
 
-def _is_small(value: Any) -> bool:
+def _may_be_copied(value: Any) -> bool:
     """Return whether `value` may be copied for each task. Large, read-only and memory-mapped arrays are not."""
     if isinstance(value, np.ndarray) and (not value.flags.writeable or isinstance(value, np.memmap)):
         return False

@@ -177,7 +177,7 @@ def _in_place(remove: Callable[..., None]) -> Callable[..., None]:
     return remove_handler
 
 
-def _let_append() -> None:
+def _set_append_mode() -> None:
     """Put the files of log handlers and of the program's own streams into append mode until the job ends.
 
     A task that moves to another process continues with that process's descriptor for the file. The offset of that
@@ -235,7 +235,7 @@ class ProcessWide:
         texts = {path: one for path, one in own_outputs().items() if isinstance(one, io.StringIO)}
         private.add((path, one, AS_IT_IS) for path, one in texts.items())  # shared, to collect the output of all tasks
         private.add(reach_private(own_outputs()))
-        _let_append()
+        _set_append_mode()
         patches.wrap(When.JOB, "logging.Logger.removeHandler", _in_place)
         self.add_options(sys.modules)
         self.holdings = {name: one.copy() for name, one in holdings.take().items()}

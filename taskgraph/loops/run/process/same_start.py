@@ -38,7 +38,7 @@ def keep_differing(private: PrivateValues, communicator: Intracomm) -> None:
     """
     from mpi4py import MPI
 
-    prints = _prints(private)
+    prints = _checksums(private)
     first: Mapping[str, int] = communicator.bcast(prints)
     differs = np.array([prints.get(path) != one for path, one in first.items()], dtype=np.uint8)
     communicator.Allreduce(MPI.IN_PLACE, differs, MPI.MAX)
@@ -64,7 +64,7 @@ def _not_in_all(private: PrivateValues, communicator: Intracomm) -> frozenset[st
     return own.difference(itertools.compress(first, is_common))
 
 
-def _prints(private: PrivateValues) -> dict[str, int]:
+def _checksums(private: PrivateValues) -> dict[str, int]:
     """Return checksums of the arrays, tables, random number generators, numbers and strings, by path.
 
     Containers and instances are compared only if they hold nothing but plain values, such as numbers and strings.

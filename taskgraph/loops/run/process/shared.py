@@ -88,9 +88,9 @@ class SharedObjects(Outside):
         self.functions, self.assigned = used.functions, used.assigned()
         self.cached = cached_functions(used.values(), used.classes)
         look_at_caches(self.cached)
-        _look_at_compiled(used.values(), self.assigned)
+        _check_compiled(used.values(), self.assigned)
         if "__subclasses__" in used.attributes:
-            _look_at_subclasses(used.classes)
+            _check_subclasses(used.classes)
         self._caches = CachedObjects(self.objects, private)
         self.unlocks_arrays = used.unlocks_arrays
         self._begin()
@@ -106,7 +106,7 @@ class SharedObjects(Outside):
         for path, value in self._watched.items():
             if hasattr(type(value), "__next__") and not can_be_pickled(value):
                 raise Refused(path, "an iterator that cannot be copied: create it within each step, or use a list")
-        self._first = self._prints()
+        self._first = self._checksums()
 
     def unseen(self) -> list[str]:
         """Describe the shared objects of compiled libraries that cannot be pickled. Changes to them go undetected."""
@@ -118,7 +118,7 @@ class SharedObjects(Outside):
             if _is_of_compiled_library(value) and is_refused_by_pickle(value)
         ]
 
-    def _prints(self) -> Prints:
+    def _checksums(self) -> Prints:
         return fingerprint(self._watched, self._leave_out, shared=True, known=self._private)
 
     def data(self) -> dict[str, int]:
@@ -127,7 +127,7 @@ class SharedObjects(Outside):
 
     def look_for_changes(self) -> None:
         """Raise `SharedByTasks` if the loop has changed a shared object or a cached result."""
-        changed = differing(self._first, self._prints()) if self._watched else []
+        changed = differing(self._first, self._checksums()) if self._watched else []
         changed = changed or self._caches.changed()
         if changed and adapter_of(cls := type(self.objects.get(changed[0]))).source:
             raise SharedByTasks(
@@ -145,7 +145,7 @@ class SharedObjects(Outside):
             )
 
 
-def _look_at_compiled(values: Mapping[str, object], assigned: Container[str]) -> None:
+def _check_compiled(values: Mapping[str, object], assigned: Container[str]) -> None:
     """Raise `SharedByTasks` if a JIT-compiled function among `values` reads a global variable in `assigned`.
 
     The compiler freezes the variable's value, and all tasks of the process then use that value.
@@ -162,7 +162,7 @@ def _look_at_compiled(values: Mapping[str, object], assigned: Container[str]) ->
                 )
 
 
-def _look_at_subclasses(classes: Mapping[str, type]) -> None:
+def _check_subclasses(classes: Mapping[str, type]) -> None:
     """Raise `SharedByTasks` if a function has defined a subclass of one of the module-level `classes`.
 
     Each task defines its own subclass, so ``__subclasses__()`` would also list the subclasses of other tasks.

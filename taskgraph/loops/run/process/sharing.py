@@ -32,7 +32,7 @@ def share(top: types.FunctionType, inside: Sequence[object], private: PrivateVal
     used.add_function(top)
     used.add_functions(inside)
     _share(used, reach_all(used, [], reach_private, is_whole=True), private, libraries)
-    libraries.add_used_by({}, _with_code({f"args[{at}]": one for at, one in enumerate(inside)}))
+    libraries.add_used_by({}, _classes_and_callables({f"args[{at}]": one for at, one in enumerate(inside)}))
     values = {f"the value of {one.name}": value for one, value in copy_context().items() if private.is_shared(one)}
     private.add(reach_private(values))
 
@@ -63,10 +63,10 @@ def _share(used: Globals, reached: Reached, private: PrivateValues, libraries: L
         private.add([(path, one, OWN_CACHE if is_own else AS_IT_IS)])
     private.add((used.path(name), one, NAMES) for name, one in used.modules.items())
     private.add((f"{path}.", one, NAMES) for path, one in used.classes.items())
-    libraries.add_used_by(used.functions, used.classes | _with_code(reached.objects))
+    libraries.add_used_by(used.functions, used.classes | _classes_and_callables(reached.objects))
 
 
-def _with_code(objects: Mapping[str, object]) -> dict[str, object]:
+def _classes_and_callables(objects: Mapping[str, object]) -> dict[str, object]:
     """Return the starting points for a search of library code: the classes of `objects`, and the callable objects."""
     classes: dict[str, object] = {repr(type(one)): type(one) for one in objects.values()}
     return classes | {path: one for path, one in objects.items() if callable(one)}

@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 from taskgraph.core.system.origin import is_library, own_work
 from taskgraph.state.kinds import LOWEST_ADDRESS
 
-_OF_TOOLS = re.compile(
+_GENERATED_NAMES = re.compile(
     r"completed\.|__dso_|DW\.|\.gomp|__gcov|_ZStL8__ioinit"  # C compilers
     r"|_Z(GV)?(Z*NK?(8pybind11|8nanobind|St|9__gnu_cxx|10__cxxabi)|Z\d+PyInit_|L?\d+(pybind11|nanobind)_)"  # C++
     r"|_?Py[A-Z_]|_?npy_|_?f2py_|_active_cb_|doc_f2py|capi_kwlist|moduledef|_cffi_|(_ZL\d+)?_?([Ss]wig|SWIG)"
@@ -99,7 +99,11 @@ def symbols_of(file: str, address: int) -> Symbols:
         writable = {elf.get_section_index(name) for name in (".data", ".bss", ".ldata", ".lbss")}
         module = os.path.basename(file).partition(".")[0]
         for one in (whole or exported).iter_symbols():
-            if not one["st_size"] or _OF_TOOLS.match(one.name) or one.name in (f"{module}_error", f"{module}_module"):
+            if (
+                not one["st_size"]
+                or _GENERATED_NAMES.match(one.name)
+                or one.name in (f"{module}_error", f"{module}_module")
+            ):
                 continue
             if one["st_info"]["type"] == "STT_TLS":
                 found.variables.append((one.name, None))

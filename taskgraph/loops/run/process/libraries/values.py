@@ -111,7 +111,7 @@ class LibraryValues:
             added += objects
             if home is not None:
                 self._homes.update((one, home) for one, *_ in objects)
-        self._private.add(_others_within(added))
+        self._private.add(_library_objects_in(added))
         for name in sorted(self._search.seeds - self._examined):
             self._examined.add(name)
             warn_of_shared(f"the generator of {name}")
@@ -137,7 +137,7 @@ class LibraryValues:
             self._private.leave_to_process(other.path for other in neighbors if other is one or _is_flag(other))
 
 
-def _others_within(objects: Iterable[tuple[str, object, Kind]]) -> Iterator[tuple[str, object, Kind]]:
+def _library_objects_in(objects: Iterable[tuple[str, object, Kind]]) -> Iterator[tuple[str, object, Kind]]:
     """Yield the library objects that the containers among `objects` hold initially.
 
     Once such an object is registered, a snapshot refers to it by its path, so a restore does not replace it with a
