@@ -244,9 +244,9 @@ def run(
         with relayed_output():
             status = supervisor.run(check_result=verdict)
         if status and supervisor.running is not None and supervisor.running.attempt.number:
-            from taskgraph.loops.outputs.given_up import leave_as_found  # few supervisors need these modules
+            from taskgraph.loops.outputs.given_up import undo_setup_code  # few supervisors need these modules
 
-            leave_as_found(supervisor.running.attempt.supervisor_id)
+            undo_setup_code(supervisor.running.attempt.supervisor_id)
         if status == 0 and idempotent is not None:
             idempotent.note_success()
         is_unfinished = status == STOPPED_EARLY and not supervisor.was_stopped_by_user

@@ -148,7 +148,7 @@ class ObjectState(LoopState):
     def _named_frames(self) -> Iterator[tuple[str, FrameType]]:
         return iter(())
 
-    def _let_arrays_end(self) -> None:
+    def _release_unreferenced_arrays(self) -> None:
         """Keep all arrays: the snapshot of an earlier boundary may still refer to one that the task has dropped."""
 
     # The settings of the thread and what libraries hold belong to the process, not to one of its tasks.

@@ -99,7 +99,7 @@ def attributes_without_caches(value: object) -> dict[str, object]:
     return {name: one for name, one in attributes.items() if "cache" not in name}
 
 
-def telling_attributes(value: object) -> dict[str, object]:
+def significant_attributes(value: object) -> dict[str, object]:
     """Return the attributes that show whether an object has changed: all except caches and memory addresses."""
     return {
         name: one

@@ -156,7 +156,7 @@ class ContentReader:
                 digest, rest = self._without_paths(digest, parts, rest)
             digests = {is_internal: digest}
             if rest:
-                read = self._with_many if len(rest) > _MAX_NAMED_ITEMS else self._with_all
+                read = self._combine_cached if len(rest) > _MAX_NAMED_ITEMS else self._combine
                 digests = read(digest, rest, is_internal)
                 self._seen[id(value)] = value, digests[is_internal]
             for is_marked, digest in digests.items():
@@ -166,8 +166,8 @@ class ContentReader:
         """Return a digest of an object and of the numbers and strings that it holds directly."""
         return self._without_paths(*self._open(value))[0]
 
-    def _with_many(self, digest: int, rest: list[object], is_internal: bool) -> dict[bool, int]:
-        """Return the result of `_with_all`, computed only once for all tasks that share the objects in `rest`.
+    def _combine_cached(self, digest: int, rest: list[object], is_internal: bool) -> dict[bool, int]:
+        """Return the result of `_combine`, computed only once for all tasks that share the objects in `rest`.
 
         An object that this reader has already visited contributes differently to a digest. So the shared result is used
         only if it covers no such object.
@@ -176,19 +176,19 @@ class ContentReader:
         if (known := self._cache.walk(rest, how)) is None:
             outer, num_uncacheable = (self._seen, self._seen_in_cache), self._num_uncacheable
             self._seen, self._seen_in_cache = {}, []
-            known = Walk(rest, self._with_all(digest, rest, is_internal), self._seen)
+            known = Walk(rest, self._combine(digest, rest, is_internal), self._seen)
             self._seen, self._seen_in_cache = outer
             if self._num_uncacheable == num_uncacheable:
                 self._cache.add_walk(known, how)
         elif not known.avoids(self._listed):
-            return self._with_all(digest, rest, is_internal)
+            return self._combine(digest, rest, is_internal)
         if not known.avoids([self._seen, *self._seen_in_cache]):
-            return self._with_all(digest, rest, is_internal)
+            return self._combine(digest, rest, is_internal)
         self._seen_in_cache.append(known.seen)
         digests: dict[bool, int] = known.result
         return digests
 
-    def _with_all(self, digest: int, rest: Iterable[object], is_internal: bool) -> dict[bool, int]:
+    def _combine(self, digest: int, rest: Iterable[object], is_internal: bool) -> dict[bool, int]:
         """Combine `digest` with the digests of the objects in `rest` and of everything reachable from them.
 
         The result has up to two digests: that of libraries' internals under the key True, and that of all else under

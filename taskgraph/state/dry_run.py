@@ -28,7 +28,7 @@ from taskgraph.core.system.origin import is_of_program, is_standard, own_work
 from taskgraph.garbage import without_collections
 from taskgraph.state import random_state
 from taskgraph.state.adapter import full_name
-from taskgraph.state.attributes import builtin_type, named, telling_attributes
+from taskgraph.state.attributes import builtin_type, named, significant_attributes
 from taskgraph.state.budget import BUDGET, SHARE
 from taskgraph.state.constants import is_sentinel
 from taskgraph.state.digest import Prints, fingerprint
@@ -210,7 +210,7 @@ def _changed_by_pickling(path: str, value: object) -> list[str]:
         return []
 
     def read() -> dict[str, object]:
-        readings = readings_of(named(telling_attributes(value)), ())
+        readings = readings_of(named(significant_attributes(value)), ())
         return {path + label: one for label, one in readings.items()} | random_state.positions()
 
     before, again = read(), read()

@@ -22,7 +22,7 @@ from taskgraph._native.state.objects import checksum_of_atoms
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.system.origin import is_of_library, is_of_program, is_standard
 from taskgraph.state.adapter import adapter_of
-from taskgraph.state.attributes import ATOMS, attributes_without_caches, named, telling_attributes
+from taskgraph.state.attributes import ATOMS, attributes_without_caches, named, significant_attributes
 from taskgraph.state.digest import checksum
 from taskgraph.state.internals import internals_of, is_foreign_compiled
 from taskgraph.state.kind import Kind, Parts
@@ -223,7 +223,7 @@ def look_at(
         return Excerpt(len(value)), islice(kind.parts(value), _MOST_ENTRIES)
     if not (enters_libraries or is_of_program(cls.__module__) or cls.__module__ == "types"):
         return None, ()
-    attributes = telling_attributes if is_internal else attributes_without_caches
+    attributes = significant_attributes if is_internal else attributes_without_caches
     return None, named(attributes(value)) if kind is OBJECT else kind.parts(value)
 
 

@@ -19,7 +19,7 @@ import numpy as np
 from taskgraph._native.state.objects import PerType
 from taskgraph.core.system.origin import is_of_program, is_standard
 from taskgraph.state.adapter import Adapter, adapter_of, libraries, registered_by_program
-from taskgraph.state.attributes import ATOMS, array_attributes, builtin_type, named, slots_of, telling_attributes
+from taskgraph.state.attributes import ATOMS, array_attributes, builtin_type, named, significant_attributes, slots_of
 from taskgraph.state.files import MEMORY_FILE
 from taskgraph.state.kind import Kind, Parts
 from taskgraph.state.kinds import MEMORY, OBJECT, REDUCED, SCRATCH, SEQUENCE, is_data, reduced
@@ -41,7 +41,7 @@ def internals_of(value: Any, kind: Kind | None) -> Parts | None:
         return ()
     adapter = adapter_of(cls)
     if adapter.is_given:
-        return named(telling_attributes(value)) if registered_by_program(cls) else ()
+        return named(significant_attributes(value)) if registered_by_program(cls) else ()
     if adapter.is_whole or _leads_to_foreign_code(cls):
         return None
     if cls is functools._lru_cache_wrapper and is_of_program(value.__module__):
@@ -57,12 +57,12 @@ def internals_of(value: Any, kind: Kind | None) -> Parts | None:
     if kind is MEMORY_FILE:
         return [("(content)", MEMORY_FILE.content(value))]
     if kind is SEQUENCE or is_data(value):
-        return named(telling_attributes(value))
+        return named(significant_attributes(value))
     if kind not in (None, REDUCED, OBJECT) or hasattr(cls, "__dlpack__"):
         return ()  # the kind was written for this type, and covers all its state
     if compiled_bytes(cls) or (adapter.reduce is not None and kind is not OBJECT):
         return _pickled_parts(value)
-    return () if kind is OBJECT else named(telling_attributes(value))
+    return () if kind is OBJECT else named(significant_attributes(value))
 
 
 def _elements_other_than_numbers(array: Any) -> Parts:

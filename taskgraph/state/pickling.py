@@ -55,7 +55,7 @@ from taskgraph.state.packed import ArrayContent, Large, Packed, from_parts, is_l
 from taskgraph.state.records import AS_NUMBER, in_pieces, joined, reduce_number
 from taskgraph.state.reopened import reduce_output
 from taskgraph.state.views import array_of, base_of, reduce_array, reduce_memoryview, reduce_view
-from taskgraph.state.walk import MANY, TEACH_HOLDER, Unkeepable
+from taskgraph.state.walk import MANY, REGISTER_CONTAINER_ADVICE, Unkeepable
 from taskgraph.state.whole import fill_whole, is_kept_whole, reduce_plain, reduce_whole
 
 
@@ -191,12 +191,12 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
             if name in assigned(code):
                 raise CannotCopy(
                     f"{where} assigns {name}, a variable of an enclosing function: define it before the loop. "
-                    f"{TEACH_HOLDER}"
+                    f"{REGISTER_CONTAINER_ADVICE}"
                 )
             if around[name]:
                 raise CannotCopy(
                     f"{where} reads {name}, which the loop reassigns: bind the value as a default argument, "
-                    f"{name}={name}. {TEACH_HOLDER}"
+                    f"{name}={name}. {REGISTER_CONTAINER_ADVICE}"
                 )
 
     def _reduce_function(self, function: types.FunctionType) -> Any:

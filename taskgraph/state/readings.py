@@ -21,7 +21,7 @@ import xxhash
 from taskgraph.core.system.origin import is_standard
 from taskgraph.core.tasks.framework import size_of_part
 from taskgraph.state.adapter import SCRATCH_OBJECTS, Adapter, adapter_of
-from taskgraph.state.attributes import ATOMS, named, telling_attributes
+from taskgraph.state.attributes import ATOMS, named, significant_attributes
 from taskgraph.state.digest import checksum
 from taskgraph.state.draws import STREAMS
 from taskgraph.state.entries import Entry
@@ -85,7 +85,9 @@ def _parts_of(value: Any) -> Parts:
         return ((f"[{at}]", one) for at, one in enumerate(value))
     adapter = adapter_of(cls)
     is_closed = issubclass(cls, ATOMS) or (is_standard(cls) and cls.__module__ != "types")
-    return () if is_closed or not (adapter == Adapter() or adapter.by_attributes) else named(telling_attributes(value))
+    return (
+        () if is_closed or not (adapter == Adapter() or adapter.by_attributes) else named(significant_attributes(value))
+    )
 
 
 def digest_of_saved(value: object, paths: Mapping[int, str]) -> int | None:

@@ -310,7 +310,7 @@ class LoopState:
         self._refuse_held_locks()
         # Read the variables first: until a frame's `f_locals` is refreshed, it keeps their old values alive.
         variables = self._variables()
-        self._let_arrays_end()
+        self._release_unreferenced_arrays()
         contents = [
             (path, content)
             for path, (value, kind) in self._found.items()
@@ -382,7 +382,7 @@ class LoopState:
             if kind is LOCK and is_held(value):
                 raise Refused(path, "a lock that is held across steps: release it within the step")
 
-    def _let_arrays_end(self) -> None:
+    def _release_unreferenced_arrays(self) -> None:
         """Forget the large arrays that only this object keeps alive, so that their memory is freed.
 
         An example is the initial ``u`` of a loop with ``u = f(u)``. To find such arrays, each reference is briefly
@@ -525,7 +525,7 @@ class LoopState:
                 changed[0],
                 f"different after the restart: {self._why_different(changed[0].removesuffix(WITH_ITEMS))}",
             )
-        self._let_arrays_end()
+        self._release_unreferenced_arrays()
 
     def _is_in_scratch(self, path: str) -> bool:
         """Return whether `path` leads to or through a scratch object.

@@ -71,10 +71,12 @@ INSTEAD = (
 )
 """The advice in error messages about an object that cannot be saved."""
 
-TEACH = "Or use tg.register to define how it is saved, or tg.scratch if the result does not depend on its contents"
+REGISTER_ADVICE = (
+    "Or use tg.register to define how it is saved, or tg.scratch if the result does not depend on its contents"
+)
 """The last sentence of every `Refused` message."""
 
-TEACH_HOLDER = (
+REGISTER_CONTAINER_ADVICE = (
     "Or store it in an object that is created before the loop. Use tg.register to define how that object is saved, or "
     "tg.scratch if the result does not depend on its contents"
 )
@@ -102,14 +104,14 @@ class Refused(Unkeepable):
     """An object cannot be saved unless the program defines how."""
 
     def __init__(self, path: str, why: str) -> None:
-        super().__init__(path, f"{why}. {TEACH}")
+        super().__init__(path, f"{why}. {REGISTER_ADVICE}")
 
 
 class RefusedPart(Unkeepable):
     """A value cannot be saved unless the program defines how to save an object that contains it."""
 
     def __init__(self, path: str, why: str) -> None:
-        super().__init__(path, f"{why}. {TEACH_HOLDER}")
+        super().__init__(path, f"{why}. {REGISTER_CONTAINER_ADVICE}")
 
 
 class MadeWithId(RefusedPart):

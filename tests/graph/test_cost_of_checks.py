@@ -56,7 +56,7 @@ def test_shortcuts_and_the_cache_change_no_digest(monkeypatch, kind, count):
     tasks = [Reader(value) for value in (data, data, Row(1, data), [data[5], data], [data, data[5]], Row(2, data))]
     quick = [TaskDigests(task, (), (), complete=True).of_all(cache) for task in tasks]
     monkeypatch.setattr(contents.ContentReader, "_find_shortcut", lambda self, value: None)
-    monkeypatch.setattr(contents.ContentReader, "_with_many", contents.ContentReader._with_all)
+    monkeypatch.setattr(contents.ContentReader, "_combine_cached", contents.ContentReader._combine)
     assert quick == [TaskDigests(task, (), (), complete=True).of_all() for task in tasks]
 
 

@@ -3,7 +3,8 @@
 If a schedule kills etcd, it behaves like a single member before version 3.5.5. Such a member answers clients and
 notifies watchers before a write is in its log, so it may forget the write when it restarts. A sidecar trusts an answer
 only once a read that started afterwards has been answered (`taskgraph.core.etcd.channel`, `etcd_watch`). The
-simulation treats both as one event. Only tombstones and inventories are delivered earlier (`etcd_keys.is_put_back`).
+simulation treats both as one event. Only tombstones and inventories are delivered earlier
+(`etcd_keys.is_rewritten_if_lost`).
 """
 
 from __future__ import annotations
@@ -149,27 +150,27 @@ class Etcd:
             if batch and all(key.startswith(INVENTORIES) for key, _ in batch):
                 return
             everything = everything and {key: value for key, value in everything.items() if key < INVENTORIES}
-        is_put_back = batch is not None and all(etcd_keys.is_put_back(key) for key, _ in batch)
+        is_rewritten_if_lost = batch is not None and all(etcd_keys.is_rewritten_if_lost(key) for key, _ in batch)
         at = max(sidecar.watch_at + 1e-6, world.now + world.delay(0.7), self.down_until, sidecar.host.cut_until)
-        if self._is_killed and not is_put_back:
+        if self._is_killed and not is_rewritten_if_lost:
             at = max(at + world.delay(0.3), self._logged_at())
         sidecar.watch_at = at
         if at >= FOR_EVER:
             return
         news = (sidecar.seen, batch, everything)
-        world.after(at - world.now, self._deliver, watcher, is_put_back, self._term, revision, news)
+        world.after(at - world.now, self._deliver, watcher, is_rewritten_if_lost, self._term, revision, news)
 
     def _deliver(
         self,
         watcher: Watcher,
-        is_put_back: bool,
+        is_rewritten_if_lost: bool,
         term: int,
         revision: int,
         news: tuple[int, Batch | None, Keys | None],
     ) -> None:
-        if (is_put_back or outage.is_lasting(term, self._term)) and news[0] == watcher.sidecar.seen:
+        if (is_rewritten_if_lost or outage.is_lasting(term, self._term)) and news[0] == watcher.sidecar.seen:
             watcher.revision = revision
-            watcher.unsure = term if is_put_back else None
+            watcher.unsure = term if is_rewritten_if_lost else None
             self._world.sidecars.news(watcher.sidecar, *news)
 
     # ---- transactions ----
@@ -192,11 +193,13 @@ class Etcd:
         if world.rng.random() < 0.03:  # the answer is lost: the sidecar repeats a transaction that was executed
             world.after(world.delay(3), self._try_again, sidecar, write, answer)
             return
-        is_put_back = all(etcd_keys.is_put_back(key, sidecar.watches_inventories) for key in write.entries)
-        term, logged_in = self._term, 0.0 if is_put_back else max(0.0, self._logged_at() - world.now)
+        is_rewritten_if_lost = all(
+            etcd_keys.is_rewritten_if_lost(key, sidecar.watches_inventories) for key in write.entries
+        )
+        term, logged_in = self._term, 0.0 if is_rewritten_if_lost else max(0.0, self._logged_at() - world.now)
 
         def answered() -> None:
-            if is_put_back or outage.is_lasting(term, self._term):
+            if is_rewritten_if_lost or outage.is_lasting(term, self._term):
                 answer(done)
             else:
                 self._try_again(sidecar, write, answer)

@@ -18,7 +18,7 @@
 #define WITH_ROOM(call)                                          \
     ({                                                           \
         __typeof__(call) outcome = call;                         \
-        while (gives_room(outcome < 0 ? -1 : 0)) outcome = call; \
+        while (freed_space_for_retry(outcome < 0 ? -1 : 0)) outcome = call; \
         outcome;                                                 \
     })
 

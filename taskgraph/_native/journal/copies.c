@@ -149,7 +149,7 @@ static bool remove_copies(void) {
 /* If `result` and errno show a full disk or quota, delete copies, and return whether the call should be retried.
  * has_room cannot prevent this case, because statvfs does not report a quota that is nearly used up. The logs are not
  * deleted: if the retry fails too, the job fails, and needs the logs to resume. */
-bool gives_room(int result) {
+bool freed_space_for_retry(int result) {
     if (result >= 0 || (errno != ENOSPC && errno != EDQUOT) || !enter()) return false;
     bool has_removed = !must_copy() && remove_copies();
     if (has_removed) spent = settings->budget, spent_in = settings->segment;

@@ -154,7 +154,7 @@ int64_t fingerprint(int fd, const char *path, off_t size);
 void close_unless_locked(int fd);
 void close_readers(void);
 void forget_files(void);
-bool gives_room(int result);
+bool freed_space_for_retry(int result);
 
 /* ---- journal.c ---- */
 

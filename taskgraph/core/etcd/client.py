@@ -19,7 +19,7 @@ from taskgraph.core.etcd.channel import EtcdAnswer, EtcdChannel, pauses_between_
 from taskgraph.core.etcd.coordinator import KeyEvent
 from taskgraph.core.etcd.watch import COMMON_KEYS, Beginning, EtcdWatch, EventQueue, View, read_view
 from taskgraph.core.protocol.attempts import are_of_one_run
-from taskgraph.core.protocol.etcd_keys import HOSTS, RUN, UNWATCHED, is_put_back
+from taskgraph.core.protocol.etcd_keys import HOSTS, RUN, UNWATCHED, is_rewritten_if_lost
 from taskgraph.errors import (
     CoordinatorError,
     CoordinatorFull,
@@ -94,7 +94,7 @@ class EtcdCoordinator:
             )
             for key, value in entries.items()
         ]
-        must_last = not all(is_put_back(key, self._watches_inventories) for key in entries)
+        must_last = not all(is_rewritten_if_lost(key, self._watches_inventories) for key in entries)
         succeeded, repeated = self._transact(puts, absent, must_last=must_last)
         return succeeded or (repeated and self._was_written(entries, absent))
 

@@ -72,7 +72,8 @@ class Coordinator(Protocol):
     def write(self, entries: Mapping[str, bytes], *, absent: Collection[str] = (), lease: int | None = None) -> bool:
         """Write all entries in one transaction, if none of the keys in `absent` exists.
 
-        Wait until the coordinator can no longer lose them, except where that is not needed (`etcd_keys.is_put_back`).
+        Wait until the coordinator can no longer lose them, except for those that are written again if it does
+        (`etcd_keys.is_rewritten_if_lost`).
 
         Returns
         -------

@@ -3,7 +3,7 @@
 After an outage the watch resumes at the revision after the last delivered event, so no event is lost. It delivers an
 event only when etcd can no longer lose it, which a later read confirms (`taskgraph.core.protocol.outage.is_lasting`).
 Tombstones and inventories are delivered at once, which saves two reads in each recovery: sidecars write them again if
-they are lost (`taskgraph.core.protocol.etcd_keys.is_put_back`).
+they are lost (`taskgraph.core.protocol.etcd_keys.is_rewritten_if_lost`).
 
 If etcd has compacted the revision, or may have lost what was delivered, the watch reads all keys again and sends them
 as a `Resync`.
@@ -26,7 +26,7 @@ import grpc
 
 from taskgraph.core.etcd.channel import EtcdChannel, describe, pauses_between_attempts
 from taskgraph.core.etcd.coordinator import Deleted, KeyEvent, Put, Reachable, Resync, Unreachable
-from taskgraph.core.protocol.etcd_keys import HOSTS, INVENTORIES, RUN, STARTED, is_put_back
+from taskgraph.core.protocol.etcd_keys import HOSTS, INVENTORIES, RUN, STARTED, is_rewritten_if_lost
 from taskgraph.core.protocol.outage import is_lasting
 from taskgraph.core.system.once import shared_logger
 from taskgraph.errors import CoordinatorError, CoordinatorUnreachable, UsageError
@@ -277,7 +277,7 @@ class EtcdWatch:
         if response.events:
             # The header's revision may be higher than that of events that are still to come, so only events count.
             revision = max(event.kv.mod_revision for event in response.events)
-            if all(is_put_back(self._key(event.kv)) for event in response.events):
+            if all(is_rewritten_if_lost(self._key(event.kv)) for event in response.events):
                 self._unsure = response.header.raft_term
             elif self._channel.is_lasting(response.header, revision, once=True):
                 self._unsure = None

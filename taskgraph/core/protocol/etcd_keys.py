@@ -339,7 +339,7 @@ class Write:
     absent: tuple[str, ...]
 
 
-def is_put_back(key: str, watches_inventories: bool = True) -> bool:
+def is_rewritten_if_lost(key: str, watches_inventories: bool = True) -> bool:
     """Return True if etcd may safely lose this key, because the sidecars that know its value would write it again.
 
     This holds for tombstones and inventories (`taskgraph.core.protocol.failover.Failover.resync`). A sidecar therefore

@@ -503,8 +503,8 @@ class Failover:
     def resync(self, everything: Iterable[etcd_keys.JobEvent]) -> FailoverActions:
         """Process the complete content of etcd. Called at startup, and whenever events may have been missed.
 
-        Also rewrite the keys that etcd has lost (`etcd_keys.is_put_back`). Some releases of etcd confirm a write before
-        it is in their log, and may restart without it: https://github.com/etcd-io/etcd/issues/14370
+        Also rewrite the keys that etcd has lost (`etcd_keys.is_rewritten_if_lost`). Some releases of etcd confirm a
+        write before it is in their log, and may restart without it: https://github.com/etcd-io/etcd/issues/14370
         """
         # Decisions come first, because the other keys are interpreted against the newest one.
         changes = sorted(everything, key=lambda item: not isinstance(item, etcd_keys.Decided))

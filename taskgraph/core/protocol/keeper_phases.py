@@ -57,7 +57,7 @@ class Fact(Enum):
     """No other process depends on this keeper, and there is nothing to wait for."""
     UNFINISHED = auto()
     """No other process depends on this keeper, but the job is not over, and a supervisor will launch it again."""
-    PATIENCE_OVER = auto()
+    TIMED_OUT = auto()
     """The timeout of the current phase (`patience_s`) has expired."""
 
 
@@ -93,19 +93,19 @@ _CHANGES: dict[tuple[KeeperPhase, Fact], tuple[KeeperPhase, tuple[KeeperAction, 
     (KeeperPhase.EMPTY, Fact.FAILED): (KeeperPhase.LINGERING, ()),
     (KeeperPhase.EMPTY, Fact.LAUNCHER_GONE): (KeeperPhase.CLEARING, (*_KILL, KeeperAction.REPORT_LAUNCHER)),
     (KeeperPhase.EMPTY, Fact.NOT_NEEDED): (KeeperPhase.LINGERING, ()),
-    (KeeperPhase.EMPTY, Fact.PATIENCE_OVER): (KeeperPhase.LINGERING, ()),
+    (KeeperPhase.EMPTY, Fact.TIMED_OUT): (KeeperPhase.LINGERING, ()),
     (KeeperPhase.ENDING, Fact.GRACE_OVER): (KeeperPhase.CLEARING, (KeeperAction.DEMAND_EXIT, *_KILL)),
     (KeeperPhase.ENDING, Fact.LAUNCHER_GONE): (KeeperPhase.CLEARING, _KILL),
     (KeeperPhase.ENDING, Fact.RANKS_GONE): (KeeperPhase.LINGERING, ()),
     (KeeperPhase.ENDING, Fact.RANKS_LEFT): (KeeperPhase.LINGERING, ()),
     (KeeperPhase.CLEARING, Fact.RANKS_GONE): (KeeperPhase.LINGERING, ()),
     (KeeperPhase.CLEARING, Fact.RANKS_LEFT): (KeeperPhase.LINGERING, ()),
-    (KeeperPhase.CLEARING, Fact.PATIENCE_OVER): (KeeperPhase.LINGERING, ()),
+    (KeeperPhase.CLEARING, Fact.TIMED_OUT): (KeeperPhase.LINGERING, ()),
     (KeeperPhase.LINGERING, Fact.NOT_NEEDED): (KeeperPhase.LEAVING, (KeeperAction.CLEAN_UP,)),
-    (KeeperPhase.LINGERING, Fact.PATIENCE_OVER): (KeeperPhase.LEAVING, (KeeperAction.CLEAN_UP,)),
+    (KeeperPhase.LINGERING, Fact.TIMED_OUT): (KeeperPhase.LEAVING, (KeeperAction.CLEAN_UP,)),
     (KeeperPhase.LINGERING, Fact.UNFINISHED): (KeeperPhase.HOLDING, (KeeperAction.RELEASE,)),
     (KeeperPhase.HOLDING, Fact.NOT_NEEDED): (KeeperPhase.LEAVING, (KeeperAction.CLEAN_UP, KeeperAction.HAND_BACK)),
-    (KeeperPhase.HOLDING, Fact.PATIENCE_OVER): (KeeperPhase.LEAVING, (KeeperAction.CLEAN_UP,)),
+    (KeeperPhase.HOLDING, Fact.TIMED_OUT): (KeeperPhase.LEAVING, (KeeperAction.CLEAN_UP,)),
 }
 
 # The keeper observes a fact again on every poll for as long as the fact is true. A combination of phase and fact that

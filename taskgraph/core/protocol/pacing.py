@@ -22,7 +22,7 @@ EARLY = 0.1
 """The factor that discounts an unrepresentative cost: of a first snapshot, which allocates memory, or a failed one."""
 RECENT = 3
 """The number of recent snapshots on which an estimate is based."""
-TELL_AFTER = 5
+REPORT_AFTER = 5
 """The number of snapshots to measure before reporting their cost. The first ones are slow, as they allocate memory."""
 CALLS_WAIT_S = 1.0
 """Pending ``on_commit`` calls run only after a snapshot. Once they have waited this long, their rank asks for one."""
@@ -138,7 +138,7 @@ class LossLimit:
         return max(0.0, 0.9 * self.period_s - max(self._delays_s, default=self.period_s / 2))
 
     def note(self, planned_s: float, period_s: float, cost_s: float) -> str | None:
-        """Record a snapshot. Once, after `TELL_AFTER` snapshots, return a message on the cost of meeting the limit.
+        """Record a snapshot. Once, after `REPORT_AFTER` snapshots, return a message on the cost of meeting the limit.
 
         Parameters
         ----------
@@ -149,7 +149,7 @@ class LossLimit:
         """
         self._delays_s = [*self._delays_s, max(0.0, period_s - planned_s)][-RECENT:]
         self._count += 1
-        if self._limit_s is None or self._count != TELL_AFTER:
+        if self._limit_s is None or self._count != REPORT_AFTER:
             return None
         period_s = period_s if period_s > self.period_s else self.due_s + self._delays_s[-1]
         cost = f"a snapshot takes {cost_s:.2g} s, at most {cost_s / period_s:.1%} of the time".replace("%", " %")

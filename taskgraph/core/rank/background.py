@@ -140,7 +140,7 @@ class BackgroundThreads:
             self._print_once,
             self._on_checkpoint,
             self._pause,
-            self._make_way,
+            self._exit_for_relaunch,
             self._save_now,
         )
         self.directory_watch = DirectoryWatch(site, directory, self._end_and_print)
@@ -346,7 +346,7 @@ class BackgroundThreads:
         self._is_pausing = True
         self._gate.is_paused = self._is_root
 
-    def _make_way(self, ending: Ending) -> None:
+    def _exit_for_relaunch(self, ending: Ending) -> None:
         """Exit so that the next attempt can take over. The program does not continue, since its job is unfinished."""
         if (boundary := ending.epoch) is not None:
             tasks = () if self._gate.plan().slots == ON_DISK else self.decision.layout.primaries_of(self._site.rank)

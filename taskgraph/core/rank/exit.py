@@ -402,7 +402,7 @@ def leave_at_exit() -> None:
     atexit.register(_exit.leave, _AfterExitHandlers())
 
 
-def tell_at_exit(attempt: SupervisedAttempt, *, survived: bool, has_result: bool) -> None:
+def report_status_at_exit(attempt: SupervisedAttempt, *, survived: bool, has_result: bool) -> None:
     """Tell the supervisor that the program continues after the job, and arrange to report its exit status later.
 
     `survived` and `has_result` are passed to `SupervisedAttempt.program_continues`.

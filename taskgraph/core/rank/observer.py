@@ -60,7 +60,7 @@ class Observer(Protocol):
     def noticed(self, event: Event, record: Record) -> None:
         """Warn that a boundary, described by `event`, has taken a long time."""
 
-    def sums_up(self, record: Record) -> bool:
+    def uses_final_record(self, record: Record) -> bool:
         """Return True if the job's final record will be printed or stored."""
 
     def closed(self, record: Record, kept_at: str | None) -> None:

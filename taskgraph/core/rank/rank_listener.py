@@ -35,7 +35,7 @@ class RankListener:
         Called with each record about checkpoints.
     on_pause
         Called when the job is asked to end this attempt at its next boundary.
-    make_way
+    exit_for_relaunch
         Exits the process for a relaunch. Called with an `Ending` that the supervisor has requested.
     on_save
         Called if the user asks for a checkpoint.
@@ -47,10 +47,10 @@ class RankListener:
         print_ending: Callable[[Ending], None],
         on_checkpoint: Callable[[Checkpoints], None],
         on_pause: Callable[[], None] = lambda: None,
-        make_way: Callable[[Ending], None] = lambda ending: None,
+        exit_for_relaunch: Callable[[Ending], None] = lambda ending: None,
         on_save: Callable[[], None] = lambda: None,
     ) -> None:
-        self._on_pause, self._make_way, self._on_save = on_pause, make_way, on_save
+        self._on_pause, self._exit_for_relaunch, self._on_save = on_pause, exit_for_relaunch, on_save
         self._on_tombstone = on_tombstone
         self._on_checkpoint = on_checkpoint
         self._print = print_ending
@@ -66,7 +66,7 @@ class RankListener:
             # Hold the lock until the process exits. The main thread blocks on it, and so makes no more MPI calls while
             # the other ranks exit.
             with self._changed:
-                self._make_way(ending)
+                self._exit_for_relaunch(ending)
         if ending.message and ending.rank is None:
             self._print(ending)
         with self._changed:

@@ -236,7 +236,9 @@ def _leave(start: RankStart, ending: Ending, worker: Worker, background: Backgro
         survived = not exit.final_barrier(start.survivors) and is_over_ucx(os.environ)
         discard_late_messages(communicator)
     if site.attempt is not None and not ending.lost:  # tell the supervisor not to relaunch the job
-        exit.tell_at_exit(site.attempt, survived=survived, has_result=main is not None and main.answers_for_results)
+        exit.report_status_at_exit(
+            site.attempt, survived=survived, has_result=main is not None and main.answers_for_results
+        )
         site.attempt.ended(ending)
     if not ending.is_cut_short:
         directory.mark_over()

@@ -141,7 +141,7 @@ class Watching:
         self._sampler.close()
         recorder, self._recorder = self._recorder, None
         if recorder is not None:
-            is_read = self._over_at < math.inf and self._observer.sums_up(recorder.record)
+            is_read = self._over_at < math.inf and self._observer.uses_final_record(recorder.record)
             since = self._over_at - 1.2 * TELL_S if is_read else 0.0
             recorder.end(ending and self._if_final(ending), position or self._sources.position(), since)
             recorder.close()

@@ -79,7 +79,7 @@ def _of_other_jobs(journal: Path) -> Iterator[tuple[str, int]]:
             yield from json.loads(note.read_text()).items()
 
 
-def leave_word(journal: Path) -> None:
+def write_shared_file_list(journal: Path) -> None:
     """Store the list of files that this job has written but does not own, for other jobs that are still running.
 
     Call this before the job's journal is deleted. Without the list, another job's rollback could undo these writes.
@@ -93,6 +93,6 @@ def leave_word(journal: Path) -> None:
         (journal.parents[1] / ENDED / journal.name).write_text(json.dumps(shared))
 
 
-def unneeded_words(home: Path) -> Iterable[Path]:
-    """Return the lists that `leave_word` has stored in `home`, but only if no journal remains whose job needs them."""
+def stale_shared_file_lists(home: Path) -> Iterable[Path]:
+    """Return the lists of shared files in `home`, but only if no journal remains whose job needs them."""
     return [] if matching(home, "of-*/*") else matching(home / ENDED, "*")

@@ -163,7 +163,7 @@ class OutputFiles:
                 attempt = SupervisedAttempt.of(config.supervised)
                 has_ended = attempt is not None and attempt.number > 0
                 for journal in map(FileJournal, self._places.journals()):
-                    way_back.go_back_early(journal, self._places, self._is_named, has_ended=has_ended)
+                    way_back.roll_back_early(journal, self._places, self._is_named, has_ended=has_ended)
 
     def configure(self, config: Config) -> None:
         """Apply the options of the job that is about to start. Stop recording if it will never roll files back."""
@@ -688,7 +688,7 @@ class OutputFiles:
         if self._leader is None:
             return None
         to = Destination(mark.segment, mark.launch, mark.stamp, mark.root != self._root, mark.names, is_edited)
-        outcome = way_back.go_back(self._journal, to, self._places, self._is_named, self._launch, self.report.warn)
+        outcome = way_back.roll_back(self._journal, to, self._places, self._is_named, self._launch, self.report.warn)
         way_back.publish(self._journal, self._launch, outcome)
         if self._journal.directory.exists():
             self._leader.after_undo(mark.stamp, mark.segment, outcome.of_threads, is_edited=is_edited)
@@ -789,7 +789,7 @@ class OutputFiles:
 
     # ---- the end ----
 
-    def leave_as_found(self, saved: OutputMark | None, meet: Meet) -> None:
+    def undo_setup_code(self, saved: OutputMark | None, meet: Meet) -> None:
         """Undo the setup code's changes to files, because the resume was refused. All ranks call this."""
         recorder, name = self._recorder, "" if saved is None else saved.journal
         self._held.find_all()

@@ -14,19 +14,21 @@ from pathlib import Path
 from taskgraph.core.system.listing import matching
 from taskgraph.loops.outputs.journal import FileJournal
 from taskgraph.loops.outputs.logs import ChangeLogs
-from taskgraph.loops.outputs.places import PASSING, starts_of_supervisor
+from taskgraph.loops.outputs.places import NO_CHECKPOINT_PREFIX, starts_of_supervisor
 from taskgraph.loops.outputs.records import HOME
 from taskgraph.loops.outputs.report import describe_salvage, describe_undo
 from taskgraph.notices import say
 
 
-def leave_as_found(supervisor_id: str) -> None:
+def undo_setup_code(supervisor_id: str) -> None:
     """Undo the setup code of the failed relaunches, so that the files are as they were when the job failed.
 
     Call this after all ranks have ended. If a rollback is not possible, the destroyed content goes to the stash.
     """
     with suppress(OSError):
-        for journal in map(FileJournal, matching(Path(os.getcwd(), HOME), f"of-*/*.{PASSING}{supervisor_id}.*")):
+        for journal in map(
+            FileJournal, matching(Path(os.getcwd(), HOME), f"of-*/*.{NO_CHECKPOINT_PREFIX}{supervisor_id}.*")
+        ):
             starts = starts_of_supervisor(journal.directory.parent, supervisor_id)
             if not any(ChangeLogs(one).copies() for one in starts):
                 continue

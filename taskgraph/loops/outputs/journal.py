@@ -264,7 +264,7 @@ class FileJournal:
 
     # ---- undoing ----
 
-    def go_back(
+    def roll_back(
         self, to: Destination, starts: Sequence[Path], is_named: Callable[[str], bool], launch: int | None
     ) -> UndoPlan:
         """Roll the files back to a boundary, and undo what rerun setup code has done to the outputs since.

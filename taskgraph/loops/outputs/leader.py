@@ -125,7 +125,7 @@ class JournalLeader:
         self._report.collect(self._journal)
         if self._config.checkpoint is None:
             with suppress(OSError):
-                claims.leave_word(self._journal.directory)
+                claims.write_shared_file_list(self._journal.directory)
 
     def finish(self) -> None:
         """Clean up after the job has finished: delete the saved old content that the job has written again."""

@@ -23,7 +23,7 @@ import xxhash
 from taskgraph.config import Config, from_environment, variable_of
 from taskgraph.core.system.listing import matching
 from taskgraph.core.system.supervised import SupervisedAttempt
-from taskgraph.loops.outputs.claims import ENDED, unneeded_words
+from taskgraph.loops.outputs.claims import ENDED, stale_shared_file_lists
 from taskgraph.loops.outputs.locks import is_locked
 from taskgraph.loops.outputs.logs import ChangeLogs
 from taskgraph.loops.outputs.records import HOME, WITH_COPY, born_of
@@ -31,7 +31,7 @@ from taskgraph.state.outlook import is_worker
 
 ABANDONED_S = 7 * 86400
 """A job without checkpoints counts as failed once its journal has not changed for this many seconds."""
-PASSING = "launch-"
+NO_CHECKPOINT_PREFIX = "launch-"
 """Marks the name of a journal whose job has no checkpoints. The id of the job's supervisor follows this prefix."""
 _LAUNCH = "held.launch"
 """A symbolic link in a start directory. Its target text holds the supervisor's id, and one rank's host and pid."""
@@ -118,11 +118,11 @@ class JournalPlaces:
 
     def _unfinished(self) -> list[Path]:
         """Return the journals that this launch might continue, judging without the name of its job."""
-        passing = f"{PASSING}{self._attempt and self._attempt.supervisor_id}."
+        passing = f"{NO_CHECKPOINT_PREFIX}{self._attempt and self._attempt.supervisor_id}."
         same = (
             self.directory / name
             for name in self._all_journals()
-            if passing in name or (f"-{self.command:x}-" in name and PASSING not in name)
+            if passing in name or (f"-{self.command:x}-" in name and NO_CHECKPOINT_PREFIX not in name)
         )
         return [one for one in same if os.access(one, os.W_OK) and not (one / "finished").exists()]
 
@@ -162,7 +162,9 @@ class JournalPlaces:
         """
         attempt = SupervisedAttempt.of(config.supervised)
         store = None if config.checkpoint is None else config.checkpoint.removeprefix(f"{self._root}/")
-        self._job = f"{config.name}.{_digest(store) if store else f'{PASSING}{attempt and attempt.supervisor_id}'}"
+        self._job = (
+            f"{config.name}.{_digest(store) if store else f'{NO_CHECKPOINT_PREFIX}{attempt and attempt.supervisor_id}'}"
+        )
         self.name_start()
 
     def name_start(self) -> None:
@@ -230,7 +232,9 @@ class JournalPlaces:
         the same name and no checkpoints.
         """
         name = self._job.rpartition(".")[0]
-        failed = [self.directory / one for one in self._all_journals() if one.startswith(f"{name}.{PASSING}")]
+        failed = [
+            self.directory / one for one in self._all_journals() if one.startswith(f"{name}.{NO_CHECKPOINT_PREFIX}")
+        ]
         for directory in (*failed, *matching(self.directory, "start-*")):
             with suppress(OSError):
                 is_old = directory.stat().st_mtime < time.time() - ABANDONED_S
@@ -243,7 +247,7 @@ class JournalPlaces:
     def remove_empty(self) -> None:
         """Remove the notes of ended jobs that nobody needs any more, and then the empty directories in `HOME`."""
         home = self.directory.parent
-        for note in unneeded_words(home):
+        for note in stale_shared_file_lists(home):
             with suppress(OSError):
                 note.unlink()
         for directory in (self.directory, home / "undone", home / "previous", home / ENDED):

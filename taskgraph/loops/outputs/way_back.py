@@ -1,6 +1,6 @@
 """Coordinate a rollback of the output files: one rank executes it, and publishes the outcome for the others.
 
-There are three occasions. `go_back` serves a normal resume. `go_back_early` runs during the setup code, when the
+There are three occasions. `roll_back` serves a normal resume. `roll_back_early` runs during the setup code, when the
 program calls `taskgraph.resuming`. `undo_refused` cleans up after a launch that is not allowed to resume.
 """
 
@@ -24,7 +24,7 @@ from taskgraph.loops.outputs.report import describe_undo, shown
 from taskgraph.notices import say
 
 EARLY_S = 600.0
-"""How many seconds the other ranks wait for the rank that rolls back in `go_back_early`."""
+"""How many seconds the other ranks wait for the rank that rolls back in `roll_back_early`."""
 _POLL_INTERVAL_S = 0.02
 # Offsets of two byte-range locks in the journal's lock file: "the job is running" and "an early rollback is running".
 _RUNS, _UNDOES = 0, 1
@@ -61,7 +61,7 @@ class UndoOutcome(NamedTuple):
     messages: Collection[str] = ()
 
 
-def go_back(
+def roll_back(
     journal: FileJournal,
     to: Destination,
     places: JournalPlaces,
@@ -78,7 +78,7 @@ def go_back(
     """
     is_complete = not journal.was_lost
     try:
-        plan = journal.go_back(to, places.starts(), is_named, launch)
+        plan = journal.roll_back(to, places.starts(), is_named, launch)
     except (DamagedJournal, OSError) as error:
         if isinstance(error, OSError) and error.errno in NO_ROOM:
             raise UsageError(
@@ -109,7 +109,7 @@ def go_back(
     return UndoOutcome(is_complete, left, list(ours), undone, of_threads, salvaged, list(describe_undo(plan, journal)))
 
 
-def go_back_early(
+def roll_back_early(
     journal: FileJournal, places: JournalPlaces, is_named: Callable[[str], bool], *, has_ended: bool
 ) -> None:
     """Roll the files back to the newest boundary, unless another launch of the job is still running.
@@ -132,7 +132,7 @@ def go_back_early(
     try:
         with suppress(DamagedJournal, OSError), (journal.directory / "lock").open("ab") as lock:
             if _lock_unless_running(lock, has_ended=has_ended) and (segment := journal.newest()) is not None:
-                plan = journal.go_back(Destination(segment), places.starts(), is_named, launch=None)
+                plan = journal.roll_back(Destination(segment), places.starts(), is_named, launch=None)
                 say(*describe_undo(plan, journal))
     finally:
         try:

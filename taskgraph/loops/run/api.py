@@ -91,7 +91,7 @@ class _LoopJob(BaseJob):
         at, beats = task.count, task.mailbox.steps
         # Once a task has returned, its `count` already includes the steps of all its loops.
         earlier = 0 if task.thread.is_done else task.steps_before - at.step
-        is_in_loop = task.is_in_loop and not task.is_on_its_way_back
+        is_in_loop = task.is_in_loop and not task.is_replaying
         return JobPosition("step", at.step, at.steps or None, at.label, earlier, beats, is_in_loop)
 
 

@@ -28,7 +28,7 @@ from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 from taskgraph.loops.resume.provenance import Provenance
 from taskgraph.loops.run.comm.pkl5 import adapt_pkl5
-from taskgraph.loops.run.comm.requests import let_mpi4py_wait
+from taskgraph.loops.run.comm.requests import patch_mpi4py_requests
 from taskgraph.loops.run.interrupt import Interrupt
 from taskgraph.loops.run.process.late_imports import LateImports
 from taskgraph.loops.run.process.libraries.values import LibraryValues
@@ -247,7 +247,7 @@ class Program:
 
 def _adapt_mpi4py() -> None:
     """Patch the loaded modules of mpi4py so that they accept our `comm` and its requests."""
-    let_mpi4py_wait()
+    patch_mpi4py_requests()
     adapt_pkl5()
 
 

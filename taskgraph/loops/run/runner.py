@@ -175,7 +175,7 @@ class Runner:
         return self._replay.trail.steps
 
     @property
-    def repeats_start(self) -> bool:
+    def replays_own_snapshot(self) -> bool:
         """Whether the function is being replayed up to a snapshot of this run, as opposed to a checkpoint."""
         return not (self._replay.is_live or self._replay.is_from_file)
 
@@ -308,7 +308,7 @@ class Runner:
 
     # ---- for the scheduler ----
 
-    def take_variables(self) -> None:
+    def switch_globals(self) -> None:
         """Switch the variables outside the function, such as globals, to this task's values."""
         if self._program.private.runs != self.id:
             wait_for_calls()  # pending executor calls still use the previous task's variables
@@ -388,7 +388,7 @@ class Runner:
             yield
             return
         of_other = holdings.take()
-        self.take_variables()
+        self.switch_globals()
         holdings.switch_to(self.holdings)
         try:
             yield

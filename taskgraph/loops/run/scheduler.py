@@ -106,7 +106,7 @@ class Runnable(Protocol):
     def count_from_loop(self) -> None:
         """Rebase the task's step count (`Mailbox.steps`), so that it counts from the start of the current loop."""
 
-    def take_variables(self) -> None:
+    def switch_globals(self) -> None:
         """Switch the variables outside the function, such as globals, to this task's values."""
 
     def waits_for(self) -> str:
@@ -337,7 +337,7 @@ class Scheduler:
             if task is not None:
                 random_state.restore(task.random)
                 holdings.switch_to(task.holdings)
-                task.take_variables()
+                task.switch_globals()
             self._current = task
 
     def _next(self) -> Runnable | None:

@@ -52,7 +52,7 @@ class Looping(Protocol):
         """The innermost running loop, or None."""
 
     @property
-    def repeats_start(self) -> bool:
+    def replays_own_snapshot(self) -> bool:
         """Whether the function is being replayed up to a snapshot of this run, as opposed to a checkpoint."""
 
     def begin_loop(self, steps: TaskSteps, state: Packed) -> int | None:
@@ -174,8 +174,8 @@ class TaskSteps(StepIterator):
             look_for_ranks(outside.functions, outside.assigned, self._program.private)
             # Capture the state, so that an object that cannot be saved is refused before the first step. A replay after
             # a failure skips this, since it restores the state from a mark.
-            state = Packed() if self._task.repeats_start else self._state.take(is_alone=self._task.is_alone)
-            if self._task.arguments is not None and not self._task.repeats_start:
+            state = Packed() if self._task.replays_own_snapshot else self._state.take(is_alone=self._task.is_alone)
+            if self._task.arguments is not None and not self._task.replays_own_snapshot:
                 start = Start.of(self._task.arguments, self._state)
                 self.start, self.paths = start.encode(), checksum_of_atoms(list(start.values or ()))
         self._program.warn_of_unseen(self._state.outside.unseen())

@@ -56,7 +56,7 @@ class LoopTask(Runner, Task):
         return self._replay.num_loops > 0 or self._epoch > 0
 
     @property
-    def is_on_its_way_back(self) -> bool:
+    def is_replaying(self) -> bool:
         """Whether the function has restarted from a snapshot, and has not reached the saved step yet."""
         return not self._replay.is_live
 
@@ -149,7 +149,7 @@ class LoopTask(Runner, Task):
             edit = then.edit if provenance is None else provenance.edit_of(self.id, then.time)
             is_extended = edit is not None and edit.is_extended
             then = ((is_extended and then.at_end) or then)._replace(is_from_file=True, edit=edit)
-        self.take_variables()  # the handlers that are removed below must be this task's
+        self.switch_globals()  # the handlers that are removed below must be this task's
         if self._is_before_step and (innermost := self.innermost) is not None:
             self._replay.end_transcript(then.time, partial(self.thread.call, innermost.checksums))
         for one in self._program.settings:

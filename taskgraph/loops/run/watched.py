@@ -40,7 +40,7 @@ class WatchedTasks:
             return None
         task, runs = self._made[current.id], current.thread.runs
         activity = marked_activity(main, frame if runs else None)
-        if runs and task.is_on_its_way_back:
+        if runs and task.is_replaying:
             return Doing("recovering", "", frame)
         if activity not in ("computing", "waiting") or (activity == "computing" and not runs):
             return Doing(activity, "", frame)

@@ -16,7 +16,7 @@ from typing import Any
 
 from taskgraph.core.protocol.paths import differing, listed
 from taskgraph.state.adapter import full_name, registered_by_program
-from taskgraph.state.attributes import named, telling_attributes
+from taskgraph.state.attributes import named, significant_attributes
 from taskgraph.state.clocks import is_name_of_time
 from taskgraph.state.entries import Entry, Slot
 from taskgraph.state.gaps import Gap
@@ -107,7 +107,7 @@ class Omissions:
     def _read(self, path: str, value: object) -> dict[str, Reading]:
         """Return the readings of an object. Timers are left to the repeated step, which only lists them."""
         beside = {slot.path for slot in self._beside()}
-        parts = (part for part in named(telling_attributes(value)) if path + part[0] not in beside)
+        parts = (part for part in named(significant_attributes(value)) if path + part[0] not in beside)
         readings = readings_of(parts, self._paths).items()
         return {path + label: one for label, one in readings if one.is_bulk or not is_name_of_time(label)}
 

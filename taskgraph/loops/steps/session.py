@@ -251,7 +251,7 @@ class Session:
                 self.other_ranks.make_calls()
 
         self.state.saved, self.state.current = None, self.state.current.emptied()
-        self.watched.is_on_its_way_back = False
+        self.watched.is_replaying = False
         actions = self.member.saved_step_reached(has_stale_values=bool(self.stale))
         if self._attempt is not None:
             steps = [loop.count.step for loop in progress.loops]
@@ -437,7 +437,7 @@ class Session:
         match action:
             case do.AbandonResume(is_refused=True):
                 assert self.saved is not None
-                files.leave_as_found(self.saved.outputs, self._meet_for_files)
+                files.undo_setup_code(self.saved.outputs, self._meet_for_files)
             case do.AbandonResume():
                 files.leave_to_resume()
             case do.EndCheck():
@@ -582,7 +582,7 @@ class Session:
     def _load(self, parts: Sequence[Stored], from_file: bool) -> None:
         self.state.load(parts, self.job.config, self.meetings.rank, from_file=from_file)
         self.job.has_kept_steps = self.state.current.has_returned
-        self.watched.is_on_its_way_back = self.state.has_resumed
+        self.watched.is_replaying = self.state.has_resumed
 
 
 class _StepsDefinition(LoopDefinition):

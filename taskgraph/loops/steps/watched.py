@@ -20,7 +20,7 @@ class WatchedProgram:
 
     Attributes
     ----------
-    is_on_its_way_back
+    is_replaying
         Whether the program has a state to resume from, and has not reached its step.
     gaps
         Returns why the job is not protected.
@@ -30,7 +30,7 @@ class WatchedProgram:
 
     def __init__(self) -> None:
         self.last_boundary = 0, 0.0
-        self.is_on_its_way_back = False
+        self.is_replaying = False
         self.sizes = Sizes()
         self.gaps: Callable[[], list[str]] = list
         self._program, self._native_id = getcurrent(), threading.get_native_id()
@@ -38,7 +38,7 @@ class WatchedProgram:
     def doing(self, main: FrameType, frames: Mapping[int, FrameType], first: TaskId) -> Doing:
         """Return what the program does, or the engine on its behalf."""
         frame = self._program.gr_frame or main
-        activity = "recovering" if self.is_on_its_way_back else marked_activity(main, frame)
+        activity = "recovering" if self.is_replaying else marked_activity(main, frame)
         if activity == "computing" and (call := awaited_call(main, self._native_id)) is not None:
             return Doing("waiting", call, frame)
         return Doing(activity, OTHERS if activity == "waiting" else "", frame)

@@ -73,7 +73,7 @@ def test_from_every_phase_the_end_of_the_launcher_and_patience_lead_out(phase: K
         phase, _ = step(phase, Fact.LAUNCHER_GONE)
         if (patience := patience_s(phase, keeps_etcd=True)) < math.inf:
             waited_s += patience
-            phase, _ = step(phase, Fact.PATIENCE_OVER)
+            phase, _ = step(phase, Fact.TIMED_OUT)
     assert phase is KeeperPhase.LEAVING
     assert waited_s < 8
 
@@ -82,7 +82,7 @@ def test_what_a_host_holds_for_the_next_launch_goes_when_nobody_comes_for_it() -
     phase, orders = step(KeeperPhase.LINGERING, Fact.UNFINISHED)
     assert (phase, orders) == (KeeperPhase.HOLDING, (KeeperAction.RELEASE,))
     assert 60 <= patience_s(phase, keeps_etcd=False) < math.inf
-    assert step(phase, Fact.PATIENCE_OVER) == (KeeperPhase.LEAVING, (KeeperAction.CLEAN_UP,))
+    assert step(phase, Fact.TIMED_OUT) == (KeeperPhase.LEAVING, (KeeperAction.CLEAN_UP,))
     assert step(phase, Fact.NOT_NEEDED) == (KeeperPhase.LEAVING, (KeeperAction.CLEAN_UP, KeeperAction.HAND_BACK))
 
 

@@ -106,7 +106,7 @@ def test_a_task_whose_value_comes_at_once_does_not_pause_although_there_is_a_pro
     task = SimpleNamespace(
         id=1,
         thread=SimpleNamespace(is_done=False, is_interrupted=False, resume=wait_for_a_value),
-        take_variables=lambda: None,
+        switch_globals=lambda: None,
         waits_for_boundary=False,
         directory=None,
     )
@@ -133,7 +133,7 @@ def test_the_work_of_other_tasks_of_the_rank_is_no_cost_of_a_boundary(monkeypatc
             of_rank.before_step(task)
 
         task = SimpleNamespace(id=number, waits_for_boundary=False, take_state=lambda: True, directory=None)
-        task.take_variables = lambda: None
+        task.switch_globals = lambda: None
         task.thread = SimpleNamespace(is_done=False, is_interrupted=False, resume=run_a_step, pause=lambda: None)
         task.mailbox = SimpleNamespace(unread_collective=None, num_unread=0, has_news=True, steps=0)
         task.random, task.holdings, task.streams = random_state.take(), holdings.take(), (sys.stdout, sys.stderr)

@@ -212,7 +212,7 @@ class Keeper:
             return Fact.UNFINISHED
         if not_needed:
             return Fact.NOT_NEEDED
-        return Fact.PATIENCE_OVER if patience_over else None
+        return Fact.TIMED_OUT if patience_over else None
 
     def _unfinished(self) -> bool:
         """Return True if the job is not over and will be launched again."""

@@ -16,8 +16,8 @@ from taskgraph.core.protocol.pacing import (
     CALLS_WAIT_S,
     COSTLY_S,
     COSTLY_SHARE,
+    REPORT_AFTER,
     REVIEW_S,
-    TELL_AFTER,
     GraphPace,
     LossLimit,
     SmallPace,
@@ -141,7 +141,7 @@ class Pacer:
         now, spent_s = monotonic(), self._spent_s()
         reviewed, then, spent_then_s = self._reviewed
         self._next_review = boundary + max((boundary - reviewed) // 4, 1)
-        if now - then < REVIEW_S or boundary - reviewed < TELL_AFTER:
+        if now - then < REVIEW_S or boundary - reviewed < REPORT_AFTER:
             return
         self._reviewed, cost_s = (boundary, now, spent_s), (spent_s - spent_then_s) / (boundary - reviewed)
         share = (spent_s - spent_then_s) / (now - then)

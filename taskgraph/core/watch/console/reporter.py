@@ -291,14 +291,14 @@ class Reporter:
         if self._mode != "off":
             self._print(long_boundary(event, replace(record, position=self._named(record.position))))
 
-    def sums_up(self, record: Record) -> bool:
+    def uses_final_record(self, record: Record) -> bool:
         """Return True if the last record of a job will be printed or kept."""
         is_asked = self._mode == "bar" or self._config.progress == "lines"
         return self._config.record is not None or (self._mode != "off" and (is_asked or record.running_s >= SUMMARY_S))
 
     def closed(self, record: Record, kept_at: str | None) -> None:
         """Print where the time went, unless an error has to be the last line."""
-        if record.state in ("finished", "stopped") and self._mode != "off" and self.sums_up(record):
+        if record.state in ("finished", "stopped") and self._mode != "off" and self.uses_final_record(record):
             self._progress.close()
             kept = [] if kept_at is None else [notice(f"the record of the run is in {printable(kept_at)}")]
             for line in (*summary(record), *kept):

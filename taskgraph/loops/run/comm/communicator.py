@@ -55,7 +55,7 @@ from taskgraph.loops.run.comm.grid import GridMethods, balanced
 from taskgraph.loops.run.comm.methods import ProgramMethods, TaskServices
 from taskgraph.loops.run.comm.missing import instead_of
 from taskgraph.loops.run.comm.operations import Combine, checked, for_buffers, for_objects, may_change, name_of
-from taskgraph.loops.run.comm.requests import Message, PersistentRequest, Request, let_mpi4py_wait
+from taskgraph.loops.run.comm.requests import Message, PersistentRequest, Request, patch_mpi4py_requests
 from taskgraph.loops.run.comm.selections import (
     Selection,
     Selections,
@@ -122,7 +122,7 @@ class Comm(NativeComm, ProgramMethods):
         super().__init__(services, group, group.index(own), context)
         # Patching mpi4py at the first request would be too late: in `MPI.Request.Waitall([comm.isend(...)])`, Python
         # looks up `Waitall` before it creates the request.
-        let_mpi4py_wait()
+        patch_mpi4py_requests()
 
     def __reduce__(self) -> Any:
         return (

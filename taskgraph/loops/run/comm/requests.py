@@ -276,7 +276,7 @@ def _completed_indices(requests: Sequence[Request], *, wait: bool) -> list[int] 
     return [at for at, number in numbers.items() if number in arrived]
 
 
-def let_mpi4py_wait() -> None:
+def patch_mpi4py_requests() -> None:
     """Patch functions such as ``MPI.Request.Waitall``, which many programs call, to accept our requests too."""
     mpi = loaded()
     if mpi is None or patches.is_applied(When.JOB, "mpi4py.MPI.Request.Wait"):

@@ -26,7 +26,7 @@ from taskgraph.state.globals import Globals
 from taskgraph.state.kind import Kind
 from taskgraph.state.kinds import AS_IT_IS, LOCK, OPAQUE, can_be_pickled, is_data, is_refused_by_pickle
 from taskgraph.state.outside import Outside
-from taskgraph.state.walk import TEACH, Refused, SharedByTasks, reach_outside
+from taskgraph.state.walk import REGISTER_ADVICE, Refused, SharedByTasks, reach_outside
 
 
 class SharedObjects(Outside):
@@ -141,7 +141,7 @@ class SharedObjects(Outside):
                 "changed by the loop, but is defined outside the function, where the tasks of a process share it: "
                 "create or copy it inside the function that has the loop, or pass it as an argument"
                 + (f". The same applies to {', '.join(changed[1:10])}" if changed[1:] else "")
-                + f". {TEACH}",
+                + f". {REGISTER_ADVICE}",
             )
 
 
