@@ -1,4 +1,9 @@
-"""Describe the code that a job's tasks can reach, so that ``code_version=`` can tell its edits from all others."""
+"""Describe the code that a job's tasks can reach.
+
+With ``code_version=``, a finished job is kept although the program has been edited, unless the edit affects the code of
+its tasks. A job therefore stores a digest of each function and class that its tasks reach, and lists the user's shared
+objects among its input files.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +29,7 @@ def describe_code(reached: Globals) -> dict[str, ReadCode]:
     parts = defaultdict[tuple[str, str], set[str]](set)  # several lambdas have one name
     for code, names in reached.functions.items():
         parts[str(names.get("__name__")), code.co_qualname].add(ascii(_content(code)))
-    for cls in reached.classes.values():  # a new method may override another
+    for cls in reached.classes.values():  # the names of the methods count, since a new one may override a base's
         methods = sorted(name for name, one in vars(cls).items() if callable(one) or type(one) is property)
         parts[cls.__module__, cls.__qualname__].add(ascii(([base.__name__ for base in cls.__mro__], methods)))
     sources = dict(source_files({module for module, _ in parts}))
@@ -44,10 +49,11 @@ def _content(value: object) -> object:
 
 
 def compiled_code() -> Iterator[str]:
-    """Yield the shared objects of the user that this process has loaded, by an import, by ctypes or by each other.
+    """Yield the user's shared objects that this process has loaded: by an import, by ctypes, or as a dependency.
 
-    These lie in a package of the program, or belong to the user and lie outside of any environment or cache. What the
-    user has installed with a package manager, such as MPI, has a version after its ``.so``.
+    A shared object is the user's if it lies in a package or the directory of the program. Elsewhere, the user must own
+    the file, and it must lie outside of any environment or cache. Libraries that the user has installed with a package
+    manager, such as MPI, are recognized by the version number after their ``.so``.
     """
     here = os.path.realpath(os.path.dirname(sys.argv[0]) if sys.argv else ""), os.getcwd()
     environments = tuple(f"{os.path.realpath(one)}/" for one in ("/usr", "/lib", sys.prefix, sys.base_prefix, _OURS))

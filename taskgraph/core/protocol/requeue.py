@@ -1,4 +1,4 @@
-"""Whether to requeue a batch job whose script has ended without the result of its program.
+"""Decide whether to requeue a batch job whose script has ended without the result of its program.
 
 Slurm requeues a job when it notices the failure of a node. But ``mpirun`` may notice first, and even return 0. The
 script then ends, and Slurm starts the jobs that depend on its success. A requeue while the job is still COMPLETING
@@ -15,25 +15,25 @@ import re
 from dataclasses import dataclass
 
 MOST_RESTARTS = 20
-"""A job that has been restarted so often, for whatever reason, is not requeued."""
+"""A job that has been restarted this many times, for whatever reason, is not requeued."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EndedBatchJob:
-    """What is known of a batch job that has ended before its program had finished.
+    """The facts about a batch job whose script has ended before the program had finished.
 
     Attributes
     ----------
     loss
-        Which host or daemon was lost. Empty: there is no evidence of that.
+        A description of the lost host or daemon. Empty: there is no evidence of a loss.
     restarts
         How often the job had been restarted when this run began.
     is_queued
-        Whether it has been requeued since then.
+        Whether the job has been requeued since this run began.
     allows_requeue
         Whether the user and the site allow a requeue.
     was_cut_off
-        Whether Slurm has ended the script, after ``scancel`` for example. None: that cannot be told.
+        Whether Slurm has ended the script, after ``scancel`` for example. None: the output file cannot be read.
     """
 
     loss: str
@@ -44,7 +44,10 @@ class EndedBatchJob:
 
 
 def why_not_requeue(job: EndedBatchJob) -> str | None:
-    """Return why a job must not be requeued, or None if it should be. The text is empty if nobody would ask."""
+    """Return why a job must not be requeued, or None if it should be.
+
+    The reason is empty if the user would not expect a requeue, so that there is nothing to report.
+    """
     if job.is_queued or job.was_cut_off or not job.loss:
         return ""
     if not job.allows_requeue:
@@ -62,7 +65,7 @@ def shows_cancellation(line: str, job_number: str) -> bool:
 
 
 def is_of_requeue(line: str) -> bool:
-    """Return whether such a notice has a reason after which the job runs again. It may be that of an earlier run."""
+    """Return whether Slurm's notice of cancellation is due to a requeue. Such a notice may stem from an earlier run."""
     return re.search(r"DUE TO (JOB REQUEUE|PREEMPTION|NODE FAILURE)", line) is not None
 
 

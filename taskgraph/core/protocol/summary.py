@@ -1,4 +1,9 @@
-"""The first part of the state of a loop: where it is, in JSON. A resume compares these before it restores a task."""
+"""The summary with which each saved state of a loop's task begins.
+
+Before a resume restores any task, it has to know how far each task had come and which program had saved it. Unpickling
+the whole state for that would be slow, and would need the user's classes. So a state is a list of byte strings, its
+*parts*, of which the first is this summary in JSON.
+"""
 
 from __future__ import annotations
 
@@ -12,22 +17,23 @@ from taskgraph.errors import CheckpointDamaged
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Summary:
-    """Where a task of a loop program is.
+    """The position of a task in its loop, and an index of its saved state.
 
     Attributes
     ----------
     step, loop
-        The step that comes next, or the one after the last; and the label of its loop. None: it has begun no loop.
+        The next step (after a finished loop, the number of its steps), and the label of that loop. `step` is None if
+        the task has begun no loop.
     has_returned
-        Whether its function has returned. The values are then those at the end of its last loop.
+        Whether the task's function has returned. The saved values are then those at the end of its last loop.
     can_go_on
-        Whether it has returned, and could go on with more steps of its last loop.
+        Whether the function has returned, and a later run could add steps to its last loop.
     table, parts
-        The number of the part with the table, or None; and those of the parts that the table refers to.
+        The index of the part that lists the variables by name, or None; and the indices of the parts with their data.
     shared_bytes
-        How much of the state is expected to be the same in all tasks.
+        How many bytes of the state are expected to be the same in all tasks.
     origin
-        What the run was started from (`taskgraph.loops.resume.provenance`).
+        The source, command and input files that the run was started from (`taskgraph.loops.resume.provenance`).
     """
 
     step: int | None = None
@@ -40,7 +46,7 @@ class Summary:
     origin: Mapping[str, Any] = field(default_factory=dict)
 
     def encode(self) -> bytes:
-        """Return the first part of the state."""
+        """Return the summary as the first part of a state."""
         return typed_json.dumps(self)
 
     @staticmethod

@@ -1,5 +1,5 @@
 """How a rank starts, connects the parts of the engine, and exits.
 
-Graphs, `taskgraph.run` and `taskgraph.steps` all start their jobs here. It may import `taskgraph.core.watch`
-and all layers below that. Read `rank.py` first.
+This package starts the jobs of graphs, `taskgraph.run` and `taskgraph.steps`. It may import `taskgraph.core.watch` and
+all layers below that. Read `rank.py` first.
 """
