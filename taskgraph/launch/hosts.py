@@ -2,30 +2,18 @@
 
 from __future__ import annotations
 
-import itertools
 import logging
 import os
-import shlex
 import socket
-import subprocess
 from collections.abc import Callable, Collection, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Protocol
 
 from taskgraph.core.protocol.strength import is_same_host
-from taskgraph.core.system import slurm
-from taskgraph.core.system.addresses import own_addresses, takes_connection
+from taskgraph.core.system.addresses import own_addresses
 from taskgraph.errors import UsageError
 
 log = logging.getLogger(__name__)
-
-_CONNECT_S = 3
-_SSH = ("ssh", "-x", "-o", "BatchMode=yes", "-o", f"ConnectTimeout={_CONNECT_S}")
-_ANSWER_S = 10.0
-_AGENT_OPTIONS = ("plm_ssh_agent", "plm_rsh_agent", "-launcher-exec")
-_AGENT_VARIABLES = ("PRTE_MCA_plm_ssh_agent", "OMPI_MCA_plm_rsh_agent", "HYDRA_LAUNCHER_EXEC")
-_WITHOUT_SSH = ("PBS_JOBID", "LSB_JOBID", "PE_HOSTFILE")
 
 
 class Hosts(Protocol):
@@ -115,53 +103,3 @@ def is_this_machine(host: str) -> bool:
     ):
         return True
     return (host[0].isdigit() or ":" in host) and host in own_addresses()
-
-
-def living_hosts(hosts: Sequence[str], options: Sequence[str], environ: Mapping[str, str]) -> Collection[str]:
-    """Return the hosts on which a launcher with these options can start ranks, by the way that it would take."""
-    if slurm.in_batch_job(environ):
-        return slurm.live_hosts(hosts, environ)
-    if any(variable in environ for variable in _WITHOUT_SSH):
-        return hosts
-    agent = _agent(options, environ)
-    return _those_that(lambda host: _output([*agent, host, "true"], environ) is not None, hosts)
-
-
-def reachable_hosts(hosts: Sequence[str], options: Sequence[str], environ: Mapping[str, str]) -> Collection[str]:
-    """Return the hosts whose ssh port accepts a connection, if the launcher starts ranks through ssh.
-
-    A login can time out on a host that is busy starting ranks. Its kernel accepts a connection all the same.
-    """
-    agent = _agent(options, environ)
-    if slurm.in_batch_job(environ) or os.path.basename(agent[0]) != "ssh":
-        return ()
-
-    def accepts(host: str) -> bool:
-        lines = (_output([*agent, "-G", host], environ) or "").splitlines()  # the user's configuration for this host
-        settings = dict(line.partition(" ")[::2] for line in lines)
-        return takes_connection(f"{settings.get('hostname', host)}:{settings.get('port', 22)}", _CONNECT_S)
-
-    return _those_that(accepts, hosts)
-
-
-def _agent(options: Sequence[str], environ: Mapping[str, str]) -> Sequence[str]:
-    """Return the command with which the launcher logs in to a host."""
-    named = [value for option, value in itertools.pairwise(options) if option in _AGENT_OPTIONS]
-    named += [environ[variable] for variable in _AGENT_VARIABLES if variable in environ]
-    return (shlex.split(named[0].partition(" : ")[0]) if named else ()) or _SSH
-
-
-def _output(command: Sequence[str], environ: Mapping[str, str]) -> str | None:
-    """Return what a command prints, or None if it fails or takes too long."""
-    try:
-        done = subprocess.run(
-            command, stdin=subprocess.DEVNULL, capture_output=True, timeout=_ANSWER_S, env=environ, check=True
-        )
-    except (OSError, subprocess.SubprocessError):
-        return None
-    return os.fsdecode(done.stdout)
-
-
-def _those_that(passes: Callable[[str], bool], hosts: Sequence[str]) -> list[str]:
-    with ThreadPoolExecutor(64) as pool:
-        return list(itertools.compress(hosts, pool.map(passes, hosts)))

@@ -43,6 +43,7 @@ from taskgraph.core.system import ucx
 from taskgraph.core.system.fingerprints import is_unchanged, list_changes
 from taskgraph.core.system.launcher import warn_of_lost_daemons, warn_of_mortality
 from taskgraph.core.system.mpi import may_use_uct, require_threads
+from taskgraph.core.system.mpi_settings import effective
 from taskgraph.core.system.network import lost_to_ulfm
 from taskgraph.core.system.once import share_among_hosts
 from taskgraph.core.system.supervised import SupervisedAttempt
@@ -216,7 +217,9 @@ def _warn_of_network(site: Site) -> None:
             "Open MPI's settings select btl/uct, with which the other ranks abort some seconds after one has died. "
             "Use 'taskgraph run --no-ulfm', which keeps the fast network, or '--mca btl ^uct' for TCP"
         )
-    elif site.attempt is None and (device := lost_to_ulfm()) is not None:  # under a supervisor, the user chose ULFM
+    elif (
+        site.attempt is None and (device := lost_to_ulfm(effective(os.environ))) is not None
+    ):  # under a supervisor, the user chose ULFM
         log.warning(
             "with --with-ft ulfm messages take TCP in place of %s. 'taskgraph run' keeps that network, and relaunches "
             "the job if a rank dies",

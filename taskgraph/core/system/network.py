@@ -10,10 +10,11 @@ from __future__ import annotations
 import ctypes
 from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from contextlib import suppress
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import NamedTuple
 
-from taskgraph.core.system.mpi_settings import MCA, described, effective, selects
+from taskgraph.core.system.mpi_settings import MCA, described, effective, has_libfabric, selects
 
 BTL = f"{MCA}btl"
 _FAST_BTLS = ("uct", "ofi", "usnic", "ugni")
@@ -27,18 +28,31 @@ _FORK_LIBRARY = Path(__file__).resolve().parents[2] / "_native" / "libverbs_fork
 
 
 class Device(NamedTuple):
-    """A network device that is faster than TCP."""
+    """A network device that is faster than TCP. `driver` is the name of its kernel driver, if that is known."""
 
     name: str
     kind: str
+    driver: str = ""
 
     @property
     def suits_ucx(self) -> bool:
-        """Whether Open MPI uses UCX for this kind of device."""
+        """Whether UCX can drive this kind of device."""
         return self.kind in ("InfiniBand", "RoCE")
+
+    def is_taken_by_ucx(self, settings: Mapping[str, str]) -> bool:
+        """Return whether Open MPI prefers UCX to ob1 on this device. By default it does so only for Mellanox's drivers.
+
+        https://github.com/open-mpi/ompi/blob/v5.0.10/opal/mca/common/ucx/common_ucx.c#L76
+        """
+        patterns = _ucx_devices(settings).replace("any", "*").split(",")
+        return self.suits_ucx and any(fnmatchcase(self.driver or self.name, pattern) for pattern in patterns)
 
     def __str__(self) -> str:
         return f"{self.kind} ({self.name})"
+
+
+def _ucx_devices(settings: Mapping[str, str]) -> str:
+    return settings.get(f"{MCA}opal_common_ucx_devices") or settings.get(f"{MCA}pml_ucx_devices") or "mlx*"
 
 
 def fast_devices(classes: Path = Path("/sys/class")) -> list[Device]:
@@ -53,7 +67,9 @@ def _with_verbs(classes: Path) -> Iterator[Device]:
         with suppress(OSError):
             if "ACTIVE" in (port / "state").read_text() and not name.startswith(_IN_SOFTWARE):
                 plain = "RoCE" if "Ethernet" in (port / "link_layer").read_text() else "InfiniBand"
-                yield Device(name, next((kind for start, kind in _KINDS.items() if name.startswith(start)), plain))
+                kind = next((kind for start, kind in _KINDS.items() if name.startswith(start)), plain)
+                driver = port.parents[1] / "device/driver"
+                yield Device(name, kind, driver.resolve().name if driver.is_symlink() else "")
 
 
 def keep_memory_in_children() -> None:
@@ -62,9 +78,25 @@ def keep_memory_in_children() -> None:
         ctypes.CDLL(str(_FORK_LIBRARY), ctypes.RTLD_GLOBAL)
 
 
-def lost_to_ulfm() -> Device | None:
-    """Return the device that a job on several machines would give up for TCP under ULFM, or None."""
-    return next(iter(fast_devices()), None)
+def lost_to_ulfm(settings: Mapping[str, str], mpirun: str | None = None) -> Device | None:
+    """Return the device that a job on several machines would give up for TCP under ULFM, or None.
+
+    Without UCX, Open MPI reaches InfiniBand and RoCE only through libfabric, and otherwise uses TCP in any case. Only
+    the hardware could show whether libfabric has a provider for a device, so we assume that it has.
+
+    Parameters
+    ----------
+    settings, mpirun
+        The result of `mpi_settings.effective`, and the path of the launcher as for that function.
+    """
+    pml, mtl, btl = (settings.get(MCA + name, "") for name in ("pml", "mtl", "btl"))
+    allows_libfabric = (selects(pml, "cm") and selects(mtl, "ofi")) or selects(btl, "ofi")
+    for device in (devices := fast_devices()):
+        if not device.suits_ucx or device.is_taken_by_ucx(settings):
+            return device
+    if devices and allows_libfabric and has_libfabric(settings, mpirun):
+        return devices[0]._replace(kind=f"{devices[0].kind} through libfabric")
+    return None
 
 
 def avoid_uct(environ: MutableMapping[str, str]) -> None:
@@ -110,8 +142,8 @@ def forced_transport(
         Whether all ranks run on this machine.
     """
     pml, mtl, btl = (settings.get(MCA + name, "") for name in ("pml", "mtl", "btl"))
-    takes_any_device = any(settings.get(f"{MCA}{name}_ucx_devices") == "any" for name in ("pml", "opal_common"))
-    prefers_ucx = pml and selects(pml, "ucx") and (takes_any_device or any(one.suits_ucx for one in devices))
+    has_ucx_device = _ucx_devices(settings) == "any" or any(one.is_taken_by_ucx(settings) for one in devices)
+    prefers_ucx = pml and selects(pml, "ucx") and has_ucx_device
     if prefers_ucx or not selects(pml, "ob1"):
         return ForcedTransport(described("pml", settings), selects(pml, "ucx"))
     has_mtl = any(selects(mtl, one) for device in devices for one in _MTLS.get(device.kind, ()))

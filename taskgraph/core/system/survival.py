@@ -42,8 +42,10 @@ class SurvivalChoice(NamedTuple):
     """Whether `Survival.UCX` is possible, as far as can be told before MPI starts."""
 
 
-def choose(forced: ForcedTransport | None, device: Device | None, *, wants_ucx: bool) -> SurvivalChoice:
-    """Return how the ranks of Open MPI 5 survive, if they are to keep their network.
+def choose(
+    forced: ForcedTransport | None, device: Device | None, *, wants_ucx: bool, version: str = "5"
+) -> SurvivalChoice:
+    """Return how the ranks of Open MPI survive, if they are to keep their network.
 
     Parameters
     ----------
@@ -53,6 +55,8 @@ def choose(forced: ForcedTransport | None, device: Device | None, *, wants_ucx: 
         The fast network between the hosts, if there are several.
     wants_ucx
         Whether the user has set the option ``ucx_recovery``.
+    version
+        The version of Open MPI. ``libucx_recovery.so`` knows the libraries of version 5 only.
     """
     # ULFM restricts Open MPI to the PML ob1, and so rules out UCX and the MTLs that fast networks use.
     # https://github.com/open-mpi/ompi/blob/v5.0.10/contrib/amca-param-sets/ft-mpi
@@ -62,6 +66,8 @@ def choose(forced: ForcedTransport | None, device: Device | None, *, wants_ucx: 
         why, suits_ucx = f"with ULFM its messages would use TCP instead of {device}", device.suits_ucx
     else:
         return SurvivalChoice(Survival.ULFM)
+    if suits_ucx and version.partition(".")[0] != "5":
+        why, suits_ucx = f"{why}, and ucx_recovery needs Open MPI 5", False
     return SurvivalChoice(Survival.UCX if wants_ucx and suits_ucx else Survival.NONE, why, suits_ucx)
 
 

@@ -6,6 +6,7 @@ import os
 import re
 import shlex
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 
@@ -22,7 +23,7 @@ from taskgraph.core.system.mpi_version import built_with
 from taskgraph.core.system.network import fast_devices, forced_transport, lost_to_ulfm
 from taskgraph.core.system.survival import ASKED, OVER_UCX, UCX_ADVICE, Survival, SurvivalChoice, choose
 from taskgraph.core.system.thread_variables import OPENMP, SUPPLIED, count_in, count_of_environment, count_of_slurm
-from taskgraph.errors import UsageError
+from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.launch.batch_hosts import hosts_of_environment
 from taskgraph.launch.hostfile import HostOptions
 from taskgraph.launch.hosts import (
@@ -31,9 +32,8 @@ from taskgraph.launch.hosts import (
     ThisMachine,
     is_this_machine,
     keeping_last,
-    living_hosts,
-    reachable_hosts,
 )
+from taskgraph.launch.login import living_hosts, reachable_hosts
 from taskgraph.launch.lone_rank import without_variables
 from taskgraph.launch.mpirun import Launcher, Where, find_launcher, keeps_children, launch_line, srun_line
 from taskgraph.launch.preload import preloading
@@ -134,7 +134,9 @@ class Launch:
 
     @cached_property
     def _source(self) -> tuple[str, Hosts]:
-        living = partial(living_hosts, options=self.options, environ=self.environ)
+        def living(hosts: Sequence[str]) -> Collection[str]:
+            return living_hosts(hosts, self.options, self.environ, self._launcher_path)
+
         if self.hosts is not None:
             return "the cluster", self.hosts
         if self._listed.words:
@@ -161,7 +163,7 @@ class Launch:
         While the attempt keeps its hosts busy, they need only accept a connection. Afterwards a login has to succeed.
         """
         silent = sorted(set(hosts).difference(self.hosts_now(())))
-        excused = reachable_hosts(silent, self.options, self.environ) if are_busy else ()
+        excused = reachable_hosts(silent, self.options, self.environ, self._launcher_path) if are_busy else ()
         return len(excused) < len(silent)
 
     @property
@@ -271,6 +273,12 @@ class Launch:
         """The launcher of the MPI."""
         return find_launcher(built_with(), self.environ)
 
+    @property
+    def _launcher_path(self) -> str | None:
+        with suppress(TaskgraphError):  # under srun there may be no launcher, and else the launch reports that
+            return None if self.allocation is not None else self.launcher.path
+        return None
+
     @cached_property
     def _ranks_on_first_host(self) -> int:
         return next(iter(self.first.ranks_of.values()))
@@ -337,9 +345,9 @@ class Launch:
         if self.ulfm and forced is not None:
             raise UsageError(f"--ulfm does not work with {forced.setting}: remove one of them")
         insists = self.ulfm or "--with-ft" in self.options
-        device = lost_to_ulfm() if len(self.first.slots) > 1 and not insists else None
+        device = lost_to_ulfm(settings, self.launcher.path) if len(self.first.slots) > 1 and not insists else None
         wants_ucx = not insists and may_set_flag(self.program, "ucx_recovery", self.environ)
-        return choose(forced, device, wants_ucx=wants_ucx)
+        return choose(forced, device, wants_ucx=wants_ucx, version=self.launcher.mpi.version)
 
     @property
     def for_network(self) -> str:

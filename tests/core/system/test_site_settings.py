@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from taskgraph.core.system.mpi_settings import described, effective, site_directory
-from taskgraph.core.system.network import Device, avoid_uct, forced_transport
+from taskgraph.core.system.network import Device, avoid_uct, fast_devices, forced_transport, lost_to_ulfm
 from taskgraph.testing import mpirun
 from tests.helpers.pages import ROOT
 
@@ -43,6 +43,46 @@ def test_each_place_prevails_over_the_ones_before_it(tmp_path):
     assert pml() == f"pml fixed (set in {file})"
 
 
+@pytest.mark.parametrize(
+    ("option", "line"),
+    [("--tune", '--mca pml "ob1"'), ("--am", "--mca pml ob1"), ("--tune", "-x OMPI_MCA_pml=ob1"), (None, "pml = ob1")],
+)
+def test_a_setting_is_read_from_a_file_as_the_real_mpirun_reads_it(tmp_path, option, line):
+    file = write(tmp_path / "etc/openmpi-mca-params.conf", f"{line}\n")
+    environ = mpirun.environment(os.environ, tmp_path) | ({} if option else {"OMPIHOME": str(tmp_path)})
+    options = [option, str(file)] if option else []
+    program = ["-c", "import os; print(os.environ['OMPI_MCA_pml'])"]
+    command = mpirun.command(1, program, flags=options)
+    done = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=60)
+    assert effective(environ, options)["OMPI_MCA_pml"] == done.stdout.strip() == "ob1", done
+
+
+@pytest.mark.parametrize(
+    ("driver", "settings", "has_libfabric", "lost"),
+    [
+        ("mlx5_core", "", False, "RoCE (rocep1s0)"),
+        ("bnxt_en", "", False, None),
+        ("bnxt_en", "opal_common_ucx_devices=mlx*,bnxt*", False, "RoCE (rocep1s0)"),
+        ("ice", "", True, "RoCE through libfabric (rocep1s0)"),
+        ("ice", "mtl=^ofi btl=^ofi", True, None),
+    ],
+)
+def test_a_job_gives_ulfm_up_only_for_a_device_that_open_mpi_can_use(
+    tmp_path, monkeypatch, driver, settings, has_libfabric, lost
+):
+    device = tmp_path / "class/infiniband/rocep1s0"
+    write(device / "ports/1/state", "4: ACTIVE\n")
+    write(device / "ports/1/link_layer", "Ethernet\n")
+    (device / "device").mkdir()
+    (device / "device/driver").symlink_to(tmp_path / "drivers" / driver)
+    write(tmp_path / "lib/libopen-pal.so.80", "\0libfabric.so.1\0" * has_libfabric)
+    monkeypatch.setattr("taskgraph.core.system.network.fast_devices", lambda: fast_devices(tmp_path / "class"))
+    variables = dict(f"OMPI_MCA_{one}".split("=") for one in settings.split())
+    found = lost_to_ulfm(variables | {"OMPI_LIBDIR_LOC": str(tmp_path / "lib")})
+    assert (found and str(found)) == lost
+    assert found is None or found.suits_ucx == ("libfabric" not in lost)
+
+
 def test_the_directory_of_a_distribution_is_read_from_its_library(tmp_path):
     file = write(tmp_path / "etc/openmpi/openmpi-mca-params.conf", "")
     write(tmp_path / "usr/lib/x86_64-linux-gnu/libopen-pal.so.80", f"\0/etc/hosts\0{file.parent}\0")
@@ -59,6 +99,7 @@ def test_the_directory_of_a_distribution_is_read_from_its_library(tmp_path):
         ("pml=cm", [], True, ("pml cm", False)),
         ("pml=ucx,ob1", [], True, None),
         ("pml=ucx,ob1", [INFINIBAND], True, ("pml ucx,ob1", True)),
+        ("pml=ucx,ob1", [Device("irdma0", "RoCE", "ice")], True, None),
         ("pml=^cm pml_ucx_devices=any", [], True, ("pml ^cm", True)),
         ("btl=self", [INFINIBAND], True, ("btl self", True)),
         ("btl=^tcp", [], True, None),

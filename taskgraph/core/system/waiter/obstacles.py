@@ -18,7 +18,7 @@ from taskgraph.config import from_environment, variable_of
 from taskgraph.core.system.driver_source import may_set_flag, shows_steps, shows_tasks
 from taskgraph.core.system.launcher import Obstacle
 from taskgraph.core.system.mpi_files import pmix_library
-from taskgraph.core.system.mpi_settings import ULFM_SETTINGS
+from taskgraph.core.system.mpi_settings import ULFM_SETTINGS, effective
 from taskgraph.core.system.network import fast_devices, forced_in_rank, lost_to_ulfm
 from taskgraph.core.system.processes import Condition, Process, read_stat
 from taskgraph.core.system.survival import ULFM, Survival, SurvivalChoice, choose, has_ulfm
@@ -65,7 +65,8 @@ def of_network(environ: Mapping[str, str]) -> Obstacle:
 
 def _choose(environ: Mapping[str, str], *, wants_ucx: bool) -> SurvivalChoice:
     is_on_one_machine = environ.get("OMPI_COMM_WORLD_LOCAL_SIZE") == environ["OMPI_COMM_WORLD_SIZE"]
-    return choose(forced_in_rank(environ), None if is_on_one_machine else lost_to_ulfm(), wants_ucx=wants_ucx)
+    device = None if is_on_one_machine else lost_to_ulfm(effective(environ))
+    return choose(forced_in_rank(environ), device, wants_ucx=wants_ucx, version=environ.get("OMPI_VERSION", "5"))
 
 
 def may_start_with_ulfm(program: Sequence[str]) -> bool:
