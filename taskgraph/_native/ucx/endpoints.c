@@ -94,6 +94,20 @@ ucs_status ucp_ep_create(void *worker, const struct endpoint_parameters *given, 
     return status;
 }
 
+/* Note whether UCX has a registration cache, whatever variable or file may have turned it off.
+ *
+ * When UCX gives up on a send to a dead peer, some 20 s after the death, it invalidates the buffer in that cache, and
+ * crashes if there is none.
+ * https://github.com/openucx/ucx/blob/v1.20.1/src/ucp/core/ucp_mm.c#L410
+ */
+int tg_has_registration_cache;
+
+ucs_status ucs_rcache_create(const void *parameters, const char *name, void *statistics, void **cache) {
+    ucs_status status = UCX(ucs_rcache_create)(parameters, name, statistics, cache);
+    tg_has_registration_cache |= status == UCS_OK && strcmp(name, "ucp_rcache") == 0;
+    return status;
+}
+
 /* Never reuse a request that has failed.
  *
  * Open MPI leaves the error in it, where it stays while the request serves another message. At the next failure,

@@ -137,10 +137,15 @@ struct receive_parameters {
     void *data;
 };
 
+/* The beginning of ucp_tag_recv_info_t. */
+struct message_info {
+    uint64_t sender_tag;
+};
+
 struct receive {
     struct receive *next, **link;
     uint64_t tag, mask;
-    int is_matched;         /* by a probe, so its source is not in the tag */
+    void *message;          /* the message that a probe has matched, until the program begins to receive it */
     on_received *callback;  /* of Open MPI */
     void *data;
 };
@@ -157,6 +162,19 @@ void *ucp_tag_msg_recv_nbx(void *worker, void *buffer, size_t count, void *messa
 static int is_of_program(void *worker, uint64_t tag) {
     int context = context_in(tag);
     return context != tg_own_contexts[0] && context != tg_own_contexts[1] && worker == tg_worker;
+}
+
+static struct receive *remember(struct receive begun) {
+    struct receive *receive = malloc(sizeof *receive);
+    if (receive == NULL)
+        abort();
+    *receive = begun;
+    pthread_mutex_lock(&receives_lock);
+    if ((receive->next = receives) != NULL)
+        receives->link = &receive->next;
+    *(receive->link = &receives) = receive;
+    pthread_mutex_unlock(&receives_lock);
+    return receive;
 }
 
 static void forget(struct receive *receive) {
@@ -178,18 +196,9 @@ static void on_completion(void *request, ucs_status status, const void *info, vo
 
 /* Note a receive that is about to begin. Return the parameters with which it ends in `on_completion`. */
 static struct receive_parameters followed(struct receive begun, const struct receive_parameters *given) {
-    struct receive *receive = malloc(sizeof *receive);
-    if (receive == NULL)
-        abort();
-    *receive = begun;
-    receive->callback = given->mask & HAS_CALLBACK ? given->callback : NULL;
-    receive->data = given->mask & HAS_DATA ? given->data : NULL;
-
-    pthread_mutex_lock(&receives_lock);
-    if ((receive->next = receives) != NULL)
-        receives->link = &receive->next;
-    *(receive->link = &receives) = receive;
-    pthread_mutex_unlock(&receives_lock);
+    begun.callback = given->mask & HAS_CALLBACK ? given->callback : NULL;
+    begun.data = given->mask & HAS_DATA ? given->data : NULL;
+    struct receive *receive = remember(begun);
     if (tg_has_deaths)
         needs_check = 1;
 
@@ -222,19 +231,32 @@ void *ucp_tag_recv_nb(void *worker, void *buffer, size_t count, uint64_t datatyp
     return ucp_tag_recv_nbx(worker, buffer, count, tag, mask, &given);
 }
 
+/* The receive of a message that a probe has matched, as in mpi4py's `recv`. It has no tag, so the probe has noted that.
+ *
+ * A match proves only that the first fragment has arrived. If the sender dies before the last one, UCX waits forever.
+ * https://github.com/openucx/ucx/blob/v1.20.1/src/ucp/tag/tag_recv.c#L146
+ */
 void *ucp_tag_msg_recv_nb(void *worker, void *buffer, size_t count, uint64_t datatype, void *message,
                           on_received *callback) {
-    if (worker != tg_worker)
+    pthread_mutex_lock(&receives_lock);
+    struct receive *matched = receives;
+    while (matched != NULL && matched->message != message)
+        matched = matched->next;
+    pthread_mutex_unlock(&receives_lock);
+    if (matched == NULL)
         return UCX(ucp_tag_msg_recv_nb)(worker, buffer, count, datatype, message, callback);
     struct receive_parameters given = {HAS_CALLBACK | HAS_DATATYPE, 0, NULL, callback, datatype, NULL};
-    struct receive_parameters ours = followed((struct receive){.is_matched = 1}, &given);
+    struct receive_parameters ours = followed((struct receive){.tag = matched->tag, .mask = UINT64_MAX}, &given);
+    forget(matched);
     return unless_refused(UCX(ucp_tag_msg_recv_nbx)(worker, buffer, count, message, &ours), &ours);
 }
 
-void *ucp_tag_probe_nb(void *worker, uint64_t tag, uint64_t mask, int removes, void *info) {
+void *ucp_tag_probe_nb(void *worker, uint64_t tag, uint64_t mask, int removes, struct message_info *info) {
     void *message = UCX(ucp_tag_probe_nb)(worker, tag, mask, removes, info);
     if (message == NULL && tg_has_deaths && is_of_program(worker, tag))
         require_living_source(tag, mask);
+    if (message != NULL && removes && is_of_program(worker, tag))
+        remember((struct receive){.tag = info->sender_tag, .message = message});
     return message;
 }
 
@@ -250,7 +272,7 @@ unsigned ucp_worker_progress(void *worker) {
     if (needs_check && !events && worker == tg_worker && atomic_exchange(&needs_check, 0)) {
         pthread_mutex_lock(&receives_lock);
         for (struct receive *receive = receives; receive != NULL; receive = receive->next) {
-            if (!receive->is_matched)
+            if (receive->message == NULL)
                 require_living_source(receive->tag, receive->mask);
         }
         pthread_mutex_unlock(&receives_lock);

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from taskgraph.core.system.mpi_files import pmix_library
+from taskgraph.core.system.mpi_settings import MCA, described, effective
 from taskgraph.core.system.survival import OVER_UCX
 from taskgraph.core.system.waiter.pmix import PmixClient
 
@@ -67,6 +68,11 @@ def problem() -> str | None:
         return "Open MPI does not use UCX here, or was loaded before 'import taskgraph'"
     if _integer("tg_fragile_endpoints").value:
         return "some of its connections through UCX cannot tolerate a dead peer"
+    if not _integer("tg_has_registration_cache").value:
+        return "ucx_recovery needs UCX's registration cache, which is off (see UCX_RCACHE_ENABLE and UCX_MEM_EVENTS)"
+    for name in ("coll_hcoll_enable", "coll_ucc_enable"):
+        if (settings := effective(os.environ)).get(MCA + name, "0") != "0":
+            return f"ucx_recovery does not work with {described(name, settings)}, whose collectives wait for dead ranks"
     if not hasattr(ctypes.CDLL(sys.modules["mpi4py.MPI"].__file__), "ompi_comm_print_cid"):
         return "ucx_recovery does not support this build of Open MPI"
     return None

@@ -122,6 +122,22 @@ def test_no_call_of_the_program_waits_for_a_dead_rank(lines):
     assert done.status and ENDS in done.stderr, done
 
 
+def test_a_receive_of_a_message_whose_sender_has_died_halfway_ends_the_launch():
+    # Without a handshake, the message travels in more fragments than the receiver's queue holds.
+    dies = "rank == 2 and (world.isend(bytes(200_000), 0), os.kill(os.getpid(), signal.SIGKILL))"
+    source = program(
+        before=WORLD, in_epoch_3=f"rank == 0 and time.sleep(1); {dies}", after="rank or world.recv(source=2)"
+    )
+    done = SHARED_MEMORY.run(source, env={"UCX_RNDV_THRESH": "inf", "UCX_MM_FIFO_SIZE": "16"})
+    assert done.status and "sum 40" in done.stdout and "needs rank 2, which has died" in done.stderr, done
+
+
+def test_a_whole_message_is_received_after_its_sender_has_died():
+    dies = "rank == 2 and (world.send('bye', 0), os.kill(os.getpid(), signal.SIGKILL))"
+    done = SHARED_MEMORY.run(program(before=WORLD, in_epoch_3=dies, after="rank or print(world.recv(source=2))"))
+    assert (done.status, done.stdout) == (0, "sum 40\nbye\n"), done
+
+
 @pytest.mark.soak
 def test_the_supervisor_repeats_a_program_that_needs_all_its_ranks_after_the_job():
     after = "print('all', [world.recv(source=one) for one in (1, 2, 3)]) if rank == 0 else world.send(rank, 0)"
@@ -166,7 +182,7 @@ def test_a_broken_connection_is_not_taken_for_a_death():
     assert "which is alive" in done.stderr and "takes over" not in done.stderr, done
 
 
-@pytest.mark.soak_except(0)
+@pytest.mark.soak_except(0, 4, 5, 6)
 @pytest.mark.parametrize(
     ("variable", "options", "env", "warning"),
     [
@@ -174,12 +190,29 @@ def test_a_broken_connection_is_not_taken_for_a_death():
         ("1", "ucx_recovery=False", {}, "ULFM does not work with pml ucx"),
         ("1", "ucx_recovery=len(sys.argv) > 1", {}, "ULFM does not work with pml ucx"),
         ("1", "", {"UCX_MM_ERROR_HANDLING": "n"}, "some of its connections through UCX cannot tolerate a dead peer"),
+        ("1", "", {"UCX_RCACHE_ENABLE": "n"}, "needs UCX's registration cache"),
+        ("1", "", {"UCX_MEM_EVENTS": "no"}, "needs UCX's registration cache"),
+        ("1", "", {"OMPI_MCA_coll_ucc_enable": "1"}, "does not work with coll_ucc_enable 1"),
     ],
 )
 def test_without_the_option_or_a_way_a_job_runs_and_says_how_to_survive(variable, options, env, warning):
     done = SHARED_MEMORY.run(program(options=options), env=env | {"TASKGRAPH_UCX_RECOVERY": variable})
     assert done.status == 0 and "sum 40\n" in done.stdout, done
     assert warning in done.stderr and "start it with: taskgraph run -n 4" in done.stderr, done
+
+
+def test_where_a_file_turns_the_registration_cache_off_the_supervisor_relaunches_as_without_the_option(tmp_path):
+    (tmp_path / "ucx.conf").write_text("UCX_RCACHE_ENABLE=n\n")
+    source = program(in_epoch_3="is_victim and os.kill(os.getpid(), signal.SIGKILL); time.sleep(2)")
+    done = SHARED_MEMORY.run(source, launcher="taskgraph run", cwd=tmp_path)
+    assert (done.status, done.stdout) == (0, "sum 40\n") and "UCX_RCACHE_ENABLE" in done.stderr, done
+    assert "launching it again" in done.stderr, done
+
+
+def test_under_another_version_of_open_mpi_the_option_is_refused_for_that_reason():
+    done = SHARED_MEMORY.run("import os; os.environ['OMPI_VERSION'] = '6.0.0'" + program())
+    assert (done.status, done.stdout) == (0, "sum 40\n") and "ucx_recovery needs Open MPI 5" in done.stderr, done
+    assert "TASKGRAPH_UCX_RECOVERY=1" not in done.stderr, done
 
 
 @pytest.mark.soak
