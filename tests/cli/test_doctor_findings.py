@@ -8,8 +8,10 @@ from dataclasses import replace
 
 import pytest
 
+from taskgraph.cli.doctor.examination import _Jobs
 from taskgraph.cli.doctor.facts import Facts, HostFacts, KilledJob, NetworkLink, UcxTrial
 from taskgraph.cli.doctor.findings import judge
+from taskgraph.launch.supervisor.launch import Launch
 from tests.helpers.over_ucx import TCP, needs_own_network
 
 LINK = NetworkLink(hosts=["n1", "n2"], latency_s=1e-6, bytes_per_s=1e10, interface="", rdma_device="mlx5_0")
@@ -60,3 +62,11 @@ def test_the_doctor_kills_a_rank_with_and_without_the_option():
     assert findings["MPI"]["summary"].endswith("by relaunching (ULFM does not work with pml ucx)")
     assert "killed rank was survived in place, with TCP over lo" in findings["UCX recovery"]["summary"]
     assert facts["ucx"]["plain"][0]["interface"] == facts["ucx"]["tolerant"][0]["interface"] == "lo"
+
+
+@pytest.mark.parametrize(("given", "endpoints"), [({}, "256"), ({"UCX_NUM_EPS": "7"}, "7")])
+def test_the_few_ranks_of_its_jobs_get_the_transport_of_the_whole_allocation(given, endpoints):
+    slots = {f"n{number}": 64 for number in range(4)}
+    launch = Launch(program=["true"], environ=given, options=["--host", ",".join(f"{one}:64" for one in slots)])
+    environ = _Jobs(launch, [], slots).environ
+    assert (environ["UCX_NUM_EPS"], environ["UCX_NUM_PPN"]) == (endpoints, "64")

@@ -115,6 +115,11 @@ class _Jobs:
         self.environ = {
             name: value for name, value in launch.environ.items() if name.removeprefix("TASKGRAPH_") not in _OF_A_JOB
         }
+        # UCX chooses its transport by the size of the job: rc_mlx5 for a few ranks, and dc_mlx5 for many. These
+        # variables let it choose for our few ranks what it would for the whole allocation.
+        # https://github.com/openucx/ucx/blob/v1.20.1/src/ucp/core/ucp_context.c#L346
+        self.environ.setdefault("UCX_NUM_EPS", str(max(sum(slots.values()), self._ranks)))
+        self.environ.setdefault("UCX_NUM_PPN", str(max([1, *slots.values(), *ranks_of.values()])))
 
     def time_channel(self) -> list[ChannelTimes]:
         """Time a channel and mpi4py."""
