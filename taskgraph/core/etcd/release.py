@@ -20,7 +20,7 @@ from urllib.error import HTTPError, URLError
 from taskgraph.core.etcd.executable import FetchFailed
 
 OFFICIAL = "https://github.com/etcd-io/etcd/releases/download"
-VERSION = "v3.5.30"
+VERSION = "v3.5.36"
 _SUMS = "SHA256SUMS"
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64", "ppc64le": "ppc64le", "s390x": "s390x"}
 _SILENCE_S = 60

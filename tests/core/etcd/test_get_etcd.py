@@ -133,7 +133,7 @@ def publish(root: Path, name: str = "etcd") -> Path:
     stem = f"etcd-{release.VERSION}-linux-{'arm64' if platform.machine() == 'aarch64' else 'amd64'}"
     with tarfile.open(archive := directory / f"{stem}.tar.gz", "w:gz") as tar:
         tar.add(script(root / "other", "exit 1"), f"{stem}/etcdctl")
-        tar.add(etcd_at(root / "released", "3.5.30"), f"{stem}/{name}")
+        tar.add(etcd_at(root / "released", "3.5.36"), f"{stem}/{name}")
     digest = hashlib.sha256(archive.read_bytes()).hexdigest()
     (directory / "SHA256SUMS").write_text(f"{'0' * 64}  etcd-windows-amd64.zip\n{digest}  {archive.name}\n")
     return archive
@@ -213,7 +213,7 @@ def test_a_failure_says_why_and_what_to_do(machine):
 
 def test_without_a_package_manager_the_official_release_is_installed(machine):
     publish(machine.root)
-    assert get_etcd().output == f"installed {machine.scripts}/etcd: etcd 3.5.30\n"
+    assert get_etcd().output == f"installed {machine.scripts}/etcd: etcd 3.5.36\n"
     assert os.listdir(machine.scripts) == ["etcd"]
 
 
@@ -232,7 +232,7 @@ def test_a_mirror_or_an_archive_is_preferred_to_all_else(machine, is_mirror):
     etcd_at(machine.scripts / "etcd", "3.4.0")
     archive = publish(machine.root)
     said = get_etcd("--from", f"{release.OFFICIAL}/moved-to-https/" if is_mirror else archive).output
-    assert said == f"installed {machine.scripts}/etcd: etcd 3.5.30\n"
+    assert said == f"installed {machine.scripts}/etcd: etcd 3.5.36\n"
 
 
 @pytest.mark.parametrize("is_download", [True, False])
