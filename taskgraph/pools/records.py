@@ -4,8 +4,8 @@ They are appended to one array, so a snapshot copies only what is new. Each entr
 of ``main`` that has last used it, a length and a pickle. The parts of a snapshot are a header in JSON, the result of
 ``main``, a table for `load_checkpoint`, and that array.
 
-A record answers a call with the same digest and the same number among equal calls. If it is `BOUND`, it needs the same
-position instead of that number, and thereby the same seed.
+A record supplies the result of a call that has the same digest, and the same index among the calls with that digest. A
+`BOUND` record instead requires the same position among all submitted calls, from which the call's seed is derived.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class RecordedResults(SavedObjects):
     sources
         The code with which the results were computed.
     traits
-        The traits of the recorded calls, by id.
+        Descriptions of what the recorded calls depend on, such as their functions (`taskgraph.pools.traits`), by id.
     files
         See `ExecutorSetup`.
     run
@@ -121,7 +121,7 @@ class RecordedResults(SavedObjects):
         self.traits = {key: traits for key, traits in self.traits.items() if key in in_use}
 
     def resume(self) -> None:
-        """Remove what the last job has passed without using it. Its calls may have replaced those calls' files."""
+        """Drop the older records that the last run of ``main`` has skipped. That run may have replaced their files."""
         if self._is_in_use:
             return
         for record in self:

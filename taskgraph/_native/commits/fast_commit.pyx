@@ -70,7 +70,7 @@ cdef class FastCommit:
     Attributes
     ----------
     committed, safe, committed_called, called : int
-        As above. The caller makes the calls up to `called` whenever `begun` has changed.
+        As above. The caller runs the ``committed`` callbacks up to `called` whenever `begun` has changed.
     called_then : int
         The value of `called` when this rank last finished an epoch.
     begun : int
@@ -194,7 +194,7 @@ cdef class FastCommit:
         return min(end, (boundary // self.grid + 1) * self.grid) if self.grid else end
 
     cdef void begin(self, int64_t boundary) noexcept:
-        """Let this rank begin its next epoch, unless it has. The calls of ``committed`` come before that."""
+        """Let this rank begin its next epoch, unless it already has. The ``committed`` callbacks run first."""
         if self.begun < boundary:
             self.begun, self.called = boundary, self.safe
 
@@ -203,7 +203,7 @@ cdef class FastCommit:
         if self.is_over or self.has_finished or self.next == self.epochs or vote == OVERDUE:
             return False
         if self.called < self.safe and self.next >= self.stop_at:
-            return False    # back in lockstep, the member makes these calls before it waits
+            return False    # back in lockstep, the member runs the pending callbacks before it waits
         return self.missing > 0 or self.may_complete(idle, balance, self.next if self.is_due() else self.saved)
 
     cdef bint is_planned(self) noexcept:

@@ -1,7 +1,8 @@
 """Write the table of a checkpoint as JSON (`taskgraph.core.checkpoints.values`), without a call of Python per record.
 
-The writer visits the values breadth first, so that those near a variable get their nodes before it runs out of room.
-It knows the parts of records by itself, and asks its subclass about any other value (`taskgraph.state.table`).
+The writer visits the values breadth first, so that those near a variable get their nodes before it reaches its limit.
+It describes records (dicts, lists, tuples and plain objects) by itself, and asks its subclass about any other value
+(`taskgraph.state.table`).
 """
 
 cimport cython
@@ -116,7 +117,7 @@ cdef class Place:
     cdef Py_ssize_t at
     cdef int depth
     cdef Form form              # OTHER: `node` describes the value
-    cdef object node            # for an object, the name of its class
+    cdef object node
     cdef list parts             # plain values and places; for a dictionary or an object, each follows its key
 
 
@@ -129,8 +130,10 @@ cdef class TableWriter:
         As for `RecordSums`.
     scratch
         The ids of objects that only the subclass can describe.
-    most_nodes, long_list, large
-        The room of each variable. The subclass also describes lists of `long_list` items, and arrays of `large` bytes.
+    most_nodes
+        The largest number of nodes for one variable.
+    long_list, large
+        Lists of at least `long_list` items, and arrays of at least `large` bytes, are left to the subclass.
     """
 
     cdef object form_of_class, attributes_of, scratch
@@ -187,7 +190,7 @@ cdef class TableWriter:
         return True
 
     def open(self, Form form, items):
-        """Let the node consist of some items, or of pairs of a key and an item. `fits` has to allow that."""
+        """Make `items` (values, or pairs of key and value) the children of the current node. Ask `fits` first."""
         self.fill(self.current, form, items)
 
     def add_small(self, bytes data):

@@ -85,7 +85,7 @@ class StoredRun:
         if is_root:
             self._announce(point)
             self._try(partial(self._record_repeats, point.verdict))
-        if config.needs.calls_engine:  # no other job follows, and `FinishedRun` takes the place of returned results
+        if config.needs.calls_engine:  # the job ends with its program, so only its own files need a note
             self._note = RankNote(config, self.evidence, store, point.origin, facts, None, self._named * is_root)
             return replace(point, facts=facts)
 
@@ -139,7 +139,8 @@ class StoredRun:
     def _before_exit(self, tasks: Sequence[Replica], status: int) -> None:
         if self._note is not None:
             self._note.finish(tasks, status)
-        if FILE_USE.current is self._of_job:  # a job that returns calls ``exit`` too, so its files are the driver's
+        # ``exit`` also runs when a job only returns stored results, so the files that it opens count as the driver's.
+        if FILE_USE.current is self._of_job:
             FILE_USE.turn(ends_job=True)
 
     def _try(self, access: Callable[[], object]) -> None:
@@ -203,7 +204,7 @@ class StoredRun:
         if point.is_over:
             return
 
-        if action is not StartAction.RETURN:  # changed inputs have been named or confirmed, and count from here on
+        if action is not StartAction.RETURN:  # any changed input has been reported, so compare with its new content
             budget = file_notes.HASHED_BY_ONE
             inputs, named = fingerprints_of(note.files, budget), fingerprints_of(note.named, budget)
             inputs = {path: ABSENT for path, one in note.files.items() if one == ABSENT} | inputs

@@ -26,7 +26,7 @@ from taskgraph.launch.supervisor.running import Running
 ASK_S = 3.0
 """How often the hosts are asked while more of them would make the job faster, in seconds."""
 _START_S = 60.0
-"""How much longer than five launches the new ranks may take to start, in seconds."""
+"""The new ranks may take five times the duration of a launch to start, plus this many seconds."""
 _FORK_S = 1.0
 """How long a launcher may have only some of its ranks on this machine, in seconds."""
 _RETRY_S = 2.0
@@ -38,7 +38,8 @@ class Replacement:
     Parameters
     ----------
     takes_all
-        Whether any host that adds a slot pays, unless the job is about to end: it holds backups too.
+        Whether to relaunch for every added slot, even without a gain in speed, since a new host also holds backups. A
+        job that is about to end is left alone.
 
     Attributes
     ----------
@@ -118,7 +119,7 @@ class Replacement:
             )
 
     def _refuses_edits(self) -> bool:
-        """Keep the old ranks for good if new ones would run another program, as after an edit for the next case."""
+        """Keep the old ranks for good if the user has edited the program's files, which new ranks would then use."""
         files = self._running.attempt.latest_job().last_files()
         if edited := [shown(path) for path, digest in files.items() if not is_unchanged(path, digest)]:
             self._say(f"new ranks would use edited files: {listed(edited)}. The job continues on its old ranks")
