@@ -14,6 +14,7 @@ import stat
 import time
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import cache
 from typing import NamedTuple
 
 import xxhash
@@ -76,12 +77,12 @@ def stamp_of(path: str) -> Stamp | None:
 
 def fingerprints_of(paths: Iterable[str], budget: int = 0) -> dict[str, str]:
     """Return the encoded fingerprints of those files that exist. Files are read whole until `budget` bytes are used."""
-    found, until = {}, time.monotonic() + _READING_S
+    found, until, locked = {}, time.monotonic() + _READING_S, cache(_locked_inodes)
     for path in paths:
         with suppress(OSError):
             if (stamp := stamp_of(path)) is None:
                 continue
-            if time.monotonic() > until:
+            if time.monotonic() > until or (locked() and _STAT(path).st_ino in locked()):
                 known = _known.get(path)
                 found[path] = (known if known and known.stamp == stamp else FileFingerprint(stamp, "", "")).encode()
             else:
@@ -142,6 +143,14 @@ def list_changes(paths: Iterable[str], since: str) -> None:
     """Report the files that have changed, if there are any."""
     if names := [shown(path) for path in dict.fromkeys(paths)]:
         say(f"the job continues with files that have changed since {since}: {listed(names)}")
+
+
+def _locked_inodes() -> set[int]:
+    """Return the files on which this process has a POSIX lock. Closing any descriptor of one would release it."""
+    with suppress(OSError), open("/proc/locks") as lines:
+        own = (row for row in map(str.split, lines) if row[1] == "POSIX" and row[4] == str(os.getpid()))
+        return {int(row[5].rpartition(":")[2]) for row in own}
+    return set()
 
 
 def _fingerprint(path: str, stamp: Stamp, *, is_whole: bool) -> FileFingerprint:

@@ -379,6 +379,14 @@ def test_an_array_that_the_driver_has_mapped_is_an_output_of_the_jobs_that_fill_
     assert np.fromfile("all").tolist() == [0, 1, 2]
 
 
+def test_a_note_on_a_file_does_not_release_the_programs_lock_on_it(study):
+    locks = "import fcntl; held = open('results/log', 'a'); fcntl.lockf(held, fcntl.LOCK_EX); KEPT.append(held)"
+    probe = "import fcntl; fcntl.lockf(open('results/log', 'a'), fcntl.LOCK_EX | fcntl.LOCK_NB)"
+    after = f"print('result', subprocess.run([sys.executable, '-c', {probe!r}]).returncode)"
+    study.write(before="KEPT = tg.scratch([])", step=locks, after=after)
+    assert study(1) == ([1], [4, 1])
+
+
 def test_so_does_a_loop_even_after_it_has_returned_once(study, tmp_path):
     study.path.write_text("""
 import h5py, taskgraph as tg
