@@ -8,9 +8,12 @@ import signal
 import socket
 from functools import cache
 from pathlib import Path
+from traceback import FrameSummary
 
 import pytest
 
+import taskgraph as tg
+from taskgraph.core.rank.error_ending import _is_ours
 from taskgraph.testing import spmd
 
 PROGRAM = Path(__file__).parents[1] / "programs" / "mistakes.py"
@@ -57,6 +60,11 @@ def test_a_mistake_is_named_once_and_ends_the_job(mistake):
     assert done.status == (7 if mistake == "leaves" else 1)
     (line,) = lines_of_ours(done.stderr)
     assert re.fullmatch(f"taskgraph: {NAMED[mistake]}.*", line), line
+
+
+def test_a_file_beside_the_package_is_user_code_although_its_name_begins_alike():
+    beside, within = (FrameSummary(f"{tg.__path__[0]}{name}", 1, "f") for name in ("_demo.py", "/config.py"))
+    assert (_is_ours(beside), _is_ours(within)) == (False, True)
 
 
 @pytest.mark.slow

@@ -26,7 +26,7 @@ from taskgraph.errors import (
 )
 from taskgraph.ids import Epoch, Rank, TaskId
 
-_OURS = str(Path(__file__).parents[2])
+_OURS = f"{Path(__file__).parents[2]}/"
 
 
 def ending_of_error(error: BaseException, rank: Rank, task: TaskId | None, epoch: Epoch | None) -> Ending:
