@@ -228,7 +228,7 @@ class FileRecorder:
             for suffix in (b"", b"-journal", b"-wal"):
                 self._opening(path + suffix, os.O_RDWR | os.O_CREAT)
         elif event in ("os.remove", "os.rmdir"):
-            _check(library.tg_journal_removing(_at(arguments[1]), path), path)
+            _check(library.tg_journal_removing(_at(arguments[1]), path, event == "os.remove"), path)
         elif event == "os.rename":
             target = os.fsencode(arguments[1])
             _check(library.tg_journal_renaming(_at(arguments[2]), path, _at(arguments[3]), target), path)
