@@ -10,7 +10,7 @@ from dataclasses import replace
 from taskgraph.config import Config, Inputs
 from taskgraph.core.checkpoints.beginning import identity
 from taskgraph.core.checkpoints.inputs import ARGUMENTS, command_line, differences, is_only_longer
-from taskgraph.core.checkpoints.job_files import JobFiles
+from taskgraph.core.checkpoints.job_files import JobFiles, is_cleared, losses
 from taskgraph.core.protocol.checkpoints import Manifest, inputs_of
 from taskgraph.core.protocol.job_facts import MIXED, NOISY, ORDER, JobFacts, change_of, grows_with_epochs
 from taskgraph.core.protocol.paths import differing
@@ -95,13 +95,14 @@ def is_of_series(manifest: Manifest, now: JobFacts | None) -> bool:
 def compare_files(job: StoredJob, config: Config, now: JobFacts, files: JobFiles) -> StoredJob:
     """Add the comparison of the files, the code and the notes."""
     then, note = job.manifest.facts or JobFacts(), files.during
-    job = replace(job, is_mixed=MIXED in note.incomparable)
+    lost = files.lost_outputs() if job.is_finished else files.removed_outputs()
+    job = replace(job, is_mixed=MIXED in note.incomparable, is_cleared=any(map(is_cleared, lost)))
     if not job.is_finished:
         inputs = files.changed_inputs(with_transient=False)
         is_pool = not (config.needs.saves_process or config.needs.returns_from_exit)
         if is_pool and not declares_inputs(config.inputs):  # the others see these files in their values
             inputs += files.changed_driver_files()
-        return replace(job, files=tuple(inputs), outputs=tuple(files.removed_outputs()))
+        return replace(job, files=tuple(inputs), outputs=tuple(losses(lost)))
 
     # A function that is not reached now may be in a module that the tasks have yet to import.
     code = [
@@ -118,16 +119,18 @@ def compare_files(job: StoredJob, config: Config, now: JobFacts, files: JobFiles
     ]
     changes = code + ["its end was not recorded"] * (note.status is None)
     unknown = [f"{name} cannot be compared" for name in note.incomparable if name != MIXED]
-    unreadable = () if declares_inputs(config.inputs) else note.unreadable
-    surroundings = files.changed_software()
+    surroundings, driver_files = files.changed_software(), files.changed_driver_files()
+    unreadable = [f"{name} cannot be compared" for name in note.unreadable]
+    if declares_inputs(config.inputs):  # the user vouches for them, so they are only named, beside another change
+        surroundings += unreadable if surroundings or driver_files or job.surroundings else ()
+        unreadable = []
     (surroundings if declares_inputs(config.inputs) else changes).extend(unknown)
     return replace(
         job,
         files=tuple(files.changed_inputs()),
-        driver_files=tuple(files.changed_driver_files()),
-        outputs=tuple(dict.fromkeys([*files.lost_outputs(), *(() if config.resume == "changed" else note.missing)])),
-        is_cleared=files.are_outputs_cleared(),
-        unsure=(*job.unsure, *(f"{name} cannot be compared" for name in unreadable)),
+        driver_files=tuple(driver_files),
+        outputs=tuple(dict.fromkeys([*losses(lost), *(() if config.resume == "changed" else note.missing)])),
+        unsure=(*job.unsure, *unreadable),
         code=tuple(code),
         changes=(*job.changes, *changes),
         surroundings=(*job.surroundings, *surroundings),

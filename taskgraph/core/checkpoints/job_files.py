@@ -37,7 +37,7 @@ Digests = Mapping[str, str] | None
 
 
 class JobFiles:
-    """The files of a stored job. Most methods return one phrase for the user per difference, and raise store errors.
+    """The files of a stored job. The ``changed_`` methods return phrases for the user. All may raise store errors.
 
     Parameters
     ----------
@@ -112,19 +112,15 @@ class JobFiles:
         return [path for path in paths if not self._is_written(path)]
 
     def lost_outputs(self) -> list[str]:
-        """Name the outputs without which the job cannot return."""
-        return _losses(path for path, is_lost in self._differing_outputs.items() if is_lost)
-
-    def are_outputs_cleared(self) -> bool:
-        """Return whether this process has removed or replaced one of the `lost_outputs`."""
-        return any(is_lost and FILE_USE.earlier.written.get(path) for path, is_lost in self._differing_outputs.items())
+        """Return the paths of the outputs without which a finished job cannot return."""
+        return [path for path, is_lost in self._differing_outputs.items() if is_lost]
 
     def forgone_outputs(self) -> list[str]:
         """Return the paths of the outputs that are gone, and that the program has not needed."""
         return [path for path, is_lost in self._differing_outputs.items() if not is_lost]
 
     def removed_outputs(self) -> list[str]:
-        """Name the outputs of an unfinished job that someone has removed or cut short.
+        """Return the paths of the outputs of an unfinished job that someone has removed, cut short or emptied.
 
         The job may have run on after it stored its last note. So a file that the job replaces may have any content.
         Such a file may even be missing, if the job may be one that deletes its older outputs.
@@ -132,10 +128,10 @@ class JobFiles:
         note, found = self.during, []
         keeps_all = len(note.outputs) > 1 and all(note.outputs.values())
         for path, stored in note.outputs.items():
-            is_log = path not in note.replaced and path not in note.updated
+            is_log = path not in note.replaced and (path not in note.updated or is_cleared(path))
             if stored and not _is_in_scratch(path):
                 found += [path] * (not is_still_there(path, stored) if is_log else keeps_all and not stamp_of(path))
-        return _losses(found)
+        return found
 
     @cached_property
     def _differing_outputs(self) -> dict[str, bool]:
@@ -152,7 +148,7 @@ class JobFiles:
             if (updated := FileFingerprint.decode(note.outputs.get(path, ""))) and path in note.updated:
                 size = updated.stamp.size
         stamp = stamp_of(path)
-        if size is not None and stamp is not None and stamp.size >= size and not FILE_USE.earlier.written.get(path):
+        if size is not None and stamp is not None and stamp.size >= size and not is_cleared(path):
             return None
         return is_used or not _is_in_scratch(path)
 
@@ -214,7 +210,13 @@ def _changed(fingerprints: Mapping[str, str]) -> list[str]:
     return [path for path, one in fingerprints.items() if not is_unchanged(path, one, is_copy=_is_in_scratch(path))]
 
 
-def _losses(paths: Iterable[str]) -> list[str]:
+def is_cleared(path: str) -> bool:
+    """Return whether this process has removed or emptied a file before the current job."""
+    return FILE_USE.earlier.written.get(path, False)
+
+
+def losses(paths: Iterable[str]) -> list[str]:
+    """Return a phrase for each lost output."""
     return [f"its output {shown(path)} {'has changed' if stamp_of(path) else 'is missing'}" for path in paths]
 
 

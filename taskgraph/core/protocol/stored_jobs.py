@@ -294,7 +294,7 @@ def _go_on(job: StoredJob, config: Config, action: StartAction, why: str) -> Sta
     if job.command_line and config.strict and not job.is_relaunched and config.resume != "changed":
         why = f"is not used. The job is strict, so it will not resume: {_doubts(job, config)}"
         return StartVerdict(StartAction.REFUSE, why)
-    if job.outputs and job.is_recomputed and config.strict and config.resume not in _INSISTING:
+    if job.outputs and (job.is_recomputed or job.is_cleared) and config.strict and config.resume not in _INSISTING:
         return _refuse_without_outputs(job)
 
     is_reopened = job.is_finished and not job.is_shorter_than(config)  # resume="require" takes the run as it is
@@ -321,8 +321,8 @@ def _go_on(job: StoredJob, config: Config, action: StartAction, why: str) -> Sta
 def _refuse_without_outputs(job: StoredJob) -> StartVerdict:
     return StartVerdict(
         StartAction.REFUSE,
-        f"is not used. The job has already been computed again for lost files, and now {_listed(job.outputs)}. It is "
-        "strict, so it will not go on without them. Keep these files between runs, and run the same command again",
+        f"is not used, since {_listed(job.outputs)}. The job is strict, so it will not go on without these files. Let "
+        f"neither the driver nor its batch script remove or empty them, and {_AFRESH}",
     )
 
 

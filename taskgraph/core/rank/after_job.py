@@ -110,8 +110,8 @@ class ProgramEnd:
         if self.missing and self._has_results and not (status or error):
             say(
                 f"OUTPUT IS MISSING, because jobs went on without files that were lost between runs "
-                f"({listed(self.missing, '; ')}). To get these files, run the same command again, and do not remove "
-                "them until it has finished"
+                f"({listed(self.missing, '; ')}). To get these files, let neither the driver nor its batch script "
+                "remove or empty them, and run it again without resume='require'"
             )
 
     def _record(self, last_job: Visit, has_failed: bool) -> None:

@@ -275,6 +275,13 @@ def test_nor_for_what_the_driver_has_put_in_its_place(study, tmp_path, parts):
         assert study(**VERSION) == outcome
 
 
+def test_an_unreadable_object_for_which_the_inputs_vouch_is_named(study):
+    for gain in "15":
+        study.write(before=FACTORS.replace("GAIN", gain), gain="round(factors.solve(np.ones(1))[0])")
+        study(**VERSION)
+    assert "keeps the finished jobs, although study.py has changed; factors cannot be compared" in study.said
+
+
 def test_the_supervisor_starts_a_script_whose_module_comes_from_another_checkout(study, tmp_path):
     study.write(name="'fit'", before="import model", gain="model.gain()")
     for gain, outcome in [(1, COMPUTED), (5, WITH_GAIN_5)]:
@@ -377,6 +384,15 @@ def test_an_array_that_the_driver_has_mapped_is_an_output_of_the_jobs_that_fill_
     study.write(before=fill.replace("MODE", mode), step="ctx.on_commit(fill, rate)")
     assert [study(), study()] == [COMPUTED, again]
     assert np.fromfile("all").tolist() == [0, 1, 2]
+
+
+@pytest.mark.parametrize("strict", [0, 1])
+def test_an_unfinished_job_notices_that_the_driver_has_emptied_its_mapped_array(study, strict):
+    fill = "frames = np.memmap('all', 'f8', 'w+', shape=4)\ndef fill(epoch): frames[epoch] = 1; frames.flush()"
+    study.write(before=fill, step="ctx.on_commit(fill, ctx.epoch)")
+    assert study.stopped(1) == 75
+    study(1, TASKGRAPH_STRICT=strict)
+    assert study.status == strict and "its output all has changed" in study.said.splitlines()[-1]
 
 
 def test_a_note_on_a_file_does_not_release_the_programs_lock_on_it(study):
