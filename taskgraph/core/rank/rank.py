@@ -35,6 +35,7 @@ from taskgraph.core.system.supervised import SupervisedAttempt
 from taskgraph.core.system.survival import has_ulfm, survives
 from taskgraph.core.system.survivors import Survivors
 from taskgraph.core.system.waiter import fork as waiter
+from taskgraph.errors import TransportError
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -170,9 +171,9 @@ def _give_up(ending: Ending, observer: Observer, *, is_speaker: bool) -> int:
 def _abort_all_on_error(observer: Observer, attempt: SupervisedAttempt | None) -> Iterator[list[Intracomm]]:
     """Abort all ranks if this one fails with an interrupt or a bug in taskgraph, since they would wait for it forever.
 
-    Once the communicator exists, the caller appends it to the yielded list. The loss of another rank during startup
-    must not reach this handler: the handler marks the job as ended, which would keep the supervisor from relaunching
-    it.
+    Once the communicator exists, the caller appends it to the yielded list. The handler marks the job as ended, which
+    keeps the supervisor from relaunching it, so the loss of another rank during startup must not reach it. A failed
+    message is the exception: over UCX, that may be how a survivor first learns of a death.
     """
     waiting: list[Intracomm] = []
     try:
@@ -181,7 +182,7 @@ def _abort_all_on_error(observer: Observer, attempt: SupervisedAttempt | None) -
         if not waiting:
             raise
         ending = ending_of_error(error, waiting[0].rank, None, None)
-        if attempt is not None:
+        if attempt is not None and not isinstance(error, TransportError):
             attempt.ended(ending)
         observer.failed(ending)
         end_all_ranks(waiting[0], ending.status)

@@ -252,3 +252,19 @@ def test_the_program_can_set_the_option(launcher):
 def test_two_kills_at_random_moments(seed, tmp_path):
     jobs = [["--size", size, "--epochs", epochs] for size, epochs in [(64, 1200), (20_000, 320), (500_000, 80)]]
     over_ucx.kill_twice([SHARED_MEMORY, TCP][seed % 2], seed, tmp_path, jobs, [{}, WITH_BACKUPS][seed // 2 % 2])
+
+
+BREAKS_WHILE_WAITING = """
+    from taskgraph.core.engine.worker.worker import Worker
+    from taskgraph.errors import TransportError
+    def run(worker):
+        raise TransportError("MPI: MPI_ERR_OTHER (rank 1)")
+    if is_victim:
+        Worker.run = run
+"""
+
+
+def test_without_the_option_a_send_that_fails_outside_an_epoch_costs_a_relaunch_and_not_the_job():
+    # A survivor may find a dead peer's connection reset before mpirun has ended the launch.
+    done = TCP.run(program(before=BREAKS_WHILE_WAITING), launcher="taskgraph run", env={"TASKGRAPH_UCX_RECOVERY": "0"})
+    assert (done.status, done.stdout) == (0, "sum 40\n") and "launching it again" in done.stderr, done
