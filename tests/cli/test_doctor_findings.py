@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from taskgraph.cli.doctor.examination import _Jobs
+from taskgraph.cli.doctor.examination import _Answers, _Jobs
 from taskgraph.cli.doctor.facts import Facts, HostFacts, KilledJob, NetworkLink, UcxTrial
 from taskgraph.cli.doctor.findings import judge
 from taskgraph.launch.supervisor.launch import Launch
@@ -70,3 +70,11 @@ def test_the_few_ranks_of_its_jobs_get_the_transport_of_the_whole_allocation(giv
     launch = Launch(program=["true"], environ=given, options=["--host", ",".join(f"{one}:64" for one in slots)])
     environ = _Jobs(launch, [], slots).environ
     assert (environ["UCX_NUM_EPS"], environ["UCX_NUM_PPN"]) == (endpoints, "64")
+
+
+def test_a_job_that_has_refused_to_recover_in_place_is_no_evidence_although_it_has_finished(monkeypatch):
+    said = "taskgraph: if a rank dies, the job is relaunched: the cache is off\ntaskgraph: fault injected\n"
+    answers = _Answers([{"is_right": True, "attempt": 0, "way": {}}], said, "")
+    monkeypatch.setattr(_Jobs, "run", lambda *arguments: answers)
+    jobs = _Jobs(Launch(program=["true"], environ={}), [], {"here": 3})
+    assert jobs.kill_a_rank(in_place=True).relaunch == "the cache is off"

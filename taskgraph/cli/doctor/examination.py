@@ -138,7 +138,9 @@ class _Jobs:
             return KilledJob(problem=done.problem or "its result is wrong")
         if "fault injected" not in done.stderr:
             return KilledJob(problem=f"the rank was not killed: {_gist(done.stderr)}")
-        relaunch = _gist(done.stderr) if done.printed[-1]["attempt"] else ""
+        # A job that has refused to recover in place may still finish before its launcher ends it, which proves nothing.
+        refusal = re.search("the job is relaunched: (.*)", done.stderr)
+        relaunch = refusal[1] if refusal and in_place else _gist(done.stderr) if done.printed[-1]["attempt"] else ""
         return KilledJob(relaunch=relaunch, lasted_s=lasts_s, **done.printed[-1]["way"])
 
     def run(self, arguments: Sequence[str], more: Mapping[str, str] | None = None) -> _Answers:
