@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from contextlib import closing
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -39,6 +40,7 @@ from taskgraph.core.system.transport import Handlers, Transport
 from taskgraph.core.system.waiter import fork as waiter
 from taskgraph.core.tasks.codec import Codec
 from taskgraph.garbage import while_importing
+from taskgraph.ids import Epoch
 
 if TYPE_CHECKING:
     from taskgraph.core.checkpoints.task_files import TaskFiles
@@ -62,6 +64,8 @@ def run_job(start: RankStart) -> int:
     # The background threads keep running until `_leave` has returned, because choosing the main rank relies on the
     # sidecar's knowledge of deaths and leases.
     background = BackgroundThreads(start, shared, gate, checkpointing)
+    if checkpointing is not None and start.site.attempt is not None:
+        checkpointing.amend_stops(partial(_unless_torn_down, background))
     with background, closing(start.board):
         worker, control = _worker(start, background, shared, files, gate)
         gate.plan = worker.plan
@@ -72,6 +76,18 @@ def run_job(start: RankStart) -> int:
         if heartbeat is not None and not ending.is_cut_short:
             heartbeat.forbid_rescue()
         return _leave(start, ending, worker, background)
+
+
+def _unless_torn_down(background: BackgroundThreads, ending: Ending, boundary: Epoch) -> Ending:
+    """Have the supervisor relaunch a job that its own launcher has stopped.
+
+    A launcher that does not tolerate a death sends SIGTERM to the other ranks about a second later. By then they may
+    have recovered, and take that signal for a request to stop. If the user has asked for a stop too, the supervisor has
+    received that signal itself.
+    """
+    if not background.has_lost or waiter.outlives_ranks():
+        return ending
+    return replace(ending, status=1, message="the launcher has ended the other ranks after a death", lost=True)
 
 
 def _checkpointing(start: RankStart, shared: Shared, gate: Gate) -> tuple[TaskFiles | None, CheckpointThread | None]:

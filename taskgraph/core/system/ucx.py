@@ -69,7 +69,10 @@ def problem() -> str | None:
     if _integer("tg_fragile_endpoints").value:
         return "some of its connections through UCX cannot tolerate a dead peer"
     if not _integer("tg_has_registration_cache").value:
-        return "ucx_recovery needs UCX's registration cache, which is off (see UCX_RCACHE_ENABLE and UCX_MEM_EVENTS)"
+        return (
+            "ucx_recovery needs UCX's registration cache, which is off (look for UCX_RCACHE_ENABLE or UCX_MEM_EVENTS "
+            "in the environment and in ucx.conf)"
+        )
     for name in ("coll_hcoll_enable", "coll_ucc_enable"):
         if (settings := effective(os.environ)).get(MCA + name, "0") != "0":
             return f"ucx_recovery does not work with {described(name, settings)}, whose collectives wait for dead ranks"

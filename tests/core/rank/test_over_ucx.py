@@ -3,6 +3,7 @@
 import os
 import signal
 import textwrap
+from dataclasses import replace
 
 import pytest
 
@@ -268,3 +269,12 @@ def test_without_the_option_a_send_that_fails_outside_an_epoch_costs_a_relaunch_
     # A survivor may find a dead peer's connection reset before mpirun has ended the launch.
     done = TCP.run(program(before=BREAKS_WHILE_WAITING), launcher="taskgraph run", env={"TASKGRAPH_UCX_RECOVERY": "0"})
     assert (done.status, done.stdout) == (0, "sum 40\n") and "launching it again" in done.stderr, done
+
+
+def test_a_survivor_that_recovers_before_its_launcher_ends_it_is_relaunched_and_not_stopped(tmp_path):
+    two_ranks = replace(SHARED_MEMORY, options=("-n", "2"))
+    slowly = "original = np.add\ndef add(*a, **k): time.sleep(0.08); return original(*a, **k)\nnp.add = add"
+    env = {"TASKGRAPH_UCX_RECOVERY": "0", "TASKGRAPH_CHECKPOINT": str(tmp_path)}
+    env["TASKGRAPH_FAULTS"] = "kill rank=1 epoch=2"
+    done = two_ranks.run(program(before=slowly), launcher="taskgraph run", env=env)
+    assert (done.status, done.stdout) == (0, "sum 40\n") and "asked to stop" not in done.stderr, done
