@@ -143,6 +143,8 @@ class EndedAttempt:
         Whether a rank that held the job's result was killed before it finished the program.
     lacks_result
         Whether the job produced a result, but no rank survived to return it to the program.
+    ended_elsewhere
+        Whether no rank of this machine lived to see the end of the job, so that its result is on another host.
     interrupted
         The signal with which a person or a batch system asked the job to terminate, or 0 if there was none. It is set
         even if the job was given time to stop with a checkpoint.
@@ -174,6 +176,7 @@ class EndedAttempt:
     program_status: int = 0
     cut_off: bool = False
     lacks_result: bool = False
+    ended_elsewhere: bool = False
     interrupted: int = 0
     hung: bool = False
     killed_rank: bool = False
@@ -311,10 +314,11 @@ def _is_signal_status(status: int) -> bool:
 def _was_killed_after_job(last: EndedAttempt) -> bool:
     """Return True if the job finished, but the rank with its result was killed before it finished the program.
 
-    A launcher that survives deaths returns 0 in this case.
+    A launcher that survives deaths returns 0 in this case. The supervisor itself may have killed that rank, when it
+    terminated a launcher that had no rank left on this machine.
     """
     was_killed = last.cut_off and (last.status <= 0 or last.status == 128 + signal.SIGKILL)
-    return (was_killed or last.lacks_result) and not last.program_status
+    return (was_killed or last.lacks_result or (last.hung and last.ended_elsewhere)) and not last.program_status
 
 
 def _status_of_program(last: EndedAttempt) -> int:

@@ -162,6 +162,7 @@ class Attempt(SupervisedAttempt):
             program_status=max((int(status) for status in statuses if status), default=0),
             cut_off="" in statuses,
             lacks_result=self._file("expects").exists() and not self._file("result").exists(),
+            ended_elsewhere=not statuses,
             interrupted=interrupted,
             vanished=tuple(
                 sorted(int(path.suffix[1:]) for path in drivers if read_note(path).split("\n")[1:2] == [""])

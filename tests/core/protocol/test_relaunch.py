@@ -373,3 +373,9 @@ def test_a_relaunch_that_exits_before_its_unfinished_job_is_no_success():
     killed = EndedAttempt(status=137, reached=True, met=True, boundary=0)
     outcome = after([killed, EndedAttempt(status=0, reached=False)], 10)
     assert outcome.status == 1 and "tg.resuming()" in outcome.why
+
+
+def test_a_program_that_the_supervisor_has_cut_off_on_another_host_has_not_succeeded():
+    finished = {"boundary": 0, "ending": Ending(status=0), "ended_elsewhere": True}
+    assert isinstance(after([attempt(status=1, hung=True, **finished)], 5), Relaunch)
+    assert after([attempt(status=0, **finished)], 5) == Done(0)
