@@ -299,6 +299,7 @@ class Lab:
             _run("chown", "-R", _UID, home)
         serve = f"mount --bind {home}/passwd /etc/passwd && dropbear -s -r {home}/host-key -P /run/dropbear.pid"
         for name in names:
+            self.admin(name, "sh", "-c", "kill $(cat /run/dropbear.pid) && sleep 1 || true")  # that of an earlier test
             self.admin(name, "unshare", "--mount", "sh", "-c", f"{serve} > /dev/null 2>&1")
         return f"ssh -F {home}/config"
 
