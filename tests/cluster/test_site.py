@@ -205,7 +205,7 @@ def test_the_tutorials_study_keeps_its_finished_jobs_through_a_time_limit_a_lost
 
     first.wait_for_line("^harvest-0.5 110$")
     lab.power_off("n1", silently=False)
-    lab.wait_for(lambda: lab.state(first.number) not in ("RUNNING", "COMPLETING"), "the job has left its hosts", 360)
+    lab.wait_for(lambda: lab.state(first.number) not in ("RUNNING", "COMPLETING"), "the job has left its hosts", 180)
     assert restarts(lab, first) == 2, first.text()
     slow[1].unlink()
     lab.reboot("n1")

@@ -95,6 +95,11 @@ class MissingResult:
         """Whether this is one of the two sweepers that query Slurm. The others do not, since sites rate-limit users."""
         return self._position <= 1
 
+    @property
+    def is_deputy(self) -> bool:
+        """Whether this is the sweeper that acts for a batch job if the host of its script is lost."""
+        return self._position == 1 and self._is_batch_job
+
     def look_for_lost_hosts(self) -> None:
         """Start checking for lost hosts in the background. An unresponsive host takes seconds, which a rescue needs."""
         if self._lost is None and self.is_leader and self._is_batch_job:

@@ -49,6 +49,8 @@ _DESERTED_CHECKS_S = 3600.0
 """How long to keep checking whether the batch job has lost the host of its script, and needs a requeue, in seconds."""
 _DESERTED_EVERY_S = 5.0
 """The interval between those checks, in seconds."""
+_FIRST_IDLE_CHECK_S, _LONGEST_IDLE_CHECK_S = 10.0, 60.0
+"""When an idle host first checks whether the supervisor's host is lost, and the longest interval after that."""
 
 
 class Sweeper:
@@ -65,6 +67,7 @@ class Sweeper:
         self._job: KeeperSpec | None = None
         self._is_unfinished = False
         self._missing = MissingResult(spec, os.environ)
+        self._busy_at = self._checked_at = time.monotonic()
 
     def run(self) -> None:
         """Wait for the launch to end, rescue and remove its snapshots, and report a missing result if necessary."""
@@ -167,7 +170,25 @@ class Sweeper:
             # supervisor, the directories are kept for the next attempt instead.
             if self._launcher is not None:
                 self._sweep([directory for directory in directories if _is_handed_over(directory)])
+            elif self._missing.is_deputy:
+                self._requeue_if_deserted(directories)
             self._watch.wait(_IDLE_S)
+
+    def _requeue_if_deserted(self, directories: list[HostDir]) -> None:
+        """Requeue a batch job that has lost the supervisor's host, if no keeper is left to do so.
+
+        With ``--no-kill``, Slurm keeps such a job running, and does not close our standard input. Keepers notice the
+        loss, but there are none between two jobs, and Slurm kills them if the launcher's daemon exits. So while this
+        host is idle, ask Slurm at growing intervals. The SIGTERM of the requeue then starts the rescue on all hosts.
+        """
+        now = time.monotonic()
+        interval_s = min(max(self._checked_at - self._busy_at, _FIRST_IDLE_CHECK_S), _LONGEST_IDLE_CHECK_S)
+        if any(map(_has_processes, directories)):
+            self._busy_at = self._checked_at = now
+        elif now >= self._checked_at + interval_s and not self._may_be_ending():
+            self._checked_at = now
+            with suppress(TaskgraphError):
+                slurm.requeue_deserted(os.environ)
 
     def _own_directories(self) -> list[HostDir]:
         """Return the directories of the launch on this machine, and claim the new ones."""
