@@ -49,6 +49,7 @@ MPI_DECLARATION = re.compile(
     r"""\bfrom\s+["']mpi\.h["']|^\s*(from\s+mpi4py\b.*\bcimport|cimport\s+mpi4py|from\s+\S+\.mpih\s+cimport)\b""",
     re.MULTILINE,
 )
+OWN_CIMPORT = re.compile(r"^from\s+(taskgraph\S+)\s+cimport\b", re.MULTILINE)
 DIRECTIVES = {
     "language_level": 3,
     "boundscheck": False,
@@ -60,9 +61,15 @@ DIRECTIVES = {
 
 
 def speaks_mpi(source: Path) -> bool:
-    """Tell whether a module, or the ``.pxd`` beside it, declares anything of ``mpi.h``, itself or through mpi4py."""
-    files = (path for path in (source, source.with_suffix(".pxd")) if path.exists())
-    return any(MPI_DECLARATION.search(path.read_text(encoding="utf-8")) for path in files)
+    """Tell whether a module needs ``mpi.h``: it declares something of it, or cimports a ``.pxd`` that needs it."""
+    pending, seen = {source, source.with_suffix(".pxd")}, set()
+    while pending:
+        seen.add(path := pending.pop())
+        text = path.read_text(encoding="utf-8") if path.exists() else ""
+        if MPI_DECLARATION.search(text):
+            return True
+        pending |= {ROOT / f"{name.replace('.', '/')}.pxd" for name in OWN_CIMPORT.findall(text)} - seen
+    return False
 
 
 class BuildNative(build_ext):
