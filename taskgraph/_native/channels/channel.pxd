@@ -55,7 +55,6 @@ cdef class OutboundChannel:
     cdef Port port              # to the other task; None: it is on this rank
     cdef readonly uint64_t key
     cdef int64_t last_put       # epoch of the last put, -1 before the first
-    cdef int siblings           # so many out channels of its processor may share a value, if this one may; else 0
     cdef readonly object id
     cdef readonly object task
     cdef readonly object tag
@@ -75,6 +74,7 @@ cdef class Processor:
     cdef int missing            # the in channels from this index on have their values
     cdef Py_ssize_t task_index  # position of the task on this rank
     cdef int far_outs           # the number of its out channels that lead to other ranks
+    cdef frozenset siblings     # those that may share a value with another one; None: there are none
     cdef bint is_routed         # the ports of its out channels are set
     cdef uint64_t balance       # the keys of its in channels minus those of its out channels
     cdef uint64_t fingerprint   # a hash of its index and its channels

@@ -215,9 +215,10 @@ cdef class GraphRunner(EpochRunner):
         return 0 if self.transport is None else self.transport.leave()
 
     cdef int send(self, OutboundChannel outbound, object value, bint copy) except -1:
+        cdef frozenset siblings = outbound.processor.siblings
         self.enter_transport()
         try:
-            if outbound.siblings:
+            if siblings is not None and outbound in siblings:
                 self.fan_out(outbound, value, copy)
             else:
                 self.send_value(outbound, value, copy)
@@ -258,9 +259,12 @@ cdef class GraphRunner(EpochRunner):
     # ---- one array for several channels ----
 
     cdef int prepare(self, Processor processor, way) except -1:
-        """Also find the out channels that share their tag and their way with another one."""
+        """Also find the out channels that share their tag and their way with another one.
+
+        The findings belong to the processor. Its channels are shared with the cached processors of other graphs, which
+        come back without being prepared again.
+        """
         cdef OutboundChannel outbound
-        cdef list siblings = []
         EpochRunner.prepare(self, processor, way)
         processor.far_outs = 0
         for outbound in processor.outs:
@@ -270,10 +274,7 @@ cdef class GraphRunner(EpochRunner):
             ways = [(outbound.port, outbound.tag) for outbound in processor.outs]
             counts = Counter(ways)
             siblings = [end for end, one in zip(processor.outs, ways) if one[0] is not None and counts[one] > 1]
-        for outbound in processor.outs:
-            outbound.siblings = 0
-        for outbound in siblings:
-            outbound.siblings = <int>len(siblings)
+            processor.siblings = frozenset(siblings) or None
         return 0
 
     cdef int fan_out(self, OutboundChannel outbound, object value, bint copy) except -1:
@@ -286,7 +287,7 @@ cdef class GraphRunner(EpochRunner):
                 self.fanned = copied(<ndarray>value) if copy else value
             self.fan_keys.setdefault(outbound.port, []).append(outbound.key)
         self.fan_puts += 1
-        return self.send_fanned() if self.fan_puts >= outbound.siblings else 0
+        return self.send_fanned() if self.fan_puts >= len(outbound.processor.siblings) else 0
 
     cdef int send_fanned(self) except -1:
         cdef Port port
