@@ -11,9 +11,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from taskgraph.core.system import ulfm_settings
 from taskgraph.core.system.memory_file import memory_file
 from taskgraph.core.system.mpi import excluded_components
-from taskgraph.core.system.mpi_settings import ULFM_SETTINGS, effective, site_directory
+from taskgraph.core.system.mpi_settings import MCA, ULFM_SETTINGS, effective, site_directory
 from taskgraph.core.system.mpi_version import Mpi, built_with
 from taskgraph.core.system.network import BTL
 from taskgraph.core.system.thread_variables import SUPPLIED
@@ -250,6 +251,10 @@ def launch_line(
         if not (ulfm and launcher.survives_ranks):  # ranks that make way for a relaunch cannot call MPI_Finalize
             mca, runtime = ("--prtemca", "prte") if launcher.survives_ranks else ("--mca", "orte")
             words += [mca, f"{runtime}_allowed_exit_without_sync", "1"]
+        else:  # for drivers that start MPI before they import taskgraph
+            settings = effective(environ, options, launcher.path)
+            for name, value in ulfm_settings.DEFAULTS.items():
+                words += [] if MCA + name in settings else ["--mca", name, value]
         words += _open_mpi(launcher, where, options, environ)
         for variable in _passed_on(environ):
             words += ["-x", variable]

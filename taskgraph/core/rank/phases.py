@@ -39,7 +39,7 @@ from taskgraph.core.rank.sweeper.of_ranks import SWEEPERS
 from taskgraph.core.rank.threads.agreement import JobThreads
 from taskgraph.core.rank.warning_claims import WarningClaims
 from taskgraph.core.snapshots.slot_space import room_of_host
-from taskgraph.core.system import ucx
+from taskgraph.core.system import ucx, ulfm_settings
 from taskgraph.core.system.fingerprints import is_unchanged, list_changes
 from taskgraph.core.system.launcher import warn_of_lost_daemons, warn_of_mortality
 from taskgraph.core.system.mpi import may_use_uct, require_threads
@@ -82,6 +82,8 @@ class RankStart:
                 warn_of_lost_daemons(
                     communicator.size, site.machine_count, os.environ, sys.orig_argv, has_ft_option=has_option
                 )
+                if obstacle is None:
+                    _warn_of_settings(site, communicator.size)
             _warn_of_network(site)
         if needs_threads and communicator.size > 1:
             together(communicator, require_threads)
@@ -206,6 +208,16 @@ def _join(config: Config, site: Site, access: EtcdAccess) -> EtcdCoordinator:
         with closing(EtcdCoordinator(access, config.name)) as claim_client:
             claim_client.claim(site.attempt_id)
     return EtcdCoordinator(access.for_sidecar(len(site.hosts), config.lease_s), config.name, site.attempt_id)
+
+
+def _warn_of_settings(site: Site, ranks: int) -> None:
+    """Warn if ULFM runs with settings under which other ranks may not survive a death."""
+    if has_ulfm(os.environ) and ranks > 1:
+        machines = site.machine_count
+        if text := ulfm_settings.warning(
+            os.environ, has_several_machines=machines > 1, shares_machines=ranks > machines
+        ):
+            log.warning("%s", text)
 
 
 def _warn_of_network(site: Site) -> None:

@@ -22,6 +22,8 @@ from taskgraph.core.system.mpi_threads import UcxUse
 from taskgraph.core.system.mpi_version import built_with, check, loaded
 from taskgraph.core.system.network import BTL, exclude_uct, fast_devices
 from taskgraph.core.system.processes import has_other_users
+from taskgraph.core.system.survival import has_ulfm
+from taskgraph.core.system.ulfm_settings import make_safe
 from taskgraph.errors import UsageError
 
 if TYPE_CHECKING:  # the supervisor uses this module too, and these would import MPI and NumPy there
@@ -32,7 +34,6 @@ if TYPE_CHECKING:  # the supervisor uses this module too, and these would import
     from taskgraph.core.system.transport import Handlers, Transport
     from taskgraph.core.tasks.codec import Codec
 
-_FRAGMENTS = "OMPI_MCA_btl_sm_free_list_max"
 _WITHOUT = "^ofi,usnic"  # usnic: Open MPI's settings for fault tolerance exclude it, and this replaces them
 _SEGMENT_BYTES = 32 << 20  # Open MPI makes two such files for each rank; if they do not fit, it needs TCP
 _HEADER_TAG = 0  # of the transport's short messages
@@ -126,10 +127,8 @@ def _configure(*, needs_threads: bool) -> None:
         exclude_uct(os.environ, effective(os.environ))
     needs_multiple = use.pml and use.obstacle(built_with(), is_multiple=False) is not None
     mpi4py.rc.thread_level = "multiple" if needs_multiple else "serialized"
-
-    # Each rank that dies keeps up to 192 of its senders' fragments, so Open MPI's 512 would last for only a few deaths.
-    if _FRAGMENTS not in effective(os.environ):
-        os.putenv(_FRAGMENTS, "2048")
+    if has_ulfm(os.environ):
+        make_safe(os.environ)
 
 
 def may_use_uct() -> bool:

@@ -21,6 +21,7 @@ from taskgraph.core.system.memory_file import memory_file
 from taskgraph.core.system.network import avoid_uct
 from taskgraph.core.system.processes import Process, signal_at_death_of_parent
 from taskgraph.core.system.survival import ASKED, OVER_UCX, ULFM, Survival, has_ulfm, is_over_ucx, survives
+from taskgraph.core.system.ulfm_settings import make_safe
 from taskgraph.core.system.waiter import obstacles
 from taskgraph.core.system.waiter.stage import Stage
 from taskgraph.errors import UsageError
@@ -79,6 +80,12 @@ def fork_waiter() -> None:
     This runs during ``import taskgraph``, before we know whether the program will start a job. So a failure is only
     recorded here, and the job warns about it.
     """
+    _fork_if_needed()
+    if has_ulfm(os.environ) and not obstacles.is_mpi_started():  # now: the script may start MPI by itself
+        make_safe(os.environ)
+
+
+def _fork_if_needed() -> None:
     environ = os.environ
     is_spread = environ.get("OMPI_COMM_WORLD_LOCAL_SIZE") != environ.get("OMPI_COMM_WORLD_SIZE") and not is_lone_rank(
         environ
