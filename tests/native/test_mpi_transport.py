@@ -103,6 +103,23 @@ def test_but_not_while_a_payload_needs_its_polls(scenario):
     assert int(naps.split()[1]) < 20  # it would be several hundred
 
 
+def test_the_rest_of_a_dead_ranks_payload_reaches_no_other_receive(mpirun, tmp_path):
+    """Shared memory sends fragments where one process may not read another, as in many containers."""
+    settings = {
+        "btl": "self,sm",
+        "smsc": "^cma,xpmem,knem",
+        "btl_sm_max_send_size": 4096,
+        "pml_ob1_send_pipeline_depth": 2000,
+        "btl_sm_free_list_max": 2048,
+        "btl_sm_fbox_max": 0,
+    }
+    env = {f"OMPI_MCA_{name}": str(value) for name, value in settings.items()}
+    env |= {"PYTHONPATH": str(PROGRAM.parents[1])}
+    args = ["the_rest_of_a_dead_ranks_payload_reaches_no_other_receive"]
+    done = mpirun.run(PROGRAM, ranks=3, ulfm=True, args=args, env=env, cwd=tmp_path)
+    assert done.stdout == "foreign numbers 0\n", done
+
+
 def test_an_interrupt_ends_a_wait(scenario):
     assert scenario("an_interrupt_ends_a_wait") == ["interrupted"]
 

@@ -426,6 +426,47 @@ def a_rank_does_not_sleep_while_a_payload_needs_its_polls() -> None:
     line.transport.close()
 
 
+def the_rest_of_a_dead_ranks_payload_reaches_no_other_receive() -> None:
+    """Rank 1 learns that rank 0 has died while fragments of its payload are queued. Then it receives from rank 2."""
+    pids, length = WORLD.allgather(os.getpid()), 1 << 19
+
+    def wait_for_end(rank: int) -> None:
+        while os.path.exists(f"/proc/{pids[rank]}"):
+            time.sleep(0.01)
+
+    if RANK == 2:
+        _requests = [WORLD.Isend(np.zeros(length), 1, tag) for tag in range(4)]
+        wait_for_end(1)
+        os._exit(0)
+
+    line = Line(is_far=True)
+    if RANK == 0:
+        line.peer.send(1, 0, np.ones(length), False)
+        WORLD.send("announced", 1)
+        while not os.path.exists("matched"):
+            time.sleep(0.01)
+        for _ in range(100):
+            line.transport.serve()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    WORLD.Probe(2, 3)
+    WORLD.recv(source=0)
+    while not line.transport.is_receiving:
+        line.transport.pump()
+    open("matched", "w").close()
+    wait_for_end(0)
+    time.sleep(0.5)  # for the launcher's notice. If that is late, the fragments merely arrive in time
+    while line.transport.is_receiving:
+        line.transport.serve()
+
+    others = np.zeros((4, length))
+    requests = [WORLD.Irecv(other, 2, tag) for tag, other in enumerate(others)]
+    for _ in range(100):
+        MPI.Request.Testany(requests)
+    print("foreign numbers", np.count_nonzero(others), flush=True)
+    os._exit(0)
+
+
 def _naps() -> int:
     """Return how often this thread has gone to sleep. Yielding the core does not count."""
     return resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw

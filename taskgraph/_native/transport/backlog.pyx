@@ -12,9 +12,7 @@ cimport cython
 from cpython.ref cimport Py_DECREF, Py_INCREF
 from libc.stdlib cimport calloc, free
 
-from taskgraph._native.transport.mpih cimport (
-    MPI_BYTE, MPI_STATUS_IGNORE, MPI_SUCCESS, MPI_Issend, MPI_Request_free, MPI_Request_get_status, tg_is_null, tg_test,
-)
+from taskgraph._native.transport.mpih cimport MPI_BYTE, MPI_STATUS_IGNORE, MPI_SUCCESS, MPI_Issend, tg_give_up, tg_test
 
 
 @cython.final
@@ -67,16 +65,13 @@ cdef class Backlog:
         cdef int is_complete = 0
         while lane != NULL:
             while lane.open and self.code == MPI_SUCCESS:
-                # Only complete requests are tested, for the reason that `Streams.advance_one` gives.
                 message = lane.oldest
-                MPI_Request_get_status(message.request, &is_complete, MPI_STATUS_IGNORE)
-                if not is_complete:
-                    break
                 self.code, self.failed_peer = tg_test(&message.request, &is_complete, MPI_STATUS_IGNORE), lane.peer
-                if self.code == MPI_SUCCESS:
-                    lane.oldest, lane.open = message.next, lane.open - 1
-                    message.next = self.done
-                    self.done = message
+                if self.code != MPI_SUCCESS or not is_complete:
+                    break
+                lane.oldest, lane.open = message.next, lane.open - 1
+                message.next = self.done
+                self.done = message
             self.send_more(lane)
             lane = lane.next
         return self.done != done_before
@@ -140,8 +135,7 @@ cdef class Backlog:
                 if lane.open:
                     lane.open -= 1
                     Py_INCREF(<object>message.owner)    # MPI may still read this memory, so it is never freed
-                    if not tg_is_null(message.request):
-                        MPI_Request_free(&message.request)
+                    tg_give_up(&message.request)
                 lane.oldest = message.next
                 message.next = self.done
                 self.done = message

@@ -423,12 +423,8 @@ cdef class MpiSender(Pump):
         """Remove the sends that are complete. With `reports`, one that has failed costs the connection to its rank."""
         cdef int _turn, there = 0, peer = 0, code
 
-        # Open MPI has to see all pending completions before we test any send. Suppose a rank has received a message and
-        # then died, and its acknowledgement is still in our queue. A test finds the send incomplete and the receiver
-        # dead, so Open MPI marks the request as failed and frees it. When it later reads the acknowledgement, it aborts
-        # this process with "Send error after request freed". A probe that matches nothing polls the queue without
-        # testing a request.
-        # https://github.com/open-mpi/ompi/blob/v5.0.10/ompi/mca/pml/ob1/pml_ob1_sendreq.h#L287
+        # A test polls only after it has looked at its requests. A probe that matches nothing lets Open MPI read the
+        # acknowledgements in its queue first, so that a send which a rank has received before it died does not fail.
         for _turn in range(1 + self.sends.count // AT_A_TIME):
             MPI_Iprobe(self.rank, UNUSED, self.comm, &there, MPI_STATUS_IGNORE)
         code = self.sends.reap(&peer)

@@ -4,7 +4,8 @@ This module waits for messages and notices deaths. Its base classes turn values 
 MPI messages into values (`mpi_receiver`).
 
 Rule 1: a buffer stays alive until its request is complete. `requests` keeps it.
-Rule 2: a send to a dead rank may never complete. Nothing waits for a send of an older generation.
+Rule 2: a send to a dead rank may never complete. Nothing waits for a send of an older generation. Requests are tested
+and given up only with the functions of `mpih`, which keep those to a dead rank alive.
 Rule 3: every wait polls the abort word and every open receive, without the GIL.
 Rule 4: if ranks share a core, an MPI poll that finds nothing gives the core to another rank, which may keep it for a
 millisecond. So a rank that has work polls only from time to time.
@@ -29,7 +30,7 @@ from taskgraph._native.transport.mpi_receiver cimport MpiReceiver
 from taskgraph._native.transport.mpi_sender cimport Traffic, error_text
 from taskgraph._native.transport.mpih cimport (
     MPI_STATUS_IGNORE, MPI_SUCCESS, MPI_UNDEFINED, TG_PROC_FAILED, MPI_Cancel, MPI_Error_class, MPI_Iprobe,
-    MPI_Request_free, MPI_Status, tg_is_null, tg_test, tg_test_any,
+    MPI_Status, tg_give_up, tg_is_null, tg_test, tg_test_any,
 )
 from taskgraph._native.transport.progress cimport Progress
 from taskgraph._native.transport.requests cimport MESSAGE
@@ -488,6 +489,7 @@ cdef class MpiTransport(MpiReceiver):
         """Handle the failure of an open receive."""
         if not 0 <= index < self.receives.count:
             raise TransportError(f"MPI: {error_text(code)}")
+        tg_give_up(&self.receives.requests[index])
         self.check_mpi(code, self.receives.entries[index].peer)
         return 0
 
@@ -576,7 +578,7 @@ cdef class MpiTransport(MpiReceiver):
             if self.receives.entries[i].peer == peer:
                 if not tg_is_null(self.receives.requests[i]):
                     MPI_Cancel(&self.receives.requests[i])
-                    MPI_Request_free(&self.receives.requests[i])
+                    tg_give_up(&self.receives.requests[i])
                 self.receives.remove(i)
             else:
                 i += 1

@@ -28,7 +28,6 @@ cdef extern from "mpi.h" nogil:
     int MPI_Wait(MPI_Request* request, MPI_Status* status)
     int MPI_Request_get_status(MPI_Request request, int* flag, MPI_Status* status)
     int MPI_Cancel(MPI_Request* request)
-    int MPI_Request_free(MPI_Request* request)
     int MPI_Comm_rank(MPI_Comm comm, int* rank)
     int MPI_Comm_size(MPI_Comm comm, int* size)
     int MPI_Get_count(const MPI_Status* status, MPI_Datatype datatype, int* count)
@@ -49,6 +48,42 @@ cdef extern from *:
     int TG_PROC_FAILED
     bint tg_is_null(MPI_Request request) nogil
 
+# Under ULFM, no request to a dead rank may be freed. ob1 completes it as soon as it learns of the death, although the
+# network may still refer to it. The fragments that the dead rank has sent would then be written into the next receive
+# that reuses the request, and a send that fails once more ends the process with "Send error after request freed":
+# https://github.com/open-mpi/ompi/blob/v5.0.10/ompi/mca/pml/ob1/pml_ob1_recvfrag.c#L775
+# https://github.com/open-mpi/ompi/blob/v5.0.10/ompi/mca/pml/ob1/pml_ob1_sendreq.h#L287
+#
+# MPI_Test and MPI_Testany free each failed request before they return. So we call the functions behind them, which do
+# not. Their table is private, but begins alike in Open MPI 5 and 6. The symbols are weak for an MPI without ULFM.
+# https://github.com/open-mpi/ompi/blob/v5.0.10/ompi/errhandler/errhandler_invoke.c#L191
+# https://github.com/open-mpi/ompi/blob/v5.0.10/ompi/request/request.h#L367
+cdef extern from * nogil:
+    """
+    #if defined(OPEN_MPI) && OMPI_MAJOR_VERSION <= 6
+    extern _Bool ompi_ftmpi_enabled __attribute__((weak));
+    extern struct {
+        int (*test)(MPI_Request*, int*, MPI_Status*);
+        int (*test_any)(size_t, MPI_Request*, int*, int*, MPI_Status*);
+    } ompi_request_functions __attribute__((weak));
+    static inline int tg_has_ulfm(void) { return &ompi_ftmpi_enabled != NULL && ompi_ftmpi_enabled; }
+    static inline int tg_public(int code) { return code < 0 ? MPI_ERR_OTHER : code; }
+    #  define TG_TEST(a...) (tg_has_ulfm() ? tg_public(ompi_request_functions.test(a)) : MPI_Test(a))
+    #  define TG_TEST_ANY(a...) (tg_has_ulfm() ? tg_public(ompi_request_functions.test_any(a)) : MPI_Testany(a))
+    #else
+    static inline int tg_has_ulfm(void) { return 0; }
+    #  define TG_TEST MPI_Test
+    #  define TG_TEST_ANY MPI_Testany
+    #endif
+    static inline void tg_give_up(MPI_Request* request) {
+        if (!tg_has_ulfm() && *request != MPI_REQUEST_NULL)
+            MPI_Request_free(request);
+        *request = MPI_REQUEST_NULL;
+    }
+    """
+    bint tg_has_ulfm()
+    void tg_give_up(MPI_Request* request)   # in place of MPI_Request_free
+
 # MPI_Test and MPI_Testany, for which a cancelled request has failed. We test no request that we have cancelled. But UCX
 # cancels those of a peer that has died, and Open MPI reports a success, with the length of an earlier message.
 # https://github.com/open-mpi/ompi/blob/v5.0.10/ompi/mca/pml/ucx/pml_ucx_request.h#L201
@@ -63,12 +98,12 @@ cdef extern from * nogil:
     }
     static inline int tg_test(MPI_Request* request, int* is_done, MPI_Status* wanted) {
         MPI_Status own, *status = wanted == MPI_STATUS_IGNORE ? &own : wanted;
-        int code = MPI_Test(request, is_done, status);
+        int code = TG_TEST(request, is_done, status);
         return tg_unless_cancelled(code, *is_done, status);
     }
     static inline int tg_test_any(int count, MPI_Request* requests, int* index, int* is_done, MPI_Status* wanted) {
         MPI_Status own, *status = wanted == MPI_STATUS_IGNORE ? &own : wanted;
-        int code = MPI_Testany(count, requests, index, is_done, status);
+        int code = TG_TEST_ANY(count, requests, index, is_done, status);
         return tg_unless_cancelled(code, *is_done, status);
     }
     """

@@ -5,14 +5,14 @@ request is replaced by a later one, so an index is valid only until the next rem
 is not freed before the process ends.
 """
 
-from cpython.ref cimport PyObject, Py_DECREF, Py_INCREF
+from cpython.ref cimport PyObject, Py_DECREF, Py_INCREF, Py_XINCREF
 from libc.stdlib cimport free, malloc, realloc
 
 from taskgraph._native.memory.message cimport PIECEMEAL, buffer_bytes, buffers_of, head_bytes, piece_bytes
 from taskgraph._native.thresholds cimport EAGER_BYTES, FAR_BYTES
 from taskgraph._native.transport.mpih cimport (
     MPI_BYTE, MPI_ERR_NO_MEM, MPI_REQUEST_NULL, MPI_STATUS_IGNORE, MPI_SUCCESS, MPI_UNDEFINED, MPI_Cancel, MPI_Irecv,
-    MPI_Request, MPI_Request_free, MPI_Request_get_status, MPI_Wait, tg_is_null, tg_test_any,
+    MPI_Request, MPI_Request_get_status, MPI_Wait, tg_give_up, tg_has_ulfm, tg_is_null, tg_test_any,
 )
 
 
@@ -111,13 +111,16 @@ cdef class Sends:
     cdef void abandon(self, int peer) noexcept:
         """Give up the sends to a rank that has died.
 
-        MPI may still read their memory, so it is kept until the next generation. The requests are freed, because Open
-        MPI ends the process if a request that it has reported as failed completes after all.
+        MPI may still read their memory, so it is kept until the next generation. Under ULFM it is never freed: ob1
+        starts a send that has waited for a fragment whenever it gets one, even if that send has failed long before.
         """
         cdef int i
         for i in range(self.count):
             if self.entries[i].peer == peer and not tg_is_null(self.requests[i]):
-                MPI_Request_free(&self.requests[i])
+                tg_give_up(&self.requests[i])
+                if tg_has_ulfm():
+                    Py_XINCREF(self.entries[i].owner)
+                    self.entries[i].buffer = NULL
                 self.awaited -= self.entries[i].awaited
                 self.entries[i].awaited = False
 

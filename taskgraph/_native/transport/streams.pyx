@@ -20,8 +20,7 @@ from libc.stdlib cimport calloc, free
 
 from taskgraph._native.clock cimport now_ns
 from taskgraph._native.transport.mpih cimport (
-    MPI_BYTE, MPI_STATUS_IGNORE, MPI_SUCCESS, MPI_Cancel, MPI_Irecv, MPI_Issend, MPI_Request_free,
-    MPI_Request_get_status, tg_is_null, tg_test,
+    MPI_BYTE, MPI_STATUS_IGNORE, MPI_SUCCESS, MPI_Cancel, MPI_Irecv, MPI_Issend, tg_give_up, tg_is_null, tg_test,
 )
 from taskgraph._native.thresholds cimport MESSAGE_BYTES, STREAM_PIECE_BYTES
 
@@ -83,12 +82,9 @@ cdef class Streams:
         cdef int is_complete = 0
         cdef bint has_moved = False
         while stream.open and stream.code == MPI_SUCCESS:
-            # MPI_Test on an incomplete send to a dead rank marks it as failed, and Open MPI ends the process if the
-            # send then completes after all. So only complete requests are tested; the transport notices a death.
-            MPI_Request_get_status(stream.requests[stream.oldest], &is_complete, MPI_STATUS_IGNORE)
-            if not is_complete:
-                break
             stream.code = tg_test(&stream.requests[stream.oldest], &is_complete, MPI_STATUS_IGNORE)
+            if stream.code != MPI_SUCCESS or not is_complete:   # a failed piece stays open, which keeps its memory
+                break
             stream.open_bytes -= stream.lengths[stream.oldest]
             if stream.is_send:
                 stream.allowed += 1 if now_ns() - stream.opened_ns[stream.oldest] < DELAY_NS else -1
@@ -166,7 +162,7 @@ cdef class Streams:
             link = &link[0].next
         stream = link[0]
         found = stream.peer, stream.is_send, <object>stream.owner, stream.code
-        if stream.code == MPI_SUCCESS:      # otherwise it has open requests, which `abandon` frees
+        if stream.code == MPI_SUCCESS:      # otherwise it has open requests, which `abandon` gives up
             link[0] = stream.next
             self.done -= 1
             Py_DECREF(<object>stream.owner)
@@ -200,10 +196,9 @@ cdef class Streams:
                 continue
             for i in range(stream.open):
                 request = &stream.requests[(stream.oldest + i) % MOST_OPEN]
-                if not tg_is_null(request[0]):
-                    if not stream.is_send:
-                        MPI_Cancel(request)
-                    MPI_Request_free(request)
+                if not (stream.is_send or tg_is_null(request[0])):
+                    MPI_Cancel(request)
+                tg_give_up(request)
             self.done -= stream.is_done
             if stream.is_send and not stream.is_done:
                 self.sending -= not stream.is_unwanted
