@@ -128,7 +128,7 @@ cdef class MpiTransport(MpiReceiver):
     idle_s : float
         `on_idle` is called when a wait has lasted for `idle_s` seconds.
     allows_thread : bool
-        Whether a second thread may call MPI while this one does not.
+        Whether a second thread may call MPI while this one runs a processor.
     """
     cdef dict peers
     cdef int64_t lost           # messages that were on the way to ranks that have died

@@ -4,9 +4,9 @@ Over TCP, and on most other networks, MPI moves a large message only within its 
 long computation would arrive after it. A thread without the GIL therefore polls the open transfers, but only while the
 main thread is in a processor that has lasted for a millisecond. Shorter ones pay for two atomic operations.
 
-Rule: one thread at a time calls MPI, which is all that `MPI_THREAD_SERIALIZED` allows. The other thread advances the
-`Streams` and the `Backlog`, and receives headers (`read_ahead`). Of other requests it only asks for the state. It
-delivers nothing. Some networks allow no second thread at all (`taskgraph.core.system.mpi_threads`).
+Rule: one thread at a time uses the transport. The other thread advances the `Streams` and the `Backlog`, and receives
+headers (`read_ahead`). Of other requests it only asks for the state. It delivers nothing. The processor may call MPI
+meanwhile, so the thread needs `MPI_THREAD_MULTIPLE`, and a network that allows it (`core.system.mpi_threads`).
 """
 
 cimport cython

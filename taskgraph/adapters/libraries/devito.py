@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 from typing import Any
 
+import mpi4py
 import numpy as np
 from mpi4py import MPI
 
@@ -28,7 +29,7 @@ def _restore(function: Any, state: dict[str, Any]) -> None:
 
 
 if not MPI.Is_initialized():  # Devito has told mpi4py not to, and does it only for a grid with several ranks
-    MPI.Init_thread(MPI.THREAD_SERIALIZED)
+    MPI.Init_thread(getattr(MPI, f"THREAD_{mpi4py.rc.thread_level.upper()}"))
     atexit.register(lambda: None if MPI.Is_finalized() else MPI.Finalize())
 register("devito.types.dense.DiscreteFunction", save=_save, restore=_restore)
 register("devito.Constant", save=lambda one: one.data, restore=lambda one, data: setattr(one, "data", data))

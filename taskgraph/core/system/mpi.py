@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 from taskgraph.config import Waiting
 from taskgraph.core.system.mpi_settings import effective
 from taskgraph.core.system.mpi_threads import UcxUse
-from taskgraph.core.system.mpi_version import built_with, check, loaded
+from taskgraph.core.system.mpi_version import check, loaded
 from taskgraph.core.system.network import BTL, exclude_uct, fast_devices
 from taskgraph.core.system.processes import has_other_users
 from taskgraph.core.system.survival import has_ulfm
@@ -119,14 +119,13 @@ def open_communicator(*, among: Survivors | None = None, needs_threads: bool = F
 
 
 def _configure(*, needs_threads: bool) -> None:
-    """Choose the settings that MPI reads when it starts."""
+    """Choose the settings that MPI reads when it starts. The thread level is mpi4py's: by default the highest."""
     import mpi4py
 
-    use = UcxUse.of(fast_devices(), os.environ) if needs_threads else UcxUse()
-    if use.btl:
-        exclude_uct(os.environ, effective(os.environ))
-    needs_multiple = use.pml and use.obstacle(built_with(), is_multiple=False) is not None
-    mpi4py.rc.thread_level = "multiple" if needs_multiple else "serialized"
+    if needs_threads:
+        mpi4py.rc.thread_level = "multiple"  # mpi4py prefers MPI4PY_RC_THREAD_LEVEL to this
+        if UcxUse.of(fast_devices(), os.environ).btl:
+            exclude_uct(os.environ, effective(os.environ))
     if has_ulfm(os.environ):
         make_safe(os.environ)
 
@@ -159,6 +158,9 @@ def _thread_obstacle() -> str | None:
     """Return why the network of the running MPI is not safe for a second thread, or None."""
     from mpi4py import MPI
 
+    if MPI.Query_thread() < MPI.THREAD_SERIALIZED and may_use_ucx():
+        level = "single" if MPI.Query_thread() == MPI.THREAD_SINGLE else "funneled"
+        return f"UCX is not safe for that at the thread level '{level}': start MPI at the level 'multiple'"
     use = UcxUse.of(fast_devices(), os.environ)
     obstacle = use.obstacle(loaded(), is_multiple=MPI.Query_thread() == MPI.THREAD_MULTIPLE)
     return obstacle if obstacle and _has_loaded_ucx() else None
@@ -202,5 +204,6 @@ def open_transport(
 
     spins = waiting == "spin" or (waiting == "auto" and ranks_here <= (os.cpu_count() or 1))
     address, spin_s = MPI._addressof(communicator), SPIN_S if spins else 0.0
-    allows_thread = MPI.Query_thread() >= MPI.THREAD_SERIALIZED and _thread_obstacle() is None
+    # A processor may call MPI itself, also in compiled code that we cannot see, while the progress thread polls.
+    allows_thread = MPI.Query_thread() == MPI.THREAD_MULTIPLE and _thread_obstacle() is None
     return MpiTransport(address, word, runner, codec, handlers, neighbors, spin_s, DOZE_S, allows_thread=allows_thread)

@@ -1,7 +1,8 @@
-"""Decide whether a second thread may call MPI, and start MPI so that it may.
+"""Decide whether a second thread may call MPI.
 
-Only one thread at a time calls MPI, so ``MPI_THREAD_SERIALIZED`` should do. But Open MPI may tell UCX that there is a
-single thread, and UCX then omits the flush of its stores to the device that a change of threads needs:
+A graph's progress thread needs ``MPI_THREAD_MULTIPLE``, since a processor may call MPI at the same time. The tasks of
+``tg.run`` take turns, so ``MPI_THREAD_SERIALIZED`` should do for them. But Open MPI may tell UCX that there is a single
+thread, and UCX then omits the flush of its stores to the device that a change of threads needs:
 
 - ``pml/ucx`` does so at that level before Open MPI 4.1.7 and 5.0.4 (https://github.com/open-mpi/ompi/pull/12577).
 - ``btl/uct`` does so at every level and in every release.

@@ -55,13 +55,3 @@ def test_a_host_that_is_lost_once_all_know_that_the_job_is_over_keeps_no_other_f
     env = {"TASKGRAPH_RANKS_PER_HOST": "2", "TASKGRAPH_FAULTS": "kill-host rank=3 epoch=0+ phase=commit.ending nth=2"}
     done = mpirun.run(program("pass", tasks=6), ranks=6, ulfm=True, env=env, timeout_s=30)
     assert "fault injected: kill-host rank=3" in done.stderr, done
-
-
-def test_mpi_is_started_for_one_thread_at_a_time_unless_the_program_has_started_it(mpirun):
-    started = """
-        from taskgraph.core.system.mpi import open_communicator
-        open_communicator()
-        from mpi4py import MPI
-        print(MPI.Query_thread() == MPI.THREAD_SERIALIZED)
-    """
-    assert mpirun.run(started, ranks=1).stdout == "True\n"
