@@ -144,7 +144,7 @@ def sent(monkeypatch):
     counts, send = Counter(), LoopbackPort.send
 
     def counting(port, channel, epoch, value, copy):
-        counts[id(port._inbox)] += len(pickle.dumps(value))
+        counts[port._post.args[0]] += len(pickle.dumps(value))
         return send(port, channel, epoch, value, copy)
 
     monkeypatch.setattr(LoopbackPort, "send", counting)

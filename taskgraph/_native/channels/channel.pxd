@@ -62,6 +62,11 @@ cdef class OutboundChannel:
     cdef int route(self, way) except -1
     cdef bint leaves_rank(self)
     cdef bint may_keep(self, ndarray array) noexcept
+    cdef int claim(self) except -1
+    cdef int send_now(self, value, bint copy, bint is_ours) except -1
+    cdef int defer(self, value, bint copy) except -1
+    cdef object preserved(self, value)
+    cdef int check_type(self, value) except -1
     cdef int send(self, value, bint copy) except -1
     cdef object put_error(self, str what)
 
@@ -97,7 +102,10 @@ cdef class EpochRunner:
     cdef readonly int64_t number
     cdef readonly int64_t entered
     cdef readonly Processor running
-    cdef object mistake         # error that has to end the job, even if user code has caught it
+    cdef object mistake         # error that has to end the epoch, even if user code has caught it
+    cdef unsigned long thread   # the one that runs the processors
+    cdef list deferred          # (out channel, value, copy) of the puts that other threads have made in this processor
+    cdef int deferring          # the number of threads that are making one
     cdef int forks              # value of the global `forks` when this object was created
     cdef Pump transport
     cdef object codec
@@ -142,5 +150,6 @@ cdef class EpochRunner:
     cdef int go_on(self, Py_ssize_t index) except -1
     cdef bint has_values(self, Processor processor)
     cdef int fire(self, Processor processor) except -1
+    cdef int send_deferred(self, Processor processor) except -1
     cdef int lend(self, object value) except -1
     cpdef give_back(self)

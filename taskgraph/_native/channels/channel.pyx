@@ -3,10 +3,14 @@
 Rule 1: a channel carries one value per epoch. `(epoch, key)` identifies it, so a duplicate is recognized.
 Rule 2: the processors of one task run one at a time, in the order in which they were composed.
 Rule 3: `get` and `put` work only inside the `compute` of the processor that the channel belongs to.
+Rule 4: any thread may call them there, but only the runner's own thread sends. The `put` of another thread leaves a
+copy of its value, which is sent when the processor returns. So the transport and the collectives need no locks, and
+MPI may run at any thread level.
 
 This module does not depend on MPI: values are sent through a `Port` and received through a `Pump`.
 """
 
+from cpython.pythread cimport PyThread_get_thread_ident
 from cpython.ref cimport Py_REFCNT
 from libc.stdint cimport int64_t, uint64_t
 from libc.stdlib cimport calloc, free, realloc
@@ -14,15 +18,15 @@ cimport numpy as cnp
 from numpy cimport ndarray
 
 from taskgraph._native.clock cimport now_ns, since_1970_ns
-from taskgraph._native.memory.message cimport copied, is_unreferenced, is_plain
+from taskgraph._native.memory.message cimport copied, is_dense, is_unreferenced, is_plain
 from taskgraph._native.thresholds cimport KEPT_BYTES, PIECEWISE_BYTES
 
 import os
 from collections import deque
 
 from taskgraph import trace
-from taskgraph.errors import CannotPickle, GraphError, UsageError
-from taskgraph.ids import plain_tag
+from taskgraph.errors import CannotPickle, EpochAborted, GraphError, UsageError
+from taskgraph.ids import delay_of, plain_tag
 
 cnp.import_array()
 
@@ -257,6 +261,29 @@ cdef class OutboundChannel:
             called outside the `compute` of the processor that the channel belongs to; the value is a memoryview, or
             cannot be pickled.
         """
+        cdef bint is_ours = copy and type(value) is ndarray and is_temporary(<ndarray>value, temporary_refcount)
+        cdef bint is_deferred = self.epoch.thread != <unsigned long>PyThread_get_thread_ident()
+        self.claim()
+        try:
+            if len(observers) and self in observers:
+                observers[self](value)
+            if is_deferred:
+                self.defer(value, copy)
+            else:
+                self.send_now(value, copy, is_ours)
+        except CannotPickle as error:
+            self.last_put = -1
+            raise self.put_error(f"was given a value that cannot be pickled: {error}") from error.__cause__
+        except EpochAborted as error:
+            # The processor may have threads at work on the task's state, and would not wait for them if it were
+            # unwound now. They would then write to the restored state. So `fire` raises this when it has returned.
+            self.epoch.mistake = error
+        except BaseException:
+            self.last_put = -1
+            raise
+
+    cdef int claim(self) except -1:
+        """Reserve this epoch's `put` for the caller. No other thread gets the GIL between the checks and the claim."""
         cdef EpochRunner epoch = self.epoch
         if self.processor is None or self.processor is not epoch.running:
             raise misplaced("put", self.id, self.processor, epoch)
@@ -269,27 +296,53 @@ cdef class OutboundChannel:
                 f"was given a second value in epoch {epoch.number}: a channel carries one value per epoch"
             )
             raise epoch.mistake
-        if len(observers) and self in observers:
-            observers[self](value)
-        if type(value) is not ndarray:
-            if isinstance(value, memoryview):
-                raise self.put_error(
-                    "was given a memoryview, which cannot be sent with its type: put numpy.asarray(view), or "
-                    "bytes(view)"
-                )
-            try:
-                self.send(value, copy)
-            except CannotPickle as error:
-                raise self.put_error(f"was given a value that cannot be pickled: {error}") from error.__cause__
-        elif copy and is_temporary(<ndarray>value, temporary_refcount) and self.may_keep(<ndarray>value):
-            # Nothing else refers to this array, so it can be sent without a copy. The exception is `put(*arguments)`,
-            # where the only reference belongs to a tuple that the caller keeps. The array is therefore made read-only
-            # for good: a later write raises ValueError and cannot change what the receiver gets.
-            cnp.PyArray_CLEARFLAGS(<ndarray>value, cnp.NPY_ARRAY_WRITEABLE)
-            self.send(value, False)
-        else:
-            self.send(value, copy)
         self.last_put = epoch.number
+        return 0
+
+    cdef int send_now(self, value, bint copy, bint is_ours) except -1:
+        """Send a value from the runner's thread. If it `is_ours`, it is a large array that nothing else refers to."""
+        if type(value) is not ndarray:
+            self.check_type(value)
+        elif is_fortran_slice(<ndarray>value):
+            if not copy and not delay_of(self.id):
+                self.epoch.lend(value)
+            return self.send(cnp.PyArray_NewCopy(<ndarray>value, cnp.NPY_FORTRANORDER), copy)
+        elif is_ours and self.may_keep(<ndarray>value):
+            # The array can be sent without a copy. The exception is `put(*arguments)`, where the only reference belongs
+            # to a tuple that the caller keeps. The array is therefore made read-only for good: a later write raises
+            # ValueError and cannot change what the receiver gets.
+            cnp.PyArray_CLEARFLAGS(<ndarray>value, cnp.NPY_ARRAY_WRITEABLE)
+            copy = False
+        return self.send(value, copy)
+
+    cdef int defer(self, value, bint copy) except -1:
+        """Keep the value that another thread puts until the processor returns (rule 4)."""
+        cdef EpochRunner epoch = self.epoch
+        self.check_type(value)
+        copy = copy or type(value) is not ndarray or delay_of(self.id)
+        epoch.deferring += 1
+        try:
+            if not copy:
+                epoch.lend(value)
+            if type(value) is ndarray and is_fortran_slice(<ndarray>value):
+                value = cnp.PyArray_NewCopy(<ndarray>value, cnp.NPY_FORTRANORDER)
+            if copy or not is_dense(value):
+                value = self.preserved(value)
+            epoch.deferred.append((self, value, copy))
+        finally:
+            epoch.deferring -= 1
+        return 0
+
+    cdef object preserved(self, value):
+        """Return a copy of a value that can be put in its place."""
+        return own_copy(value, self.epoch.codec)
+
+    cdef int check_type(self, value) except -1:
+        if type(value) is memoryview:
+            raise self.put_error(
+                "was given a memoryview, which cannot be sent with its type: put numpy.asarray(view), or bytes(view)"
+            )
+        return 0
 
     cdef int route(self, way) except -1:
         """Find the way to the other end, for a new processor."""
@@ -331,6 +384,21 @@ cdef inline bint is_temporary(ndarray array, Py_ssize_t references) noexcept:
     """
     return (cnp.PyArray_NBYTES(array) > PIECEWISE_BYTES and Py_REFCNT(array) == references
             and cnp.PyArray_CHKFLAGS(array, cnp.NPY_ARRAY_OWNDATA) and is_plain(array) and is_given_away(array))
+
+
+cdef inline bint is_fortran_slice(ndarray array) noexcept:
+    """Return True if an array has gaps, and its axes are in Fortran's order. A plain copy would be in C's."""
+    cdef Py_ssize_t stride, below = 0
+    cdef int axis, long_axes = 0
+    if cnp.PyArray_IS_C_CONTIGUOUS(array) or cnp.PyArray_IS_F_CONTIGUOUS(array):
+        return False
+    for axis in range(cnp.PyArray_NDIM(array)):
+        if cnp.PyArray_DIMS(array)[axis] > 1:
+            stride = abs(cnp.PyArray_STRIDES(array)[axis])
+            if stride <= below:
+                return False
+            below, long_axes = stride, long_axes + 1
+    return long_axes > 1
 
 
 cpdef object own_copy(object value, object codec, ndarray spare=None):
@@ -431,6 +499,7 @@ cdef class EpochRunner:
         self.ready = deque()
         self.early = {}
         self.lent = []
+        self.deferred = []
         self.mark = &self.unread
         self.index()
 
@@ -651,6 +720,7 @@ cdef class EpochRunner:
         self.mark.epoch = number
         self.mark.entered_ns = since_1970_ns()
         self.hook = trace.hook
+        self.thread = PyThread_get_thread_ident()
         self.running = self.mistake = None
         self.visited = self.finished = self.owed = 0
         self.has_fired = False
@@ -823,6 +893,8 @@ cdef class EpochRunner:
             if self.hook is not None:
                 self.hook("compute.begin", None)
             processor.compute(processor.ins, processor.outs)
+            if self.deferred or self.deferring:
+                self.send_deferred(processor)
             if self.hook is not None:
                 self.hook("compute.end", None)
         finally:
@@ -851,6 +923,22 @@ cdef class EpochRunner:
         self.running = None
         return 0
 
+    cdef int send_deferred(self, Processor processor) except -1:
+        """Send the values that other threads have put."""
+        cdef OutboundChannel outbound
+        cdef list deferred
+        if self.deferring:
+            raise GraphError(
+                f"processor {processor.index} of task {processor.task} returned while one of its threads was in put: "
+                "wait for the threads before you return",
+                task=processor.task, epoch=self.number,
+            )
+        deferred, self.deferred = self.deferred[::-1], []
+        while deferred:     # each copy is freed once it is sent
+            outbound, value, copy = deferred.pop()
+            outbound.send_now(value, copy, is_dense(value) and copy and value.nbytes > PIECEWISE_BYTES)
+        return 0
+
     def close(self):
         """Drop all values and processors. Channels refuse `get` and `put` from now on. Any epoch may begin next."""
         cdef InboundChannel inbound
@@ -864,4 +952,5 @@ cdef class EpochRunner:
         self.count = self.visited = 0
         self.balance = self.fingerprint = 0
         self.early = {}
+        self.deferred.clear()
         self.running = self.mistake = None

@@ -16,6 +16,8 @@ from numpy cimport ndarray
 from taskgraph._native.channels.channel cimport Port, own_copy, scrambled
 from taskgraph._native.collectives.combining cimport read_only
 
+from collections.abc import Mapping
+
 
 cdef uint64_t key_of(uint64_t collective, Purpose purpose, uint64_t number) noexcept:
     """Return the key of one end or message of a collective. All ranks compute the same key without communicating.
@@ -161,6 +163,7 @@ cdef class CollectiveIn(InboundChannel):
     cdef Collective collective      # keeps it alive: the runner refers to its relays only weakly
     cdef object __weakref__
     cdef object own, shared         # what `get` has returned in this epoch, in a tuple since it may be None itself
+    cdef bint has_read
 
     def get(self, copy=True):
         """Return the result of this epoch. With ``copy=False`` its arrays are read-only, and shared among tasks."""
@@ -169,19 +172,23 @@ cdef class CollectiveIn(InboundChannel):
         if result is None:      # the first epochs of a collective with a delay
             return None
 
-        # A task counts as one reader, however often it calls `get`.
-        if self.own is None and self.shared is None:
+        # A task counts as one reader, however often it calls `get`, and from however many threads.
+        if not self.has_read:
+            self.has_read = True
             result.readers -= 1
 
+        # Another thread may get the GIL during a copy. The copy that is finished first is the one that all threads get.
         if not copy and self.own is None:
             if self.shared is None:
-                self.shared = (read_only(result.value, self.epoch.codec),)
                 result.hold = SHARED    # this task goes on reading the original, so not even the last reader may own it
+                made = (read_only(result.value, self.epoch.codec),)
+                self.shared = self.shared or made
             return self.shared[0]
 
         if self.own is None:
             hold = SHARED if result.readers else result.hold    # later readers still need the original
-            self.own = (result.collective.own(result.value, hold),)
+            made = (result.collective.own(result.value, hold),)
+            self.own = self.own or made
         return self.own[0]
 
     cdef int route(self, way) except -1:
@@ -190,12 +197,14 @@ cdef class CollectiveIn(InboundChannel):
         else:
             self.delays.expect(self)
         self.own = self.shared = None
+        self.has_read = False
         return 0
 
     cdef int drop_value(self) except -1:
         if self.delays is not None:
             self.delays.has_read(self)
         self.value = self.own = self.shared = None
+        self.has_read = False
         return 0
 
 
@@ -217,6 +226,11 @@ cdef class CollectiveOut(OutboundChannel):
 
     cdef bint may_keep(self, ndarray array) noexcept:
         return self.delays is None
+
+    cdef object preserved(self, value):
+        # The mapping of an exchange only addresses its values. It need not have a pickle itself.
+        is_addressed = self.id.pattern.runs_as == "mail" and isinstance(value, Mapping)
+        return OutboundChannel.preserved(self, dict(value) if is_addressed else value)
 
     cdef int send(self, value, bint copy) except -1:
         cdef GraphRunner runner = <GraphRunner>self.epoch
