@@ -8,6 +8,7 @@ from __future__ import annotations
 import queue
 import threading
 from collections.abc import Callable, Collection, Sequence
+from functools import partial
 from typing import Any
 
 from taskgraph._native.channels.channel import EpochRunner, Port, Pump, own_copy
@@ -40,20 +41,20 @@ class Loopback:
 class LoopbackPort(Port):
     """Sends values to one other thread."""
 
-    def __init__(self, inbox: queue.SimpleQueue[Any], codec: Codec) -> None:
-        self._inbox = inbox
+    def __init__(self, post: Callable[[_Value], None], codec: Codec) -> None:
+        self._post = post
         self._codec = codec
 
     def send(self, channel: int, epoch: int, value: object, copy: bool) -> int:
         """Put a copy of the value into the other thread's inbox."""
-        self._inbox.put((channel, epoch, own_copy(value, self._codec)))
+        self._post((channel, epoch, own_copy(value, self._codec)))
         return 0
 
 
 class LoopbackTransport(Pump):
     """The `Transport` of one thread."""
 
-    streams_copies = moves_in_background = is_receiving = False
+    streams_copies = moves_in_background = is_receiving = awaits_sends = False
 
     def __init__(self, network: Loopback, rank: Rank, runner: EpochRunner, codec: Codec, handlers: Handlers) -> None:
         self._network = network
@@ -62,9 +63,10 @@ class LoopbackTransport(Pump):
         runner.attach(self)
         self._codec = codec
         self._handlers = handlers
-        self._ports = [LoopbackPort(inbox, codec) for inbox in network.inboxes]
+        self._ports = [LoopbackPort(partial(self._post, peer), codec) for peer in range(len(network.inboxes))]
         self.on_idle: Callable[[], None] | None = None
         self.urgent: Collection[int] = ()
+        self.uncounted = self.sent = self.received = 0
 
     def peer(self, rank: Rank) -> Port:
         """Return the port to another thread."""
@@ -73,17 +75,20 @@ class LoopbackTransport(Pump):
     def listen(self, ranks: Sequence[Rank]) -> None:
         """Do nothing. The queue receives from all threads."""
 
+    def find_senders(self) -> None:
+        """Do nothing, like `listen`."""
+
     def remove_peer(self, peer: Rank) -> None:
         """Do nothing. No message waits for its receiver."""
 
     def send_control(self, peer: Rank, topic: int, epoch: Epoch, data: bytes) -> int:
         """Put a control message into the other thread's inbox."""
-        self._network.inboxes[peer].put((self._rank, topic, epoch, data))
+        self._post(peer, (self._rank, topic, epoch, data))
         return 0
 
     def send_bulk(self, peer: Rank, topic: int, frames: list[Any]) -> None:
         """Put copies of the frames into the other thread's inbox."""
-        self._network.inboxes[peer].put((self._rank, topic, 0, [bytearray(frame) for frame in frames]))
+        self._post(peer, (self._rank, topic, 0, [bytearray(frame) for frame in frames]))
 
     def attach_committer(self, committer: Committer) -> bool:
         """Return False: without slots the committer is not used, and only the member commits."""
@@ -155,9 +160,17 @@ class LoopbackTransport(Pump):
         """Return 0: no send is ever pending."""
         return 0
 
+    def _is_counted(self, message: _Value | _Control) -> bool:
+        return len(message) == 3 or not self.uncounted >> message[1] & 1
+
+    def _post(self, peer: Rank, message: _Value | _Control) -> None:
+        self.sent += self._is_counted(message)
+        self._network.inboxes[peer].put(message)
+
     def _deliver(self, message: _Value | _Control | None) -> None:
         if self._network.over.is_set() or message is None:
             raise EpochAborted
+        self.received += self._is_counted(message)
         if len(message) == 3:
             self._runner.accept(*message)
         else:

@@ -15,6 +15,7 @@ from taskgraph.core.protocol import etcd_keys
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.protocol.graph import Ends, TaskGraph
+from taskgraph.core.protocol.member import RankPhase
 from taskgraph.core.protocol.messages import Topic
 from taskgraph.core.tasks.channel import channel_key
 from taskgraph.errors import GraphError
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from tests.simulator.world import World
 
 IDLE = 20.0
-"""A rank that has waited for so long tells the root, if its graph has changed."""
+"""A rank that has waited for so long answers a probe."""
 
 
 class Graphs:
@@ -36,19 +37,20 @@ class Graphs:
         self._rank = rank
         self._before: dict[int, TaskGraph] = {}
         self._wake: Any = None
-        replicas, repeat = _Replicas(world, rank, self._before), rank.stride.lookahead.repeat
-        self._composing = Composing(rank.number, rank.member, replicas, self, self, self, repeat)  # type: ignore[arg-type]
+        replicas = _Replicas(world, rank, self._before)
+        self._composing = Composing(rank.number, rank.member, replicas, self, self, self, rank.stride)  # type: ignore[arg-type]
 
     def adopt(self, decision: Decision) -> None:
         """Enter a generation."""
         self._before.clear()
+        self.sent = self.received = 0
         self._composing.adopt(decision)
 
     def compose(self, epoch: int) -> None:
         """Compose an epoch."""
         self._check(self._composing.compose, epoch)
 
-    def receive(self, source: int, body: tuple[Topic, int, bytes]) -> None:
+    def receive(self, source: int, body: tuple[Topic, bytes]) -> None:
         """Process a message about composing."""
         self._check(self._composing.receive, source, *body)
 
@@ -63,6 +65,8 @@ class Graphs:
         except GraphError as error:
             self._world.log("rank %d finds a mismatch: %s", self._rank.number, error)
             assert self._rank.sidecar is not None
+            if "hangs" in str(error):
+                self._world.checks.bad("a job that does not hang, or whose graph is wrong, is said to hang", str(error))
             ending = Ending(status=1, message=f"mismatch: {error}")
             write = etcd_keys.end_job(
                 ending, etcd_keys.must_be_current(self._rank.number, self._rank.member.generation)
@@ -71,7 +75,7 @@ class Graphs:
 
     # ---- the epoch, the transport and the delays, as the composing code sees them ----
 
-    is_receiving = False
+    awaits_sends = False
     longest = 0
 
     def as_checked(self, graphs: dict[int, TaskGraph], epoch: int) -> dict[int, TaskGraph]:
@@ -81,9 +85,11 @@ class Graphs:
     def activity(self) -> int:
         return self._rank.activity
 
-    @property
-    def is_finished(self) -> bool:
-        return not self._rank.sent
+    def waits(self) -> list[object]:
+        return []
+
+    def find_senders(self) -> None:
+        self._world.main.listen(self._rank, {message.source for message in self._rank.unheard})
 
     @property
     def balance(self) -> int:
@@ -98,7 +104,7 @@ class Graphs:
         return hash(tuple(self._before.items())) % 2**64
 
     def send_control(self, peer: int, topic: Topic, epoch: int, data: bytes) -> None:
-        self._world.main.send(self._rank, peer, "compose", (topic, epoch, data))
+        self._world.main.send(self._rank, peer, "compose", (topic, data))
 
     @property
     def on_idle(self) -> Any:
@@ -112,9 +118,9 @@ class Graphs:
 
     def _idle(self, wake: Any, run: int) -> None:
         if self._wake is wake and self._rank.runs and self._rank.run == run:
-            if self._rank.busy:
+            if self._rank.busy or self._world.now < max(self._rank.held_until, self._rank.stopped_until):
                 self._world.after(IDLE, self._idle, wake, run)
-            else:
+            elif self._rank.member.phase not in (RankPhase.AWAY, RankPhase.LEFT):
                 self._wake = None
                 self._check(wake)
 

@@ -121,7 +121,7 @@ class MainThreads:
         if self._world.schedule.mismatch_at >= 0:
             rank.graphs = rank.graphs or Graphs(world, rank)
             rank.graphs.adopt(decision)
-        self._listen(rank, rank.member.contacts)
+        self.listen(rank, rank.member.contacts)
         early, rank.stash = rank.stash, []
         rank.inbox.extendleft(reversed(early))
         if has_effects(decision.recording):
@@ -198,7 +198,7 @@ class MainThreads:
             rank.actions.extend(
                 rank.member.restored(committed_called, self._replicas.of(rank), world.on_disk.slots(rank))
             )
-            self._listen(rank, rank.member.contacts)
+            self.listen(rank, rank.member.contacts)
             world.happens(Moment.RESTORED, rank)
 
         self.later(rank, world.delay(0.3), done)
@@ -349,9 +349,11 @@ class MainThreads:
         """Send a message with a random delay. Messages between two ranks stay in order."""
         world = self._world
         if kind == "value":  # values flow both ways, and both ranks open a receive when they compose the epoch
-            self._listen(rank, {to})
+            self.listen(rank, {to})
         elif to not in rank.member.contacts and body != (Topic.FENCED, b""):
             world.checks.bad("a message goes to a rank that may not listen", f"from {rank.number} to {to}: {body}")
+        if rank.graphs is not None and generation is None and _is_counted(kind, body):
+            rank.graphs.sent += 1
         rendezvous = kind == "value" and world.rng.random() < 0.5
         pair = (rank.number, to)
         scale = 8.0 if rendezvous and world.rng.random() < world.schedule.late else 0.4
@@ -362,7 +364,8 @@ class MainThreads:
             at - world.now, self._arrive, world.ranks[to], Message(rank.number, sent_in, kind, body, rendezvous)
         )
 
-    def _listen(self, rank: Rank, sources: set[int]) -> None:
+    def listen(self, rank: Rank, sources: set[int]) -> None:
+        """Let a rank receive from further ranks."""
         rank.listens_to |= sources
         rank.inbox.extendleft(message for message in reversed(rank.unheard) if message.source in sources)
         rank.unheard = [message for message in rank.unheard if message.source not in sources]
@@ -399,12 +402,13 @@ class MainThreads:
         member = rank.member
         if message.generation != member.generation:
             self._world.checks.bad("a message crosses generations", str(message))
+        if rank.graphs is not None and _is_counted(message.kind, message.body):
+            rank.graphs.received += 1
         if message.kind == "value":
             value = self._pulled(rank, message)
             if value is None:
                 return
             rank.values[value.epoch, value.task, value.source] = value
-            rank.activity += 1
         elif message.kind == "halt":
             rank.stride.lookahead.receive(message.source, *message.body)
         elif message.kind == "compose":
@@ -591,6 +595,11 @@ class MainThreads:
         """Raise an exception in user code. One that is not real comes from garbage, or from beyond the end."""
         ending = Ending(status=1, message="real" if real else "false")
         self._world.errors.fail(rank, Failure(ending, epoch=rank.epoch))
+
+
+def _is_counted(kind: str, body: Any) -> bool:
+    # A copy that has waited for its pieces is delivered a second time, under another kind.
+    return kind not in ("compose", "copy with pieces") and not (kind == "control" and body[0] in ALWAYS)
 
 
 class Arrived(NamedTuple):

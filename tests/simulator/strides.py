@@ -37,7 +37,7 @@ class Stride:
 
     def __init__(self, world: World, rank: Rank) -> None:
         self._world, self._rank = world, rank
-        self.entered = -1
+        self.entered = self._asked_move_in = -1
         self.lookahead = Lookahead(rank.number, rank.member, self, self, self, self, rank.rollbacks)  # type: ignore[arg-type]
 
     def adopt(self, decision: Decision) -> None:
@@ -86,9 +86,13 @@ class Stride:
     def send_control(self, peer: int, topic: Topic, epoch: int, data: bytes) -> None:
         self._world.main.send(self._rank, peer, "halt", (topic, data))
 
+    def has_asked_move(self, generation: int) -> bool:
+        return self._asked_move_in == generation
+
     def ask_move(self, generation: int, reason: Reason) -> None:
         sidecar = self._rank.sidecar
         assert sidecar is not None
+        self._asked_move_in = generation
         self._world.log("rank %d asks for %s", self._rank.number, reason)
         self._world.stats[f"{type(reason).__name__} asked for"] += 1
         self._world.sidecars.obey(sidecar, sidecar.failover.ask_move(generation, reason))

@@ -770,13 +770,8 @@ cdef class EpochRunner:
         """Deliver a value that a transport written in Python has received. A duplicate is dropped."""
         self.deliver(key, epoch, value)
 
-    @property
-    def is_finished(self):
-        """Whether this rank has done all of its work of the epoch."""
-        return self.finished == self.count and not self.owed
-
-    def awaited(self):
-        """Return the in channels whose values are missing, for the next processor of each task."""
+    def waits(self):
+        """Return the task, the index of the processor and the channel for each value that a task's next one lacks."""
         cdef Processor processor
         cdef InboundChannel inbound
         cdef Py_ssize_t at
@@ -787,8 +782,12 @@ cdef class EpochRunner:
                 processor = self.tasks[at][upcoming]
                 for inbound in processor.ins:  # not a generator: it would lose the C type
                     if inbound.arrived != self.number:
-                        waiting.append(inbound.id)
+                        waiting.append((processor.task, processor.index, inbound.id))
         return waiting
+
+    def awaited(self):
+        """Return the channels of `waits`."""
+        return [channel for _, _, channel in self.waits()]
 
     cpdef run(self):
         """Run every processor of this rank that has not run yet.

@@ -17,7 +17,6 @@ cdef class GraphRunner(EpochRunner):
     cdef object arrivals        # (relay, value), to be taken between two processors
     cdef public bint has_delays
     cdef dict owed_later        # epoch -> what `owed` is at its start
-    cdef int64_t deliveries     # the number of values that have arrived, in all epochs
     # short values that share a message
     cdef int64_t far_outs       # the number of out channels to other ranks, in all graphs of this generation
     cdef int far_puts           # the number of puts of the running processor into such

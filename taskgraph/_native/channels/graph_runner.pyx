@@ -75,8 +75,8 @@ cdef class GraphRunner(EpochRunner):
 
     @property
     def activity(self):
-        """A number that grows whenever an epoch has begun, a processor has run, or a value has arrived."""
-        return (<object>self.number << 32) + self.finished + self.deliveries
+        """A number that grows whenever an epoch has begun or a processor has run."""
+        return (<object>self.number << 32) + self.finished
 
     def has_end(self, InboundChannel inbound not None):
         """Return True if a processor of this epoch has an in channel."""
@@ -106,7 +106,6 @@ cdef class GraphRunner(EpochRunner):
 
     cdef int deliver(self, uint64_t key, int64_t epoch, object value) except -1:
         cdef Relay relay
-        self.deliveries += 1
         if type(value) is Aliases:
             self.aliases[key, epoch] = value
             return 0

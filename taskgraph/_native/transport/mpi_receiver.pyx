@@ -221,6 +221,7 @@ cdef class MpiReceiver(MpiSender):
             self.traffic[source].confirmed = epoch
             return 0
         if self.is_current(generation) or (kind == CONTROL and channel in self.urgent):
+            self.received += self.is_counted(kind, channel)
             if kind == COPY:
                 if channel != BLOCKS:
                     self.deliver_copy(source, memory)
@@ -268,6 +269,7 @@ cdef class MpiReceiver(MpiSender):
 
         if header.flags & INLINE and self.is_next(peer, &header):
             if header.kind == ARRAY and self.is_current(header.generation):
+                self.received += 1
                 return self.epoch.deliver(header.channel, header.epoch, memory)
             return self.dispatch(peer, header.generation, header.kind, header.flags & MORE, header.channel,
                                  header.epoch, memory)

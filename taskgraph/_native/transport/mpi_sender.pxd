@@ -5,7 +5,7 @@ from numpy cimport ndarray
 
 from taskgraph._native.transport.backlog cimport Backlog
 from taskgraph._native.channels.channel cimport EpochRunner, Pump
-from taskgraph._native.memory.message cimport Header, Kind, Sizes
+from taskgraph._native.memory.message cimport CONTROL, Header, Kind, Sizes
 from taskgraph._native.transport.mpih cimport MPI_Comm
 from taskgraph._native.transport.requests cimport Sends
 from taskgraph._native.transport.streams cimport Streams
@@ -40,6 +40,8 @@ cdef class MpiSender(Pump):
     cdef uint64_t flushes
     cdef Streams streams
     cdef public bint streams_copies
+    cdef public uint64_t uncounted          # a bit for each topic of control messages that is not counted
+    cdef readonly uint64_t sent, received   # headers of this generation (`taskgraph.core.protocol.graph_check`)
 
     cdef int send_value(self, int peer, uint64_t channel, uint64_t epoch, object value, bint copy) except -1
     cpdef int send_control(self, int peer, uint64_t topic, uint64_t epoch, bytes data) except -1
@@ -64,6 +66,9 @@ cdef class MpiSender(Pump):
     cdef int check_mpi(self, int code, int peer) except -1
     cdef int reap(self, bint reports=*) except -1
     cdef int peer_failed(self, int peer, int code) except -1
+
+    cdef inline bint is_counted(self, int kind, uint64_t channel) noexcept:
+        return kind != CONTROL or (channel < 64 and not self.uncounted >> channel & 1)
 
 cdef str error_text(int code)
 

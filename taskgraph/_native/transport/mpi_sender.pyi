@@ -13,6 +13,12 @@ class MpiSender(Pump):
     streams_copies: bool
     """Whether long copies of snapshots travel in pieces that other messages pass."""
 
+    uncounted: int
+
+    @property
+    def sent(self) -> int: ...
+    @property
+    def received(self) -> int: ...
     @property
     def generation(self) -> Generation:
         """The generation of this rank. It is sent with every message. Only messages of the same one are delivered."""

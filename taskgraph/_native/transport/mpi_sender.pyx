@@ -301,6 +301,7 @@ cdef class MpiSender(Pump):
     cdef int send_scratch(self, int peer, size_t nbytes, int tag) except -1:
         """Send the scratch buffer, or add it to the values that are held for a rank."""
         cdef const Header* header = <Header*>self.scratch
+        self.sent += tag == MESSAGE and self.is_counted(header.kind, header.channel)
         if self.may_hold and tag == MESSAGE and header.flags & INLINE and nbytes <= self.traffic[peer].sizes.held:
             return self.hold(peer, nbytes)
 

@@ -126,7 +126,7 @@ cdef class MpiTransport(MpiReceiver):
         A wait polls without a pause for `spin_s` seconds, then yields the processor between polls. After `doze_s`
         seconds it sleeps between polls, unless a transfer needs them. If `spin_s` is zero, ranks share cores.
     idle_s : float
-        `on_idle` is called when a wait has lasted for `idle_s` seconds.
+        `on_idle` is called when a wait has lasted for `idle_s` seconds, since its start or since the last call.
     allows_thread : bool
         Whether a second thread may call MPI while this one runs a processor.
     """
@@ -135,6 +135,8 @@ cdef class MpiTransport(MpiReceiver):
     cdef Progress progress
     cdef public object on_idle
     cdef int64_t spin_ns, doze_ns, idle_ns
+    cdef int64_t idled_at       # time of the last call of `on_idle`
+    cdef readonly bint awaits_sends
     cdef int64_t polled_at      # time of the last poll
     cdef int* strangers         # ranks that may send, but have no open receive yet: see `listen`
     cdef int num_strangers
@@ -195,6 +197,14 @@ cdef class MpiTransport(MpiReceiver):
                 self.strangers[self.num_strangers] = rank
                 self.num_strangers += 1
 
+    def find_senders(self):
+        """Make a peer of each rank that has sent a message."""
+        cdef int rank, there = 0
+        for rank in range(self.ranks):
+            if rank != self.rank and rank not in self.peers and not self.traffic[rank].is_gone:
+                if MPI_Iprobe(rank, MESSAGE, self.comm, &there, MPI_STATUS_IGNORE) == MPI_SUCCESS and there:
+                    self.peer(rank)
+
     cdef void forget_stranger(self, int rank) noexcept:
         cdef int i
         for i in range(self.num_strangers):
@@ -251,7 +261,7 @@ cdef class MpiTransport(MpiReceiver):
             if self.receive_any():
                 return 1
         start = now_ns()
-        while not self.step(False, start):
+        while not self.step(False, start, False):
             pass
         return 1
 
@@ -290,7 +300,7 @@ cdef class MpiTransport(MpiReceiver):
 
         # Keep receiving: two ranks that have filled each other's window would otherwise both wait forever.
         while self.on_the_way(peer) >= self.window and not self.traffic[peer].is_gone:
-            if self.step(False, start):
+            if self.step(False, start, True):
                 start = now_ns()
         self.epoch.mark.working = working
         return 0
@@ -307,7 +317,7 @@ cdef class MpiTransport(MpiReceiver):
         if self.sends.awaited or self.backlog.awaited:
             start = now_ns()
             while self.sends.awaited or self.backlog.awaited:
-                if self.step(True, start):
+                if self.step(True, start, True):
                     start = now_ns()
         self.epoch.give_back()
 
@@ -315,7 +325,7 @@ cdef class MpiTransport(MpiReceiver):
         """Wait until the copies that travel in pieces have been received. Messages are received during the wait."""
         cdef int64_t start = now_ns()
         while self.streams.sending:
-            if self.step(False, start):
+            if self.step(False, start, True):
                 start = now_ns()
 
     def serve(self):
@@ -382,15 +392,15 @@ cdef class MpiTransport(MpiReceiver):
             index[0] = 0
         return code
 
-    cdef int step(self, bint sends, int64_t start) except -1:
+    cdef int step(self, bint sends, int64_t start, bint awaits_sends) except -1:
         """Wait for one event and handle it. Return 1 if it was a message or a completed send.
 
         `start` is the time when the wait began. Several steps may belong to one wait, which spins only at its
-        beginning.
+        beginning. `awaits_sends` tells `on_idle` that the wait is for this rank's messages to be received.
         """
         cdef MPI_Status status
         cdef int outcome, index = -1, code = MPI_SUCCESS
-        cdef int64_t idle_ns = self.idle_ns if self.on_idle is not None else -1
+        cdef int64_t idle_ns = self.idle_ns + max(self.idled_at - start, 0) if self.on_idle is not None else -1
         if self.has_unread() and not self.is_over():
             return self.handle_unread()
         if self.closed >= 0:
@@ -416,6 +426,7 @@ cdef class MpiTransport(MpiReceiver):
         if outcome == IDLE:
             # Cleared before the call, so that the callback can set itself again.
             on_idle, self.on_idle = self.on_idle, None
+            self.idled_at, self.awaits_sends = self.polled_at, awaits_sends
             on_idle()
         elif outcome == SIGNALS:
             # Python runs signal handlers between bytecodes, and this wait executes none. Without this call, Ctrl-C
@@ -503,6 +514,7 @@ cdef class MpiTransport(MpiReceiver):
     def adopt(self, uint32_t generation):
         """Change to a later generation. The sends of older ones are no longer awaited, and their memory may change."""
         self.generation, self.has_left = generation, False
+        self.sent = self.received = 0
         self.progress.generation = generation
         self.sends.await_none()
         self.backlog.await_none()

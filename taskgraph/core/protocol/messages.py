@@ -37,8 +37,6 @@ class Topic(IntEnum):
     """To the parent: all ranks of a subtree have finished an epoch (`commit.Contribution`)."""
     COMMIT = 2
     """To the children: all ranks have finished the epoch (`commit.Commit`)."""
-    BLOCKED = 3
-    """To the root: a rank whose graph has changed in this epoch has been waiting for a value for some time."""
     ASK = 4
     """To the children: answer a `graph_check.Question` with `COMPOSED`."""
     COMPOSED = 5

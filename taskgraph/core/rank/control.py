@@ -71,6 +71,7 @@ class RankControl(Control):
         self.end_requests = end
         self._on_resumed = on_resumed
         self._interrupted_at: JobPosition | None = None
+        self._asked_move_in: Generation | None = None
         self.discards_epoch = False
 
         # These methods are called in every epoch. Binding them directly saves the cost of a forwarding call.
@@ -188,7 +189,12 @@ class RankControl(Control):
 
     def ask_move(self, generation: Generation, reason: Reason) -> None:
         """Request a move, which replaces `generation` with a new generation although no rank has died."""
+        self._asked_move_in = generation
         self._background.sidecar.ask_move(generation, reason)
+
+    def has_asked_move(self, generation: Generation) -> bool:
+        """Return True if this rank has requested a move that replaces `generation`."""
+        return self._asked_move_in == generation
 
     def free_memory(self, *, is_shared: bool) -> int:
         """Return how many more bytes this rank may use.

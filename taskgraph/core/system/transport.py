@@ -53,7 +53,9 @@ class Transport(Protocol):
     """
 
     on_idle: Callable[[], None] | None
-    """Called when a wait has lasted for about 20 ms, and then reset to None."""
+    """Called when a wait has lasted for about 20 ms since its start or the last call, and then reset to None."""
+    uncounted: int
+    """A bit for each topic of control messages that `sent` and `received` leave out."""
     urgent: Collection[int]
     """Topics of control messages that are delivered in every generation."""
     streams_copies: bool
@@ -71,11 +73,26 @@ class Transport(Protocol):
     def is_receiving(self) -> bool:
         """Whether a long value is on its way to this rank."""
 
+    @property
+    def sent(self) -> int:
+        """The number of messages that this rank has sent in this generation, or holds to send them with others."""
+
+    @property
+    def received(self) -> int:
+        """The number of messages of this generation that have been delivered."""
+
+    @property
+    def awaits_sends(self) -> bool:
+        """Whether the wait that calls `on_idle` is for a receiver to take this rank's messages, not for a message."""
+
     def peer(self, rank: Rank) -> Port:
         """Return the port to another rank, and start to receive its messages. Idempotent."""
 
     def listen(self, ranks: Sequence[Rank]) -> None:
         """Receive messages from these ranks too, but prepare nothing before the first one comes. For many ranks."""
+
+    def find_senders(self) -> None:
+        """Start to receive from each rank that has sent a message. The time of this call grows with the ranks."""
 
     def remove_peer(self, peer: Rank) -> None:
         """Stop exchanging messages with a rank that has died."""

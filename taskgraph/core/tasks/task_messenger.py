@@ -140,5 +140,5 @@ class TaskMessenger(Protocol):
     def when_idle(self, call: Callable[[], None]) -> None:
         """Call a function once, when a wait has lasted for some 20 ms.
 
-        If the function itself calls `when_idle`, it is called again at once, because the wait goes on.
+        If the function itself calls `when_idle`, it is called again if the wait goes on for as long again.
         """

@@ -1,8 +1,8 @@
 """The graph of an epoch on one rank: compose it, and connect its channels.
 
-Nothing is sent about a graph, unless it may be wrong. The commit shows whether the graph of a finished epoch is valid
-(`core.protocol.commit`). A wrong graph may also block. Then some rank waits whose graph differs from that of the
-epoch before. After 20 ms it tells the root, which finds out why (`taskgraph.core.protocol.graph_check`).
+Nothing is sent about a graph while the job makes progress. The commit shows whether the graph of a finished epoch is
+valid (`core.protocol.commit`). A wrong graph may also block, and so may a valid one if a bug loses a value. The root
+then waits too, and finds out why (`taskgraph.core.protocol.graph_check`).
 
 With a lookahead the ranks are in different epochs, and no longer have the graphs of earlier ones. So the job first
 repeats those epochs in lockstep, where the mistake shows again and can be named.
@@ -11,17 +11,27 @@ repeats those epochs in lockstep, where the mistake shows again and can be named
 from __future__ import annotations
 
 import pickle
-from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NoReturn
 
 from taskgraph._native.channels.channel import EpochRunner, InboundChannel, OutboundChannel, Port, Processor
 from taskgraph._native.channels.delayed import DelayedIn, DelayedOut
 from taskgraph._native.collectives.collective import CollectiveChannel
 from taskgraph.core.engine.worker.collectives import Collectives
+from taskgraph.core.engine.worker.control import Control
 from taskgraph.core.engine.worker.delays import Delays
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.graph import TaskGraph, check
-from taskgraph.core.protocol.graph_check import GRAPHS, Activity, Answer, Answers, Question, is_stuck
+from taskgraph.core.protocol.graph_check import (
+    Activity,
+    Answer,
+    Answers,
+    Graphs,
+    MissingValue,
+    Question,
+    Subject,
+    hang_error,
+    next_subject,
+)
 from taskgraph.core.protocol.member import Member
 from taskgraph.core.protocol.messages import Topic
 from taskgraph.core.protocol.placement import Layout
@@ -37,6 +47,8 @@ from taskgraph.ids import ChannelId, CollectiveId, Epoch, Rank, TaskId, delay_of
 
 _REMEMBERED = 1000
 """How many graphs a single process remembers as valid."""
+_IDLE_CALLS = 4
+"""The root sends a probe after this many calls of `Transport.on_idle` without progress."""
 
 
 class ChannelEnds:
@@ -113,8 +125,6 @@ class Composing:
     ----------
     delays
         None: the tasks are those of a loop program, whose graph is ours and cannot be wrong.
-    repeat
-        Asks for a generation that repeats epochs in lockstep.
 
     Attributes
     ----------
@@ -130,9 +140,9 @@ class Composing:
         runner: Any,
         transport: Transport | None,
         delays: Delays | None,
-        repeat: Callable[[Repeat], None],
+        control: Control,
     ) -> None:
-        self._member, self._delays, self._repeat = member, delays, repeat
+        self._member, self._delays, self._control = member, delays, control
         self._rank = rank
         self._replicas = replicas
         self._runner = runner
@@ -146,9 +156,14 @@ class Composing:
         self._parent, self._children = place.parent, place.children
         self._answers = Answers(self._rank, place.children)
         self._last_activity: Activity | None = None
-        self._composed = self._changed = self._reported = self._mismatched = -1
+        self._subject, self._questions = Subject.ACTIVITY, 0
+        self._idle_at, self._idle_calls = -1, 0
+        self._composed = self._changed = self._mismatched = -1
+
+        # While a replay is recorded, a task that has raised leaves the others waiting on purpose, until a deadline.
+        is_watched = self._parent is None and self._delays is not None and decision.recording is None
         if self._transport is not None:
-            self._transport.on_idle = None  # it would tell of a graph of the previous generation
+            self._transport.on_idle = self._waited if is_watched else None
         self.way = Routes(self._rank, decision.layout, self._transport).to
 
     def compose(self, epoch: Epoch) -> bool:
@@ -156,39 +171,33 @@ class Composing:
 
         If the rank has many tasks, some of them run already.
         """
-        self._composed = -1  # a question that arrives now is answered when all tasks have composed
+        self._composed = -1  # a task that runs already may wait, and a question may arrive meanwhile
         changed, idle = self._replicas.compose(epoch, self.way)
         delays = self._delays
-        if changed:  # the other end of a channel with a delay may miss this change only so much later
-            self._changed = max(self._changed, epoch + (0 if delays is None else delays.longest))
         if delays is not None and delays.longest:
             delays.composed(epoch)
         self._composed = epoch
         if self._transport is None:
+            if changed:  # the other end of a channel with a delay may miss this change only so much later
+                self._changed = max(self._changed, epoch + (0 if delays is None else delays.longest))
             if epoch <= self._changed:
                 self._check_alone(epoch)
-        elif epoch <= self._changed or self._answers.question.epoch == epoch:  # a question may precede its epoch
-            self._answer_graphs()
-            self._transport.on_idle = self._waited
         return idle
 
     def explain_mismatch(self, epoch: Epoch) -> None:
         """Find, at the root, the channel of a finished epoch that has one end only. Raises GraphError, now or later."""
         if self._member.strides.is_lockstep(epoch):
             self._mismatched = epoch
-            self._ask(Question(epoch, GRAPHS + 1))
+            self._ask_all(Subject.GRAPHS, epoch)
         else:
-            self._repeat(Repeat(self._member.strides.after(epoch)))
+            self._control.ask_move(self._member.generation, Repeat(self._member.strides.after(epoch)))
 
-    def receive(self, source: Rank, topic: Topic, epoch: Epoch, data: bytes) -> None:
-        """Handle a message about the composition of an epoch. It comes from the parent in the tree or from a child."""
+    def receive(self, source: Rank, topic: Topic, data: bytes) -> None:
+        """Handle a question of the parent in the tree, or the answer of a child."""
         if topic is Topic.ASK:
-            self._ask(Question(epoch, pickle.loads(data)))
-        elif topic is Topic.BLOCKED:
-            self._report_blocked(epoch)
+            self._ask(pickle.loads(data))
         else:
-            number, answer = pickle.loads(data)
-            self._add(source, Question(epoch, number), answer)
+            self._add(source, *pickle.loads(data))
 
     def _check_alone(self, epoch: Epoch) -> None:
         """Check a new graph before it runs, since a single process cannot wait."""
@@ -203,73 +212,73 @@ class Composing:
         graphs = {replica.id: replica.context.graph() for replica in primaries if replica.context is not None}
         return graphs if self._delays is None else self._delays.as_checked(graphs, self._composed)
 
-    def _waited(self) -> None:
-        """Handle that this rank has had nothing to do for a while."""
-        runner, question = self._runner, self._answers.question
-        if self._delays is None or self._transport is None:
-            return
-        if question.number < GRAPHS and self._answers.lacks(self._rank):
-            is_waiting_for_data = self._transport.is_receiving or self._member.lacks_slot
-            self._add(self._rank, question, Activity(runner.activity, runner.is_finished, is_waiting_for_data))
-        if self._changed >= self._member.committed:  # otherwise the graph is that of a committed epoch, so it is valid
-            self._report_blocked(self._composed)
-
-    def _report_blocked(self, epoch: Epoch) -> None:
-        if self._parent is None:
-            if epoch >= self._member.committed:
-                self._ask(Question(epoch, 0))
-        elif self._reported < epoch:
-            self._reported = epoch
-            self._send(self._parent, Topic.BLOCKED, epoch, None)
-
     # ---- the questions of the root, and the answers ----
 
-    def _ask(self, question: Question) -> None:
-        """Pass a new question on to the children, and prepare the answer of this rank."""
-        if not self._answers.asks(question):
-            return
-        if question.number == 0:
-            self._last_activity = None
-        for child in self._children:
-            self._send(child, Topic.ASK, question.epoch, question.number)
-        if question.number >= GRAPHS:
-            self._answer_graphs()
-        elif self._transport is not None:
+    def _waited(self) -> None:
+        """Answer a probe, as this rank has had nothing to do for a while. The root also sends the next one."""
+        assert self._transport is not None
+        if self._parent is None:
             self._transport.on_idle = self._waited
+            activity = self._runner.activity
+            self._idle_at, self._idle_calls = activity, self._idle_calls + 1 if activity == self._idle_at else 1
+            if self._answers.question is None and self._idle_calls >= _IDLE_CALLS:
+                self._ask_all(self._subject, self._member.committed)
+        if self._answers.question is not None and self._answers.lacks(self._rank):
+            self._add(self._rank, self._answers.question, self._activity(self._transport))
 
-    def _answer_graphs(self) -> None:
-        question = self._answers.question
-        if question.number >= GRAPHS and question.epoch == self._composed:
-            self._add(self._rank, question, self._graphs())
+    def _activity(self, transport: Transport) -> Activity:
+        member = self._member
+        is_excused = member.lacks_slot or self._control.has_asked_move(member.generation) or transport.awaits_sends
+        return Activity(self._runner.activity, transport.sent, transport.received, is_excused)
+
+    def _ask_all(self, subject: Subject, epoch: Epoch) -> None:
+        self._questions += 1
+        self._ask(Question(self._questions, subject, epoch))
+
+    def _ask(self, question: Question) -> None:
+        """Pass a question on to the children, and answer it now or when this rank is idle."""
+        assert self._transport is not None
+        self._answers.ask(question)
+        for child in self._children:
+            self._send(child, Topic.ASK, question)
+        if question.subject is Subject.GRAPHS:
+            is_composed = self._composed == question.epoch
+            waits = [MissingValue(*wait) for wait in self._runner.waits()] if is_composed else []
+            self._add(self._rank, question, Graphs(self._graphs() if is_composed else {}, waits, is_composed))
+            return
+        if question.subject is Subject.STRANGERS:
+            self._transport.find_senders()
+        self._transport.on_idle = self._waited
 
     def _add(self, rank: Rank, question: Question, answer: Answer) -> None:
         complete = self._answers.add(rank, question, answer)
         if complete is None:
             return
         if self._parent is not None:
-            self._send(self._parent, Topic.COMPOSED, question.epoch, (question.number, complete))
+            self._send(self._parent, Topic.COMPOSED, (question, complete))
         elif isinstance(complete, Activity):
-            self._judge(question, complete)
+            self._judge(complete)
         else:
-            self._check(question.epoch, complete)
+            self._explain(question.epoch, complete)
 
-    def _judge(self, question: Question, activity: Activity) -> None:
-        is_stuck_now, self._last_activity = is_stuck(self._last_activity, activity), activity
+    def _judge(self, activity: Activity) -> None:
+        subject, self._last_activity = next_subject(self._last_activity, activity), activity
         committed, strides = self._member.committed, self._member.strides
-        if question.epoch < committed:
-            return
-        if not is_stuck_now:
-            self._ask(Question(question.epoch, question.number + 1))
+        self._idle_calls = 0
+        if subject is not Subject.GRAPHS:
+            self._subject = subject
         elif strides.is_lockstep(committed):
-            self._ask(Question(committed, GRAPHS))
+            self._ask_all(subject, committed)
         else:
-            self._repeat(Repeat(strides.after(strides.after(committed))))
+            self._control.ask_move(self._member.generation, Repeat(strides.after(strides.after(committed))))
 
-    def _check(self, epoch: Epoch, graphs: Mapping[TaskId, TaskGraph]) -> None:
-        check(graphs, epoch)
+    def _explain(self, epoch: Epoch, graphs: Graphs) -> NoReturn:
+        if graphs.is_complete:
+            check(graphs.by_task, epoch)
         if epoch == self._mismatched:
             raise GraphError(f"the ranks disagree about the channels of epoch {epoch}", epoch=epoch)
+        raise hang_error(graphs, epoch)
 
-    def _send(self, rank: Rank, topic: Topic, epoch: Epoch, content: object) -> None:
+    def _send(self, rank: Rank, topic: Topic, content: object) -> None:
         assert self._transport is not None
-        self._transport.send_control(rank, topic, epoch, pickle.dumps(content))
+        self._transport.send_control(rank, topic, 0, pickle.dumps(content))

@@ -114,6 +114,10 @@ class Control:
         if isinstance(reason, Disagreement):  # the job cannot go on without going back
             raise UsageError(reason.why)
 
+    def has_asked_move(self, generation: Generation) -> bool:
+        """Return True if this rank has asked for a generation to replace `generation`."""
+        return False
+
     def beat(self) -> None:
         """Note that some rank has finished an epoch, although this one may have run ahead and wait."""
 

@@ -83,7 +83,7 @@ class Epochs:
         self.lookahead = Lookahead(rank, member, replicas, runner, transport, control, errors.rollbacks)
         self._errors = errors
         self.long_strides = LongStrides(config, rank, transport, control, warn)
-        self.composing = Composing(rank, member, replicas, runner, transport, delays, self.lookahead.repeat)
+        self.composing = Composing(rank, member, replicas, runner, transport, delays, control)
         is_timed = bool(definition.user_tasks and definition.user_tasks.have_load and (config.watch or config.balance))
         self.balancing = Balancing(
             config, rank, member, replicas, runner, transport, control, is_on=is_timed, waited_s=self._waited_s

@@ -88,17 +88,13 @@ class Lookahead:
         """Handle a message of `taskgraph.core.protocol.halting`."""
         self._execute(self.halting.receive(source, topic, data, self._progress))
 
-    def repeat(self, repeat: Repeat) -> None:
-        """Ask for a generation that goes back to a snapshot. This one goes on until that aborts it."""
-        self._control.ask_move(self._decision.generation, repeat)
-
     def _execute(self, actions: Iterable[Send | Repeat]) -> None:
         assert self._transport is not None
         for action in actions:
             if isinstance(action, Send):
                 self._transport.send_control(action.to, action.topic, 0, action.data)
             else:
-                self.repeat(action)
+                self._control.ask_move(self._decision.generation, action)
         self.needs_each_epoch |= self.halting.is_active
 
     def _compare_end(self) -> None:

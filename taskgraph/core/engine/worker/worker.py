@@ -67,7 +67,7 @@ _TOPICS = {int(topic): topic for topic in Topic}
 
 _COMMITTING = (Topic.CONTRIBUTION, Topic.COMMIT, Topic.WATERMARKS_UP, Topic.WATERMARKS_DOWN)
 _ENDING = (Topic.OVER, Topic.OVER_ACK, Topic.LEAVE)
-_COMPOSING = frozenset(map(int, (Topic.BLOCKED, Topic.ASK, Topic.COMPOSED)))
+_COMPOSING = frozenset(map(int, (Topic.ASK, Topic.COMPOSED)))
 
 
 class Left(Exception):
@@ -129,6 +129,7 @@ class Worker:
             handlers = Handlers(self._on_control, self._on_copy, self._on_stray, control.lost, self._on_blocks)
             self._transport = connect(self._runner, codec, handlers)
             self._transport.urgent = ALWAYS
+            self._transport.uncounted = sum(1 << topic for topic in ALWAYS | _COMPOSING)
             self._transport.streams_copies = definition.calls_mpi == "never" and self._transport.moves_in_background
         self._warnings = JobWarnings(rank, self._member, self._transport)
         self._collectives: Collectives | None = None
@@ -612,7 +613,7 @@ class Worker:
     def _on_control(self, source: Rank, topic: int, epoch: Epoch, data: bytes) -> None:
         kind = _TOPICS[topic]
         if topic in _COMPOSING:
-            self._epochs.composing.receive(source, kind, epoch, data)
+            self._epochs.composing.receive(source, kind, data)
             return
         if kind is Topic.RESULTS:
             self._results.receive(source, data)
