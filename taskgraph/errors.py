@@ -22,6 +22,7 @@
 
     EpochAborted (BaseException)    unwinds user code; internal, only the worker catches it
     ProtocolFault (BaseException)   the same, but the job ends: launch it again
+    └── OutOfMemory                 a rank cannot receive a message: give it more memory
 """
 
 from __future__ import annotations
@@ -175,6 +176,13 @@ class ProtocolFault(BaseException):
             f"{super().__str__()}. Either a host or the network damages data, or this is a bug in taskgraph: launch "
             "the job again, and report it if the error returns on other hosts"
         )
+
+
+class OutOfMemory(ProtocolFault):
+    """A rank cannot allocate the memory for a message that has been sent to it."""
+
+    def __str__(self) -> str:
+        return f"{self.args[0]}. Give each rank more memory, or send smaller values"
 
 
 def hide_our_frames(error: BaseException) -> None:

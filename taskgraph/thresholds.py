@@ -36,6 +36,8 @@ REUSED_BYTES = 1024
 """An array up to this size is reused for the next value of its channel, if nothing refers to it."""
 POOLED_BYTES = 64 << 10
 """From this size on, the memory of a value comes from a pool."""
+READ_AHEAD_BYTES = 256 << 20
+"""While a processor computes, a rank begins to receive no further value once it has allocated this much for others."""
 REAPED_BYTES = 512 << 10
 """Before a value of this size is copied, completed sends are removed, since their memory may be in the cache."""
 KEPT_BYTES = 1 << 20

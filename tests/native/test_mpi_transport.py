@@ -46,6 +46,19 @@ def test_a_sender_waits_for_a_rank_that_does_not_receive(scenario):
     ]
 
 
+def test_the_end_of_a_generation_does_not_unwind_a_processor_in_its_put(scenario):
+    assert scenario("the_end_of_a_generation_does_not_unwind_a_processor") == ["aborted after 1000 puts"]
+
+
+def test_a_message_without_memory_is_not_called_damaged(scenario):
+    (error,) = scenario("a_message_without_memory_is_not_called_damaged")
+    assert "no memory left for a message of rank 0" in error and "damages" not in error
+
+
+def test_a_busy_rank_allocates_only_some_values_in_advance(scenario):
+    assert scenario("a_busy_rank_allocates_only_some_values_in_advance") == ["received 9", "values ahead: 2"]
+
+
 def test_a_message_that_does_not_add_up_is_refused(scenario):
     assert scenario("forged_messages_are_refused") == ["believed []"]
 

@@ -13,10 +13,14 @@ import traceback
 from collections.abc import Callable
 
 import numpy as np
+import psutil
 from mpi4py import MPI
 from programs.forged import forged, header, mutated
 
-from taskgraph._native.channels.channel import EpochRunner, InboundChannel, Processor
+from taskgraph import thresholds
+from taskgraph._native import thresholds as native_thresholds
+from taskgraph._native.channels.channel import EpochRunner, InboundChannel, OutboundChannel, Processor
+from taskgraph._native.channels.graph_runner import GraphRunner
 from taskgraph._native.transport.mpi_transport import MpiTransport
 from taskgraph.core.protocol.messages import Fate, fate
 from taskgraph.core.system.mpi import DOZE_S, SPIN_S
@@ -36,10 +40,14 @@ class Line:
     """A transport to the other rank, with what came in."""
 
     def __init__(
-        self, spin_s: float = SPIN_S, on_copy: Callable[[], None] = lambda: None, is_far: bool = False
+        self,
+        spin_s: float = SPIN_S,
+        on_copy: Callable[[], None] = lambda: None,
+        is_far: bool = False,
+        runner: type[EpochRunner] = EpochRunner,
     ) -> None:
         self.word = memoryview(bytearray(8)).cast("q")
-        self.epoch = EpochRunner(Codec())
+        self.epoch = runner(Codec())
         self.controls: list[tuple[int, int, int, bytes]] = []
         self.copies: list[tuple[int, list[np.ndarray]]] = []
         self.transport = MpiTransport(
@@ -157,6 +165,72 @@ def a_sender_waits_for_a_rank_that_does_not_receive() -> None:
         line.epoch.run()
         print("received", line.values == {key: float(key) for key in range(sent + 1000)})
     WORLD.Barrier()
+    line.transport.close()
+
+
+def the_end_of_a_generation_does_not_unwind_a_processor() -> None:
+    """Its threads may still be at work on the state that the recovery restores."""
+    if RANK == 0:
+        line, puts = Line(runner=GraphRunner), []
+        ends = tuple(OutboundChannel(line.epoch, ChannelId(0, 1, key), key) for key in range(1000))
+        flood = lambda ins, outs: [puts.append(out.put(np.zeros(400))) for out in outs]  # noqa: E731
+        line.epoch.connect(0, [Processor(0, 0, flood, (), ends)], lambda task: line.peer)
+        line.epoch.begin(0)
+        line.transport.on_idle = lambda: line.word.__setitem__(0, -1)
+        try:
+            line.epoch.run()
+        except EpochAborted:
+            print("aborted after", len(puts), "puts", flush=True)
+        line.word[0] = 0
+        line.transport.release_backlog()
+    sent = WORLD.bcast(line.transport.sent if RANK == 0 else None)
+    if RANK == 1:
+        line = Line()
+        line.pump_until(lambda: line.transport.received == sent)
+    WORLD.Barrier()
+    line.transport.close()
+
+
+def a_message_without_memory_is_not_called_damaged() -> None:
+    if RANK == 0:
+        COMM.Send(header(shape=(1 << 50,), nbytes=1 << 50, flags=0, payload=b""), 1, tag=0)
+    else:
+        line = Line()
+        try:
+            line.transport.pump()
+        except ProtocolFault as error:
+            print(error)
+        line.transport.close()
+
+
+def a_busy_rank_allocates_only_some_values_in_advance() -> None:
+    thresholds.READ_AHEAD_BYTES, value, process = 24 << 20, np.ones(16 << 20, np.uint8), psutil.Process()
+    native_thresholds.reload()
+    line = Line(runner=GraphRunner)
+    if RANK == 0:
+        line.peer.send(0, 0, value, False)
+        line.transport.finish_sends()
+        WORLD.Barrier()
+        time.sleep(0.2)
+        for key in range(1, 9):
+            line.peer.send(key, 0, value, False)
+        line.transport.finish_sends()
+    else:
+
+        def compute(ins, outs):
+            before, deadline = process.memory_info().rss, time.monotonic() + 20
+            while process.memory_info().rss - before < 30 << 20 and time.monotonic() < deadline:
+                time.sleep(0.01)
+            time.sleep(0.3)
+            print("values ahead:", round((process.memory_info().rss - before) / value.nbytes))
+
+        ends = tuple(InboundChannel(line.epoch, ChannelId(0, 1, key), key) for key in range(9))
+        take = lambda ins, outs: print("received", sum(int(end.get().sum()) >> 24 for end in ins))  # noqa: E731
+        line.pump_until(lambda: line.transport.received)
+        WORLD.Barrier()
+        line.epoch.connect(0, [Processor(1, 0, compute, (), ()), Processor(1, 1, take, ends, ())], lambda task: None)
+        line.epoch.begin(0)
+        line.epoch.run()
     line.transport.close()
 
 

@@ -33,7 +33,7 @@ from taskgraph._native.transport.read_ahead cimport Unread, discard
 from collections import deque
 
 from taskgraph.core.protocol.messages import Fate, fate
-from taskgraph.errors import CannotPickle, GraphError, ProtocolFault
+from taskgraph.errors import CannotPickle, GraphError, OutOfMemory, ProtocolFault
 
 cnp.import_array()
 
@@ -264,7 +264,7 @@ cdef class MpiReceiver(MpiSender):
             if memory is None:
                 memory = self.make_memory(message, opened)
         except Exception as error:
-            raise ProtocolFault(f"a message of rank {peer} cannot be read: {error}") from error
+            raise unreadable(peer, error) from error
         self.fill(peer, message, memory)
 
         if header.flags & INLINE and self.is_next(peer, &header):
@@ -307,7 +307,7 @@ cdef class MpiReceiver(MpiSender):
                     raise ValueError("a batch holds something other than a short value")
                 memory = self.make_memory(header, NULL)
             except Exception as error:
-                raise ProtocolFault(f"a message of rank {peer} cannot be read: {error}") from error
+                raise unreadable(peer, error) from error
             self.fill(peer, header, memory)
             values.append((header.generation, header.kind, header.channel, header.epoch, memory))
             at += padded(nbytes)
@@ -431,6 +431,13 @@ cdef inline int check(const Header* header, size_t received, const Sizes* sizes)
     if text != NULL:
         raise ValueError(text.decode())
     return 0
+
+
+cdef object unreadable(int peer, error):
+    """Return the fault for a message that is lost. User code must not catch it: the receiver would wait forever."""
+    if isinstance(error, MemoryError):
+        return OutOfMemory(f"this rank has no memory left for a message of rank {peer}: {error}")
+    return ProtocolFault(f"a message of rank {peer} cannot be read: {error}")
 
 
 cdef inline bint is_for_task(uint64_t channel) noexcept:

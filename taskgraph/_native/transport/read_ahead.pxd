@@ -16,6 +16,7 @@ cdef class ReadAhead:
     cdef Unread* first
     cdef Unread* last
     cdef Unread* spare          # for the next message, so that keeping it cannot fail
+    cdef size_t held_bytes      # of the payloads that the queue has got memory for since it was last empty
     cdef bint is_stuck          # the main thread has to open the receives for the payload of `last`
     cdef int code, failed_peer  # the error of an MPI call and its rank, or MPI_SUCCESS
     cdef bint advance(self) noexcept nogil

@@ -4,6 +4,8 @@ A payload does not move before its receiver has read the header and provided the
 does that much: it queues a copy of each message, and opens the receives for its payload. The main thread reads the
 queue before it polls again, and makes arrays of that memory. To the rest of the transport, the messages arrive then.
 
+That memory adds to what the processor needs for itself, so the reading stops at `READ_AHEAD_BYTES`.
+
 Nothing here needs the GIL, which a compiled solver may hold for the whole of its processor.
 """
 
@@ -16,7 +18,7 @@ from taskgraph._native.memory.message cimport (
     BATCH, BLOCKS, COPY, INLINE, STREAMED, Sizes, buffer_bytes, buffers_of, flaw,
 )
 from taskgraph._native.memory.pool cimport allocate, release
-from taskgraph._native.thresholds cimport FAR_BYTES
+from taskgraph._native.thresholds cimport FAR_BYTES, READ_AHEAD_BYTES
 from taskgraph._native.transport.mpih cimport (
     MPI_BYTE, MPI_SUCCESS, MPI_UNDEFINED, MPI_Get_count, MPI_Status, tg_test_any,
 )
@@ -38,7 +40,7 @@ cdef class ReadAhead:
         cdef MPI_Status status
         if self.spare == NULL:
             self.spare = <Unread*>malloc(sizeof(Unread) + FAR_BYTES)
-        if self.spare == NULL or self.is_stuck or self.code != MPI_SUCCESS:
+        if self.spare == NULL or self.is_stuck or self.code != MPI_SUCCESS or self.held_bytes >= READ_AHEAD_BYTES:
             return False
         for i in range(self.receives.eager):
             if not self.succeeds(self.receives.open_eager(i), self.receives.entries[i].peer):
@@ -93,6 +95,7 @@ cdef class ReadAhead:
             if unread.memory[i] == NULL:
                 release_memory(unread)
                 return False
+        self.held_bytes += header.nbytes
         return self.succeeds(self.receives.open_payload(unread.peer, header, unread.memory, sizes), unread.peer)
 
     cdef bint succeeds(self, int code, int peer) noexcept nogil:
@@ -105,7 +108,7 @@ cdef class ReadAhead:
         cdef Unread* unread = self.first
         self.first = unread.next
         if self.first == NULL:
-            self.is_stuck = False
+            self.is_stuck, self.held_bytes = False, 0
         return unread
 
     cdef void clear(self) noexcept:
