@@ -14,7 +14,12 @@ paths, and `taskgraph._native.transport.mpih` off the others:
 
 from __future__ import annotations
 
+import ctypes
+import os
+import re
 from collections.abc import Mapping, MutableMapping
+from contextlib import suppress
+from pathlib import Path
 
 from taskgraph import thresholds
 from taskgraph.core.system.mpi_settings import MCA, described, effective, selects
@@ -41,7 +46,9 @@ def corrections(settings: Mapping[str, str]) -> dict[str, str]:
 
 
 def make_safe(environ: MutableMapping[str, str]) -> None:
-    """Change the environment of a rank that is about to start MPI with ULFM."""
+    """Change the environment of a rank with ULFM, unless MPI has read it already: `warning` relies on it."""
+    if _has_started():
+        return
     settings = effective(environ)
     wanted = {name: value for name, value in DEFAULTS.items() if MCA + name not in settings} | corrections(settings)
     variables = {MCA + name: value for name, value in wanted.items()}
@@ -70,9 +77,18 @@ def warning(environ: Mapping[str, str], *, has_several_machines: bool, shares_ma
         return f"the site enforces {found}, {danger}. Ask its administrator for {lines}"
     options = " ".join(f"--mca {name} {value}" for name, value in needed.items())
     return (
-        f"MPI was started before taskgraph could choose its settings, {danger}. Import taskgraph before mpi4py.MPI, "
+        f"MPI was started before taskgraph could choose its settings, {danger}. Import taskgraph first, "
         f"or pass '{options}' to the launcher"
     )
+
+
+def _has_started() -> bool:
+    """Return whether MPI is initialized, be it by mpi4py or by a compiled library."""
+    is_initialized = ctypes.c_int()
+    if library := re.search(rb"/.*/libmpi\.so[.\d]*$", Path("/proc/self/maps").read_bytes(), re.MULTILINE):
+        with suppress(OSError):
+            ctypes.CDLL(os.fsdecode(library[0]), os.RTLD_NOLOAD).MPI_Initialized(ctypes.byref(is_initialized))
+    return bool(is_initialized)
 
 
 def _names_of_sm(components: str) -> list[str]:

@@ -7,6 +7,7 @@ import pytest
 from taskgraph.core.system.ulfm_settings import corrections, make_safe, warning
 from tests.helpers.supervised import supervised
 from tests.kills.series import OVER_TCP
+from tests.programs import large_ring
 
 PROGRAM = Path(__file__).parents[2] / "programs" / "long_values.py"
 KILL = {"TASKGRAPH_RANKS_PER_HOST": "1", "TASKGRAPH_FAULTS": "kill rank=2 epoch=2 phase=compute.end"}
@@ -70,6 +71,20 @@ def test_only_the_killed_rank_dies_while_long_values_travel_over_tcp(mpirun, ulf
     assert "is repeated by 3 ranks" in done.stderr and "Signal: " not in done.stderr and DANGER not in done.stderr, done
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize("btl", ["self,tcp", "self,sm"])
+@pytest.mark.parametrize(("kind", "clock"), [("graph", "epoch"), ("run", "step")])
+def test_a_death_is_survived_with_a_site_file_that_allows_put_and_has_few_fragments(mpirun, tmp_path, btl, kind, clock):
+    limits = [f"{name}_free_list_max = 8" for name in ("btl_sm", "btl_tcp", "pml_ob1")]
+    (file := tmp_path / ".openmpi/mca-params.conf").parent.mkdir()
+    file.write_text("\n".join([f"btl = {btl}", "btl_tcp_if_include = lo", "btl_tcp_flags = send,put", *limits]))
+    env = KILL | {"HOME": str(tmp_path), "TASKGRAPH_BACKUPS": "1", "TASKGRAPH_FAULTS": f"kill rank=2 {clock}=4"}
+    arguments = ["--kind", kind, "--size", "50000", "--epochs", "10"]
+    done = mpirun.run(Path(large_ring.__file__), ranks=4, args=arguments, env=env)
+    assert done.status == 0 and large_ring.expected(arguments)[0] in done.stdout, done
+    assert "by 3 ranks" in done.stderr and "Signal: " not in done.stderr and DANGER not in done.stderr, done
+
+
 STARTS_FIRST = """
 from mpi4py import MPI
 import taskgraph as tg
@@ -83,6 +98,20 @@ for name in "first", "second":
     job.set_task_builder(lambda task_id: Idle())
     assert job.start() == 0
 """
+
+
+BY_A_LIBRARY = """
+import atexit, ctypes, glob, os
+library = ctypes.CDLL(glob.glob(os.environ["OMPI_LIBDIR_LOC"] + "/libmpi.so.*")[0], os.RTLD_GLOBAL)
+library.MPI_Init(None, None)
+atexit.register(library.MPI_Finalize)
+"""
+
+
+@pytest.mark.soak
+def test_a_driver_whose_library_has_started_mpi_without_mpi4py_is_warned(mpirun):
+    done = mpirun.run(STARTS_FIRST.replace("from mpi4py import MPI", BY_A_LIBRARY), ranks=2, ulfm=True, flags=OVER_TCP)
+    assert done.status == 0 and done.stderr.count(DANGER) == 1, done
 
 
 @pytest.mark.soak
