@@ -10,7 +10,7 @@
 # make docs   the manual as a site, in build/docs
 # make pictures      the pictures of the manual, from real jobs; needs Chromium
 # make soak-test     the long series and additional cases, which `make test-all` leaves out. PART=3: one of its 32 parts
-# make kills-test    random kills of 400 tiny jobs that take the paths of large ones, and of 40 large jobs; needs 20 GB
+# make kills-test    2,000 random programs without failures, 400 with kills, and 40 large ones with kills; needs 20 GB
 # make torch-test    of both kinds, only the tests with PyTorch
 # make libraries-test  all of its parts, which are targets too:
 #     adapters-test    the adapters of RDKit, igraph, LightGBM, pint, zarr and xarray
@@ -148,9 +148,10 @@ soak-test: build $(VENV)/.torch
 	done; \
 	[ -z "$$failed" ] || { echo "failed parts:$$failed"; exit 1; }
 
-kills-test: build $(VENV)/.extra-test
-	python -m tests.kills --runs 400
-	python -m tests.kills --runs 40 --large
+kills-test: build $(VENV)/.torch
+	python -m tests.kills --programs 2000 --placements 4
+	python -m tests.kills --kills 400
+	python -m tests.kills --kills 40 --large --limit 400
 
 torch-test: build $(VENV)/.torch
 	$(PYTEST) -m '' -k 'train or torch or tensors or devices or loaders'

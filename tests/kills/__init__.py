@@ -1,5 +1,16 @@
-"""Random kills of real jobs that take every path of the engine.
+"""Random programs, run as real jobs with random kills, and compared with plain NumPy.
 
-A seed draws a job, its options, its thresholds and its failures (`plans`). The job runs under ``mpirun`` on simulated
-hosts (`program`), and must have the result of plain NumPy (`model`). `series` runs many, and counts what they have met.
+=============  =========================================================================================================
+`program`      a program as plain data
+`values`       the values that it sends, and the operations that combine them
+`state`        what one task computes from the values that it gets
+`model`        runs programs in plain NumPy. Neither it nor the modules above import taskgraph
+`as_graph`     runs them as a graph
+`as_loop`      runs them with `tg.run`
+`generator`    draws programs
+`plans`        draws the jobs that run them: placements, options, limits and failures
+`rank`         the script of a launch
+`series`       starts launches, judges their jobs, and counts what these have met
+`shrink`       makes a failing launch as small as it can
+=============  =========================================================================================================
 """

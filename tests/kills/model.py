@@ -1,93 +1,130 @@
-"""What the jobs of the series compute, in plain NumPy. All values are integers, so no order of a sum matters."""
+"""Run programs in plain NumPy, by the rules of the manual. This is where the right answers come from."""
 
-import zlib
+from copy import deepcopy
+from functools import partial
+from itertools import accumulate, product
 
 import numpy as np
 
-PRIME = 1_000_003
+from tests.kills import values
+from tests.kills.program import CHANNELS, STAGES
+from tests.kills.state import State, first_replica, updated
+from tests.kills.values import ABSENT
+
+UFUNCS = {"sum": np.add, "max": np.maximum, "min": np.minimum}
 
 
-def first_x(plan, task):
-    return (np.arange(plan.width) + 1) * (task + 2) % PRIME
+def run(programs, seed=0):
+    """Return the digest of each program's results, and the calls of ``on_commit``, for a job that runs them in turn."""
+    digests, calls, start = [], [], 0
+    for program in programs:
+        digests.append(values.digest(results_of(program, seed, start, calls)))
+        start += program.epochs
+    return digests, calls
 
 
-def first_table(plan, task):
-    return np.arange(plan.tables[task]) + task
+def results_of(program, seed, start, calls):
+    """Return the results of the tasks of a program that begins in the epoch `start`. Append its calls to `calls`."""
+    tasks = range(program.tasks)
+    states = [State(program, task) for task in tasks]
+    replicas = {task: first_replica(program) for task in program.sharers}
+    mail = {}  # (epoch, flow, receiver) -> values
+    for epoch in range(program.epochs):
+        steps = [program.steps(task, epoch) for task in tasks]
+        rngs = [np.random.default_rng(np.random.SeedSequence(seed, spawn_key=(task, start + epoch))) for task in tasks]
+        for stage in range(STAGES):
+            for task, state in enumerate(states):
+                updates, ins, _ = steps[task][stage]
+                for flow in updates:
+                    replicas[task] = updated(replicas[task], *mail.pop((epoch, flow, task)))
+                for flow in ins:
+                    for value in mail.pop((epoch, flow, task)):
+                        state.absorb(flow, value)
+                if ins and task in replicas:
+                    state.mix(values.digest(replicas[task]))
+                if ins and program.styles[stage] == "random":
+                    state.mix(rngs[task].integers(values.PRIME))
+            for flow in program.sent(epoch):
+                if flow.put_at == stage:
+                    for task, arrived in deliveries(flow, states).items():
+                        mail[epoch + flow.delay, flow, task] = [deepcopy(value) for value in arrived]
+        for task, state in enumerate(states):
+            if task not in program.idlers:
+                state.advance(program, task, epoch)
+                calls += [f"{start + epoch} {task} {state.seen[0]}"] * program.has_calls
+    return [[*state.result(program), replicas.get(task)] for task, state in enumerate(states)]
 
 
-def layers_of(plan, x):
-    return {layer: x + layer for layer in range(plan.layers)}
-
-
-def burst_of(plan, x):
-    return [int(x[0]) + number for number in range(plan.burst)]
-
-
-def letters_of(plan, task, x):
-    """Return what a task sends to each other one: a short value or a long one."""
-    return [x[: 1 if (task + other) % 2 else None] + other for other in range(plan.tasks)]
-
-
-def mix(x, *values):
-    """Mix numbers, arrays and containers of them into an array, so that each of them and their order count."""
-    for value in values:
-        if isinstance(value, list | dict):
-            mix(x, *(value.values() if isinstance(value, dict) else value))
-        else:
-            x[:] = (31 * x + (7 if value is None else value)) % PRIME
-
-
-def advance(plan, task, epoch, state, inputs):
-    """Change the state of a task. Its table changes everywhere, in many places, in one place, or not at all."""
-    x, table, common, history = state
-    mix(x, inputs, table[epoch % len(table)], common[0], len(history))
-    stride = (1, plan.stride, plan.stride, len(table), None)[(epoch + plan.seed) % 5]
-    if stride is not None:
-        table[::stride] += x[0]
-    common += epoch + (task in plan.dissenters)
-    if plan.has_objects:
-        history.append(x[: 1 + epoch].copy())
-
-
-def result_of(plan, state):
-    """Return the result of a task. It lies in the state, and differs from what a restore would put there."""
-    x, table, common, history = state
-    np.negative(table, out=table)
-    return [x, table if plan.returns_tables else np.array(zlib.crc32(table)), common, *history]
-
-
-def first_state(plan, task):
-    return first_x(plan, task), first_table(plan, task), first_x(plan, 0), []
-
-
-def digest(results):
-    crc = 0
-    for result in results:
-        for array in result:
-            crc = zlib.crc32(np.ascontiguousarray(array), crc)
-    return f"{crc:08x}"
-
-
-def plain(plan):
-    """Return the digest of the results of all tasks."""
-    tasks = range(plan.tasks)
-    states, model, sent = [first_state(plan, task) for task in tasks], first_x(plan, 1), []
-    for epoch in range(plan.epochs):
-        xs = [state[0].copy() for state in states]
-        sent.append(xs)
-        mix(model, sum(xs))
-        for task in tasks:
-            left, right = (task - 1) % plan.tasks, (task + 1) % plan.tasks
-            inputs = [
-                sent[epoch - plan.delay][left] if epoch >= plan.delay else None,
-                layers_of(plan, xs[right]),
-                burst_of(plan, xs[left]),
-                xs[0],
-                xs,
-                [letters_of(plan, other, xs[other])[task] for other in tasks] if plan.has_letters else [],
-                sum(xs) if task == 1 else None,
-                sum(xs[: task + 1]) if plan.kind == "run" else None,
-                model,
+def deliveries(flow, states):
+    """Return the values that each receiver of a flow gets."""
+    if flow.kind in CHANNELS:
+        return {
+            task: [
+                states[sender].value(flow, sender, (task + number) * flow.is_personal)
+                for number, sender in product(range(flow.burst), flow.sources(task))
             ]
-            advance(plan, task, epoch, states[task], inputs)
-    return digest(result_of(plan, state) for state in states)
+            for task in flow.receivers
+        }
+    given = [states[task].contribution(flow, task) for task in flow.senders]
+    return {task: [result] for task, result in zip(flow.receivers, collective(flow, given), strict=True)}
+
+
+def collective(flow, given):
+    """Return the result for each receiver of a collective, from what each sender has put."""
+    count = len(flow.receivers)
+    match flow.kind:
+        case "allreduce" | "reduce":
+            return [reduced(flow.op, given)] * count
+        case "reduce_scatter":
+            return [reduced(flow.op, [one if one is ABSENT else one[at] for one in given]) for at in range(count)]
+        case "scan":
+            return accumulate(given)
+        case "allgather" | "gather":
+            return [given] * count
+        case "broadcast":
+            return given * count
+        case "scatter":
+            return given[0]
+        case "exchange":
+            letters = dict(zip(flow.senders, given, strict=True))
+            return [{sender: sent[task] for sender, sent in letters.items() if task in sent} for task in flow.receivers]
+    raise ValueError(f"unknown collective {flow.kind!r}")
+
+
+def reduced(op, given):
+    """Combine values along the tree ``(0 + 1) + (2 + 3)``, and so on."""
+    function = values.OPERATIONS[op]
+    if function in (*UFUNCS, max, min):
+        function = partial(elementwise, function)
+
+    def join(left, right=ABSENT):
+        return right if left is ABSENT else left if right is ABSENT else function(left, right)
+
+    given = [deepcopy(value) for value in given]
+    while len(given) > 1:
+        given = [join(*given[at : at + 2]) for at in range(0, len(given), 2)]
+    return given[0]
+
+
+def elementwise(op, left, right):
+    """Combine two values by a built-in operation."""
+    ufunc = UFUNCS[getattr(op, "__name__", op)]
+    if isinstance(left, dict):
+        result = left.copy() if hasattr(left, "__missing__") else type(left)(left)
+        for key, item in right.items():
+            result[key] = elementwise(op, left[key], item) if key in left else item
+        return result
+    if isinstance(left, tuple) and callable(op) and all(map(np.isscalar, left + right)):
+        return op(left, right)
+    if isinstance(left, list | tuple):
+        items = [elementwise(op, *pair) for pair in zip(left, right, strict=True)]
+        return type(left)(*items) if hasattr(left, "_fields") else type(left)(items)
+    if isinstance(left, np.ndarray) and isinstance(right, np.ndarray):
+        return np.asarray(ufunc(left, right), left.dtype if left.dtype == right.dtype else None)
+    if ufunc is np.add:
+        return left + right
+    if hasattr(left, ufunc.__name__):  # a sparse matrix or a tensor
+        return getattr(left, ufunc.__name__)(right)
+    if type(left) in (int, float) and type(right) in (int, float):
+        return max(left, right) if ufunc is np.maximum else min(left, right)
+    return ufunc(left, right)

@@ -1,198 +1,205 @@
-"""One job of the series: ``mpirun -n RANKS python -m tests.kills.program PLAN``, where PLAN is a file of JSON.
+"""A program as plain data.
 
-The failures of the plan are in the variable FAILURES. Each rank writes a file of notes: the paths that it takes, and
-the unused shared memory of its host in the end. The main rank prints the digest of the results.
+An epoch has `STAGES` stages, and a task has at most one processor in each. A `Flow` carries values from one stage to a
+later one, or to a later epoch, so no graph has a cycle.
 """
 
-import json
-import os
-import signal
-import sys
-import time
-from functools import partial
-from itertools import accumulate, cycle
-from pathlib import Path
+from dataclasses import MISSING, dataclass, fields, is_dataclass
+from itertools import product
+from typing import NamedTuple
 
-import numpy as np
-
-import taskgraph as tg
-from taskgraph import thresholds, trace
-from taskgraph._native.thresholds import reload
-from taskgraph.core.engine.worker import pacer
-from taskgraph.core.protocol import faults, pacing
-from taskgraph.core.rank.probes import install
-from taskgraph.core.snapshots.slots import SlotDir
-from taskgraph.loops.run import scheduler
-from tests.kills import model
-from tests.kills.plans import MOST_UNUSED_BYTES, Plan
-from tests.programs.probes import be_late
-
-PLAN = Plan(**json.loads(Path(sys.argv[1]).read_text()))
-FAULTS, ALARMS, LATE = json.loads(os.environ["FAILURES"])
-RANK = int(os.environ["OMPI_COMM_WORLD_RANK"])
+STAGES = 4
+CHANNELS = ("fan-out", "fan-in", "ring", "all pairs")
+REDUCTIONS = ("allreduce", "reduce", "reduce_scatter", "scan")
+FROM_ROOT = ("fan-out", "broadcast", "scatter")
+TO_ROOT = ("fan-in", "reduce", "gather")
 
 
-class Node(tg.Task):
-    def init(self, framework):
-        x, table, common, history = model.first_state(PLAN, framework.task_id)
-        self.x, self.table = framework.protect("x", x), framework.protect("table", table)
-        self.common = framework.protect("common", common, shared=PLAN.is_shared)
-        self.history = framework.protect("history", history, copy=False) if PLAN.has_objects else ()
-        if PLAN.is_replicated:
-            self.model = framework.replicated("model", lambda: model.first_x(PLAN, 1))
-        else:
-            self.model = framework.protect("model", model.first_x(PLAN, 1))
+@dataclass(frozen=True)
+class Flow:
+    """A collective, or some channels with one tag.
 
-    def set_epoch(self, ctx, epoch):
-        task, burst = ctx.task_id, range(PLAN.burst)
-        left, right = (task - 1) % PLAN.tasks, (task + 1) % PLAN.tasks
-        total, gathered, reduced = ctx.allreduce("total"), ctx.allgather("all"), ctx.reduce("to one", root=1)
-        letters = [ctx.exchange("letters")] if PLAN.has_letters else []
-        to_all = ctx.outbound(list(range(PLAN.tasks)), "first") if task == 0 else []
+    Attributes
+    ----------
+    kind
+        The name of a collective, or one of `CHANNELS`.
+    value, size
+        The kind of value, from `values.KINDS`, and about how many items it has.
+    odd, odd_value
+        These tasks put another kind of value.
+    op
+        For a reduction, one of `values.OPERATIONS`.
+    put_at, get_at
+        The stages of the two ends.
+    put
+        ``plain``; ``overwrite`` the value afterwards; ``lend`` it with ``copy=False``; or pass a ``temporary``.
+    get
+        ``read`` the value; ``change`` it; ``keep`` it for later epochs; ``share`` it with ``copy=False``; get it
+        ``twice``, shared and then to change it; or ``update`` the replicated state with it.
+    burst
+        The number of channels between two tasks.
+    is_personal
+        Whether each channel has a value of its own. Otherwise a sender puts one object into all of them.
+    as_rows
+        Whether the items of a scatter or a reduce-scatter are the rows of one array.
+    """
 
-        ctx.compose(self.send_x, outs=[ctx.outbound(right, "x", delay=PLAN.delay), total, gathered, reduced, *to_all])
-        ctx.compose(self.send_layers, outs=ctx.outbound(left, "layers"))
-        ctx.compose(self.send_burst, outs=[ctx.outbound(right, number) for number in burst])
-        if letters:
-            ctx.compose(self.send_letters, outs=letters)
-        if PLAN.is_replicated:
-            ctx.update(model.mix, "model", total)
-        else:
-            ctx.compose(lambda ins, outs: model.mix(self.model, ins[0].get()), ins=total)
-        ins = [
-            ctx.inbound(left, "x", delay=PLAN.delay),
-            ctx.inbound(right, "layers"),
-            ctx.inbound(0, "first"),
-            gathered,
-        ]
-        ctx.compose(
-            self.advance, ins=[*ins, *(ctx.inbound(left, n) for n in burst), *letters, *[reduced] * (task == 1)]
-        )
-        if PLAN.has_calls:
-            ctx.on_commit(abs, epoch)
+    kind: str
+    group: tuple
+    root: int = 0
+    tag: object = 0
+    delay: int = 0
+    value: str = "ints"
+    size: int = 1
+    odd: tuple = ()
+    odd_value: str = "absent"
+    op: str = "sum"
+    put_at: int = 0
+    get_at: int = STAGES - 1
+    put: str = "plain"
+    get: str = "read"
+    burst: int = 1
+    is_personal: bool = False
+    as_rows: bool = False
 
-    def send_x(self, ins, outs):
-        x = self.x.copy()
-        for out in outs:
-            out.put(x, copy=self.ctx.epoch % 2 == 0)
+    @property
+    def senders(self):
+        return (self.root,) if self.kind in FROM_ROOT else self.group
 
-    def send_layers(self, ins, outs):
-        outs[0].put(model.layers_of(PLAN, self.x))
+    @property
+    def receivers(self):
+        return (self.root,) if self.kind in TO_ROOT else self.group
 
-    def send_burst(self, ins, outs):
-        for out, value in zip(outs, model.burst_of(PLAN, self.x), strict=True):
-            out.put(value)
+    @property
+    def tags(self):
+        return [self.tag] if self.burst == 1 else [(str(self.tag), number) for number in range(self.burst)]
 
-    def send_letters(self, ins, outs):
-        outs[0].put(dict(enumerate(model.letters_of(PLAN, self.ctx.task_id, self.x))))
+    def targets(self, sender):
+        """Return the tasks to which a sender has channels."""
+        return [self.group[(self.group.index(sender) + 1) % len(self.group)]] if self.kind == "ring" else self.receivers
 
-    def advance(self, ins, outs):
-        left, layers, first, gathered, *rest = (channel.get() for channel in ins)
-        reduced = rest.pop() if self.ctx.task_id == 1 else None
-        letters = rest.pop() if PLAN.has_letters else []
-        inputs = [left, layers, rest, first, gathered, letters, reduced, None, self.model]
-        model.advance(PLAN, self.ctx.task_id, self.ctx.epoch, (self.x, self.table, self.common, self.history), inputs)
+    def sources(self, receiver):
+        """Return the tasks from which a receiver has channels."""
+        return [self.group[self.group.index(receiver) - 1]] if self.kind == "ring" else self.senders
 
-    def exit(self):
-        return model.result_of(PLAN, (self.x, self.table, self.common, self.history))
-
-
-def loop(comm):
-    left, right = (comm.rank - 1) % comm.size, (comm.rank + 1) % comm.size
-    state, weights = model.first_state(PLAN, comm.rank), model.first_x(PLAN, 1)
-    for step in comm.steps(PLAN.epochs):
-        x = state[0]
-        for value in model.burst_of(PLAN, x):
-            comm.send(value, right, tag=1)
-        of_left, total = np.empty_like(x), np.empty_like(x)
-        comm.Sendrecv(x, dest=right, sendtag=2, recvbuf=of_left, source=left, recvtag=2)
-        comm.Allreduce(x, total)
-        model.mix(weights, total)
-        inputs = [
-            of_left,
-            comm.sendrecv(model.layers_of(PLAN, x), dest=left, sendtag=3, source=right, recvtag=3),
-            [comm.recv(source=left, tag=1) for _ in range(PLAN.burst)],
-            comm.bcast(x.copy()),
-            comm.allgather(x.copy()),
-            comm.alltoall(model.letters_of(PLAN, comm.rank, x)) if PLAN.has_letters else [],
-            comm.reduce(x.copy(), root=1),
-            comm.scan(x.copy()),
-            weights,
-        ]
-        model.advance(PLAN, comm.rank, step, state, inputs)
-        if PLAN.has_calls:
-            comm.on_commit(abs, step)
-    results = comm.gather(model.result_of(PLAN, state))
-    return model.digest(results) if comm.rank == 0 else None
+    def identities(self):
+        """Return what tells its channels, or its collective, from the others of an epoch."""
+        if self.kind not in CHANNELS:
+            return {(self.kind, self.tag, self.delay, self.group, self.kind in FROM_ROOT + TO_ROOT and self.root)}
+        return {(one, *end, self.delay) for one in self.senders for end in product(self.targets(one), self.tags)}
 
 
-class Observer:
-    """The hook of `taskgraph.trace`: it notes paths, sets the alarms, and then calls the hook that injects faults."""
+class Step(NamedTuple):
+    """What a task does in one stage: it updates the replicated state, gets values, and then puts others."""
 
-    def __init__(self, inner, directory):
-        self.inner, self.directory, self.paths = inner or (lambda point, subject: None), directory, set()
-        self.alarms = {epoch: seconds for rank, epoch, seconds in ALARMS if rank == RANK}
-
-    def __call__(self, point, subject):
-        if point == "path" and subject not in self.paths:
-            self.paths.add(subject)
-            os.write(NOTES, f"path {subject}\n".encode())
-        elif point == "commit.ending":
-            os.write(NOTES, f"unused {unused_bytes(self.directory.slots)}\n".encode())
-        elif self.alarms and point == ("epoch" if PLAN.kind == "graph" else "step"):
-            if (subject if PLAN.kind == "graph" else subject[0]) >= min(self.alarms):
-                # SIGALRM ends the process at once, wherever it is, even while another thread holds the GIL.
-                os.write(NOTES, b"alarm set\n")
-                signal.setitimer(signal.ITIMER_REAL, self.alarms.popitem()[1])
-        elif point == "commit.exiting" and signal.getitimer(signal.ITIMER_REAL)[0]:
-            os.kill(os.getpid(), signal.SIGKILL)  # after the job, a death would cost the result that is printed
-        self.inner(point, subject)
+    updates: list
+    ins: list
+    outs: list
 
 
-def unused_bytes(path):
-    """Return how much of the memory in the slot files of a host belongs to no slot."""
-    table, until = SlotDir.open(path).table, time.monotonic() + 2
-    while True:  # a thread may still be giving back the pages of a huge slot
-        taken = sum(512 * file.stat().st_blocks for file in path.glob("slots-*"))
-        unused = taken - sum(table.memory(index)[2] for index in range(table.num_used))
-        if unused <= MOST_UNUSED_BYTES or time.monotonic() > until:
-            return unused
-        time.sleep(0.05)
+@dataclass(frozen=True)
+class Program:
+    """Some graphs, and the state of their tasks.
+
+    Attributes
+    ----------
+    graphs, schedule
+        Each graph is a tuple of flows. The schedule has the number of a graph for each epoch.
+    styles
+        For each stage, what its processors do besides: nothing (``plain``), use ``threads``, call MPI on ``COMM_SELF``,
+        be ``slow``, or draw ``random`` numbers.
+    idlers
+        The tasks that compose a processor only for their flows. The others also end each epoch with `State.advance`.
+    tables, stride
+        The length of each task's table, and the distance between the items that some epochs change. Empty: one item.
+    width
+        The length of the replicated array, and of the one that most tasks have in common.
+    protection
+        The tasks protect their state as ``arrays``, as one ``object``, or as ``bytes``. With ``shared``, they protect
+        arrays, and declare the common one as shared.
+    dissenters
+        The tasks whose common array differs from that of the others.
+    sharers, is_immutable
+        The tasks that have the replicated array, and whether an update replaces it.
+    has_calls
+        Whether each epoch leaves a call for `on_commit`.
+    spelling
+        Chooses among the equivalent ways to call the context.
+    """
+
+    tasks: int
+    graphs: tuple
+    schedule: tuple
+    styles: tuple = ("plain",) * STAGES
+    idlers: tuple = ()
+    tables: tuple = ()
+    stride: int = 256
+    width: int = 3
+    protection: str = "arrays"
+    dissenters: tuple = ()
+    sharers: tuple = ()
+    is_immutable: bool = False
+    has_calls: bool = False
+    returns_tables: bool = False
+    spelling: int = 0
+
+    @property
+    def epochs(self):
+        return len(self.schedule)
+
+    @property
+    def flows(self):
+        return [flow for graph in self.graphs for flow in graph]
+
+    def sent(self, epoch, is_last=False):
+        """Return the flows whose values are put in an epoch. Only a job's last program may leave values in flight."""
+        graph = self.graphs[self.schedule[epoch % self.epochs]]  # a task may run ahead of a shutdown
+        return [flow for flow in graph if is_last or epoch + flow.delay < self.epochs]
+
+    def received(self, epoch):
+        """Return the flows whose values are due in an epoch."""
+        delays = sorted({flow.delay for flow in self.flows if flow.delay <= epoch})
+        return [flow for delay in delays for flow in self.sent(epoch - delay, True) if flow.delay == delay]
+
+    def steps(self, task, epoch, is_last=False):
+        """Return the `Step` of a task for each stage of an epoch."""
+        steps = [Step([], [], []) for _ in range(STAGES)]
+        for flow in self.received(epoch):
+            if task in flow.receivers:
+                (steps[flow.get_at].updates if flow.get == "update" else steps[flow.get_at].ins).append(flow)
+        for flow in self.sent(epoch, is_last):
+            if task in flow.senders:
+                steps[flow.put_at].outs.append(flow)
+        return steps
+
+    def is_valid(self):
+        """Return whether no graph has a channel or a collective twice, and all updates are among the sharers."""
+        for graph in self.graphs:
+            identities = [one for flow in graph for one in flow.identities()]
+            if len(set(identities)) < len(identities):
+                return False
+        return all(flow.group == self.sharers for flow in self.flows if flow.get == "update")
 
 
-def observe(config, site, directory, probe=install.probe):
-    probe(config, site, directory)
-    trace.hook = Observer(trace.hook, directory)
+def timeline(programs):
+    """Return the number of the program and its own epoch for each epoch of a job that runs them one after the other."""
+    return [(number, epoch) for number, program in enumerate(programs) for epoch in range(program.epochs)]
 
 
-NOTES = os.open(f"notes.{RANK}", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-vars(thresholds).update(PLAN.thresholds)
-reload()
-install.probe = observe
-for rank, how in LATE:
-    if rank == RANK:
-        be_late(*how)
-
-if PLAN.has_small_state:  # most of its epochs seem to take no time, and some a second
-    pacer.monotonic = partial(next, accumulate(cycle([0, 0, 0, RANK % 2 == 0])))
-faults.may_need_snapshots = lambda text: False  # or a fault could never hit a late snapshot
-options = {"name": "kills", "backups": PLAN.backups}
-options["faults"] = FAULTS or "kill rank=0 epoch=1000000"  # without one, there would be no hook
-if PLAN.checkpoint_every:
-    options |= {"checkpoint": "checkpoints", "checkpoint_every": PLAN.checkpoint_every}
-if PLAN.level == "disk":
-    options["snapshots"] = "disk"
-
-if PLAN.kind == "run":
-    if PLAN.saves_each_epoch:
-        scheduler.SHORTEST_S = pacing.WORK_PER_COST = 0
-    if (result := tg.run(loop, tasks=PLAN.tasks, **options)) is not None:
-        print("result", result)
-else:
-    options |= {"protect_every": 1 if PLAN.saves_each_epoch else None, "lookahead": PLAN.lookahead}
-    job = tg.Job(num_tasks=PLAN.tasks, epochs=PLAN.epochs, results=PLAN.results, **options)
-    job.set_task_builder(lambda task_id: Node())
-    if status := job.start():
-        sys.exit(status)
-    if job.is_main:
-        print("result", model.digest(job.results))
+def source(data, indent=0):
+    """Return Python code that builds some dataclasses, without the fields that have their defaults."""
+    if is_dataclass(data):
+        start, end = f"{type(data).__name__}(", ")"
+        defaults = {one.name: one.default if one.default_factory is MISSING else {} for one in fields(data)}
+        given = {name: getattr(data, name) for name in defaults if getattr(data, name) != defaults[name]}
+        parts = [f"{name}={source(value, indent + 4)}" for name, value in given.items()]
+    elif isinstance(data, dict):
+        start, end, parts = "{", "}", [f"{key!r}: {value!r}" for key, value in data.items()]
+    elif isinstance(data, tuple):
+        start, end, parts = "(", ",)" if len(data) == 1 else ")", [source(item, indent + 4) for item in data]
+    else:
+        return repr(data)
+    line = start + ", ".join(parts) + end
+    if indent + len(line) <= 110:
+        return line
+    return "".join([start, *(f"\n{' ' * (indent + 4)}{part}," for part in parts), "\n", " " * indent, end[-1]])

@@ -1,13 +1,14 @@
-"""Run plans as real jobs, judge them, and count what they have met."""
+"""Start launches, judge their jobs, and count what these have met."""
 
-import json
 import os
+import pickle
 import re
+import shutil
 import tempfile
 import uuid
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, dataclass, field
+from concurrent.futures import ProcessPoolExecutor
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import taskgraph
@@ -16,31 +17,175 @@ from taskgraph.testing.leftovers import MARKER
 from taskgraph.testing.spmd import JobHung, LeftBehind, RunningJob
 from tests.helpers import over_ucx
 from tests.kills import model, plans
+from tests.kills.program import timeline
 
 ROOT = Path(__file__).resolve().parents[2]
 OVER_TCP = ("--mca", "pml", "ob1", "--mca", "btl", "self,tcp", "--mca", "btl_tcp_if_include", "lo")
-LIMIT_S, LARGE_LIMIT_S = 90.0, 400.0
+NETWORKS = {
+    "shared memory": over_ucx.Network("shared memory", options=("--mca", "pml", "ob1", "--mca", "btl", "self,sm")),
+    "TCP": over_ucx.Network("TCP", over_ucx.OWN_NETWORK, OVER_TCP),
+    "UCX": replace(over_ucx.TCP, env=over_ucx.TCP.env | {"TASKGRAPH_UCX_RECOVERY": "1"}),
+}
+LIMIT_S = 120.0
+"""A job that takes longer counts as hung."""
 STATE_IS_LOST, RESULT_IS_LOST = "to survive this, use backups=", "the result is lost"
+WRONG = "has WRONG results"
+CRASH = re.compile(r"Signal: |killed by SIG(?!KILL|ALRM)|ERROR: AddressSanitizer")
 
 
 @dataclass
 class Outcome:
-    """What became of a plan. `problem` is empty if all was right. `met` has its paths and features, if a rank died."""
+    """What became of a launch.
 
-    plan: object
+    Attributes
+    ----------
+    problem, job, details
+        What was wrong, in a few words, in which job, and the output. The problem is empty if all was right.
+    suspects
+        The programs of that job whose results are wrong.
+    deaths
+        The number of ranks that have died in each job that was right.
+    met
+        In how many jobs that have survived a death each path and each feature has occurred.
+    """
+
+    launch: plans.Launch
     problem: str = ""
-    deaths: int = 0
-    was_launched_again: bool = False
+    job: int = 0
+    details: str = ""
+    suspects: list = field(default_factory=list)
+    deaths: list = field(default_factory=list)
+    relaunches: int = 0
     seconds: float = 0.0
-    met: set = field(default_factory=set)
+    met: Counter = field(default_factory=Counter)
 
     def __str__(self):
-        plan, verdict = self.plan, self.problem.partition("\n")[0] or "right"
-        again = " after a second launch" * self.was_launched_again
+        launch, verdict = self.launch, f"job {self.job} {self.problem}" if self.problem else "right"
+        programs = sum(len(job.programs) for job in launch.jobs)
         return (
-            f"seed {plan.seed}: {plan.kind} on {plan.ranks} ranks over {plan.network}, level {plan.level}, "
-            f"{self.deaths} deaths, {self.seconds:.0f} s: {verdict}{again}"
+            f"{programs} programs in {len(launch.jobs)} jobs on {launch.ranks} ranks over {launch.network}, "
+            f"{sum(self.deaths)} deaths, {self.seconds:.0f} s: {verdict}{' after a relaunch' * bool(self.relaunches)}"
         )
+
+
+class Notes:
+    """What the processes of one job have written into its directory."""
+
+    def __init__(self, directory):
+        self.directory, self.texts = directory, [path.read_text() for path in directory.glob("notes.*")]
+
+    def all(self, word, texts=None):
+        return re.findall(rf"^{word} (.*)", "".join(texts or self.texts), re.MULTILINE)
+
+    @property
+    def dead(self):
+        """The ranks that have begun the job, and have not returned from it."""
+        return {int(rank) for text in self.texts if "status" not in text for rank in self.all("rank", [text])}
+
+    def lines_of(self, name):
+        return (self.directory / name).read_text().splitlines() if (self.directory / name).exists() else []
+
+
+def start(launch, jobs, directory, limit_s):
+    """Run some jobs of a launch, by number. Raises JobHung, or LeftBehind if processes or shared memory remain."""
+    (directory / "jobs.pickle").write_bytes(pickle.dumps(jobs))
+    for number in jobs:
+        (directory / str(number)).mkdir(exist_ok=True)
+    home, network = Path(tempfile.mkdtemp(prefix="kills-")), NETWORKS[launch.network]
+    (home / "tmp").mkdir()
+    env = mpirun.environment(os.environ, home / "tmp") | {MARKER: uuid.uuid4().hex, "PYTHONPATH": str(ROOT)}
+    env |= {"TASKGRAPH_RANKS_PER_HOST": str(launch.per_host), "OMPI_MCA_mpi_yield_when_idle": "1"}
+    env |= {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}  # of the network's namespace
+    env |= network.env | {name: str(value) for name, value in launch.limits.items()}
+    command = mpirun.command(launch.ranks, ["-m", "tests.kills.rank", "jobs.pickle"], flags=network.options)
+    with RunningJob([*network.prefix, *command], env, home, directory) as running:
+        begun = 0
+        while not running.wait(limit_s) and begun < (now := len(list(directory.glob("*/notes.*")))):
+            begun = now
+        return running.finish(0.1, settle_s=30)
+
+
+def is_excused(job, output):
+    """Return whether the deaths of a job excuse the way in which it has failed."""
+    if job.failures and STATE_IS_LOST in output:
+        return job.failures.may_lose_state
+    return job.failures and RESULT_IS_LOST in output and (job.kind == "run" or job.options.get("results") == "main")
+
+
+def problem_of(job, notes, output):
+    """Return what is wrong with a job that has ended, or an empty text."""
+    if set(notes.all("status")) != {str(max(job.shutdowns.values(), default=0))} or not notes.all("results"):
+        return "has failed"
+    if notes.dead - set(job.failures.victims if job.failures else ()):
+        return "has lost a rank that was not killed"
+    digests, calls = model.run(job.programs, job.seed)
+    if notes.all("results") != [" ".join(map(str, digests))]:
+        return WRONG
+    made, commits = notes.lines_of("calls"), notes.lines_of("commits")
+    if set(made) != set(calls) or (len(made) > len(calls) and not job.failures):
+        return "has made the wrong calls of on_commit"
+    if job.counts_commits and set(map(int, commits)) != set(range(len(timeline(job.programs)))):
+        return "has made the wrong calls of committed"
+    if "NOT PROTECTED" in output:
+        return "has raised a false alarm"
+    if max(map(int, notes.all("unused")), default=0) > plans.MOST_UNUSED_BYTES:
+        return "has leaked shared memory"
+    return ""
+
+
+def play(launch, limit_s=LIMIT_S):
+    """Run a launch. If a job has rightly failed, launch it again with the later ones, as a user would."""
+    outcome, jobs = Outcome(launch), dict(enumerate(launch.jobs))
+    with tempfile.TemporaryDirectory(prefix="kills-") as name:
+        while jobs and not outcome.problem:
+            try:
+                done = start(launch, jobs, Path(name), limit_s)
+            except (JobHung, LeftBehind) as error:
+                outcome.job = max((int(path.parent.name) for path in Path(name).glob("*/notes.*")), default=0)
+                outcome.problem = "hangs" if isinstance(error, JobHung) else "leaves something behind"
+                outcome.details = str(error)
+                break
+            outcome.seconds += done.seconds
+            jobs = judge(outcome, jobs, Path(name), done)
+    return outcome
+
+
+def judge(outcome, jobs, directory, done):
+    """Add the jobs of one ``mpirun`` to an outcome. Return those that have to be launched again."""
+    outcome.details = str(done)
+    for number, job in jobs.items():
+        notes, outcome.job = Notes(directory / str(number)), number
+        output = done.stderr.partition(f"job {number} begins")[2]
+        until_next = output.partition(f"job {number + 1} begins")[0]
+        outcome.problem = "has crashed a rank" if CRASH.search(until_next) else problem_of(job, notes, until_next)
+        if outcome.problem == "has failed" and is_excused(job, until_next):
+            outcome.problem, outcome.relaunches = "", outcome.relaunches + 1
+            for path in notes.directory.glob("notes.*"):
+                path.unlink()
+            for later in range(number + 1, max(jobs) + 1):
+                shutil.rmtree(directory / str(later))
+            return {number: replace(job, failures=plans.Failures())} | {n: jobs[n] for n in jobs if n > number}
+        if outcome.problem == WRONG:
+            pairs = zip(model.run(job.programs, job.seed)[0], notes.all("results")[0].split(), strict=True)
+            outcome.suspects = [at for at, (right, found) in enumerate(pairs) if str(right) != found]
+            outcome.details += f"\nprograms with wrong results: {outcome.suspects}"
+        if outcome.problem:
+            return {}
+        outcome.deaths.append(len(notes.dead))
+        if notes.dead:
+            outcome.met.update({*notes.all("path"), *plans.features(outcome.launch, job)})
+    if done.status:
+        outcome.problem = f"is right, but mpirun has the status {done.status}"
+    return {}
+
+
+def play_all(launches, at_a_time=2, limit_s=LIMIT_S):
+    """Yield the outcome of each launch."""
+    with ProcessPoolExecutor(at_a_time) as pool:
+        try:
+            yield from pool.map(play, launches, [limit_s] * len(launches))
+        finally:
+            pool.shutdown(cancel_futures=True)
 
 
 def all_paths():
@@ -50,64 +195,9 @@ def all_paths():
     return {name for call in calls for name in re.findall(r'"([^"]+)"', call)}
 
 
-def launch(plan, directory):
-    """Run a job to its end. Raises JobHung, or LeftBehind if it leaves processes or shared memory."""
-    (directory / "plan.json").write_text(json.dumps(asdict(plan.without_failures())))  # the same for a second launch
-    home = Path(tempfile.mkdtemp(prefix="kills-"))
-    (home / "tmp").mkdir()
-    words = ["-m", "tests.kills.program", "plan.json"]
-    env = mpirun.environment(os.environ, home / "tmp") | {MARKER: uuid.uuid4().hex, "PYTHONPATH": str(ROOT)}
-    env |= {"TASKGRAPH_RANKS_PER_HOST": str(plan.per_host), "OMPI_MCA_mpi_yield_when_idle": "1"}
-    env["FAILURES"] = json.dumps([plan.faults, plan.alarms, plan.late])
-    if plan.network == "UCX":
-        command = [*over_ucx.TCP.prefix, *mpirun.command(plan.ranks, words)]
-        env |= over_ucx.TCP.env | {"TASKGRAPH_UCX_RECOVERY": "1"}
-    else:
-        command = mpirun.command(plan.ranks, words, flags=OVER_TCP)
-    with RunningJob(command, env, home, directory) as job:
-        return job.finish(LIMIT_S if plan.thresholds else LARGE_LIMIT_S, settle_s=30)
-
-
-def may_fail(plan, done):
-    """Return whether the deaths of a plan excuse the way in which its job has failed."""
-    if STATE_IS_LOST in done.stderr:
-        return plan.may_lose_state
-    return RESULT_IS_LOST in done.stderr and (plan.kind == "run" or plan.results == "main")
-
-
-def play(plan):
-    """Run a plan. A job that has rightly failed is launched once more, as a user would."""
-    outcome = Outcome(plan)
-    with tempfile.TemporaryDirectory(prefix="kills-") as name:
-        directory = Path(name)
-        try:
-            done = launch(plan, directory)
-            outcome.seconds = done.seconds
-            notes = "".join(path.read_text() for path in directory.glob("notes.*"))
-            outcome.deaths = done.stderr.count("fault injected: ") + notes.count("alarm set")
-            if done.status and may_fail(plan, done):
-                outcome.was_launched_again, done = True, launch(plan.without_failures(), directory)
-        except (JobHung, LeftBehind) as error:
-            outcome.problem = f"{type(error).__name__}\n{plan}\n{error}"
-            return outcome
-    unused = max(map(int, re.findall(r"^unused (\d+)", notes, re.MULTILINE)), default=0)
-    if done.status or set(re.findall(r"^result (\w+)", done.stdout, re.MULTILINE)) != {model.plain(plan)}:
-        outcome.problem = f"{'failed' if done.status else 'WRONG'}\n{plan}\n{done}"
-    elif unused > plans.MOST_UNUSED_BYTES:
-        outcome.problem = f"a host has leaked {unused} bytes of shared memory\n{plan}\n{done}"
-    elif outcome.deaths and not outcome.was_launched_again:
-        outcome.met = {*re.findall(r"^path (.*)", notes, re.MULTILINE), *plan.features}
-    return outcome
-
-
-def play_all(drawn, at_a_time=2):
-    """Yield the outcome of each plan."""
-    with ThreadPoolExecutor(at_a_time) as pool:
-        yield from pool.map(play, drawn)
-
-
 def coverage(outcomes):
     """Return in how many jobs that have survived a death each path and each feature has occurred."""
-    wanted = all_paths().union(*(plans.draw(seed).features for seed in range(200)))
-    counts = Counter(name for outcome in outcomes for name in outcome.met)
+    launches = map(plans.with_kills, range(100))
+    wanted = all_paths().union(*(plans.features(launch, job) for launch in launches for job in launch.jobs))
+    counts = sum((outcome.met for outcome in outcomes), Counter())
     return {name: counts[name] for name in sorted(wanted)}

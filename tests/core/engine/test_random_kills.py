@@ -1,13 +1,23 @@
-"""Jobs of every shape survive random kills, on every path that a size selects: see `tests.kills`."""
+"""Random programs have the results of plain NumPy, on any placement and with kills: see `tests.kills`."""
+
+import subprocess
+import sys
 
 import pytest
 
 from taskgraph import thresholds
 from tests.helpers.over_ucx import needs_own_network
-from tests.kills import plans, series
+from tests.kills import plans, series, shrink
+from tests.kills.__main__ import IMPORTS, script
+from tests.kills.program import Flow, Program, source
 
-SEEDS = [0, 4, 6, 14, 16, 17, 30, 42, 47, 81, 86, 97, 134, 293]
-"""Few seeds that cover everything twice between them. ``make kills-test`` runs hundreds."""
+SEEDS = range(10)
+"""A few seeds. ``make kills-test`` runs hundreds."""
+
+
+def assert_right(outcomes):
+    for outcome in outcomes:
+        assert not outcome.problem, f"{outcome}\n{outcome.details}"
 
 
 def test_a_seed_can_lower_each_threshold():
@@ -16,15 +26,52 @@ def test_a_seed_can_lower_each_threshold():
     assert all(max(values) < real[name] for name, values in plans.LOW_THRESHOLDS.items())
 
 
+def test_a_saved_launch_is_the_one_that_was_drawn():
+    for launch in *plans.without_kills(0), *map(plans.with_kills, range(20)):
+        assert shrink.is_valid(launch)
+        exec(f"{IMPORTS}saved = {source(launch)}", names := {})
+        assert names["saved"] == launch
+
+
+def test_shrinking_leaves_only_what_a_failure_needs():
+    def fails(launch):
+        flows = (flow for program in launch.jobs[-1].programs for flow in program.sent(0, is_last=True))
+        return any(flow.put == "lend" for flow in flows)
+
+    launches = (launch for seed in range(100) for launch in plans.without_kills(seed))
+    [job] = shrink.shrink(next(filter(fails, launches)), fails, budget_s=600).jobs
+    [program] = job.programs
+    [flow] = program.flows
+    assert (job.thresholds, list(job.options)) == ({}, ["backups"])
+    assert program == Program(program.tasks, ((flow,),), (0,))
+    assert (flow.put, flow.get, flow.size, flow.value) == ("lend", Flow.get, Flow.size, Flow.value)
+
+
+def test_the_model_does_not_import_taskgraph():
+    code = "import sys, tests.kills.model, tests.kills.generator; sys.exit('taskgraph' in sys.modules)"
+    subprocess.run([sys.executable, "-c", code], cwd=series.ROOT, check=True, timeout=60)
+
+
+def test_a_drawn_program_is_an_ordinary_script(tmp_path):
+    (tmp_path / "drawn.py").write_text(script(0))
+    command = [sys.executable, "-m", "taskgraph", "check", "drawn.py"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0, done
+
+
+@needs_own_network
+def test_programs_have_the_results_of_plain_numpy_on_each_placement():
+    assert_right(series.play_all(plans.without_kills(0), at_a_time=1))
+
+
 @needs_own_network
 def test_tiny_jobs_on_all_paths_survive_with_the_result_of_plain_numpy():
-    outcomes = list(series.play_all(map(plans.draw, SEEDS), at_a_time=1))
-    assert not [outcome.problem for outcome in outcomes if outcome.problem]
-    assert not [name for name, count in series.coverage(outcomes).items() if not count]
+    outcomes = list(series.play_all([plans.with_kills(seed) for seed in SEEDS], at_a_time=1))
+    assert_right(outcomes)
 
 
 @needs_own_network
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(4))
 def test_so_do_large_jobs(seed):
-    assert not series.play(plans.draw(seed, is_large=True)).problem
+    assert_right([series.play(plans.with_kills(seed, is_large=True), 4 * series.LIMIT_S)])
