@@ -27,7 +27,8 @@ def run(job, **options):
         options["place"] = lambda task, ranks: job.places[task] % ranks
     graph = tg.Job(num_tasks=job.programs[0].tasks, epochs=epochs, seed=job.seed, **job.options, **options)
     graph.add_topology(tg.topology.Ring())
-    graph.add_linkage("partner", lambda task, tasks, epoch: [(task + epoch) % tasks])
+    if job.seed % 4 == 0:  # with a linkage that varies, a context remembers less
+        graph.add_linkage("partner", lambda task, tasks, epoch: [(task + epoch) % tasks])
     graph.set_task_builder(lambda task: (CommittingNode if job.counts_commits else Node)(job))
     status = graph.start()
     if not graph.is_main:
@@ -62,7 +63,7 @@ class Node(tg.Task):
         last = len(self.timeline) - 1
         number, epoch = self.timeline[min(job_epoch, last)]
         program, epoch = self.job.programs[number], epoch + max(job_epoch - last, 0)
-        spelling = Spelling(ctx, program.spelling)
+        spelling = Spelling(ctx, program.spelling, has_partner=self.job.seed % 4 == 0)
         for stage, step in enumerate(program.steps(ctx.task_id, epoch, number == len(self.job.programs) - 1)):
             for flow in step.updates:
                 function = new_replica if program.is_immutable else update_in_place
@@ -111,8 +112,8 @@ def protected(state, program, name, framework):
 class Spelling:
     """Calls the context in one of the ways that mean the same."""
 
-    def __init__(self, ctx, number):
-        self.ctx, self.number = ctx, number
+    def __init__(self, ctx, number, has_partner):
+        self.ctx, self.number, self.has_partner = ctx, number, has_partner
 
     def choose(self, salt, *ways):
         return ways[self.number // salt % len(ways)]
@@ -123,7 +124,7 @@ class Spelling:
         return self.choose(11, list, tuple, np.array)(tasks)
 
     def channels(self, call, tasks, flow):
-        for linkage in self.choose(13, (), ("left", "right"), ("partner",), ()):
+        for linkage in self.choose(13, (), ("left", "right"), ("partner",) * self.has_partner, ()):
             if list(neighbors := self.ctx.neighbors(linkage)) == list(tasks):
                 return [end for tag in flow.tags for end in call(neighbors, tag, delay=flow.delay)]
         if self.choose(17, False, True):
@@ -168,7 +169,7 @@ class Processor:
         if self.step.ins and self.task in self.program.sharers:
             self.state.mix(values.digest(getattr(self.node, f"replica{self.number}")))
         if self.step.ins and style == "random":
-            self.state.mix(ctx.rng.integers(values.PRIME))
+            self.state.mix(ctx.rng.integers(values.PRIME), ctx.rng.integers(7))
         self.put_all(outs)
         if style == "slow":
             time.sleep(SLOW_S)

@@ -151,7 +151,7 @@ class Swarm:
         return self.fitted(replace(flow, as_rows=has_rows and rng.random() < 0.5))
 
     def value(self, kinds):
-        if self.scope.libraries and self.rng.random() < 0.3:
+        if self.scope.libraries and self.rng.random() < 0.5:
             return self.rng.choice(self.scope.libraries)
         return self.rng.choice(FLAT_ARRAYS if self.rng.random() < self.array_share else list(kinds))
 
@@ -175,7 +175,8 @@ class Swarm:
             value = rng.choice(["pair", "nested pairs"])
         else:
             kinds = values.NUMERIC | values.SUMMABLE if op == "sum" else values.NUMERIC
-            value = {"fold": "ints", "union": "set"}.get(op) or self.value(kinds)
+            rare = ["uneven layers", "flags", "Counter"] if op == "sum" and rng.random() < 0.15 else []
+            value = {"fold": "ints", "union": "set"}.get(op) or (rng.choice(rare) if rare else self.value(kinds))
         may_mix = value in FLAT_ARRAYS and op != "fold"
         odd_value = rng.choice(["absent", "float", "int", *FLAT_ARRAYS]) if may_mix else "absent"
         return replace(flow, op=op, value=value, odd=self.odd(), odd_value=odd_value)

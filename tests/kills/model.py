@@ -43,7 +43,7 @@ def results_of(program, seed, start, calls):
                 if ins and task in replicas:
                     state.mix(values.digest(replicas[task]))
                 if ins and program.styles[stage] == "random":
-                    state.mix(rngs[task].integers(values.PRIME))
+                    state.mix(rngs[task].integers(values.PRIME), rngs[task].integers(7))
             for flow in program.sent(epoch):
                 if flow.put_at == stage:
                     for task, arrived in deliveries(flow, states).items():

@@ -26,6 +26,7 @@ LOW_THRESHOLDS = {
     "REAPED_BYTES": (4096,),
     "KEPT_BYTES": (8192,),
     "BESIDE_BYTES": (16, 512),
+    "READ_AHEAD_BYTES": (0, 20_000),
     "FRAMES": (2, 5),
     "FRAGMENTS": (32, 64),
     "RECEIPTS": (4,),
@@ -161,6 +162,10 @@ class Job:
     thresholds: dict = field(default_factory=dict)
     failures: Failures | None = None
 
+    @property
+    def status(self):
+        return max(self.shutdowns.values(), default=0)
+
 
 @dataclass(frozen=True)
 class Launch:
@@ -198,7 +203,7 @@ def features(launch, job):
 def without_kills(seed, placements=2, programs=PROGRAMS_PER_SEED):
     """Return a launch for each placement of some programs. Every other launch is over TCP."""
     rng = random.Random(f"{seed} without kills")
-    libraries = (rng.choice(list(values.OF_LIBRARIES)),) if seed % 8 == 7 else ()
+    libraries = (list(values.OF_LIBRARIES)[seed // 6 % len(values.OF_LIBRARIES)],) if seed % 6 == 5 else ()
     jobs = []
     while programs:
         count = min(programs, rng.choice([1, 10, 30, 40]))
@@ -212,7 +217,11 @@ def without_kills(seed, placements=2, programs=PROGRAMS_PER_SEED):
     for placement in range(placements):
         ranks, per_host = rng.choice([(2, 1), (2, 2), (3, 1), (3, 3), (4, 1), (4, 2), (4, 4), (5, 2), (6, 3)])
         network = rng.choice(["shared memory", "shared memory", "UCX"]) if placement % 2 else "TCP"
+        if seed % 10 == 9 and placement == 1:
+            ranks = per_host = 1
         placed = tuple(_placed(rng, job, rng.randrange(min(3, -(-ranks // per_host)))) for job in jobs)
+        if ranks == 1:  # one process does not retry
+            placed = tuple(replace(job, errors=()) for job in placed)
         launches.append(Launch(placed, ranks, per_host, network, _low_limits(rng, network)))
     return launches
 

@@ -78,11 +78,10 @@ def run(number, job):
         def observe(config, site, directory, probe=install.probe):
             note("rank", site.rank)
             probe(config, site, directory)
-            if job.failures:  # other jobs run without a hook, as those of users do
-                trace.hook = Observer(job, site.rank, directory)
-                if how := dict(job.failures.late).get(site.rank):
-                    change(probes.RankControl, next_decision=probes.RankControl.next_decision)
-                    probes.be_late(*how)
+            trace.hook = Observer(job, site.rank, directory)
+            if how := dict(job.failures.late).get(site.rank):
+                change(probes.RankControl, next_decision=probes.RankControl.next_decision)
+                probes.be_late(*how)
 
         change(thresholds, **job.thresholds)
         reload()
@@ -95,7 +94,9 @@ def run(number, job):
             change(import_module("taskgraph.loops.run.scheduler"), SHORTEST_S=0)
             change(pacing, WORK_PER_COST=0)
 
-        options = {"name": f"job{number}", "faults": job.failures.faults if job.failures else ""}
+        options = {"name": f"job{number}"}
+        if job.failures:  # without a fault, there would be no hook
+            options["faults"] = job.failures.faults or "kill rank=0 epoch=1000000"
         return (as_graph if job.kind == "graph" else as_loop).run(job, **options)
 
 
@@ -112,8 +113,9 @@ def main():
         if digests is not None:
             note("results", *digests)
         note("status", status)
-        if status != max(job.shutdowns.values(), default=0):
-            sys.exit(status)
+        if status != job.status:
+            break
+    sys.exit(status)
 
 
 NOTES = []

@@ -3,11 +3,13 @@
 import os
 import pickle
 import re
+import select
 import shutil
 import tempfile
+import time
 import uuid
 from collections import Counter
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -75,12 +77,13 @@ class Notes:
         self.directory, self.texts = directory, [path.read_text() for path in directory.glob("notes.*")]
 
     def all(self, word, texts=None):
-        return re.findall(rf"^{word} (.*)", "".join(texts or self.texts), re.MULTILINE)
+        return re.findall(rf"^{word} (.*)", "".join(self.texts if texts is None else texts), re.MULTILINE)
 
     @property
     def dead(self):
-        """The ranks that have begun the job, and have not returned from it."""
-        return {int(rank) for text in self.texts if "status" not in text for rank in self.all("rank", [text])}
+        """The ranks that have begun the job, and have not returned from it. Without failures, each is -1."""
+        unfinished = [text for text in self.texts if not self.all("status", [text])]
+        return {int(rank) for text in unfinished for rank in self.all("rank", [text]) or [-1]}
 
     def lines_of(self, name):
         return (self.directory / name).read_text().splitlines() if (self.directory / name).exists() else []
@@ -99,10 +102,18 @@ def start(launch, jobs, directory, limit_s):
     env |= network.env | {name: str(value) for name, value in launch.limits.items()}
     command = mpirun.command(launch.ranks, ["-m", "tests.kills.rank", "jobs.pickle"], flags=network.options)
     with RunningJob([*network.prefix, *command], env, home, directory) as running:
-        begun = 0
-        while not running.wait(limit_s) and begun < (now := len(list(directory.glob("*/notes.*")))):
-            begun = now
+        wait_while_jobs_begin(running, directory, limit_s)
         return running.finish(0.1, settle_s=30)
+
+
+def wait_while_jobs_begin(running, directory, limit_s):
+    """Wait until a launch has ended, or has begun no job for `limit_s` seconds."""
+    with open(os.pidfd_open(running.pid)) as ending:
+        begun, since = 0, time.monotonic()
+        while not select.select([ending], [], [], 3)[0] and time.monotonic() < since + limit_s:
+            running.wait(0.001)  # this notes its shared memory, which costs too much to do it more often
+            if begun < (now := len(list(directory.glob("*/notes.*")))):
+                begun, since = now, time.monotonic()
 
 
 def is_excused(job, output):
@@ -114,7 +125,7 @@ def is_excused(job, output):
 
 def problem_of(job, notes, output):
     """Return what is wrong with a job that has ended, or an empty text."""
-    if set(notes.all("status")) != {str(max(job.shutdowns.values(), default=0))} or not notes.all("results"):
+    if set(notes.all("status")) != {str(job.status)} or not notes.all("results"):
         return "has failed"
     if notes.dead - set(job.failures.victims if job.failures else ()):
         return "has lost a rank that was not killed"
@@ -174,14 +185,14 @@ def judge(outcome, jobs, directory, done):
         outcome.deaths.append(len(notes.dead))
         if notes.dead:
             outcome.met.update({*notes.all("path"), *plans.features(outcome.launch, job)})
-    if done.status:
+    if done.status != job.status:
         outcome.problem = f"is right, but mpirun has the status {done.status}"
     return {}
 
 
 def play_all(launches, at_a_time=2, limit_s=LIMIT_S):
     """Yield the outcome of each launch."""
-    with ProcessPoolExecutor(at_a_time) as pool:
+    with ThreadPoolExecutor(at_a_time) as pool:
         try:
             yield from pool.map(play, launches, [limit_s] * len(launches))
         finally:
