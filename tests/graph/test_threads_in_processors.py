@@ -183,3 +183,23 @@ def test_a_slice_arrives_in_the_memory_order_of_its_array(ranks, call, array):
     got, plain = [], array.copy(order="K")
     assert run(sends, receives, ranks=ranks) == 0
     assert [(value.tolist(), value.strides) for value in got] == [(plain.tolist(), plain.strides)] * 2
+
+
+@on_any_ranks
+@pytest.mark.parametrize("call", [lambda put, value: put(value), in_thread], ids=["main thread", "other thread"])
+def test_so_does_an_item_of_a_scatter_or_an_exchange(ranks, call):
+    def sends(ctx, epoch):
+        def put(ins, outs):
+            for out, value in zip(outs, [[FORTRAN[1:]], {1: FORTRAN[1:]}], strict=True):
+                call(out.put, value)
+
+        ctx.compose(put, outs=[ctx.scatter("s", among=[1]), ctx.exchange("e")])
+        ctx.compose(lambda ins, outs: None, ins=ctx.exchange("e"))
+
+    def receives(ctx, epoch):
+        ctx.compose(lambda ins, outs: outs[0].put({}), outs=ctx.exchange("e"))
+        ctx.compose(get_into(got), ins=[ctx.scatter("s", among=[1]), ctx.exchange("e")])
+
+    got, plain = [], FORTRAN[1:].copy(order="K")
+    assert run(sends, receives, ranks=ranks) == 0
+    assert [(value.tolist(), value.strides) for value in (got[0], got[1][0])] == [(plain.tolist(), plain.strides)] * 2

@@ -303,6 +303,7 @@ cdef class OutboundChannel:
         """Send a value from the runner's thread. If it `is_ours`, it is a large array that nothing else refers to."""
         if type(value) is not ndarray:
             self.check_type(value)
+            value = with_fortran_items(value, self.id)
         elif is_fortran_slice(<ndarray>value):
             if not copy and not delay_of(self.id):
                 self.epoch.lend(value)
@@ -326,6 +327,7 @@ cdef class OutboundChannel:
                 epoch.lend(value)
             if type(value) is ndarray and is_fortran_slice(<ndarray>value):
                 value = cnp.PyArray_NewCopy(<ndarray>value, cnp.NPY_FORTRANORDER)
+            value = with_fortran_items(value, self.id)
             if copy or not is_dense(value):
                 value = self.preserved(value)
             epoch.deferred.append((self, value, copy))
@@ -384,6 +386,25 @@ cdef inline bint is_temporary(ndarray array, Py_ssize_t references) noexcept:
     """
     return (cnp.PyArray_NBYTES(array) > PIECEWISE_BYTES and Py_REFCNT(array) == references
             and cnp.PyArray_CHKFLAGS(array, cnp.NPY_ARRAY_OWNDATA) and is_plain(array) and is_given_away(array))
+
+
+cdef object with_fortran_items(object value, id):
+    """Close the gaps of the Fortran slices among the items of a scatter or an exchange, which arrive one by one."""
+    cdef bint is_dict = isinstance(value, dict)
+    if not is_dict and not isinstance(value, (list, tuple)):
+        return value
+    for item in value.values() if is_dict else value:
+        if type(item) is ndarray and is_fortran_slice(<ndarray>item):
+            break
+    else:
+        return value
+    if getattr(id, "kind", None) not in ("scatter", "reduce_scatter", "exchange"):
+        return value
+    items = [
+        item.copy("F") if type(item) is ndarray and is_fortran_slice(<ndarray>item) else item
+        for item in (value.values() if is_dict else value)
+    ]
+    return dict(zip(value, items)) if is_dict else items
 
 
 cdef inline bint is_fortran_slice(ndarray array) noexcept:
