@@ -52,8 +52,8 @@ class LoopTask(Runner, Task):
 
     @property
     def has_looped(self) -> bool:
-        """Whether this task has begun a loop over ``comm.steps``, or the job has had a boundary."""
-        return self._replay.num_loops > 0 or self._epoch > 0
+        """Whether this task has begun a loop over ``comm.steps``, or may have: a restored one need not show that."""
+        return self._replay.num_loops > 0 or self._epoch > 0 or self._replay.then.has_returned
 
     @property
     def is_replaying(self) -> bool:

@@ -321,3 +321,24 @@ def test_standard_input_is_given_again_before_the_loop_and_refused_within_it(in_
         assert done.stdout == "['a', 0, 0, 0] b\n", done
     else:
         assert "the standard input cannot be read again after a failure" in done.stderr, done
+
+
+ENDS_AT_ONCE = """
+    import taskgraph as tg
+
+    def program(comm):
+        sums = []
+        for step in comm.steps(3):
+            sums.append(comm.allreduce(step))
+        return sums
+
+    if result := tg.run(program, tasks=2, backups=1, faults="kill rank=1 step=2+ phase=commit.received"):
+        print(result)
+"""
+
+
+@pytest.mark.soak
+def test_a_loop_that_has_ended_before_a_recovery_counts_as_protected(mpirun):
+    done = mpirun.run(ENDS_AT_ONCE, ranks=3, ulfm=True, env={"TASKGRAPH_RANKS_PER_HOST": "1"})
+    assert done.stdout == "[0, 2, 4]\n" and "1 failure survived" in done.stderr, done
+    assert "NOT PROTECTED" not in done.stderr, done
