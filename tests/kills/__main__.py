@@ -121,6 +121,8 @@ def main():
     counts = series.coverage(outcomes.values()) if must_cover else {}
     for name, count in counts.items():
         print(f"{count:6}  {name}")
+    if must_cover:
+        print("These cover the same, for SEEDS in test_random_kills.py:", *series.few_that_cover(outcomes))
     deaths = [count for outcome in outcomes.values() for count in outcome.deaths]
     relaunches = sum(outcome.relaunches for outcome in outcomes.values())
     print(

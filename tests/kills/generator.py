@@ -13,6 +13,13 @@ TAGS = (0, 1, 7, -3, 1 << 40, "a", "halo", ("edge", 1), (2, 3))
 PUTS = ("plain", "overwrite", "lend", "temporary")
 GETS = ("read", "change", "keep", "share", "twice")
 STYLES = ("plain",) * 15 + ("threads", "threads", "COMM_SELF", "slow", "random")
+CHANGES = (
+    *[("group",)] * 5,
+    *[(name,) for name in ("root", "tag", "delay", "size")],
+    ("put_at", "get_at"),
+    ("value", "op", "odd", "odd_value", "as_rows"),
+)
+"""The fields of a flow that may differ between two graphs of a program."""
 FLAT_ARRAYS = ("ints", "floats", "float32")
 
 SHORT, MEDIUM, LONG = (1, 3, 60, 200), (1, 130, 490, 510, 900, 2100, 4096), (3, 2100, 9000, 33_000, 70_000)
@@ -42,7 +49,7 @@ def draw(rng, scope, epochs):
     tasks = range(scope.tasks)
     swarm = Swarm(rng, scope)
     graphs = [swarm.graph([swarm.flow() for _ in range(rng.choice([1, 2, 3, 4, 6]))])]
-    for _ in range(rng.choice([0, 1, 1, 2, 3, epochs - 1])):
+    for _ in range(rng.choice([0, 1, 1, 1, 2, 2, 3, epochs - 1])):
         graphs.append(swarm.variant(rng.choice(graphs)))
     period = rng.choice([1, 1, 2, None])
     schedule = [(epoch // period if period else rng.randrange(99)) % len(graphs) for epoch in range(epochs)]
@@ -86,10 +93,13 @@ class Swarm:
     def __init__(self, rng, scope):
         self.rng, self.scope, self.everyone = rng, scope, tuple(range(scope.tasks))
         own = "scan" if scope.is_loop else "reduce_scatter"
-        self.kinds = some(rng, (*CHANNELS, "fan-out", *COLLECTIVES, "allreduce", own), 8 if scope.is_loop else 5)
+        self.kinds = some(
+            rng, (*CHANNELS, "fan-out", "fan-out", *COLLECTIVES, "allreduce", own), 8 if scope.is_loop else 5
+        )
         self.puts, self.gets, self.tags = some(rng, PUTS, 3), some(rng, GETS, 3), some(rng, TAGS, 5)
         self.delays = (0,) if scope.is_loop else rng.choice([(0,), (0,), (0, 0, 1), (0, 1, 2, 3), (2,)])
         self.sharers = self.group() if not scope.is_loop and rng.random() < 0.3 else ()
+        self.changes, self.sizes = some(rng, CHANGES, 3), [*some(rng, scope.sizes, 3), scope.sizes[-1]]
         self.array_share = rng.choice([0.2, 0.5, 0.9])
 
     def group(self):
@@ -122,11 +132,9 @@ class Swarm:
     def changed(self, flow):
         rng, other = self.rng, self.flow(flow.kind)
         toggled = tuple(sorted({*flow.group} ^ {rng.choice(self.everyone)}))
-        if toggled and not self.scope.is_loop and rng.random() < 0.3:
-            return self.fitted(replace(flow, group=toggled))
-        content = ("value", "op", "odd", "odd_value", "as_rows")
-        names = rng.choice([["group"], ["root"], ["tag"], ["delay"], ["size"], ["put_at", "get_at"], content])
-        return self.fitted(replace(flow, **{name: getattr(other, name) for name in names}))
+        if toggled and not self.scope.is_loop and rng.random() < 0.6:
+            other = replace(other, group=toggled)
+        return self.fitted(replace(flow, **{name: getattr(other, name) for name in rng.choice(self.changes)}))
 
     def flow(self, kind=None):
         rng = self.rng
@@ -138,7 +146,7 @@ class Swarm:
             root=rng.choice(self.everyone),
             tag=rng.choice(self.tags),
             delay=rng.choice(self.delays),
-            size=rng.choice(self.scope.sizes),
+            size=rng.choice(self.sizes),
             put_at=rng.choice([0, 0, 0, 1, 2, 3]),
             get_at=rng.randrange(STAGES),
             put=rng.choice(self.puts),

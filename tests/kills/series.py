@@ -212,3 +212,15 @@ def coverage(outcomes):
     wanted = all_paths().union(*(plans.features(launch, job) for launch in launches for job in launch.jobs))
     counts = sum((outcome.met for outcome in outcomes), Counter())
     return {name: counts[name] for name in sorted(wanted)}
+
+
+def few_that_cover(outcomes):
+    """Return the names of few outcomes that have met everything twice between them, as far as all of them have."""
+    missing, chosen = Counter(dict.fromkeys(coverage(outcomes.values()), 2)), []
+    while len(chosen) < len(outcomes):
+        gains = {name: (one.met & missing).total() for name, one in outcomes.items() if name not in chosen}
+        if not gains[best := max(gains, key=gains.get)]:
+            break
+        chosen.append(best)
+        missing -= outcomes[best].met
+    return chosen
