@@ -11,6 +11,8 @@
 # make pictures      the pictures of the manual, from real jobs; needs Chromium
 # make soak-test     the long series and additional cases, which `make test-all` leaves out. PART=3: one of its 32 parts
 # make kills-test    2,000 random programs without failures, 400 with kills, and 40 large ones with kills; needs 20 GB
+# make branches-test the branches of the compiled engine that random programs miss; tests/kills/branches.toml must list them
+# make asan-test     random programs, with and without kills, under AddressSanitizer; needs gcc
 # make torch-test    of both kinds, only the tests with PyTorch
 # make libraries-test  all of its parts, which are targets too:
 #     adapters-test    the adapters of RDKit, igraph, LightGBM, pint, zarr and xarray
@@ -89,7 +91,7 @@ PYTEST := python -m pytest -W error -n $(JOBS) --dist loadfile -p tests.helpers.
 # Each process builds a cluster of its own, in which the tests mostly wait.
 LAB_TESTS := python -m pytest -W error -n $(JOBS)
 
-.PHONY: build help demo test test-rest test-all lint types tests soak-test kills-test torch-test libraries-test gpu-test cluster-test scale-test \
+.PHONY: build help demo test test-rest test-all lint types tests soak-test kills-test branches-test asan-test torch-test libraries-test gpu-test cluster-test scale-test \
     slurm-test nfs-test verbs-test open-mpi-6-test mpich-cluster-test kubernetes-test pythons-test etcd-test wheels wheel-test browser-test docs pictures constraints clean
 
 build: $(VENV)/.compiled
@@ -152,6 +154,16 @@ kills-test: build $(VENV)/.torch
 	python -m tests.kills --programs 2000 --placements 4
 	python -m tests.kills --kills 400
 	python -m tests.kills --kills 40 --large --limit 400
+
+branches-test: build $(VENV)/.torch
+	python buildsystem/build_variant.py branches build/branches
+	cd build/branches && export PYTHONPATH=$$PWD && python -m tests.kills --programs 2000 --kills 150 && python -m tests.kills.branches
+
+# Python and MPI are not built with the sanitizer, so it has to be loaded first. They also keep memory until they exit.
+asan-test: build $(VENV)/.torch
+	python buildsystem/build_variant.py asan build/asan
+	cd build/asan && LD_PRELOAD="$$(gcc -print-file-name=libasan.so) $$(gcc -print-file-name=libstdc++.so)" PYTHONMALLOC=malloc \
+	    ASAN_OPTIONS=detect_leaks=0:verify_asan_link_order=0 python -m tests.kills --programs 200 --kills 30 --limit 600
 
 torch-test: build $(VENV)/.torch
 	$(PYTEST) -m '' -k 'train or torch or tensors or devices or loaders'

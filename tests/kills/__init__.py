@@ -12,5 +12,6 @@
 `rank`         the script of a launch
 `series`       starts launches, judges their jobs, and counts what these have met
 `shrink`       makes a failing launch as small as it can
+`branches`     checks that the series, or a named test, takes each branch of the compiled engine
 =============  =========================================================================================================
 """
