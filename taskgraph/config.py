@@ -132,8 +132,9 @@ class Config:
     # Graphs
     epochs: Annotated[int | None, takes.integer(1, 2**62), ProgramKind.GRAPH] = None
     """The number of epochs; by default, run until `shutdown`."""
-    balance: Annotated[int, takes.FLAG, ProgramKind.GRAPH] = 0
-    """[Move tasks](placement.md#balancing) to balance the measured load."""
+    balance: Annotated[int | None, takes.FLAG, ProgramKind.GRAPH] = None
+    """[Move tasks](placement.md#balancing) away from busy ranks and slow hosts. By default, tasks move only
+    [to idle ranks after a loss](placement.md#spare-ranks), and with `False` never."""
     lookahead: Annotated[int, takes.integer(0, 1_000_000), ProgramKind.GRAPH] = 0
     """How many epochs a rank may [run ahead](running-ahead.md) of the slowest. Values above 127 have no further
     effect."""
@@ -319,6 +320,11 @@ class Config:
             raise UsageError(f"etcd_user={self.etcd_user!r} has no password: set {PREFIX}ETCD_PASSWORD_FILE")
         if not self.etcd and (self.etcd_user or self.etcd_ca):
             raise UsageError("etcd_user and etcd_ca apply only to your own etcd: list its endpoints in etcd=")
+
+    @property
+    def moves_tasks(self) -> bool:
+        """Whether tasks may move without a death, at least to idle ranks after one."""
+        return self.needs.has_movable_tasks and self.balance != 0
 
     @property
     def snapshot_grid(self) -> int | None:

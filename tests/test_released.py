@@ -21,7 +21,10 @@ from tests.released.interface import interface
 SAMPLES = sorted((path.parent.name, path.stem) for path in samples.HERE.glob("*/*.json") if path.stem != "sharded")
 ESSENTIAL = [("fa7803d", "graph"), ("fa7803d", "variables")]
 WITH_TORCH = [sample for sample in SAMPLES if imports_torch(samples.HERE / "programs" / f"{sample[1]}.py")]
-OTHER_DEFAULTS = {"option protect_every = 1": "option protect_every = None"}
+OTHER_DEFAULTS = {
+    "option protect_every = 1": "option protect_every = None",
+    "option balance = 0": "option balance = None",
+}
 """Defaults that have changed without changing the result of any program."""
 GRAPHS = [release for release, program in SAMPLES if program == "graph"]
 

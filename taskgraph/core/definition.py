@@ -189,10 +189,8 @@ class UserTasks(Protocol):
     """What the engine needs to run tasks whose `init` and `set_epoch` are user code.
 
     It offers such tasks collectives and delays, checks their graphs, retries their exceptions, and gathers their
-    results. It times them if `have_load` says that their times tell how to balance them.
+    results.
     """
-
-    have_load: bool
 
     def audit(self) -> Audit | None:
         """Return what looks for unprotected state on a rank, or None if the tasks can have none."""

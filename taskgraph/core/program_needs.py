@@ -25,6 +25,8 @@ class ProgramNeeds:
         accepts that with ``resume="changed"``.
     declines_replacement
         Whether the job keeps its remaining ranks after a death, since they have work under way that no snapshot holds.
+    has_movable_tasks
+        Whether the times of the tasks tell how to balance them, so that they may move to other ranks without a death.
     returns_from_exit
         Whether ``exit`` alone makes the results of a final state. Otherwise the program runs on from there, and ends
         again by itself.
@@ -35,9 +37,12 @@ class ProgramNeeds:
     saves_process: bool = False
     takes_other_task_count: Literal["never", "if changed", "always"] = "never"
     declines_replacement: bool = False
+    has_movable_tasks: bool = True
     returns_from_exit: bool = True
 
 
 OF_GRAPHS = ProgramNeeds()
-OF_RUN = ProgramNeeds(saves_process=True, returns_from_exit=False)
-OF_STEPS = ProgramNeeds(recovers_in_place=False, calls_engine=True, saves_process=True, returns_from_exit=False)
+OF_RUN = ProgramNeeds(saves_process=True, has_movable_tasks=False, returns_from_exit=False)
+OF_STEPS = ProgramNeeds(
+    recovers_in_place=False, calls_engine=True, saves_process=True, has_movable_tasks=False, returns_from_exit=False
+)

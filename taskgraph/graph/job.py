@@ -287,7 +287,6 @@ class GraphDefinition(JobDefinition):
     """One run of a `Job`, as the engine sees it. It is also its own `UserTasks`."""
 
     codec = GraphCodec
-    have_load = True
 
     def __init__(self, job: Job, build: Callable[[TaskId], object]) -> None:
         job._encoded, job._results, job._is_main = None, None, False

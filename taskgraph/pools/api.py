@@ -179,7 +179,10 @@ class _PoolJob(Job):
         )
         if self.config.check is not None:
             raise UsageError("'taskgraph check' compares saved variables, and a pool has none: use 'taskgraph chaos'")
-        needs = ProgramNeeds(declines_replacement=True, takes_other_task_count="always", returns_from_exit=False)
+        # The tasks only stand for the ranks, which share the calls by themselves.
+        needs = ProgramNeeds(
+            declines_replacement=True, takes_other_task_count="always", has_movable_tasks=False, returns_from_exit=False
+        )
         self.config = replace(self.config, epochs=None, code_version=None, needs=needs)  # its keys judge edits
 
     def run_inline(self, program: PoolProgram, books: Bookkeeper) -> Any:

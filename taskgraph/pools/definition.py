@@ -37,8 +37,6 @@ _STATE = "recorded results"
 class PoolDefinition(GraphDefinition):
     """One run of a pool. `rank` is None under plain ``python``."""
 
-    have_load = False  # the tasks only stand for the ranks, which share the calls by themselves
-
     def __init__(
         self,
         job: Job,

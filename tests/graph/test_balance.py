@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import ast
 import re
 import subprocess
 import sys
+import textwrap
 import threading
 from collections import Counter
 from functools import cache
@@ -15,6 +17,7 @@ import pytest
 
 import taskgraph as tg
 from taskgraph.core.record.format import decode
+from tests.helpers.supervised import supervised
 
 PROGRAM = Path(__file__).parents[1] / "programs" / "lopsided.py"
 EPOCHS, MS = 60, 25
@@ -93,6 +96,92 @@ def test_weights_count_when_the_tasks_of_a_dead_rank_are_shared_out(mpirun):
     done = mpirun.run(PROGRAM, ranks=3, args=[EPOCHS, 0, "weighted=1"], env={"TASKGRAPH_FAULTS": "kill rank=0 epoch=9"})
     assert (done.status, sorted(set(done.stdout.splitlines()))) == (0, undisturbed()), done
     assert slow_tasks_by_rank(done) == [2, 2] and "A process now has more work" in done.stderr, done
+
+
+SPARE = HOSTS | {"TASKGRAPH_BACKUPS": "1", "TASKGRAPH_FAULTS": "kill rank=0 epoch=3"}
+SLEEPERS = """
+    import os, sys, time
+    import numpy as np
+    import taskgraph as tg
+
+    epochs, slow_from = int(sys.argv[1]), int(sys.argv[2])
+
+    class Cell(tg.Task):
+        def init(self, framework):
+            self.u = framework.protect("u", np.full(3, framework.task_id))
+            self.carried = np.zeros(1)
+
+        def set_epoch(self, ctx, epoch):
+            ctx.compose(self.send, outs=ctx.outbound((ctx.task_id + 1) % 3, "u"))
+            ctx.compose(self.add, ins=ctx.inbound((ctx.task_id - 1) % 3, "u"))
+
+        def send(self, ins, outs):
+            is_slow = os.environ["OMPI_COMM_WORLD_RANK"] == "1" and self.ctx.epoch >= slow_from
+            time.sleep(0.2 if is_slow else 0.05)
+            outs[0].put(self.u)
+
+        def add(self, ins, outs):
+            self.u[:] = (3 * self.u + ins[0].get()) % 1009
+            if "CARELESS" in os.environ:
+                self.carried += 1
+                self.u += self.carried < 0
+
+        def exit(self):
+            return int(self.u[0]), int(os.environ["OMPI_COMM_WORLD_RANK"])
+
+    job = tg.Job("cells", num_tasks=3, epochs=epochs, place=lambda task, ranks: task)
+    job.set_task_builder(lambda task_id: Cell())
+    status = job.start()
+    if job.is_main:
+        print(job.results)
+    sys.exit(status)
+"""
+
+
+def final_ranks(done, epochs):
+    """Return the rank on which each task of `SLEEPERS` has ended, if the result is that of plain Python."""
+    u = [0, 1, 2]
+    for _ in range(epochs):
+        u = [(3 * u[task] + u[task - 1]) % 1009 for task in range(3)]
+    assert done.status == 0, done
+    values, ranks = zip(*ast.literal_eval(done.stdout), strict=True)
+    assert list(values) == u, done
+    return list(ranks)
+
+
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize("env", [{}, {"TASKGRAPH_WATCH": "0"}, {"TASKGRAPH_LOOKAHEAD": "4"}], ids=str)
+def test_an_idle_rank_on_another_host_relieves_the_rank_that_has_taken_over(mpirun, env):
+    done = mpirun.run(SLEEPERS, ranks=4, args=[70, 70], env=SPARE | env)
+    assert final_ranks(done, 70) == [3, 1, 2], done
+    assert "rank 1 takes over task 0" in done.stderr and "Tasks will move to idle rank 3" in done.stderr
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("env", "why"), [({"TASKGRAPH_BALANCE": "0"}, "of balance=False"), ({"CARELESS": ""}, "the job is NOT PROTECTED")]
+)
+def test_the_message_of_a_loss_says_why_an_idle_rank_stays_idle(mpirun, env, why):
+    done = mpirun.run(SLEEPERS, ranks=4, args=[70, 70], env=SPARE | env | {"TASKGRAPH_FAULTS": "kill rank=0 epoch=9"})
+    assert final_ranks(done, 70) == [1, 1, 2] and f"No task moves to idle rank 3, because {why}" in done.stderr, done
+
+
+@pytest.mark.soak
+def test_taskgraph_run_replaces_no_ranks_if_a_move_restores_the_speed(tmp_path):
+    (tmp_path / "cells.py").write_text(textwrap.dedent(SLEEPERS))
+    with supervised(["400", "400"], ranks=4, program=tmp_path / "cells.py", env=SPARE) as job:
+        done = job.finish(200)
+    assert final_ranks(done, 400) == [3, 1, 2] and "new ranks" not in done.stderr, done
+
+
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize(("env", "ranks"), [(BALANCE, [0, 3, 2]), ({}, [0, 1, 2])], ids=["balance", "default"])
+def test_a_slow_host_is_named_and_left_if_the_user_allows_that(mpirun, env, ranks):
+    done = mpirun.run(SLEEPERS, ranks=4, args=[90, 30], env=HOSTS | env | {"TASKGRAPH_PROGRESS": "auto"})
+    assert final_ranks(done, 90) == ranks, done
+    (line,) = re.findall(r".*the tasks of host \S+\.1 take \S+ times as long as expected.*", done.stderr)
+    assert ("tasks move at epoch" in line, "pass balance=True" in line) == (bool(env), not env)
+    assert "Split" not in done.stderr
 
 
 def groups(ranks: int, num_tasks: int, **options) -> list[list[int]]:

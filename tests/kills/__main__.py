@@ -5,6 +5,7 @@
     python -m tests.kills --programs 2000         without failures, each on several placements
     python -m tests.kills --kills 400             with kills; fails if a path of the engine is never taken
     python -m tests.kills --kills 40 --large      20 to 200 MiB on a rank, and the real limits
+    python -m tests.kills --spares 200            with kills while tasks move to idle ranks
     python -m tests.kills --kills 1 --first 17    one seed again
     python -m tests.kills --repeat FILE           a failing launch that the series has shrunk and saved
     python -m tests.kills --script 17 > drawn.py  one program as an ordinary script, for any launcher
@@ -33,6 +34,7 @@ def parse():
     add("--placements", type=int, default=2, help="on how many placements each of them runs")
     add("--kills", type=int, default=0, help="the least number of programs with kills")
     add("--large", action="store_true", help="give these real sizes and limits")
+    add("--spares", type=int, default=0, help="the least number of programs with kills during moves")
     add("--first", type=int, default=0, help="the first seed")
     add("--jobs", type=int, default=2, help="how many launches run at a time")
     add("--limit", type=float, default=series.LIMIT_S, help="seconds after which a job counts as hung")
@@ -43,8 +45,8 @@ def parse():
     add("--times", type=int, default=3, help="how often a launch is tried when it is shrunk or repeated")
     add("--script", type=int, metavar="SEED", help="print a script")
     options = parser.parse_args()
-    if not (options.programs or options.kills or options.repeat or options.script is not None):
-        parser.error("pass --programs, --kills, --repeat or --script")
+    if not (options.programs or options.kills or options.spares or options.repeat or options.script is not None):
+        parser.error("pass --programs, --kills, --spares, --repeat or --script")
     return options
 
 
@@ -59,6 +61,10 @@ def drawn(options):
     while missing > 0:
         launch = plans.with_kills(seed := next(seeds), is_large=options.large)
         launches[f"{'large' if options.large else 'kills'}-{seed}"], missing = launch, missing - len(launch.jobs)
+    seeds, missing = itertools.count(options.first), options.spares
+    while missing > 0:
+        launch = plans.with_spares(seed := next(seeds))
+        launches[f"spares-{seed}"], missing = launch, missing - len(launch.jobs)
     return launches
 
 
@@ -123,6 +129,8 @@ def main():
         print(f"{count:6}  {name}")
     if must_cover:
         print("These cover the same, for SEEDS in test_random_kills.py:", *series.few_that_cover(outcomes))
+    if moves := sum(outcome.moves for outcome in outcomes.values()):
+        print(f"tasks have moved in {moves} jobs")
     deaths = [count for outcome in outcomes.values() for count in outcome.deaths]
     relaunches = sum(outcome.relaunches for outcome in outcomes.values())
     print(

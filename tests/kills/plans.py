@@ -8,7 +8,7 @@ from collections import Counter
 from dataclasses import dataclass, field, replace
 
 from taskgraph.core.protocol import faults
-from taskgraph.trace import DISK_POINTS
+from taskgraph.trace import DISK_POINTS, PHASES
 from tests.kills import generator, values
 from tests.kills.generator import LONG, MEDIUM, SHORT, Scope
 from tests.kills.program import timeline
@@ -148,6 +148,8 @@ class Job:
         Whether the tasks override ``committed``.
     pace
         Snapshots are taken ``always``, or by their ``cost``. With ``uneven``, some epochs seem to take a second.
+    moves_eagerly
+        Whether tasks move for any gain, after a few epochs however short.
     """
 
     programs: tuple
@@ -159,6 +161,7 @@ class Job:
     errors: tuple = ()
     counts_commits: bool = False
     pace: str = "cost"
+    moves_eagerly: bool = False
     thresholds: dict = field(default_factory=dict)
     failures: Failures | None = None
 
@@ -374,3 +377,42 @@ def _emptied_hosts(drawn, hosts):
         victims |= {fault.rank} if fault.action == "kill" else {rank for rank, one in enumerate(hosts) if one == host}
     dead = Counter(hosts[rank] for rank in victims)
     return sum(count == hosts.count(host) for host, count in dead.items()), victims
+
+
+def with_spares(seed):
+    """Return a launch with idle ranks. A first death makes tasks move there, and a second one comes during the move."""
+    rng = random.Random(f"{seed} with spares")
+    ranks, per_host = rng.choice([(5, 1), (7, 1), (9, 1), (9, 1), (9, 1), (8, 2)])
+    sizes = range(ranks, 4, -2) if per_host == 1 else [ranks]
+    network = rng.choice(["shared memory", "UCX"]) if seed % 2 else "TCP"
+    return Launch(tuple(_job_with_spares(rng, size, per_host) for size in sizes), ranks, per_host, network)
+
+
+def _job_with_spares(rng, ranks, per_host):
+    scope = Scope(rng.randint(3, ranks - 2 * per_host), rng.choice([SHORT, MEDIUM]))
+    program = generator.draw(rng, scope, rng.randint(20, 26))
+    job = _placed(rng, _job(rng, scope, [program]), backups=2)
+    options = {name: value for name, value in job.options.items() if name != "weights"}
+    if "lookahead" in options:
+        options["lookahead"] = rng.choice([1, 4])  # longer strides would leave no time for a move
+    job = replace(job, options=options, places=tuple(range(scope.tasks)), errors=(), moves_eagerly=True)
+    return replace(job, failures=_deaths_in_a_move(rng, scope.tasks, ranks, per_host))
+
+
+def _deaths_in_a_move(rng, tasks, ranks, per_host):
+    """Kill the host of a task whose backup is busy. The move then takes two further generations."""
+    first, epoch = rng.randrange(max(tasks - per_host, 1)), rng.randint(1, 3)
+    emptied = [rank for rank in range(ranks) if rank // per_host == first // per_host]
+    second = rng.choice([rank for rank in (*range(ranks), 0, tasks) if rank not in emptied])  # often root or target
+    during = rng.choice(
+        [
+            {"phase": f"recovery.{rng.choice(PHASES['recovery'][3:])}", "nth": rng.choice([2, 3]), "epoch": epoch},
+            {"phase": f"recovery.{rng.choice(PHASES['recovery'])}", "nth": rng.choice([2, 3]), "epoch": epoch},
+            {"phase": rng.choice(["replicate", "commit"]), "epoch": epoch + rng.randint(3, 6), "or_later": True},
+        ]
+    )
+    drawn = (
+        faults.Fault(action="kill-host", rank=first, epoch=epoch),
+        faults.Fault(action="kill", rank=second, **during),
+    )
+    return Failures("; ".join(map(str, drawn)), victims=tuple(sorted({*emptied, second})))

@@ -18,8 +18,8 @@ from unittest.mock import patch
 
 from taskgraph import thresholds, trace
 from taskgraph._native.thresholds import reload
-from taskgraph.core.engine.worker import pacer
-from taskgraph.core.protocol import faults, pacing
+from taskgraph.core.engine.worker import balancing, pacer, task_timer
+from taskgraph.core.protocol import balance, faults, pacing, slowness
 from taskgraph.core.rank.probes import install
 from taskgraph.core.snapshots.slots import SlotDir
 from tests.kills import as_graph, as_loop, values
@@ -88,6 +88,11 @@ def run(number, job):
         change(trace, hook=None)
         change(install, probe=observe)
         change(faults, may_need_snapshots=lambda text: False)  # or a fault could never hit a late snapshot
+        if job.moves_eagerly:
+            change(task_timer, FIRST_WINDOW_S=0, WINDOW_S=0, _LONG_S=0)
+            change(balance, SAMPLE_S=0, GAIN=1e-9, PAYS=0)
+            change(slowness, PATIENCE_S=0)
+            change(balancing, _REST=0)
         if job.pace == "uneven":
             change(pacer, monotonic=partial(next, accumulate(cycle([0, 0, 0, WORLD_RANK % 2 == 0]))))
         elif job.pace == "always" and job.kind == "run":

@@ -47,6 +47,8 @@ class Outcome:
         The programs of that job whose results are wrong.
     deaths
         The number of ranks that have died in each job that was right.
+    moves
+        In how many of them tasks have moved without a death.
     met
         In how many jobs that have survived a death each path and each feature has occurred.
     """
@@ -58,6 +60,7 @@ class Outcome:
     suspects: list = field(default_factory=list)
     deaths: list = field(default_factory=list)
     relaunches: int = 0
+    moves: int = 0
     seconds: float = 0.0
     met: Counter = field(default_factory=Counter)
 
@@ -183,6 +186,7 @@ def judge(outcome, jobs, directory, done):
         if outcome.problem:
             return {}
         outcome.deaths.append(len(notes.dead))
+        outcome.moves += "tasks move at" in until_next
         if notes.dead:
             outcome.met.update({*notes.all("path"), *plans.features(outcome.launch, job)})
     if done.status != job.status:

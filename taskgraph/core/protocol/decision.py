@@ -39,6 +39,8 @@ class Decision:
         The primary and the backups of each task.
     weights
         The amount of work of each task, as given by the user or measured by the job. Empty if it is not known.
+    taken_over
+        The tasks whose primary has died at some time in this attempt, ascending.
     is_move
         Whether the generation begins without a death (`taskgraph.core.protocol.moves`).
     reason
@@ -100,6 +102,7 @@ class Decision:
     host_of: Mapping[Rank, Host]
     layout: Layout
     weights: tuple[int, ...] = ()
+    taken_over: tuple[TaskId, ...] = ()
     is_move: bool = False
     reason: Reason | None = None
     lookahead: int = 0
@@ -142,6 +145,11 @@ class Decision:
         return not generations_before(self.generation)
 
     @property
+    def idle(self) -> list[Rank]:
+        """The live ranks that run no task."""
+        return [rank for rank in self.live if not self.layout.primaries_of(rank)]
+
+    @property
     def history(self) -> History:
         """The resume boundaries that this decision records, by generation."""
         return {**dict(self.earlier), self.generation: self.boundary}
@@ -164,6 +172,7 @@ class Decision:
                 "ranks": _delta_encode(self.ranks_of.values()),
                 "layout": _encode_runs(self.layout.runs),
                 "weights": counted(self.weights),
+                "taken": _encode_ranges(self.taken_over),
                 "move": self.is_move,
                 "lookahead": self.lookahead,
                 "repeat": self.repeat,
@@ -212,6 +221,7 @@ class Decision:
                 host_of=dict(pairs),
                 layout=Layout(spread(_decode_runs(*read["layout"]))),
                 weights=spread(read["weights"]),
+                taken_over=_decode_ranges(read.get("taken", ())),
                 is_move=bool(read["move"]),
                 lookahead=int(read.get("lookahead", 0)),
                 repeat=Repeat(*map(int, read["repeat"])) if read.get("repeat") else None,

@@ -17,11 +17,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence, Set
 
 from taskgraph.config import Placement
+from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.inventory import NO_END
 from taskgraph.core.protocol.placement import Layout, relocate
 from taskgraph.core.protocol.reasons import Rebalance
-from taskgraph.core.protocol.task_ranges import runs, spread
-from taskgraph.ids import Epoch, Host, Rank
+from taskgraph.core.protocol.task_ranges import runs, spread, tasks_of
+from taskgraph.core.protocol.weights import heaviest_load, onto_idle
+from taskgraph.ids import Epoch, Host, Rank, TaskId
 
 
 def has_snapshot(host: Host, holding: Set[Host]) -> bool:
@@ -66,6 +68,25 @@ def moved(
     # The old primary is listed last, so it becomes a backup only if the task would otherwise have too few.
     promoted = ((len(tasks), tuple(dict.fromkeys((rank, *old[1:], old[0])))) for tasks, (old, rank) in changes)
     return relocate(Layout(spread(promoted)), host_of, holders, backups, placement)
+
+
+def taken_over(before: Decision, host_of: Mapping[Rank, Host]) -> tuple[TaskId, ...]:
+    """Return `Decision.taken_over` for the generation after `before`, in which the ranks of `host_of` are alive."""
+    orphans = tasks_of(tasks for tasks, ranks in before.layout.runs if ranks[0] not in host_of)
+    return tuple(sorted({*before.taken_over, *orphans}))
+
+
+def expected_relief(decision: Decision) -> tuple[Rank, ...] | None:
+    """Return the rank of each task once idle ranks have relieved those that have taken tasks over, or None if none can.
+
+    Every rank can tell this from the decision. The move itself is planned from measured times (`balance.Judge`).
+    """
+    if not (decision.taken_over and decision.idle) or decision.warning:  # a warning means that the hosts lack memory
+        return None
+    primaries = decision.layout.primaries
+    weights = decision.weights or (1,) * len(primaries)
+    after = onto_idle(primaries, weights, decision.taken_over, decision.idle)
+    return after if heaviest_load(after, weights) < heaviest_load(primaries, weights) else None
 
 
 def _with_backup(replicas: tuple[Rank, ...], rank: Rank, host_of: Mapping[Rank, Host]) -> tuple[Rank, ...]:

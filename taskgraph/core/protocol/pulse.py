@@ -111,6 +111,8 @@ class Pulse:
         What this kind of program requires of the engine and the supervisor.
     has_copies
         Whether each task has a backup on another host.
+    load_after_move
+        The load that the job will have once idle ranks have taken tasks over, or None if no such move is ahead.
     expects_end
         Whether the job has just recovered in place from a death, but under a launcher that does not survive deaths. The
         launcher is then about to end the attempt because of the same death.
@@ -127,6 +129,7 @@ class Pulse:
     ranks_per_worker: int = 1
     needs: ProgramNeeds = OF_GRAPHS
     has_copies: bool = False
+    load_after_move: int | None = None
     expects_end: bool = False
 
     @property

@@ -34,7 +34,7 @@ from taskgraph.core.protocol.fitting import Fitted, NoRoom, fitted
 from taskgraph.core.protocol.history import History, current_of, in_current_history, still_true
 from taskgraph.core.protocol.inventory import NO_END, CommitPoint, HostInventory, SnapshotRange
 from taskgraph.core.protocol.memory import Footprint
-from taskgraph.core.protocol.moves import is_ready, may_move, moved, oldest_for_move
+from taskgraph.core.protocol.moves import is_ready, may_move, moved, oldest_for_move, taken_over
 from taskgraph.core.protocol.placement import Layout, relocate
 from taskgraph.core.protocol.reasons import Disagreement, Reason, Rebalance, ReplayRun, Retry, Shorten
 from taskgraph.core.protocol.snapshot_plan import ON_DISK
@@ -376,7 +376,7 @@ def decide(
         if isinstance(after, Fitted) and not after.warning and after.layout.primaries == wanted.primaries:
             placed, found = after, for_move
         elif isinstance(placed, Fitted):
-            placed = placed._replace(warning="balance=True moves no task, because the hosts have no room for that")
+            placed = placed._replace(warning="no task moves to another rank, because the hosts have no room for that")
     if isinstance(placed, NoRoom):
         return _ending_without_space(before, placed, can_resume=has_store or checkpoint is not None)
     assert found.boundary is not None
@@ -385,6 +385,7 @@ def decide(
         host_of=host_of,
         layout=placed.layout,
         weights=weights,
+        taken_over=taken_over(before, host_of),
         is_move=not newly_dead,
         reason=reason,
         lookahead=reason.lookahead if isinstance(reason, Shorten) else before.lookahead,

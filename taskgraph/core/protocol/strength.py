@@ -9,7 +9,8 @@ slots that it is meant to have. *Spare* hosts are held in reserve to restore tha
    so the ranks on the other hosts keep their numbers, and their snapshots need not move.
 3. A host on which ranks have died `SUSPECT` times is excluded, if the other hosts have enough slots and hold copies of
    its snapshots.
-4. A job is relaunched on more ranks if that would save more time on the remaining steps than the launch takes.
+4. A job is relaunched on more ranks if that would save more time on the remaining steps than the launch takes. It
+   is not if moving tasks to its idle ranks gains as much.
 """
 
 from __future__ import annotations
@@ -173,4 +174,4 @@ def gain_s(pulse: Pulse, load: int, *, trusts_model: bool) -> float:
     then_s = ledger.step_s * load / ledger.best_load
     # If the total number of steps is unknown, guess that as many remain as have been done.
     left = pulse.steps_left if pulse.steps_left is not None else ledger.steps or 0
-    return max(left * (now_s - then_s), 0.0) if load < ledger.load else 0.0
+    return max(left * (now_s - then_s), 0.0) if load < min(ledger.load, pulse.load_after_move or ledger.load) else 0.0

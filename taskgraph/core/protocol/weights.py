@@ -4,6 +4,8 @@ The classic heuristic is LPT, longest processing time first: repeatedly give the
 loaded rank. Its busiest rank has at most 4/3 of the optimal load, and usually much less. However, LPT scatters
 neighboring tasks and moves nearly every task. So LPT is used only to set a target: a task stays where it is as long as
 the load of its rank is within `TOLERANCE` of the highest load that LPT achieves.
+
+The *load* of a rank is the weight of its tasks times its slowness, which is 1 unless the rank is known to be slow.
 """
 
 from __future__ import annotations
@@ -11,12 +13,13 @@ from __future__ import annotations
 import heapq
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
+from types import MappingProxyType
 from typing import NamedTuple
 
 from taskgraph.core.protocol.task_ranges import runs, spread
-from taskgraph.ids import Rank
+from taskgraph.ids import Rank, TaskId
 
 PIECES = 64
 """With more tasks per rank than this, consecutive tasks are placed together, in about this many *pieces* per rank.
@@ -27,6 +30,7 @@ when a backup takes over.
 TOLERANCE = 1.03
 _HEAVIEST = 1000
 """The weight that `coarse` gives to the heaviest task."""
+_NONE_SLOW: Mapping[Rank, float] = MappingProxyType({})
 
 
 class _Piece(NamedTuple):
@@ -37,17 +41,47 @@ class _Piece(NamedTuple):
     rank: Rank
 
 
-def loads(primaries: Iterable[Rank], weights: Iterable[float]) -> dict[Rank, float]:
-    """Return the work of each rank that has tasks, given the rank and the weight of each task."""
+class _Loads:
+    """The loads of some ranks, given the `work` that each has. Heaps find the best rank for more work."""
+
+    def __init__(self, work: Mapping[Rank, float], slowness: Mapping[Rank, float]) -> None:
+        self._work, self._slowness = dict(work), slowness
+        self._heaps: dict[float, list[tuple[float, Rank]]] = {}  # by slowness
+        for rank in work:
+            self.add(rank, 0.0)
+
+    def add(self, rank: Rank, weight: float) -> None:
+        """Give a rank more work, or less."""
+        self._work[rank] += weight
+        heapq.heappush(self._heaps.setdefault(self._slowness.get(rank, 1.0), []), (self._work[rank], rank))
+
+    def with_more(self, rank: Rank, weight: float) -> float:
+        """Return the load that a rank would have with more work."""
+        return (self._work[rank] + weight) * self._slowness.get(rank, 1.0)
+
+    def best_for(self, weight: float) -> Rank:
+        """Return the rank that would have the lowest load with more work."""
+        for heap in self._heaps.values():
+            while heap[0][0] != self._work[heap[0][1]]:  # discard outdated entries
+                heapq.heappop(heap)
+        return min((heap[0][1] for heap in self._heaps.values()), key=lambda rank: self.with_more(rank, weight))
+
+
+def loads(
+    primaries: Iterable[Rank], weights: Iterable[float], slowness: Mapping[Rank, float] = _NONE_SLOW
+) -> dict[Rank, float]:
+    """Return the load of each rank that has tasks, given the rank and the weight of each task."""
     found: dict[Rank, float] = defaultdict(float)
     for rank, weight in zip(primaries, weights, strict=True):
         found[rank] += weight
-    return dict(found)
+    return {rank: work * slowness.get(rank, 1.0) for rank, work in found.items()}
 
 
-def heaviest_load(primaries: Iterable[Rank], weights: Iterable[float]) -> float:
-    """Return the work of the busiest rank, for which all others wait."""
-    return max(loads(primaries, weights).values())
+def heaviest_load(
+    primaries: Iterable[Rank], weights: Iterable[float], slowness: Mapping[Rank, float] = _NONE_SLOW
+) -> float:
+    """Return the load of the busiest rank, for which all others wait."""
+    return max(loads(primaries, weights, slowness).values())
 
 
 def by_weight(weights: Sequence[float], workers: int) -> tuple[Rank, ...]:
@@ -61,15 +95,54 @@ def by_weight(weights: Sequence[float], workers: int) -> tuple[Rank, ...]:
     return even_out(blocks, weights, range(workers))
 
 
-def even_out(primaries: Sequence[Rank], weights: Sequence[float], ranks: Sequence[Rank]) -> tuple[Rank, ...]:
+def even_out(
+    primaries: Sequence[Rank],
+    weights: Sequence[float],
+    ranks: Sequence[Rank],
+    slowness: Mapping[Rank, float] = _NONE_SLOW,
+) -> tuple[Rank, ...]:
     """Return a new rank for each task, balancing the load of `ranks` while moving few tasks from their `primaries`."""
     pieces = list(_pieces(primaries, weights, math.fsum(weights) / (PIECES * len(ranks))))
     heaviest_first = sorted(range(len(pieces)), key=lambda at: -pieces[at].weight)
-    sizes = [piece.weight for piece in pieces]
-    scattered = _longest_first(pieces, heaviest_first, ranks)
-    limit = TOLERANCE * heaviest_load(scattered, sizes)
-    near = _staying(pieces, heaviest_first, ranks, limit) or scattered
+    scattered = _longest_first(pieces, heaviest_first, ranks, slowness)
+    limit = TOLERANCE * heaviest_load(scattered, (piece.weight for piece in pieces), slowness)
+    near = _staying(pieces, heaviest_first, ranks, limit, slowness) or scattered
     return spread((piece.num_tasks, rank) for piece, rank in zip(pieces, near, strict=True))
+
+
+def onto_idle(
+    primaries: Sequence[Rank],
+    weights: Sequence[float],
+    movable: Sequence[TaskId],
+    idle: Collection[Rank],
+    slowness: Mapping[Rank, float] = _NONE_SLOW,
+) -> tuple[Rank, ...]:
+    """Return a new rank for each task: `movable` ones leave the busiest ranks for `idle` ones while that helps."""
+    work = loads(primaries, weights)
+    sources, targets = _Loads(work, slowness), _Loads(dict.fromkeys(idle, 0.0), slowness)
+    most = math.fsum(weights) / (PIECES * (len(work) + len(idle)))
+    pieces = list(_pieces([primaries[task] for task in movable], [weights[task] for task in movable], most))
+    chosen = [piece.rank for piece in pieces]
+    lightest_first: dict[Rank, list[int]] = defaultdict(list)
+    for at in sorted(range(len(pieces)), key=lambda at: pieces[at].weight):
+        lightest_first[pieces[at].rank].append(at)
+
+    busiest_first = sorted((-sources.with_more(rank, 0.0), rank) for rank in work)
+    while idle and (candidates := lightest_first[rank := busiest_first[0][1]]):
+        at = candidates.pop()
+        target = targets.best_for(weight := pieces[at].weight)
+        if targets.with_more(target, weight) * TOLERANCE < sources.with_more(rank, 0.0):
+            chosen[at] = target
+            targets.add(target, weight)
+            sources.add(rank, -weight)
+            heapq.heapreplace(busiest_first, (-sources.with_more(rank, 0.0), rank))
+
+    after = list(primaries)
+    for task, rank in zip(
+        movable, spread(zip((piece.num_tasks for piece in pieces), chosen, strict=True)), strict=True
+    ):
+        after[task] = rank
+    return tuple(after)
 
 
 def _pieces(primaries: Sequence[Rank], weights: Sequence[float], most: float) -> Iterator[_Piece]:
@@ -84,38 +157,37 @@ def _pieces(primaries: Sequence[Rank], weights: Sequence[float], most: float) ->
         yield _Piece(count, weight, rank)
 
 
-def _longest_first(pieces: Sequence[_Piece], order: Iterable[int], ranks: Sequence[Rank]) -> list[Rank]:
+def _longest_first(
+    pieces: Sequence[_Piece], order: Iterable[int], ranks: Sequence[Rank], slowness: Mapping[Rank, float]
+) -> list[Rank]:
     """Return the rank of each piece under LPT. `order` has the indices of the pieces, heaviest first."""
     chosen = [piece.rank for piece in pieces]
-    lightest = sorted((0.0, rank) for rank in ranks)
+    placed = _Loads(dict.fromkeys(ranks, 0.0), slowness)
     for at in order:
-        load, chosen[at] = lightest[0]
-        heapq.heapreplace(lightest, (load + pieces[at].weight, chosen[at]))
+        chosen[at] = placed.best_for(pieces[at].weight)
+        placed.add(chosen[at], pieces[at].weight)
     return chosen
 
 
-def _staying(pieces: Sequence[_Piece], order: Iterable[int], ranks: Sequence[Rank], limit: float) -> list[Rank] | None:
+def _staying(
+    pieces: Sequence[_Piece], order: Iterable[int], ranks: Sequence[Rank], limit: float, slowness: Mapping[Rank, float]
+) -> list[Rank] | None:
     """Return the rank of each piece, moving a piece only if its rank would exceed `limit`. None if one fits nowhere."""
     chosen = [piece.rank for piece in pieces]
-    placed = dict.fromkeys(ranks, 0.0)
+    placed = _Loads(dict.fromkeys(ranks, 0.0), slowness)
     # The final load of each rank, assuming that none of the remaining pieces moves.
-    expected = placed | loads(chosen, (piece.weight for piece in pieces))
-    lightest = sorted((load, rank) for rank, load in expected.items())
+    expected = _Loads(dict.fromkeys(ranks, 0.0) | loads(chosen, (piece.weight for piece in pieces)), slowness)
     for at in order:
         _, weight, rank = pieces[at]
-        if placed[rank] + weight > limit:
-            while lightest[0][0] != expected[lightest[0][1]]:  # discard outdated heap entries
-                heapq.heappop(lightest)
-            target = lightest[0][1]
-            if placed[target] + weight > limit:
-                target = min(placed, key=placed.__getitem__)
-            if placed[target] + weight > limit:
+        if placed.with_more(rank, weight) > limit:
+            targets = expected.best_for(weight), placed.best_for(weight)
+            target = next((one for one in targets if placed.with_more(one, weight) <= limit), None)
+            if target is None:
                 return None
-            for changed, by in ((rank, -weight), (target, weight)):
-                expected[changed] += by
-                heapq.heappush(lightest, (expected[changed], changed))
+            expected.add(rank, -weight)
+            expected.add(target, weight)
             chosen[at] = target
-        placed[chosen[at]] += weight
+        placed.add(chosen[at], weight)
     return chosen
 
 

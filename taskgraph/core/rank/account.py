@@ -12,6 +12,7 @@ import math
 import os
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -22,6 +23,7 @@ from taskgraph.core.engine.site import Site, from_all
 from taskgraph.core.etcd.coordinator import Coordinator
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.lost_time import Ledger
+from taskgraph.core.protocol.moves import expected_relief
 from taskgraph.core.protocol.placement import workers_among
 from taskgraph.core.protocol.pulse import JobPosition, OwnProgress, Pulse
 from taskgraph.core.system.survival import survives
@@ -105,17 +107,22 @@ class Account:
             filter(layout.primaries_of, here), here[0]
         )
         self._has_copies = self._is_sender and all(len(decision.hosts_of(tasks[0])) > 1 for tasks, _ in layout.runs)
+        relief = expected_relief(decision) if self._is_sender and self._config.moves_tasks else None
+        self._load_after_move = None if relief is None else max(Counter(relief).values()) * self._crowding
 
     def resumed(self, decision: Decision, since: float) -> None:
         """Record a recovery or a move. `since` is the time at which the interrupted epoch began."""
         with self._lock:
+            load = load_in(decision, self._config) * self._crowding
             if decision.is_move:
+                if self.ledger.failures and load < self.ledger.load:
+                    self.ledger.interrupt(time.time(), load, since)
                 self._adopt(decision)
                 return
             self._recovered_at = time.monotonic()
             self.ledger.failures += 1
             self.ledger.lost_ranks += [rank for rank in self._decision.live if rank not in decision.host_of]
-            self.ledger.interrupt(time.time(), load_in(decision, self._config) * self._crowding, since)
+            self.ledger.interrupt(time.time(), load, since)
             self._adopt(decision)
             if self._is_sender:  # report at once: the job runs more slowly until the supervisor replaces the ranks
                 self._send_heartbeat(self._last_seen)
@@ -175,6 +182,7 @@ class Account:
             ranks_per_worker=1 + config.backups if config.placement == "dedicated" else 1,
             needs=config.needs,
             has_copies=self._has_copies,
+            load_after_move=self._load_after_move,
             expects_end=not survives(os.environ) and time.monotonic() < self._recovered_at + _END_S,
         )
         attempt.tell(pulse)

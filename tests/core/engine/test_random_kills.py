@@ -71,6 +71,11 @@ def test_tiny_jobs_on_all_paths_survive_with_the_result_of_plain_numpy():
 
 
 @needs_own_network
+def test_jobs_survive_a_death_while_their_tasks_move_to_idle_ranks():
+    assert_right([series.play(plans.with_spares(0))])
+
+
+@needs_own_network
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(4))
 def test_so_do_large_jobs(seed):

@@ -8,12 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from taskgraph.core.protocol.balance import Judge, Report, joined, shortest_sample_s
+from taskgraph.core.protocol.balance import Report, joined
 from taskgraph.core.protocol.moves import moved
 from taskgraph.core.protocol.placement import assign, relocate
 from taskgraph.core.protocol.reasons import Rebalance, decode_reason, encode_reason
 from taskgraph.core.protocol.task_ranges import runs
-from taskgraph.core.protocol.weights import PIECES, TOLERANCE, by_weight, coarse, even_out, heaviest_load
+from taskgraph.core.protocol.weights import PIECES, TOLERANCE, by_weight, coarse, even_out, heaviest_load, onto_idle
 
 some_weights = st.lists(st.integers(0, 1000), min_size=1, max_size=40).filter(any)
 
@@ -82,57 +82,19 @@ def test_a_move_and_a_report_come_back_as_they_were_sent():
     assert (report.is_protected, report.setup_s) == (False, 2.0)
 
 
-def verdicts(samples, *, epoch_s=None, epochs=1000, setup_s=0.0):
-    """Return what the judge of four tasks on two ranks makes of windows of ten epochs."""
-    judge, now, found = Judge([0, 0, 1, 1], [0, 1], epochs, 0, 0.0), 0.0, []
-    for number, seconds in enumerate(samples, 1):
-        now += 10 * (epoch_s or heaviest_load([0, 0, 1, 1], seconds))
-        found.append(judge.add(Report(range(4), seconds, True, setup_s), 10 * number, now))
-    return found
+@given(st.lists(st.integers(1, 9), min_size=1, max_size=30), st.integers(1, 4), st.integers(1, 4), st.data())
+def test_only_movable_tasks_go_to_idle_ranks_and_no_rank_gets_busier_than_the_busiest(weights, working, idle, data):
+    before = [data.draw(st.integers(0, working - 1)) for _ in weights]
+    movable = sorted(data.draw(st.sets(st.integers(0, len(weights) - 1))))
+    after = onto_idle(before, weights, movable, range(working, working + idle))
+    assert all(
+        new == old or (task in movable and new >= working)
+        for task, (old, new) in enumerate(zip(before, after, strict=True))
+    )
+    assert heaviest_load(after, weights) <= heaviest_load(before, weights)
 
 
-LOPSIDED = [1.0, 1.0, 0.0, 0.0]
-
-
-@pytest.mark.parametrize(
-    ("seconds", "epochs", "why"),
-    [
-        (LOPSIDED, 22, "a move would cost about 8.10 s, and save only 2.00 s"),
-        ([0.0, 1.0, 0.0, 0.0], 1000, "task 1 alone takes about as long as the busiest rank. Split that task"),
-        ([1.0] * 4, 1000, ""),
-    ],
-)
-def test_two_uneven_samples_without_a_move_have_a_reason(seconds, epochs, why):
-    judge, reasons = Judge([0, 0, 1, 1], [0, 1], epochs, 0, 0.0), []
-    for number in (1, 2):
-        now = 10 * number * heaviest_load([0, 0, 1, 1], seconds)
-        assert judge.add(Report(range(4), seconds), 10 * number, now) is None
-        reasons.append(judge.why_no_move)
-    assert reasons == ["", why]
-
-
-def test_an_imbalance_counts_once_a_second_sample_confirms_it():
-    first, second = verdicts([LOPSIDED] * 2)
-    assert first is None
-    assert (heaviest_load(second.primaries, LOPSIDED), second.busiest, second.saved_s) == (1.0, 0, 1.0)
-
-
-@pytest.mark.parametrize(
-    ("samples", "options"),
-    [
-        ([LOPSIDED, LOPSIDED[::-1]] * 3, {}),
-        ([[1.0, 1.1, 0.9, 1.0]] * 3, {}),
-        ([[5.0, 0.1, 1.0, 1.0]] * 3, {}),
-        ([LOPSIDED] * 3, {"epoch_s": 20.0}),
-        ([LOPSIDED] * 3, {"epochs": 30}),
-        ([LOPSIDED] * 3, {"setup_s": 500.0}),
-        ([[1e-4, 1e-4, 0, 0]] * 9, {}),
-    ],
-    ids=["wandering", "nearly even", "one heavy task", "mostly waiting", "near the end", "slow init", "too short"],
-)
-def test_nothing_moves_unless_it_pays(samples, options):
-    assert not any(verdicts(samples, **options))
-
-
-def test_after_each_move_the_job_looks_twice_as_long():
-    assert shortest_sample_s(5, 0.0) == 2 * shortest_sample_s(4, 0.0)
+def test_a_slow_rank_gets_less_work_and_a_very_slow_one_none():
+    blocks = [0] * 6 + [1] * 6
+    assert sorted(even_out(blocks, [1.0] * 12, [0, 1], {1: 2.0})) == [0] * 8 + [1] * 4
+    assert even_out(blocks, [1.0] * 12, [0, 1], {1: 20.0}) == (0,) * 12

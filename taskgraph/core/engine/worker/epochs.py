@@ -84,17 +84,13 @@ class Epochs:
         self._errors = errors
         self.long_strides = LongStrides(config, rank, transport, control, warn)
         self.composing = Composing(rank, member, replicas, runner, transport, delays, control)
-        is_timed = bool(definition.user_tasks and definition.user_tasks.have_load and (config.watch or config.balance))
-        self.balancing = Balancing(
-            config, rank, member, replicas, runner, transport, control, is_on=is_timed, waited_s=self._waited_s
-        )
+        self.balancing = Balancing(config, rank, member, replicas, runner, transport, control, self._waited_s)
         self._pacer: Pacer | None = None
         self._vote: Callable[[Epoch], int] | None = None
         """Returns the vote after an epoch, given the boundary after the next. None: no vote is needed."""
         if config.snapshot_grid is None:
-            is_wanted = self._wants_snapshot if config.balance else control.wants_snapshot
             unwritten = control.unwritten_checkpoint
-            self._pacer = Pacer(config, member, replicas, copying.spent_s, is_wanted, unwritten, warn)
+            self._pacer = Pacer(config, member, replicas, copying.spent_s, control.wants_snapshot, unwritten, warn)
         self._saves_always = config.snapshot_grid == 1
         self._waiting_s = 0.0
         self._fast_commit: FastCommit | None = None
@@ -129,6 +125,7 @@ class Epochs:
             self._vote = lambda following: disk.vote(following - 1, is_wanted=self.balancing.wants_snapshot(following))
         elif self._pacer is not None:
             self._pacer.adopted()
+            self._pacer.is_wanted = self._wants_snapshot if self.balancing.may_move else self._control.wants_snapshot
             self._vote = self._pacer.vote
         self.balancing.restored(setup_s)
 

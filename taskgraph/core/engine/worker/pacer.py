@@ -67,7 +67,7 @@ class Pacer:
         self._unwritten, self._held_since = unwritten, math.inf
         self._config = config
         self._member, self._replicas = member, replicas
-        self._spent_s, self._is_wanted = spent_s, is_wanted
+        self._spent_s, self.is_wanted = spent_s, is_wanted
         self._limit: LossLimit | None = None
         self._pace: GraphPace | None = None
         self._small_pace = SmallPace(0.0, 0.0)
@@ -118,7 +118,7 @@ class Pacer:
             self._replicas.has_delays or self._replicas.unbuilt_bytes > thresholds.SMALL_BACKUP_BYTES
         ):
             self._weigh()
-        if self._is_wanted(boundary):
+        if self.is_wanted(boundary):
             self._vote_by_clock()
             return _NEEDED
         if self._is_needed:

@@ -5,17 +5,22 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from taskgraph._native.channels.channel import EpochRunner
-from taskgraph.core.protocol.balance import FIRST_WINDOW, next_window
 from taskgraph.ids import Epoch, TaskId
 
+FIRST_WINDOW_S, WINDOW_S = 0.125, 0.5
+"""The shortest length of a generation's first window, and of the later ones. It doubles from one to the other."""
+_LOOKS = 4
+"""How often the clock is read in a window. Epochs may become slower at any time, so they cannot be counted ahead."""
 _LONG_S = 100e-6
-"""Tasks of this mean length are timed in all epochs. For shorter ones that would cost more than a thousandth."""
+"""Tasks are timed in all epochs if an epoch takes this long for each. Otherwise that would cost over a thousandth."""
 _FEW = 16
-"""Shorter ones are timed in so many epochs at the end of each window."""
+"""Shorter tasks are timed in this many epochs at the end of each window."""
 
 
 class TaskTimer:
-    """Turns the clock of the runner on and off, from the boundary at which a generation begins.
+    """Turns the clock of the runner on and off, from the `boundary` and the time `now` at which a generation begins.
+
+    Each rank follows its own clock. The ranks go through the epochs together, so their windows nearly coincide.
 
     Attributes
     ----------
@@ -23,34 +28,35 @@ class TaskTimer:
         The epoch after which `advance` has to be called.
     """
 
-    def __init__(self, runner: EpochRunner, boundary: Epoch) -> None:
-        self._runner = runner
-        self._window = FIRST_WINDOW
-        self._since = boundary
-        self.due = self._last = boundary + FIRST_WINDOW - 1
+    def __init__(self, runner: EpochRunner, num_tasks: int, boundary: Epoch, now: float) -> None:
+        self._runner, self._long_s = runner, _LONG_S * max(num_tasks, 1)
+        self._window_s, self._began = FIRST_WINDOW_S, now
+        self._since = self.due = boundary
+        self._looked, self._look_every = (boundary, now), 1
         self._seconds: Mapping[TaskId, float] = {}
         runner.spent_ns = {}
 
-    def advance(self) -> Mapping[TaskId, float] | None:
+    def advance(self, now: float) -> Mapping[TaskId, float] | None:
         """Go on after the epoch that was due. At the end of a window, return the mean time of each task in an epoch."""
         runner, boundary = self._runner, self.due + 1
-        if runner.spent_ns is None:
-            self._since, self.due, runner.spent_ns = boundary, self._last, {}
-            return None
-        seconds = self._seconds = _means(runner.spent_ns, boundary - self._since)
-        self._window = next_window(self._window)
-        self._last += self._window
-        if self._window <= _FEW or sum(seconds.values()) > _LONG_S * len(seconds):
-            self._since, self.due, runner.spent_ns = boundary, self._last, {}
-        else:
-            self.due, runner.spent_ns = self._last - _FEW, None
+        (first, then), self._looked = self._looked, (boundary, now)
+        epoch_s, is_over = max(now - then, 1e-9) / (boundary - first), now - self._began >= self._window_s
+        is_long, seconds = epoch_s >= self._long_s, None
+        if is_over and runner.spent_ns is not None:
+            seconds = self._seconds = _means(runner.spent_ns, boundary - self._since)
+            self._window_s, self._began = min(2 * self._window_s, WINDOW_S), now
+            runner.spent_ns, is_over = None, False
+        if runner.spent_ns is None and (is_long or is_over):
+            self._since, runner.spent_ns = boundary, {}
+        if not is_over:
+            self._look_every = min(int(self._window_s / _LOOKS / epoch_s), 2 * self._look_every) or 1
+        self.due += min(self._look_every, _FEW) if is_over else self._look_every
         return seconds
 
     def recent(self) -> Mapping[TaskId, float]:
         """Return the newest mean time of each task in an epoch; from any thread."""
         spent_ns, epochs = self._runner.spent_ns, self._runner.entered - self._since
-        is_newer = spent_ns is not None and epochs >= (_FEW if self._seconds else 1)
-        return _means(dict(spent_ns or {}), epochs) if is_newer else self._seconds
+        return self._seconds if self._seconds or epochs < 1 else _means(dict(spent_ns or {}), epochs)
 
 
 def _means(spent_ns: Mapping[TaskId, int], epochs: int) -> dict[TaskId, float]:

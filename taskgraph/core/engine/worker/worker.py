@@ -639,7 +639,7 @@ class Worker:
             self._epochs.long_strides.beat(source)
             return
         if kind is Topic.TIMES:
-            self._epochs.balancing.receive(epoch, data)
+            self._epochs.balancing.receive(source, data)
             return
         if kind is Topic.WANT_PIECES:
             self._inbox.handle(self._copying.send_pieces, source, data)

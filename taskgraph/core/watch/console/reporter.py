@@ -16,6 +16,7 @@ from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.protocol.inventory import NO_END
 from taskgraph.core.protocol.lost_time import Ledger
+from taskgraph.core.protocol.moves import expected_relief
 from taskgraph.core.protocol.pulse import JobPosition, OwnProgress
 from taskgraph.core.protocol.rollback import pause_s
 from taskgraph.core.protocol.strides import Repeat
@@ -131,15 +132,24 @@ def relaunch(number: int, decision: Decision, epoch_name: str | None = "epoch") 
     return notice(f"relaunch {number} {how}")
 
 
-def slowdown(recovered: Recovered, *, is_supervised: bool) -> str:
-    """Return how much slower a job is after a recovery, and what avoids that. Empty if it is as fast as before."""
+def slowdown(recovered: Recovered, *, is_supervised: bool, no_move: str | None = "") -> str:
+    """Return how much slower a job is after a recovery, and what ends or avoids that. Empty if it is as fast as before.
+
+    `no_move` is the reason why idle ranks take no tasks over. It is None if they do, and empty if they never could.
+    """
     weights, layouts = recovered.decision.weights, (recovered.before.layout, recovered.decision.layout)
     before, after = (heaviest_load(layout.primaries, weights) if weights else layout.load for layout in layouts)
     if after <= before * (1.05 if weights else 1):
         return ""
     more = "has more work" if weights else f"runs {after} tasks in place of {before}"
-    remedy = "" if is_supervised else ". 'taskgraph run' replaces lost processes, and so do spare ranks"
-    return f"A process now {more}, so steps take up to {after / before:.2g} times as long{remedy}"
+    slower = f"A process now {more}, so steps take up to {after / before:.2g} times as long"
+    relief = None if no_move == "" else expected_relief(recovered.decision)
+    if relief is None:
+        return slower + ("" if is_supervised else ". 'taskgraph run' replaces lost processes, and so do spare ranks")
+    idle = several("idle rank", sorted(set(relief) & set(recovered.decision.idle)))
+    if no_move is None:
+        return f"{slower}. Tasks will move to {idle} in a few steps, if that saves more time than it costs"
+    return f"{slower}. No task moves to {idle}, because {no_move}"
 
 
 def survival(ledger: Ledger, position: JobPosition) -> str:
@@ -262,10 +272,17 @@ class Reporter:
         position = self._resume_position(recovered.decision)
         if retry := _retry(recovered, position):
             self._print(notice(retry))
-        slower = slowdown(recovered, is_supervised=self._config.supervised is not None)
+        slower = slowdown(recovered, is_supervised=self._config.supervised is not None, no_move=self._why_no_move())
         if slower and position.done != position.total:
             warning += f". {slower}"
         self._print(recovery(recovered, position) + warning)
+
+    def _why_no_move(self) -> str | None:
+        if not self._config.needs.has_movable_tasks:
+            return ""
+        if not self._config.moves_tasks:
+            return "of balance=False"
+        return "the job is NOT PROTECTED" if self._gaps() else None
 
     def event_of(self, recovered: Recovered) -> Event | None:
         """Return a recovery or a move as the record has it. None: it has only prepared a move."""
