@@ -6,10 +6,10 @@ prevents the task that holds the lock from releasing it.
 
 from __future__ import annotations
 
-import sys
 import threading
 from typing import Any
 
+from taskgraph._native.state.interpreter import current_frames
 from taskgraph.core.system.origin import is_of_program, runs_program
 from taskgraph.state.cpython.names import may_wait_for_lock
 
@@ -34,7 +34,7 @@ def line_with_lock(ident: int) -> str | None:
     The tasks of a process take turns. A task that blocks on a lock does not give up its turn, so a task that holds the
     lock while it waits for a message never runs again.
     """
-    frame = sys._current_frames().get(ident)
+    frame = current_frames().get(ident)
     if frame is None or not is_of_program(frame.f_globals.get("__name__", "")):
         return None
     if not may_wait_for_lock(frame) or any(map(may_run_program, threading.enumerate())):

@@ -3,6 +3,7 @@
 from cpython.object cimport PyObject
 from libc.string cimport memcpy, strcmp
 
+import sys
 from io import TextIOWrapper
 
 cdef extern from "Python.h":
@@ -24,6 +25,39 @@ cdef extern from "Python.h":
     int PySys_AddAuditHook(Py_AuditHookFunction, void*) except -1
     int Py_IsInitialized()
     void* PyInterpreterState_Get()
+    int PyGC_Disable()
+    int PyGC_Enable()
+
+
+# ---- the frames of other threads ----
+#
+# CPython creates the object of a frame when it is first asked for. In Python 3.11 that may start a garbage collection,
+# whose finalizers let other threads run. If the frame returns meanwhile, its object points to freed memory, and
+# `sys._current_frames` may also deadlock (https://github.com/python/cpython/issues/106883). These functions hold the
+# GIL throughout, so no other thread sees that the collector is off, or turns it on.
+
+def current_frames():
+    """Return the innermost frame of each thread, like `sys._current_frames`."""
+    cdef bint was_enabled = PyGC_Disable()
+    try:
+        return sys._current_frames()
+    finally:
+        if was_enabled:
+            PyGC_Enable()
+
+
+def stack_of(frame):
+    """Return a frame of any thread and its callers, the innermost first. The stack of None is empty."""
+    cdef bint was_enabled = PyGC_Disable()
+    cdef list stack = []
+    try:
+        while frame is not None:
+            stack.append(frame)
+            frame = frame.f_back
+        return stack
+    finally:
+        if was_enabled:
+            PyGC_Enable()
 
 
 # ---- attributes of compiled types ----

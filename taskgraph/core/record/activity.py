@@ -71,12 +71,6 @@ def counts_as(activity: Activity) -> Callable[[F], F]:
     return mark
 
 
-def marked_activity(*stacks: FrameType | None) -> Activity:
-    """Return the activity that some stacks show, given their innermost frames. A wait during a boundary is saving."""
-    found: Activity = "computing"
-    for frame in stacks:
-        while frame is not None:
-            if (activity := _marked.get(frame.f_code)) is not None:
-                found = max(found, activity, key=_PRECEDENCE.index)
-            frame = frame.f_back
-    return found
+def marked_activity(frames: Iterable[FrameType]) -> Activity:
+    """Return the activity that the frames of some stacks show. A wait during a boundary is saving."""
+    return max((_marked.get(frame.f_code, "computing") for frame in frames), key=_PRECEDENCE.index, default="computing")

@@ -14,23 +14,21 @@ import sysconfig
 import threading
 from bisect import bisect_right
 from collections.abc import Mapping
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import cache, lru_cache
 from pathlib import Path
 from types import CodeType, FrameType
 
+from taskgraph._native.state.interpreter import current_frames, stack_of
 from taskgraph.core.protocol.blocking_calls import BACKWARD, blocks
-from taskgraph.garbage import without_collections
 
 _NAMES = ("LOAD_FAST", "LOAD_NAME", "LOAD_GLOBAL", "LOAD_DEREF", "LOAD_ATTR", "LOAD_METHOD")
 _NOT_OF_PROGRAM = (f"{Path(__file__).parents[2]}{os.sep}", sysconfig.get_path("stdlib"), "<frozen")
 
 
-def current_frames() -> Mapping[int, FrameType]:
+def other_frames() -> Mapping[int, FrameType]:
     """Return the innermost frame of each other thread."""
-    # A collection within the call may block for ever (CPython's gh-106883).
-    with without_collections() if sys.version_info < (3, 11, 9) else nullcontext():
-        frames = sys._current_frames()
+    frames = current_frames()
     del frames[threading.get_ident()]  # else all frames would be in a cycle, and keep their arrays alive
     return frames
 
@@ -56,16 +54,15 @@ def awaited_call(frame: FrameType, native_id: int | None = None) -> str | None:
     return (_callee(_of_program(frame) or frame) or (name,))[-1]
 
 
-def _of_program(frame: FrameType | None) -> FrameType | None:
+def _of_program(innermost: FrameType | None) -> FrameType | None:
     """Return the innermost frame of the program. If that is installed like a library: the outermost one."""
     outermost = None
-    while frame is not None:
+    for frame in stack_of(innermost):
         file = frame.f_code.co_filename
         if not _is_installed(file):
             return frame
         if "-packages" in file and not file.startswith(_NOT_OF_PROGRAM[0]):
             outermost = frame
-        frame = frame.f_back
     return outermost
 
 

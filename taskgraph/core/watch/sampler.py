@@ -23,7 +23,7 @@ from taskgraph.core.record import bounds
 from taskgraph.core.record.activity import Watched
 from taskgraph.core.record.model import RECENT_S, Activity, Channel, Event, RankRecord, TaskTime, Times, Variable
 from taskgraph.core.record.status import Status
-from taskgraph.core.watch.frames import current_frames, line_of
+from taskgraph.core.watch.frames import line_of, other_frames
 from taskgraph.core.watch.graphs import channels_of, protected_by
 from taskgraph.ids import Generation, Host, Rank
 
@@ -146,7 +146,7 @@ class Sampler:
         return FIRST_SAMPLE_S if self._samples < FIRST_SAMPLES else SAMPLE_S
 
     def _look(self, *, was_held: bool, in_detail: bool) -> Activity:
-        frames = current_frames()
+        frames = other_frames()
         if (main := frames.get(self._main)) is None:  # the interpreter ends
             return "computing"
         first = self._worker.primaries[:1]

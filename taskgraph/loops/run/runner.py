@@ -32,6 +32,7 @@ from taskgraph import trace
 from taskgraph._native.memory.aligned import align_arrays
 from taskgraph._native.messaging.mailbox import Mailbox
 from taskgraph._native.messaging.steps import Count
+from taskgraph._native.state.interpreter import current_frames, stack_of
 from taskgraph.config import Config
 from taskgraph.core.rank.threads.limit import thread_limit
 from taskgraph.core.record.activity import counts_as
@@ -428,17 +429,15 @@ class Runner:
     def computes(self) -> str:
         """Describe the step that the task is computing, with its stack from the user's function down."""
         frame, top = self._frame(), self._program.function.__code__
-        stack = [] if frame is None else list(traceback.walk_stack(frame))[::-1]
+        stack = [(one, one.f_lineno) for one in reversed(stack_of(frame))]
         own = traceback.StackSummary.extract(dropwhile(lambda one: one[0].f_code is not top, stack))
         where = f"in {self.count}" if self.is_in_loop else "outside of its loops"
         return f"computes {where}\n{''.join(own.format())}".rstrip()
 
     def _frame(self) -> types.FrameType | None:
         """Return the innermost frame of the task's thread that is outside taskgraph."""
-        frame = sys._current_frames().get(self.thread.ident)
-        while frame is not None and frame.f_globals.get("__name__", "").startswith("taskgraph."):
-            frame = frame.f_back
-        return frame
+        stack = stack_of(current_frames().get(self.thread.ident))
+        return next((one for one in stack if not one.f_globals.get("__name__", "").startswith("taskgraph.")), None)
 
     # ---- for the mailbox, in the thread of the task ----
 

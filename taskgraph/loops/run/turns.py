@@ -10,12 +10,12 @@ To *drop* a thread is to abandon its function, because the task restarts from a 
 from __future__ import annotations
 
 import ctypes
-import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, TypeVar
 
+from taskgraph._native.state.interpreter import current_frames
 from taskgraph.core.system.once import shared_logger
 from taskgraph.errors import UsageError
 from taskgraph.state.locks import line_with_lock
@@ -127,7 +127,7 @@ class TurnThread:
         self._interrupt_program()
 
     def _interrupt_program(self) -> None:
-        frame = sys._current_frames().get(self._ident) if self.is_interrupted else None
+        frame = current_frames().get(self._ident) if self.is_interrupted else None
         if frame is not None and not frame.f_globals.get("__name__", "").startswith("taskgraph."):
             self.is_interrupted = False
             ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(self._ident), ctypes.py_object(KeyboardInterrupt))

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from types import FrameType
 
+from taskgraph._native.state.interpreter import stack_of
 from taskgraph.core.record.activity import OTHERS, Doing, marked_activity
 from taskgraph.core.record.model import Kind, Variable
 from taskgraph.core.record.words import several
@@ -39,7 +40,7 @@ class WatchedTasks:
         if current is None or (frame := frames.get(current.thread.ident)) is None:
             return None
         task, runs = self._made[current.id], current.thread.runs
-        activity = marked_activity(main, frame if runs else None)
+        activity = marked_activity(stack_of(main) + stack_of(frame if runs else None))
         if runs and task.is_replaying:
             return Doing("recovering", "", frame)
         if activity not in ("computing", "waiting") or (activity == "computing" and not runs):

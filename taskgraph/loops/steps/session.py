@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import sys
 import time
-import traceback
 import types
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
@@ -18,9 +17,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, assert_never
 
 from taskgraph import thresholds
+from taskgraph._native.state.interpreter import current_frames
 from taskgraph.core.checkpoints.relative_place import with_absolute_place
 from taskgraph.core.checkpoints.schedule import LIMIT_S
 from taskgraph.core.definition import Conclude, JoinedRanks
+from taskgraph.core.engine.sidecar.stall import formatted_stack
 from taskgraph.core.engine.worker.job_warnings import report_pace
 from taskgraph.core.protocol.checkpoint_requests import Requests
 from taskgraph.core.protocol.checkpoints import Manifest
@@ -637,9 +638,9 @@ class _Watched(Engine):
         return self.session.beats
 
     def describe_rank(self, running: TaskId | None) -> str:
-        frame = self._program.gr_frame or sys._current_frames()[self._thread]
+        frame = self._program.gr_frame or current_frames()[self._thread]
         doing = "waits for the other ranks" if self._program.gr_frame else "computes"
-        return f"task {self.session.meetings.rank} {doing}\n{''.join(traceback.format_stack(frame))}".rstrip()
+        return f"task {self.session.meetings.rank} {doing}\n{formatted_stack(frame)}".rstrip()
 
 
 def _raise(error: Exception) -> NoReturn:

@@ -8,6 +8,7 @@ from types import FrameType
 
 from greenlet import getcurrent
 
+from taskgraph._native.state.interpreter import stack_of
 from taskgraph.core.record.activity import OTHERS, Doing, marked_activity
 from taskgraph.core.record.model import Kind, Variable
 from taskgraph.core.watch.frames import awaited_call
@@ -38,7 +39,7 @@ class WatchedProgram:
     def doing(self, main: FrameType, frames: Mapping[int, FrameType], first: TaskId) -> Doing:
         """Return what the program does, or the engine on its behalf."""
         frame = self._program.gr_frame or main
-        activity = "recovering" if self.is_replaying else marked_activity(main, frame)
+        activity = "recovering" if self.is_replaying else marked_activity(stack_of(main) + stack_of(frame))
         if activity == "computing" and (call := awaited_call(main, self._native_id)) is not None:
             return Doing("waiting", call, frame)
         return Doing(activity, OTHERS if activity == "waiting" else "", frame)

@@ -1,9 +1,11 @@
 """From a frame alone: in which line a program is, and whether it waits for other ranks."""
 
+import subprocess
 import sys
 
 import pytest
 
+from taskgraph._native.state.interpreter import stack_of
 from taskgraph.core.record.activity import counts_as, marked_activity
 from taskgraph.core.watch.frames import awaited_call, line_of
 
@@ -65,6 +67,34 @@ def test_the_line_is_that_of_the_program_and_not_of_a_library():
 
 
 def test_a_wait_within_a_boundary_counts_as_saving():
-    wait = counts_as("waiting")(lambda: marked_activity(sys._getframe()))
+    wait = counts_as("waiting")(lambda: marked_activity(stack_of(sys._getframe())))
     save = counts_as("saving")(lambda: (wait(),))
-    assert (marked_activity(sys._getframe()), wait(), save()) == ("computing", "waiting", ("saving",))
+    assert (marked_activity(stack_of(sys._getframe())), wait(), save()) == ("computing", "waiting", ("saving",))
+
+
+SAMPLED_WHILE_COLLECTING = """
+import gc, threading, time
+from taskgraph._native.state.interpreter import stack_of
+from taskgraph.core.record.activity import marked_activity
+from taskgraph.core.watch.frames import line_of, other_frames
+
+def descend(depth):
+    return descend(depth - 1) if depth else time.sleep(0)
+
+def sample():
+    for _ in range(2000):
+        frame = other_frames()[threading.main_thread().ident]
+        marked_activity(stack_of(frame)), line_of(frame)
+
+gc.callbacks.append(lambda phase, info: time.sleep(0))  # like a finalizer that lets other threads run
+gc.set_threshold(1)
+sampler = threading.Thread(target=sample)
+sampler.start()
+while sampler.is_alive():
+    descend(400)
+    time.sleep(0)
+"""
+
+
+def test_reading_the_frames_of_a_running_thread_does_not_crash_it():
+    subprocess.run([sys.executable, "-c", SAMPLED_WHILE_COLLECTING], check=True, timeout=120)

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 import taskgraph as tg
-from taskgraph.core.watch.frames import current_frames
+from taskgraph.core.watch.frames import other_frames
 from taskgraph.spelling import size
 from taskgraph.state.adapter import adapter_of, load_adapters
 from tests.helpers.scripts import run, survives, write
@@ -291,7 +291,7 @@ def test_a_look_at_a_thread_does_not_keep_its_arrays_alive():
         return weakref.ref(array)
 
     def look():
-        frames = current_frames()
+        frames = other_frames()
         return len(frames)
 
     gc.disable()

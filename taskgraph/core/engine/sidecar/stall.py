@@ -6,11 +6,12 @@ Only a person can tell slow from stuck. So the job goes on.
 from __future__ import annotations
 
 import logging
-import sys
 import threading
 import traceback
+from types import FrameType
 
 from taskgraph._native.channels.channel import EpochRunner
+from taskgraph._native.state.interpreter import current_frames, stack_of
 from taskgraph.core.etcd.coordinator import Coordinator
 from taskgraph.core.tasks.task_messenger import RunsLoops
 from taskgraph.ids import Rank
@@ -18,6 +19,12 @@ from taskgraph.ids import Rank
 log = logging.getLogger(__name__)
 
 LOOK_S = 1.0
+
+
+def formatted_stack(frame: FrameType) -> str:
+    """Return the stack of another thread as in a traceback, given its innermost frame."""
+    lines = ((one, one.f_lineno) for one in reversed(stack_of(frame)))
+    return "".join(traceback.StackSummary.extract(lines).format()).rstrip()
 
 
 class StallWatch:
@@ -82,6 +89,6 @@ class StallWatch:
             doing += f" and {len(awaited) - 3} more" if len(awaited) > 3 else ""
         else:
             doing = "it is between two epochs"
-        frame = sys._current_frames().get(self._thread)
-        stack = "" if frame is None else "\n" + "".join(traceback.format_stack(frame)).rstrip()
+        frame = current_frames().get(self._thread)
+        stack = "" if frame is None else "\n" + formatted_stack(frame)
         return f"epoch {runner.number}, {doing}{stack}"

@@ -17,6 +17,7 @@ from taskgraph import trace
 from taskgraph._native.channels.channel import EpochRunner
 from taskgraph._native.channels.graph_runner import GraphRunner
 from taskgraph._native.commits.fast_commit import FastCommit
+from taskgraph._native.state.interpreter import stack_of
 from taskgraph.core.definition import JobDefinition
 from taskgraph.core.engine.worker import census
 from taskgraph.core.engine.worker.collectives import Collectives
@@ -407,7 +408,7 @@ class Worker:
             sources = (channel.source for channel in awaited if isinstance(channel, ChannelId))
             source = next((task for task in sources if self._decision.layout.primary(task) != self._rank), None)
             return Doing("waiting", OTHERS if source is None else f"task {source}")
-        activity = self._epochs.activity(frame.f_code, was_held=was_held) or marked_activity(frame)
+        activity = self._epochs.activity(frame.f_code, was_held=was_held) or marked_activity(stack_of(frame))
         runs_task = activity == "computing" and self.where()[0] is not None
         return Doing(activity, OTHERS if activity == "waiting" else "", frame if runs_task else None)
 

@@ -6,7 +6,6 @@ consistent only once the call has finished.
 
 from __future__ import annotations
 
-import sys
 import time
 import types
 import weakref
@@ -14,6 +13,7 @@ from concurrent import futures
 from concurrent.futures.thread import _WorkItem
 from typing import Any
 
+from taskgraph._native.state.interpreter import current_frames, stack_of
 from taskgraph.core.system.once import shared_logger
 from taskgraph.state import patches
 from taskgraph.state.patches import When
@@ -54,15 +54,11 @@ def wait_for_calls() -> None:
             "changes may be lost in a failure, and it may see the global variables of another task",
             PATIENCE_S,
         )
-    while any(map(_is_within_call, sys._current_frames().values())) and time.monotonic() < until:
+    while any(map(_is_within_call, current_frames().values())) and time.monotonic() < until:
         time.sleep(_NAP_S)
     _calls.clear()
 
 
 def _is_within_call(frame: types.FrameType | None) -> bool:
     """Return whether a thread is running an executor's call or its callbacks, given the thread's current frame."""
-    while frame is not None:
-        if frame.f_code is _WorkItem.run.__code__:
-            return True
-        frame = frame.f_back
-    return False
+    return any(one.f_code is _WorkItem.run.__code__ for one in stack_of(frame))
