@@ -122,9 +122,15 @@ SLEEPERS = """
 
         def add(self, ins, outs):
             self.u[:] = (3 * self.u + ins[0].get()) % 1009
+            if self.ctx.task_id == 1 and "CALLS" in os.environ:
+                self.ctx.on_commit(self.write, self.ctx.epoch)
             if "CARELESS" in os.environ:
                 self.carried += 1
                 self.u += self.carried < 0
+
+        def write(self, epoch):
+            time.sleep(0.1)
+            print("call", epoch, file=sys.stderr)
 
         def exit(self):
             return int(self.u[0]), int(os.environ["OMPI_COMM_WORLD_RANK"])
@@ -182,6 +188,14 @@ def test_a_slow_host_is_named_and_left_if_the_user_allows_that(mpirun, env, rank
     (line,) = re.findall(r".*the tasks of host \S+\.1 take \S+ times as long as expected.*", done.stderr)
     assert ("tasks move at epoch" in line, "pass balance=True" in line) == (bool(env), not env)
     assert "Split" not in done.stderr
+
+
+@pytest.mark.soak
+def test_a_call_that_is_running_when_its_task_moves_to_another_host_is_not_made_again(mpirun):
+    env = BALANCE | HOSTS | {"CALLS": "", "TASKGRAPH_PROTECT_EVERY": "1"}
+    done = mpirun.run(SLEEPERS, ranks=4, args=[60, 15], env=env)
+    assert final_ranks(done, 60) == [0, 3, 2], done
+    assert sorted(map(int, re.findall(r"^call (\d+)", done.stderr, re.MULTILINE))) == list(range(60))
 
 
 def groups(ranks: int, num_tasks: int, **options) -> list[list[int]]:

@@ -2,13 +2,16 @@
 
 Sizes are known only after ``init``, when a rank may have died already, so no MPI collective can gather them. They go up
 the commit tree instead, and the root sends its choice (`taskgraph.core.protocol.memory`) back down.
+
+The same messages tell how far the `on_commit` calls of a task have come on the rank that it has moved away from. The
+decision may not know: a host publishes its inventory at once, even while one of its ranks is in the middle of a call.
 """
 
 from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from taskgraph.config import Config
 from taskgraph.core.engine.worker.control import Control
@@ -46,6 +49,8 @@ class Census:
     ----------
     level
         The level of the last generation that has agreed on one.
+    calls_done
+        Like `Decision.calls_done`, for the tasks that have moved away from a rank that is alive.
     is_waiting
         Whether this rank waits for the others.
     """
@@ -63,12 +68,16 @@ class Census:
         self._control, self._has_store = control, has_store
         self._config, self._rank, self._transport, self._room = config, rank, transport, room
         self.level = Level(ON_DISK) if has_store and config.snapshots == "disk" else Level()
+        self.calls_done: list[tuple[TaskId, int]] = []
+        self._made_here: dict[TaskId, int] = {}
         self.is_waiting = False
         self._private_at_start = 0 if room is None else private_memory()
         self._unprotected: dict[TaskId, int] = {}
 
-    def adopt(self, decision: Decision) -> None:
-        """Enter a generation, before its tasks are built."""
+    def adopt(self, decision: Decision, calls_made: Mapping[TaskId, int]) -> None:
+        """Enter a generation, before its tasks are built. `calls_made` is `CallbackProgress.calls` of the last one."""
+        self._made_here |= calls_made
+        self.calls_done = [one for one in self._made_here.items() if decision.layout.primary(one[0]) != self._rank]
         self._decision, self._place = decision, tree_place(decision.live, self._rank)
         self._reports: dict[Rank, list[RankSizes]] = {}
         self._chosen: Level | None = None
@@ -76,12 +85,14 @@ class Census:
 
     def receive(self, source: Rank, topic: Topic, data: bytes) -> None:
         """Handle a message with one of `TOPICS`."""
+        content, calls_done = json.loads(data)
+        self.calls_done += [(task, count) for task, count in calls_done]
         if topic is Topic.LEVEL:
-            self._chosen = Level(*json.loads(data))
+            self._chosen = Level(*content)
         else:
             self._reports[source] = [
                 RankSizes(rank, Room(*room), [(count, TaskSize(*one)) for count, one in tasks], *rest)
-                for rank, room, tasks, *rest in json.loads(data)
+                for rank, room, tasks, *rest in content
             ]
 
     def agree(self, primaries: Sequence[Replica]) -> Level:
@@ -96,6 +107,7 @@ class Census:
             self.level = self._exchange(own, self._transport)
         finally:
             self.is_waiting = False
+        self._made_here = {}  # the hosts have recorded these calls by now, so later decisions know of them
         return self.level
 
     def _exchange(self, own: RankSizes, transport: Transport) -> Level:
@@ -107,12 +119,13 @@ class Census:
         if parent is None:
             self._chosen = self._choose(reports)
         else:
-            transport.send_control(parent, Topic.SIZES, 0, json.dumps(reports).encode())
+            transport.send_control(parent, Topic.SIZES, 0, json.dumps([reports, self.calls_done]).encode())
+            self.calls_done = []  # they come back with those of all ranks
         while self._chosen is None:
             transport.pump()
 
         for child in children:
-            transport.send_control(child, Topic.LEVEL, 0, json.dumps(self._chosen).encode())
+            transport.send_control(child, Topic.LEVEL, 0, json.dumps([self._chosen, self.calls_done]).encode())
         return self._chosen
 
     def _choose(self, reports: Sequence[RankSizes]) -> Level:

@@ -427,7 +427,7 @@ class Worker:
             self._delays.adopt(way)
         self._results.adopt(decision)
         self._copying.adopt()
-        self._census.adopt(decision)
+        self._census.adopt(decision, self.callbacks.calls)
         self._awaits_results = False
 
         # Results of `exit` outlive a recovery, and the new neighbors in the tree may not have them.
@@ -512,7 +512,7 @@ class Worker:
             self._copying.describe_tasks(self._decision)
 
         # A snapshot contains the calls of `on_commit` that were pending when it was taken. Some have been made since.
-        for task, calls_done in self._decision.calls_done:
+        for task, calls_done in (*self._decision.calls_done, *self._census.calls_done):
             self._replicas.forget_calls(task, calls_done)
         if self._delays is not None:
             self._delays.restored()
