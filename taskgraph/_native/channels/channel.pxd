@@ -33,6 +33,7 @@ cdef enum:                      # what `InboundChannel.arrived` may contain inst
     UNLISTED = -4               # `EpochRunner.find` does not find this end
 
 cpdef object own_copy(object value, object codec, ndarray spare=*)
+cdef object in_own_order(object value)
 cdef uint64_t scrambled(uint64_t word) noexcept
 
 cdef class InboundChannel:
@@ -65,7 +66,7 @@ cdef class OutboundChannel:
     cdef int claim(self) except -1
     cdef int send_now(self, value, bint copy, bint is_ours) except -1
     cdef int defer(self, value, bint copy) except -1
-    cdef object preserved(self, value)
+    cdef object with_ordered_items(self, value)
     cdef int check_type(self, value) except -1
     cdef int send(self, value, bint copy) except -1
     cdef object put_error(self, str what)

@@ -303,11 +303,11 @@ cdef class OutboundChannel:
         """Send a value from the runner's thread. If it `is_ours`, it is a large array that nothing else refers to."""
         if type(value) is not ndarray:
             self.check_type(value)
-            value = with_fortran_items(value, self.id)
+            value = self.with_ordered_items(value)
         elif is_fortran_slice(<ndarray>value):
             if not copy and not delay_of(self.id):
                 self.epoch.lend(value)
-            return self.send(cnp.PyArray_NewCopy(<ndarray>value, cnp.NPY_FORTRANORDER), copy)
+            return self.send(in_own_order(value), copy)
         elif is_ours and self.may_keep(<ndarray>value):
             # The array can be sent without a copy. The exception is `put(*arguments)`, where the only reference belongs
             # to a tuple that the caller keeps. The array is therefore made read-only for good: a later write raises
@@ -325,19 +325,17 @@ cdef class OutboundChannel:
         try:
             if not copy:
                 epoch.lend(value)
-            if type(value) is ndarray and is_fortran_slice(<ndarray>value):
-                value = cnp.PyArray_NewCopy(<ndarray>value, cnp.NPY_FORTRANORDER)
-            value = with_fortran_items(value, self.id)
+            value = self.with_ordered_items(in_own_order(value))
             if copy or not is_dense(value):
-                value = self.preserved(value)
+                value = own_copy(value, epoch.codec)
             epoch.deferred.append((self, value, copy))
         finally:
             epoch.deferring -= 1
         return 0
 
-    cdef object preserved(self, value):
-        """Return a copy of a value that can be put in its place."""
-        return own_copy(value, self.epoch.codec)
+    cdef object with_ordered_items(self, value):
+        """Apply `in_own_order` to the items of a value, if they go to different tasks."""
+        return value
 
     cdef int check_type(self, value) except -1:
         if type(value) is memoryview:
@@ -388,23 +386,11 @@ cdef inline bint is_temporary(ndarray array, Py_ssize_t references) noexcept:
             and cnp.PyArray_CHKFLAGS(array, cnp.NPY_ARRAY_OWNDATA) and is_plain(array) and is_given_away(array))
 
 
-cdef object with_fortran_items(object value, id):
-    """Close the gaps of the Fortran slices among the items of a scatter or an exchange, which arrive one by one."""
-    cdef bint is_dict = isinstance(value, dict)
-    if not is_dict and not isinstance(value, (list, tuple)):
-        return value
-    for item in value.values() if is_dict else value:
-        if type(item) is ndarray and is_fortran_slice(<ndarray>item):
-            break
-    else:
-        return value
-    if getattr(id, "kind", None) not in ("scatter", "reduce_scatter", "exchange"):
-        return value
-    items = [
-        item.copy("F") if type(item) is ndarray and is_fortran_slice(<ndarray>item) else item
-        for item in (value.values() if is_dict else value)
-    ]
-    return dict(zip(value, items)) if is_dict else items
+cdef object in_own_order(object value):
+    """Return a copy in Fortran order if a value is a slice of a Fortran array, and else the value itself."""
+    if type(value) is ndarray and is_fortran_slice(<ndarray>value):
+        return cnp.PyArray_NewCopy(<ndarray>value, cnp.NPY_FORTRANORDER)
+    return value
 
 
 cdef inline bint is_fortran_slice(ndarray array) noexcept:

@@ -13,8 +13,8 @@ cimport cython
 from libc.stdint cimport int64_t, uint64_t
 from numpy cimport ndarray
 
-from taskgraph._native.channels.channel cimport Port, own_copy, scrambled
-from taskgraph._native.collectives.combining cimport read_only
+from taskgraph._native.channels.channel cimport Port, in_own_order, own_copy, scrambled
+from taskgraph._native.collectives.combining cimport is_number, read_only
 
 from collections.abc import Mapping
 
@@ -227,10 +227,12 @@ cdef class CollectiveOut(OutboundChannel):
     cdef bint may_keep(self, ndarray array) noexcept:
         return self.delays is None
 
-    cdef object preserved(self, value):
-        # The mapping of an exchange only addresses its values. It need not have a pickle itself.
-        is_addressed = self.id.pattern.runs_as == "mail" and isinstance(value, Mapping)
-        return OutboundChannel.preserved(self, dict(value) if is_addressed else value)
+    cdef object with_ordered_items(self, value):
+        if isinstance(value, (list, tuple)) and self.id.pattern.divides:
+            return [in_own_order(item) for item in value]
+        if not is_number(value) and self.id.pattern.runs_as == "mail" and isinstance(value, Mapping):
+            return {task: in_own_order(item) for task, item in value.items()}   # unlike any mapping, it has a pickle
+        return value
 
     cdef int send(self, value, bint copy) except -1:
         cdef GraphRunner runner = <GraphRunner>self.epoch
