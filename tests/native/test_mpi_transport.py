@@ -59,6 +59,22 @@ def test_a_busy_rank_allocates_only_some_values_in_advance(scenario):
     assert scenario("a_busy_rank_allocates_only_some_values_in_advance") == ["received 9", "values ahead: 2"]
 
 
+def test_strangers_unusual_values_gone_peers_and_halves_of_messages_are_handled(scenario):
+    assert scenario("rare_cases") == [
+        "257 frames are more than 256",
+        "a long dtype arrives True",
+        "a stranger says b'hello'",
+        "after half a message comes b'new'",
+        "left for a gone peer 0",
+        "left for a gone peer 0",
+        "the object that rank 0 sent over a channel cannot be unpickled",
+    ]
+
+
+def test_messages_that_were_read_ahead_are_dropped_at_the_end(scenario):
+    assert scenario("messages_that_were_read_ahead_are_dropped_at_the_end") == ["delivered 1 left 0"] * 2
+
+
 def test_a_message_that_does_not_add_up_is_refused(scenario):
     assert scenario("forged_messages_are_refused") == ["believed []"]
 

@@ -45,6 +45,7 @@ class Line:
         on_copy: Callable[[], None] = lambda: None,
         is_far: bool = False,
         runner: type[EpochRunner] = EpochRunner,
+        connects: bool = True,
     ) -> None:
         self.word = memoryview(bytearray(8)).cast("q")
         self.epoch = runner(Codec())
@@ -65,7 +66,7 @@ class Line:
             spin_s,
             DOZE_S,
         )
-        self.peer = self.transport.peer(1 - RANK)
+        self.peer = self.transport.peer(1 - RANK) if connects else None
         self.values: dict[int, object] = {}
 
     def listen(self, *keys: int) -> None:
@@ -232,6 +233,106 @@ def a_busy_rank_allocates_only_some_values_in_advance() -> None:
         line.epoch.begin(0)
         line.epoch.run()
     line.transport.close()
+
+
+def rare_cases() -> None:
+    """Several short scenarios, which share the start of MPI."""
+    for scenario in (
+        _a_stranger_is_found,
+        _unusual_values_arrive,
+        _a_gone_peer_gets_nothing,
+        _a_half_message_is_dropped,
+    ):
+        scenario()
+        WORLD.Barrier()
+
+
+def _a_stranger_is_found() -> None:
+    line = Line(connects=RANK == 0)
+    line.transport.find_senders()
+    WORLD.Barrier()
+    if RANK == 0:
+        line.transport.send_control(1, 1, 0, b"hello")
+    else:
+        while not line.controls:
+            line.transport.find_senders()
+            line.transport.drain()
+        print("a stranger says", line.controls[0][3])
+    line.transport.close()
+
+
+def _unusual_values_arrive() -> None:
+    line, records = Line(), np.zeros(2, [(f"a field with the number {at}", "u1") for at in range(400)])
+    if RANK == 0:
+        line.peer.send(1, 0, records, True)
+        WORLD.Barrier()
+        line.peer.send(2, 1, Unloadable(), True)
+        try:
+            line.transport.send_copy(1, [b"x"] * 257)
+        except ValueError as error:
+            print(error)
+    else:
+        line.listen(1)
+        line.transport.pump()
+        line.epoch.run()
+        print("a long dtype arrives", line.values[1].dtype == records.dtype)
+        WORLD.Barrier()
+        try:
+            line.transport.pump()
+        except TaskgraphError as error:
+            print(str(error).partition(":")[0])
+    WORLD.Barrier()
+    line.transport.close()
+
+
+def _a_gone_peer_gets_nothing() -> None:
+    line = Line(connects=False)
+    line.transport.remove_peer(1 - RANK)
+    line.transport.peer(1 - RANK).send(1, 0, np.zeros(100_000), True)
+    line.transport.send_blocks(1 - RANK, [bytes(100_000)])
+    print("left for a gone peer", line.transport.close())
+
+
+def _a_half_message_is_dropped() -> None:
+    line = Line()
+    if RANK == 0:
+        line.transport.send_control(1, 1, 0, b"old" * EAGER_BYTES)
+        line.transport.adopt(1)
+        line.transport.send_control(1, 1, 0, b"new")
+    else:
+        line.transport.pump()
+        line.transport.adopt(1)
+        line.pump_until(lambda: bool(line.controls))
+        print("after half a message comes", line.controls[0][3])
+    WORLD.Barrier()
+    line.transport.close()
+
+
+def messages_that_were_read_ahead_are_dropped_at_the_end() -> None:
+    """A processor is the last thing that a rank does before it closes its transport."""
+    value = np.ones(1 << 20)
+    for sender_is_gone in (False, True):
+        line = Line(runner=GraphRunner)
+        if RANK == 0:
+            line.peer.send(0, 0, value, False)
+            line.transport.finish_sends()
+            WORLD.Barrier()
+            line.peer.send(1, 0, 1.0, True)
+            line.peer.send(2, 0, value, False)
+            line.transport.finish_sends()
+            WORLD.Barrier()
+        else:
+            line.pump_until(lambda: line.transport.received)  # noqa: B023
+            meet = lambda ins, outs: (WORLD.Barrier(), WORLD.Barrier())  # noqa: E731
+            line.epoch.connect(0, [Processor(1, 0, meet, (), ())], lambda task: None)
+            line.epoch.begin(0)
+            line.epoch.run()
+            if sender_is_gone:
+                line.transport.remove_peer(0)
+        left = line.transport.close()
+        if RANK == 1:
+            print("delivered", line.transport.received, "left", left)
+        WORLD.Barrier()
 
 
 def forged_messages_are_refused() -> None:
