@@ -232,7 +232,7 @@ class Balancing:
                 weights = coarse(imbalance.work, len(decision.live))
                 self._uneven_moves += 1
             self._move = Rebalance(imbalance.primaries, weights, why)
-            self._judge, self._after, self.due = None, boundary, boundary
+            self._judge, self._after, self.due = None, boundary, min(self.due, boundary)
         elif imbalance.saved_s * imbalance.epochs_left >= _WORTH_A_WORD_S:
             is_in_blocks = decision.is_first and not decision.weights and trigger is Trigger.UNEVEN_WORK
             remedy = "pass balance=True to the Job" + (", or weights=" if is_in_blocks else "")
