@@ -11,7 +11,7 @@ from taskgraph.core.engine.worker.task_timer import TaskTimer
 def windows(epochs_s):
     """Return the reports of a task that takes these times in its epochs, by their time, and the timed epochs."""
     runner = SimpleNamespace(spent_ns=None)
-    timer, reported, timed, now = TaskTimer(runner, 1, 100, 0.0), {}, 0, 0.0
+    timer, reported, timed, now = TaskTimer(runner, 100, 0.0), {}, 0, 0.0
     for epoch, seconds in enumerate(epochs_s, 100):
         now += seconds
         if runner.spent_ns is not None:

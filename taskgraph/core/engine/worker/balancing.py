@@ -105,7 +105,7 @@ class Balancing:
             self._timer = self._runner.spent_ns = None
             return
         self._reported, self._waits = (self._waited_s(), now), balance.CommitWaits(now)
-        self._timer = TaskTimer(self._runner, len(self._replicas.primaries), decision.boundary, now)
+        self._timer = TaskTimer(self._runner, decision.boundary, now)
         self.due = decision.boundary
         if self._place.parent is None and self._move is None and not self._lacks_room and len(decision.live) > 1:
             is_dedicated = config.placement == "dedicated"

@@ -12,9 +12,9 @@ FIRST_WINDOW_S, WINDOW_S = 0.125, 0.5
 _LOOKS = 4
 """How often the clock is read in a window. Epochs may become slower at any time, so they cannot be counted ahead."""
 _LONG_S = 100e-6
-"""Tasks are timed in all epochs if an epoch takes this long for each. Otherwise that would cost over a thousandth."""
+"""Tasks of this mean length are timed in all epochs. For shorter ones that would cost more than a thousandth."""
 _FEW = 16
-"""Shorter tasks are timed in this many epochs at the end of each window."""
+"""Shorter tasks are timed in this many epochs at the end of each window, unless the clock is read in each anyway."""
 
 
 class TaskTimer:
@@ -28,12 +28,13 @@ class TaskTimer:
         The epoch after which `advance` has to be called.
     """
 
-    def __init__(self, runner: EpochRunner, num_tasks: int, boundary: Epoch, now: float) -> None:
-        self._runner, self._long_s = runner, _LONG_S * max(num_tasks, 1)
+    def __init__(self, runner: EpochRunner, boundary: Epoch, now: float) -> None:
+        self._runner = runner
         self._window_s, self._began = FIRST_WINDOW_S, now
         self._since = self.due = boundary
         self._looked, self._look_every = (boundary, now), 1
         self._seconds: Mapping[TaskId, float] = {}
+        self._are_long = False
         runner.spent_ns = {}
 
     def advance(self, now: float) -> Mapping[TaskId, float] | None:
@@ -41,12 +42,13 @@ class TaskTimer:
         runner, boundary = self._runner, self.due + 1
         (first, then), self._looked = self._looked, (boundary, now)
         epoch_s, is_over = max(now - then, 1e-9) / (boundary - first), now - self._began >= self._window_s
-        is_long, seconds = epoch_s >= self._long_s, None
+        seconds = None
         if is_over and runner.spent_ns is not None:
             seconds = self._seconds = _means(runner.spent_ns, boundary - self._since)
+            self._are_long = sum(seconds.values()) > _LONG_S * len(seconds)
             self._window_s, self._began = min(2 * self._window_s, WINDOW_S), now
             runner.spent_ns, is_over = None, False
-        if runner.spent_ns is None and (is_long or is_over):
+        if runner.spent_ns is None and (is_over or self._are_long or epoch_s * _LOOKS >= self._window_s):
             self._since, runner.spent_ns = boundary, {}
         if not is_over:
             self._look_every = min(int(self._window_s / _LOOKS / epoch_s), 2 * self._look_every) or 1
