@@ -1,5 +1,6 @@
 """Run programs in plain NumPy, by the rules of the manual. This is where the right answers come from."""
 
+import pickle
 from copy import deepcopy
 from functools import partial
 from itertools import accumulate, product
@@ -12,18 +13,20 @@ from tests.kills.state import State, first_replica, updated
 from tests.kills.values import ABSENT
 
 UFUNCS = {"sum": np.add, "max": np.maximum, "min": np.minimum}
+COPIES = {"graph": deepcopy, "run": lambda value: pickle.loads(pickle.dumps(value, 5))}
+"""What arrives of a value. `tg.run` follows mpi4py, whose pickle turns a slice of a Fortran array into C order."""
 
 
-def run(programs, seed=0):
+def run(programs, seed=0, kind="graph"):
     """Return the digest of each program's results, and the calls of ``on_commit``, for a job that runs them in turn."""
     digests, calls, start = [], [], 0
     for program in programs:
-        digests.append(values.digest(results_of(program, seed, start, calls)))
+        digests.append(values.digest(results_of(program, seed, start, calls, COPIES[kind])))
         start += program.epochs
     return digests, calls
 
 
-def results_of(program, seed, start, calls):
+def results_of(program, seed, start, calls, copy):
     """Return the results of the tasks of a program that begins in the epoch `start`. Append its calls to `calls`."""
     tasks = range(program.tasks)
     states = [State(program, task) for task in tasks]
@@ -47,7 +50,7 @@ def results_of(program, seed, start, calls):
             for flow in program.sent(epoch):
                 if flow.put_at == stage:
                     for task, arrived in deliveries(flow, states).items():
-                        mail[epoch + flow.delay, flow, task] = [deepcopy(value) for value in arrived]
+                        mail[epoch + flow.delay, flow, task] = [copy(value) for value in arrived]
         for task, state in enumerate(states):
             if task not in program.idlers:
                 state.advance(program, task, epoch)

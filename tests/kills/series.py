@@ -132,7 +132,7 @@ def problem_of(job, notes, output):
         return "has failed"
     if notes.dead - set(job.failures.victims if job.failures else ()):
         return "has lost a rank that was not killed"
-    digests, calls = model.run(job.programs, job.seed)
+    digests, calls = model.run(job.programs, job.seed, job.kind)
     if notes.all("results") != [" ".join(map(str, digests))]:
         return WRONG
     made, commits = notes.lines_of("calls"), notes.lines_of("commits")
@@ -180,7 +180,7 @@ def judge(outcome, jobs, directory, done):
                 shutil.rmtree(directory / str(later))
             return {number: replace(job, failures=plans.Failures())} | {n: jobs[n] for n in jobs if n > number}
         if outcome.problem == WRONG:
-            pairs = zip(model.run(job.programs, job.seed)[0], notes.all("results")[0].split(), strict=True)
+            pairs = zip(model.run(job.programs, job.seed, job.kind)[0], notes.all("results")[0].split(), strict=True)
             outcome.suspects = [at for at, (right, found) in enumerate(pairs) if str(right) != found]
             outcome.details += f"\nprograms with wrong results: {outcome.suspects}"
         if outcome.problem:
