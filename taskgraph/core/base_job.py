@@ -201,6 +201,7 @@ class BaseJob:
                     stored = self._stored = StoredRun(program, self._named)
                 at_end.callback(setattr, self, "_stored", None)
                 at_end.callback(lambda: stored.end(status))
+            at_end.callback(program.ended)
             status = run(program, reporter, self._stored)
         return status
 

@@ -99,6 +99,13 @@ class JobDefinition:
         """Return the context in which this rank starts MPI, and waits for the other ranks."""
         return nullcontext()
 
+    def with_driver_values(self) -> AbstractContextManager[None]:
+        """Return a context in which the driver's objects have this run's values, and not those of a restore."""
+        return nullcontext()
+
+    def ended(self) -> None:
+        """Prepare the return to the driver. Called however the job has ended."""
+
     def files(self) -> dict[str, str]:
         """Return the fingerprints of the files whose changes a relaunch lists, by path.
 

@@ -363,7 +363,9 @@ class Replicas:
     def _make(self, task_id: TaskId, is_primary: bool, snapshots: RestoreSource) -> Replica:
         """Build a task and run its `init`, and declare it to the snapshots."""
         build = partial(self._build, task_id, is_primary)
-        replica = self._attempt(task_id, build if self._audit is None else partial(self._audit.build, build), snapshots)
+        audited = build if self._audit is None else partial(self._audit.build, build)
+        with self._definition.with_driver_values():
+            replica = self._attempt(task_id, audited, snapshots)
         self._runner.caller = task_id
         snapshots.declare(replica)
         self._runner.caller = None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -52,6 +52,7 @@ from taskgraph.graph.stored_choice import choose_checkpoints
 from taskgraph.graph.values import GraphCodec
 from taskgraph.ids import ReplicatedId, TaskId
 from taskgraph.state import own_device
+from taskgraph.state.driver_values import DriverValues, reached_from
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -304,6 +305,17 @@ class GraphDefinition(JobDefinition):
         self._variables = {} if module is None else vars(module)
         self._board: Board | None = None
         self.user_tasks = self
+        may_be_restored = config.checkpoint is not None or config.supervised is not None or config.backups
+        self._driver_values = self._values_of_driver(build) if may_be_restored else DriverValues()
+
+    def _values_of_driver(self, build: object) -> DriverValues:
+        return DriverValues(reached_from([build, *self._variables.values(), *_subclasses(Task)]))
+
+    def with_driver_values(self) -> AbstractContextManager[None]:
+        return self._driver_values.of_this_run()
+
+    def ended(self) -> None:
+        self._driver_values.put_back()
 
     def user_code(self) -> UserCode:
         linkages = {f"the linkage {name}": linkage for name, linkage in self.linkages.items()}
@@ -341,7 +353,8 @@ class GraphDefinition(JobDefinition):
 
     def takes_tasks(self, tasks: Sequence[TaskId]) -> None:
         if self._job._stored is not None:
-            self._job._stored.evidence.watch_driver()
+            with self.with_driver_values():
+                self._job._stored.evidence.watch_driver()
 
     def audit(self) -> Audit | None:
         return GraphAudit(self._variables, self, self._board, self.user_code())
@@ -359,7 +372,8 @@ class GraphDefinition(JobDefinition):
         return own_device.uses_devices()
 
     def replicate(self, replicated: ReplicatedId, build: Callable[[], object]) -> ReplicatedState:
-        return ReplicatedObject(replicated, build, self.config, DriverVariables(self._variables, self.build).objects())
+        of_driver = DriverVariables(self._variables, self.build).objects()
+        return ReplicatedObject(replicated, build, self.config, of_driver, self._driver_values)
 
     def replica_of(self, task: Task, framework: Framework) -> Replica:
         own, replicated = framework.close_init(), replicated_of(framework)
@@ -373,7 +387,8 @@ class GraphDefinition(JobDefinition):
 
         saved = None
         if objects := framework.take_objects():
-            saved = ProtectedObjects(task, framework, objects, beside, is_readable=self.config.checkpoint is not None)
+            driver, is_readable = self._driver_values, self.config.checkpoint is not None
+            saved = ProtectedObjects(task, framework, objects, beside, driver=driver, is_readable=is_readable)
             state[", ".join(objects)] = saved
         return Replica(framework.task_id, task, framework, state, saved)
 

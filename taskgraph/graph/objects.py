@@ -20,6 +20,7 @@ from taskgraph.core.tasks.task import Task
 from taskgraph.errors import UsageError
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.attributes import ATOMS, attributes_of
+from taskgraph.state.driver_values import DriverValues
 from taskgraph.state.dry_run import DryRun, views_among
 from taskgraph.state.entries import Entry, Shortcuts, Slot, assign, entries_of, is_within_library
 from taskgraph.state.gaps import Gap
@@ -43,6 +44,8 @@ class ObjectState(LoopState):
     beside
         Returns the task's other protected state by path. That is restored first, and these objects may refer to it.
         It is asked each time, because a lasting reference to an array would hide that the task has dropped it.
+    driver
+        Keeps the values of the driver that a restore overwrites.
     """
 
     def __init__(
@@ -51,6 +54,7 @@ class ObjectState(LoopState):
         framework: Framework | None,
         objects: Mapping[str, object],
         beside: Callable[[], dict[str, object]] = dict,
+        driver: DriverValues | None = None,
     ) -> None:
         self._objects, self._beside = dict(objects), beside
         self._places, self._nbytes, self.last_sizes = Places(), 0, dict.fromkeys(objects, 0)
@@ -59,6 +63,8 @@ class ObjectState(LoopState):
             self.outside.objects["(framework)"] = framework
         super().__init__((), task)
         self._first = {path: known for path, known in self._first.items() if not self._found[path][0].flags.writeable}
+        self._driver = DriverValues() if driver is None else driver
+        self._origins = self._driver.origins(self._found)
 
     @property
     def found(self) -> Found:
@@ -130,7 +136,8 @@ class ObjectState(LoopState):
             if type(value) is not cls:
                 value.__class__ = cls
         self._hooks.reset()
-        super().apply(saved)
+        with self._driver.restoring(self._found, self._origins, saved.settings or {}) as self._origins:
+            super().apply(saved)
 
     def _borrowed(self) -> dict[str, object]:
         return self._beside()
@@ -151,10 +158,11 @@ class ObjectState(LoopState):
     def _release_unreferenced_arrays(self) -> None:
         """Keep all arrays: the snapshot of an earlier boundary may still refer to one that the task has dropped."""
 
-    # The settings of the thread and what libraries hold belong to the process, not to one of its tasks.
+    # The settings of the thread and what libraries hold belong to the process, not to one of its tasks. The origins
+    # of the driver's objects are stored in place of the settings.
 
     def _take_outside(self) -> SavedOutside:
-        return [], [], None
+        return [], [], self._origins or None
 
     def _restore_outside(self, saved: SavedState) -> None:
         pass
@@ -174,7 +182,7 @@ class ProtectedObjects(SavedObjects):
 
     Parameters
     ----------
-    beside
+    beside, driver
         See `ObjectState`.
 
     Attributes
@@ -195,6 +203,7 @@ class ProtectedObjects(SavedObjects):
         objects: Mapping[str, object],
         beside: Callable[[], dict[str, object]] = dict,
         *,
+        driver: DriverValues | None = None,
         is_readable: bool = False,
     ) -> None:
         self._task, self._task_id, self._is_readable = task, framework.task_id, is_readable
@@ -202,7 +211,7 @@ class ProtectedObjects(SavedObjects):
         load_adapters()
         with self._explained():
             self.roots = roots_of(objects)
-            self._state = ObjectState(task, framework, objects, beside)
+            self._state = ObjectState(task, framework, objects, beside, driver)
         attributes = attributes_of(task)
         named = (([name for name in attributes if attributes[name] is root], root) for root in self.roots)
         self._names = [(names, root) for names, root in named if names]

@@ -20,6 +20,7 @@ from taskgraph.graph.objects import ObjectState, comparable_digests
 from taskgraph.graph.random_streams import call_apart, call_seeded, seed_of
 from taskgraph.ids import Epoch, ReplicatedId, TaskId
 from taskgraph.state.attributes import ATOMS, attributes_of
+from taskgraph.state.driver_values import DriverValues
 from taskgraph.state.entries import assign
 from taskgraph.state.gaps import Gap
 from taskgraph.state.kinds import is_data
@@ -31,8 +32,8 @@ from taskgraph.state.walk import Unkeepable
 class _Replaceable(ObjectState):
     """The state of one name, to which an update may assign another object."""
 
-    def __init__(self, name: str, value: object) -> None:
-        super().__init__(NO_TASK, None, {name: value})
+    def __init__(self, name: str, value: object, driver: DriverValues) -> None:
+        super().__init__(NO_TASK, None, {name: value}, driver=driver)
         self.variables = self._objects
 
     def apply(self, saved: SavedState) -> None:
@@ -47,6 +48,8 @@ class ReplicatedObject(ReplicatedState):
     ----------
     of_driver
         The ids of the objects that the driver refers to.
+    driver
+        See `ObjectState`.
 
     Attributes
     ----------
@@ -60,7 +63,12 @@ class ReplicatedObject(ReplicatedState):
     """
 
     def __init__(
-        self, replicated: ReplicatedId, build: Callable[[], object], config: Config, of_driver: Container[int]
+        self,
+        replicated: ReplicatedId,
+        build: Callable[[], object],
+        config: Config,
+        of_driver: Container[int],
+        driver: DriverValues,
     ) -> None:
         self.id, self._config = replicated, config
         self.value = call_apart((config.seed, replicated.name), build)
@@ -70,7 +78,7 @@ class ReplicatedObject(ReplicatedState):
                 "return an array, or a dict that holds it"
             )
         with self._explained():
-            self._state = _Replaceable(replicated.name, self.value)
+            self._state = _Replaceable(replicated.name, self.value, driver)
         self._attributes: dict[TaskId, list[tuple[Task, str, int]]] = {}
         self._saved: ObjectParts | None = None
         self._is_restored = False

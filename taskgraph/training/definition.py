@@ -23,11 +23,13 @@ from taskgraph.ids import Epoch, ReplicatedId, TaskId
 from taskgraph.state import own_device
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.digest import checksum
+from taskgraph.state.driver_values import DriverValues, reached_from
 from taskgraph.training.audit import TrainerAudit
 from taskgraph.training.environment import advice_on_devices, advice_on_hooks, advice_on_modes, device_use
 from taskgraph.training.handover import Handover
 from taskgraph.training.holders import digest_of
 from taskgraph.training.learner import Learner
+from taskgraph.training.loop_variables import variables_of_callers
 from taskgraph.training.objective import CALLBACKS, Objective
 from taskgraph.training.process import TrainingProcess
 from taskgraph.training.resuming import Resumer, beginning_in
@@ -55,6 +57,18 @@ _interrupted = WeakKeyDictionary[Any, _Attempt]()
 """The jobs that have not finished, by their first optimizer."""
 
 
+def _values_beside(process: TrainingProcess) -> DriverValues:
+    """Return what keeps the script's values.
+
+    The model, its optimizers and its schedules are the result of the job, and their parts only fit together as they
+    were trained. So their tensors, and what the script reaches only through them, keep the restored values.
+    """
+    recipe, training = process.recipe, process.training
+    results = [*recipe.model.modules(), *recipe.optimizers, *recipe.schedules]
+    results += [*training.parameters.by_name.values(), *recipe.model.parameters(), *recipe.model.buffers()]
+    return DriverValues(reached_from([*variables_of_callers(), *vars(recipe).values()], apart=results))
+
+
 class TrainerDefinition(GraphDefinition):
     """Takes the user's objects as they are now."""
 
@@ -66,7 +80,9 @@ class TrainerDefinition(GraphDefinition):
         settings = ScriptSettings(training, trainer)
         training.progress.settings = settings.recorded
         self._process = process
-        self._saved = SavedTraining(process, trainer, is_readable=config.checkpoint is not None)
+        self._saved = SavedTraining(
+            process, trainer, _values_beside(process), is_readable=config.checkpoint is not None
+        )
         self._audit = TrainerAudit(process, self._saved, trainer, is_strict=bool(config.strict))
         self._handover = Handover(process, self._saved)
         self._resumer = Resumer(training, self._saved, settings)
@@ -84,6 +100,9 @@ class TrainerDefinition(GraphDefinition):
             self._began = TrialStart(weights, digest_of(process.recipe.data), constants, *settings.digests())._asdict()
             self._objective = Objective(process.recipe, trainer, weights)
             self._began |= self._objective.digests()
+
+    def _values_of_driver(self, build: object) -> DriverValues:
+        return self._saved.driver
 
     def _build_learner(self, task_id: TaskId) -> Learner:
         return Learner(self._process, self._saved, self._audit, self._handover)

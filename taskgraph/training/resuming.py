@@ -145,7 +145,7 @@ class Resumer:
         recipe, progress = self._training.recipe, self._training.progress
         if self._first_state is None:  # its paths must be those of the untrained objects
             objects = first_objects(recipe)
-            self._first_state = ObjectState(NO_TASK, None, {"training": objects})
+            self._first_state = ObjectState(NO_TASK, None, {"training": objects}, driver=self._saved.driver)
             self._first_objects = objects
         self._first_state.from_parts(file.objects(0))
         if (copy := self._first_objects.model) is not recipe.model:  # a compiled model comes back as a copy

@@ -138,7 +138,8 @@ class StoredRun:
 
     def _before_exit(self, tasks: Sequence[Replica], status: int) -> None:
         if self._note is not None:
-            self._note.finish(tasks, status)
+            with self._definition.with_driver_values():
+                self._note.finish(tasks, status)
         # ``exit`` also runs when a job only returns stored results, so the files that it opens count as the driver's.
         if FILE_USE.current is self._of_job:
             FILE_USE.turn(ends_job=True)

@@ -65,6 +65,8 @@ class Start(NamedTuple):
         The shape of each distributed array, and the indices of this rank in it, by path.
     batching
         The `taskgraph.state.position.Batching` of a loop over a loader, as a plain tuple. None: it is not known.
+    origins
+        Those of the script's objects in a loop of `taskgraph.run` (`taskgraph.state.driver_values`).
     """
 
     arguments: Inputs = ()
@@ -75,6 +77,7 @@ class Start(NamedTuple):
     settings: Mapping[str, Inputs] = {}
     shards: Mapping[str, tuple[Any, Any]] = {}
     batching: tuple[Any, ...] | None = None
+    origins: Mapping[str, int] = {}
 
     @classmethod
     def of(cls, arguments: Inputs, state: LoopState) -> Start:

@@ -309,5 +309,6 @@ def _end_tasks(job: _LoopJob, program: Program, of_script: holdings.Holdings) ->
     program.libraries.end()
     if begun := [task_id for task_id, task in job.made.items() if task.has_begun]:
         program.private.let_run(min(begun))
+        program.driver_values[min(begun)].put_back()
     of_task = job.made[0].holdings if 0 in job.made else {}
     holdings.switch_to(of_script | {name: one for name, one in of_task.items() if one})

@@ -12,6 +12,7 @@ import inspect
 import threading
 import time
 import types
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property, partial
@@ -40,6 +41,7 @@ from taskgraph.loops.run.sandbox.recording import Recording
 from taskgraph.loops.run.sandbox.standard_input import StandardInput
 from taskgraph.loops.run.step_counts import without_counts
 from taskgraph.loops.run.transcript import Transcript
+from taskgraph.state.driver_values import DriverValues
 from taskgraph.state.gaps import GapReporter
 
 log = shared_logger(__name__)
@@ -74,6 +76,8 @@ class Program:
         Checksums of the module-level arrays when the first loop began, by path.
     private
         Each task's own version of the state outside the function, such as global variables.
+    driver_values
+        For each task, the script's values in its version of that state that a resume has overwritten.
     process_wide, libraries
         These extend `private` with process-wide settings, and with the library variables that the program changes.
     late_imports
@@ -128,6 +132,7 @@ class Program:
         self._warned_of: set[str] = set()
         self._threads = threading.enumerate()
         self.private = PrivateValues()
+        self.driver_values = defaultdict[TaskId, DriverValues](partial(DriverValues, self.private.__contains__))
         self.process_wide = ProcessWide(self.private)
         self.libraries = LibraryValues(self.private)
         share(plain, [self._owner, *args, *keywords.values()], self.private, self.libraries)

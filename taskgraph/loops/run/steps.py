@@ -177,6 +177,7 @@ class TaskSteps(StepIterator):
             state = Packed() if self._task.replays_own_snapshot else self._state.take(is_alone=self._task.is_alone)
             if self._task.arguments is not None and not self._task.replays_own_snapshot:
                 start = Start.of(self._task.arguments, self._state)
+                start = start._replace(origins=self._program.driver_values[self._task.id].origins(self._state.found))
                 self.start, self.paths = start.encode(), checksum_of_atoms(list(start.values or ()))
         self._program.warn_of_unseen(self._state.outside.unseen())
         self.may_be_left = flow.may_be_left_otherwise(self._frame.f_code, self._at) or any(
@@ -348,7 +349,10 @@ class TaskSteps(StepIterator):
                 return ""
             old, fresh = Start.decode(mark.start), _values_of(self._state)
             fresh = {path: one for path, one in fresh.items() if old.values is None or path in old.values}
-            report = self._resume(self._state, mark, old, edit)
+            new, driver = Start.decode(self.start), self._program.driver_values[self._task.id]
+            with driver.restoring(self._state.found, new.origins, old.origins) as origins:
+                report = self._resume(self._state, mark, old, edit)
+            self.start = new._replace(origins=origins).encode()
         self._program.warn_of_times(stale(old.times, fresh, _values_of(self._state), is_repeated=has_repeated_time()))
         return report
 

@@ -76,6 +76,11 @@ class TaskVariables(LoopState):
         self._forget_local_paths()
 
     @property
+    def found(self) -> Found:
+        """The objects that are restored in place, by path."""
+        return self._found
+
+    @property
     def callers(self) -> Sequence[types.FrameType]:
         """The frames of the functions that have called the one with the loop."""
         return self._frames[1:]
