@@ -29,7 +29,7 @@ def test_with_the_recipe_the_study_survives_the_rank_that_started_keeper_and_etc
     *before, _ = BATCH_SCRIPT.splitlines()
     recipe = RECIPE.replace("apptainer exec", f"apptainer exec {option}")
     (user.directory / "study.sh").write_text("\n".join([*before, APPTAINER, recipe]))
-    user.runs_study("n1", "is repeated by 5 ranks")
+    user.runs_study("n1", "with 5 ranks: this costs")
 
 
 def test_without_ulfm_the_next_job_does_not_wait_for_a_death_that_a_shared_container_has_hidden(lab, user):

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.skipif(SITE.name not in MPIS, reason="targets such as `
 
 
 def test_the_study_survives_a_killed_rank_and_its_time_limit(user):
-    user.runs_study("n2", "is repeated by 5 ranks" if SITE.name == "open-mpi-5" else "relaunch 1 goes on at epoch")
+    user.runs_study("n2", "with 5 ranks: this costs" if SITE.name == "open-mpi-5" else "relaunch 1 goes on at epoch")
 
 
 def test_the_doctor_finds_nothing_wrong(lab, user):

@@ -50,6 +50,6 @@ def test_a_host_that_falls_silent_while_long_values_travel_is_survived_in_place(
 
     assert job.finish() == "COMPLETED", job.text()
     text = job.text()
-    assert "\nright\n" in text and "is repeated by 4 ranks" in text, text
+    assert "\nright\n" in text and "with 4 ranks: this costs" in text, text
     assert not any(sign in text for sign in ("by 3 ranks", "launching it again", "Signal: ")), text
     assert_nothing_left(lab, [host for host in lab.names if host != victim])

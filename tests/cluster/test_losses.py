@@ -35,7 +35,7 @@ def assert_right(job: Batch) -> None:
 def test_a_rank_that_dies_on_any_host_is_survived_in_place(lab: Lab, job: Batch, host: str):
     kill(lab, host, ranks(lab, host)[-1])
     assert_right(job)
-    assert "is repeated by" in job.text()
+    assert "the job goes back to" in job.text()
     assert "launching it again" not in job.text()
     assert_nothing_left(lab, lab.names)
 

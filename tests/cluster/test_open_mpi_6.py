@@ -28,7 +28,7 @@ def test_a_job_recovers_in_place_from_a_lost_host(lab, script, launcher, silentl
         job.cancel()
     else:
         assert (job.finish(), restarts(lab, job)) == ("COMPLETED", 0), job.text()
-    assert "is repeated by 4 ranks" in job.text() and "launching it again" not in job.text(), job.text()
+    assert "with 4 ranks: this costs" in job.text() and "launching it again" not in job.text(), job.text()
     assert "If mpirun loses one" not in job.text() and MISSING not in job.text()
     assert_no_work_lost(job)
     assert_nothing_left(lab, ["n1", "n3"])

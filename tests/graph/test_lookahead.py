@@ -142,7 +142,7 @@ def test_slow_epochs_shorten_the_lookahead_to_keep_max_lost_s(mpirun, tmp_path):
     arguments = ["--epochs", 64, "--sleep", 0.05]
     done = mpirun.run(PROGRAMS / "callbacks.py", ranks=2, args=arguments, env=env, cwd=tmp_path, ulfm=True)
     assert done.stdout == "64\n", done
-    assert int(re.search(r"epochs? (\d+)[\w -]* repeated", done.stderr)[1]) >= 50, done
+    assert int(re.search(r"goes back to epoch (\d+)", done.stderr)[1]) >= 50, done
 
 
 @pytest.mark.soak

@@ -241,7 +241,7 @@ def test_trainers_in_a_row_leave_the_same_state_on_every_rank_also_after_a_kill(
     alone = mpirun.run(IN_A_ROW, ranks=1, env=env, **options)
     done = mpirun.run(IN_A_ROW, ranks=3, env=env | {"TASKGRAPH_FAULTS": "kill rank=1 epoch=14"}, **options)
     assert "steps, 1 failure survived" in done.stderr, done
-    assert re.search(r"step \d+ is repeated", done.stderr), done
+    assert re.search(r"goes back to step \d+ with", done.stderr), done
     result = alone.stdout.splitlines()[-1]
     assert sorted(done.stdout.splitlines()) == ["diverged 1"] * 3 + [result] * 2 + ["step 10", "step 20"], done
 

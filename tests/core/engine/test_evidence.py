@@ -27,7 +27,7 @@ def test_a_rank_that_dies_is_known_to_all_at_once_with_the_cause(mpirun, fate, w
     # Its launcher may have taken notice of the death before anybody here had looked, and then only newer kernels tell.
     assert words in line or re.search(r"its process ended: pid \d+ ended,", line), line
     assert "rank 1 on host" in line
-    assert "epoch 5 is repeated" in line or "epoch 4 is repeated" in line
+    assert "goes back to epoch 5 " in line or "goes back to epoch 4 " in line
     known = known_at(done)
     assert len(known) == 2
     assert max(known) - met_at(done) < 1.0  # 50 ms on a machine that has cores for all

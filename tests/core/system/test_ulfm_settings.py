@@ -68,7 +68,7 @@ def test_only_a_job_that_uses_tcp_is_warned_of_its_flags(site, btl, has_several_
 def test_only_the_killed_rank_dies_while_long_values_travel_over_tcp(mpirun, ulfm, flags, args):
     done = mpirun.run(PROGRAM, ranks=4, ulfm=ulfm, flags=[*OVER_TCP, *flags], args=args, env=KILL)
     assert (done.status, done.stdout) == (0, "right\n"), done
-    assert "is repeated by 3 ranks" in done.stderr and "Signal: " not in done.stderr and DANGER not in done.stderr, done
+    assert "with 3 ranks: this" in done.stderr and "Signal: " not in done.stderr and DANGER not in done.stderr, done
 
 
 @pytest.mark.soak

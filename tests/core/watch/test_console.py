@@ -349,7 +349,7 @@ def test_a_recovery_is_one_line_that_says_who_why_who_takes_over_and_how_long_it
     )
     assert recovery(recovered, JobPosition("epoch", 10)) == (
         "taskgraph: rank 1 on host n1 (task 1) lost, its process ended: pid 7 killed by SIGSEGV; rank 2 takes over "
-        "task 1; epoch 10 is repeated by 2 ranks: this costs a pause of 10 ms"
+        "task 1; the job goes back to epoch 10 with 2 ranks: this costs a pause of 10 ms"
     )
     repeats = dataclasses.replace(recovered, repeated=99)
     assert recovery(repeats, JobPosition("step", 1)).endswith("this costs a pause of 10 ms and 99 steps")
@@ -372,7 +372,7 @@ def test_a_recovery_after_the_last_epoch_names_no_epoch_that_there_is_not():
     before, after = before_and_after()
     recovered = Recovered(before=before, decision=after, tombstones=(), known_s=0.0, agreed_s=0.0, restored_s=0.0)
     assert "the end of the job is repeated by 2 ranks" in recovery(recovered, JobPosition("epoch", 10, 10))
-    assert "epoch 10 is repeated" in recovery(recovered, JobPosition("epoch", 10, 11))
+    assert "goes back to epoch 10 with" in recovery(recovered, JobPosition("epoch", 10, 11))
 
 
 def test_after_a_relaunch_a_loop_program_names_no_epoch_because_it_has_steps():

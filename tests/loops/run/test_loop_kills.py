@@ -295,7 +295,7 @@ FARM = """
 def test_a_master_and_workers_that_ask_for_jobs_do_not_lose_their_progress(mpirun):
     done = mpirun.run(FARM, ranks=4, ulfm=True, env={"TASKGRAPH_FAULTS": "kill rank=0 step=280"})
     assert done.stdout == str(sum(range(300))), done
-    assert int(re.search(r"step (\d+) is repeated", done.stderr)[1]) > 0
+    assert int(re.search(r"goes back to step (\d+) with", done.stderr)[1]) > 0
 
 
 READS = """

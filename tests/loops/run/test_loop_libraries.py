@@ -77,7 +77,7 @@ def test_tasks_that_share_a_process_and_restart_before_each_step_find_what_a_pla
 def test_a_task_takes_all_of_it_to_another_process(mpirun, env):
     faults = {"TASKGRAPH_FAULTS": "kill rank=1 step=6"}
     done = mpirun.run(PROGRAM, ranks=3, ulfm=True, args=[3, *STEPS], env=env | faults)
-    assert "1 failure survived" in done.stderr and "step 0 is repeated" not in done.stderr, done
+    assert "1 failure survived" in done.stderr and "goes back to step 0 with" not in done.stderr, done
     assert done.stdout == 3 * in_one_process(env, "plain", *STEPS).stdout, done
 
 

@@ -74,7 +74,7 @@ KILLED = """
 def test_under_mpi_a_rank_is_killed_in_the_step_that_the_fault_names(mpirun):
     done = mpirun.run(KILLED, ranks=2, ulfm=True, env={"TASKGRAPH_FAULTS": "kill rank=1 step=100"})
     assert "injected" not in done.stdout
-    assert re.search(r"rank 1 .* killed by SIGKILL.*; step \d+ is repeated by 1 rank", done.stderr), done
+    assert re.search(r"rank 1 .* killed by SIGKILL.*; the job goes back to step \d+ with 1 rank", done.stderr), done
     assert "in task 1, step 150" in done.stderr, done
     assert "taskgraph: rank 0, task 1: ValueError: enough (status 1)" in done.stderr, done
 

@@ -404,7 +404,7 @@ def test_a_master_and_its_workers_go_on_where_they_were(mpirun, rank):
     """Workers wait for their next job at the start of a step, and never stop before one."""
     killed = mpirun.run(FARM, ranks=4, ulfm=True, env={"TASKGRAPH_FAULTS": f"kill rank={rank} step=90"})
     assert killed.stdout == "True\n", killed
-    (resumed,) = re.findall(r"step (\d+) is repeated", killed.stderr)
+    (resumed,) = re.findall(r"goes back to step (\d+) with", killed.stderr)
     assert int(resumed) > 0, killed
 
 
@@ -673,7 +673,7 @@ def test_tasks_that_need_each_other_in_each_step_still_reach_boundaries(mpirun):
     """Each task begins a step within microseconds of the others. If one of them stops at once, it is the only one."""
     killed = mpirun.run(IN_STEP, ranks=3, ulfm=True, env={"TASKGRAPH_FAULTS": "kill rank=1 step=60"})
     assert killed.stdout == f"{3 * sum(range(80))}\n", killed
-    (resumed,) = re.findall(r"step (\d+) is repeated", killed.stderr)
+    (resumed,) = re.findall(r"goes back to step (\d+) with", killed.stderr)
     assert int(resumed) > 0, killed
 
 

@@ -184,7 +184,10 @@ def _takeovers(recovered: Recovered) -> list[str]:
 def _goes_on(recovered: Recovered, position: JobPosition) -> str:
     repeated = f" and {counted(recovered.repeated, position.unit)}" if recovered.repeated else ""
     cost = f"this costs a pause of {duration(recovered.restored_s)}{repeated}"
-    return f"{position} is repeated by {counted(len(recovered.decision.live), 'rank')}: {cost}"
+    ranks = counted(len(recovered.decision.live), "rank")
+    if position.done == position.total:
+        return f"{position} is repeated by {ranks}: {cost}"
+    return f"the job goes back to {position} with {ranks}: {cost}"
 
 
 log = logging.getLogger(__name__)
