@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import re
 
 import pytest
 from hypothesis import given
@@ -281,6 +282,21 @@ def test_a_fault_of_a_rank_that_does_not_exist_is_named(mpirun):
     assert (
         done.stderr.count("fault not injected: kill rank=2 epoch=5 phase=compute: the last rank of this job is 1") == 1
     ), done
+
+
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize(
+    ("fired", "missed"),
+    [
+        ("kill-keeper host=0 epoch=2; kill rank=1 epoch=3", ["kill-host host=1 epoch=900", "kill rank=1 epoch=7"]),
+        ("kill-host host=1 epoch=3", ["kill-keeper host=0 epoch=900"]),
+    ],
+)
+def test_each_fault_that_never_fires_is_named_once(mpirun, fired, missed):
+    env = {"TASKGRAPH_FAULTS": "; ".join([fired, *missed]), "TASKGRAPH_RANKS_PER_HOST": "2"}
+    done = mpirun.run(TREE, ranks=4, ulfm=True, env=env)
+    named = re.findall(r"fault not injected: (.*) phase=", done.stderr)
+    assert (done.status, sorted(named)) == (0, sorted(missed)), done
 
 
 @pytest.mark.soak

@@ -9,7 +9,9 @@ from __future__ import annotations
 import logging
 import os
 import signal
-from collections.abc import Callable, Iterable, Mapping
+import weakref
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from taskgraph.core.engine.host.roster import read_roster
 from taskgraph.core.protocol.ending import Ending
@@ -38,18 +40,23 @@ class Injector:
 
     Parameters
     ----------
-    faults
-        The faults that this rank may trigger, by number.
+    of_host
+        The faults that this rank may trigger or has to report, by number.
     index
         Position of this rank among the ranks of its host.
     """
 
-    def __init__(self, faults: Mapping[int, Fault], directory: HostDir, index: int, report: Report) -> None:
-        self._faults = dict(faults)
-        self._seen = dict.fromkeys(faults, 0)
+    def __init__(self, of_host: Mapping[int, Fault], directory: HostDir, rank: int, index: int, report: Report) -> None:
+        self._faults = {number: fault for number, fault in of_host.items() if fault.rank in (None, rank)}
+        self._seen = dict.fromkeys(self._faults, 0)
         self._directory = directory
-        self._earlier = {number for number in faults if (directory.path / "faults" / str(number)).exists()}
-        self._index = index
+        earlier = {number for number in of_host if (directory.path / "faults" / str(number)).exists()}
+        self._to_report = {number: fault for number, fault in of_host.items() if number not in earlier}
+        # The file stays open, because the keeper may remove the directory before the last rank has reported.
+        flags = os.O_CREAT | os.O_RDWR | os.O_APPEND | os.O_CLOEXEC | os.O_NOFOLLOW
+        self._settled = os.open(directory.path / "faults.settled", flags, 0o600)
+        weakref.finalize(self, os.close, self._settled)
+        self._rank, self._index = rank, index
         self._report = report
         self._epoch: Epoch = 0
         self._steps_before = 0
@@ -102,6 +109,7 @@ class Injector:
     def _hit(self, number: int, fault: Fault, point: str) -> None:
         if not claim(self._directory, number):
             return
+        self._settle(number, "hit" if fault.action == "kill-keeper" else "death")
         self._report(fault, point, self._epoch)
         log.warning("fault injected: %s (at %s)", self._described(fault), point)
         self._clear_running_task()
@@ -111,10 +119,22 @@ class Injector:
         return str(fault).replace(" epoch=", " step=") if self._has_steps else str(fault)
 
     def _report_missed(self) -> None:
-        """Warn about the faults that name this rank and were never triggered, in this attempt or an earlier one."""
-        for number, fault in self._faults.items():
-            if fault.rank is not None and number not in self._earlier:
-                log.warning("fault not injected: %s: the rank never reached this point", self._described(fault))
+        """Warn about the faults that were never triggered, in this attempt or an earlier one, once per host."""
+        dead = {int(rank) for _, rank, how in self._read_settled() if how == "death"}
+        for number, fault in self._to_report.items():
+            if fault.rank in (None, self._rank, *dead) and self._settle(number, "missed"):
+                who = "no rank of the host" if fault.rank is None else "the rank never"
+                log.warning("fault not injected: %s: %s reached this point", self._described(fault), who)
+
+    def _settle(self, number: int, how: str) -> bool:
+        """Tell the ranks of this host what has become of a fault. Return False if one of them has done so before."""
+        own = [str(number), str(self._rank), how]
+        os.write(self._settled, f"{' '.join(own)}\n".encode())
+        return next(line for line in self._read_settled() if line[0] == own[0]) == own
+
+    def _read_settled(self) -> list[list[str]]:
+        content = os.pread(self._settled, os.fstat(self._settled).st_size, 0)
+        return [line.split() for line in content.decode().splitlines()]
 
     def _clear_running_task(self) -> None:
         """Record that no task is running, so that no task is blamed for the injected death.
@@ -126,9 +146,14 @@ class Injector:
         rank_status.close()
 
 
-def of_rank(faults: Iterable[Fault], rank: int, host: int) -> dict[int, Fault]:
-    """Return the faults that a rank may trigger, by number."""
-    return {number: fault for number, fault in enumerate(faults) if fault.rank == rank or fault.host == host}
+def of_rank(faults: Sequence[Fault], rank: int, host: int, local: Collection[int]) -> dict[int, Fault]:
+    """Return the faults that a rank may trigger or has to report, by number. `local` are the ranks of its host.
+
+    It reports those of another rank of its host that has several, since the first may end that rank.
+    """
+    counts = Counter(fault.rank for fault in faults)
+    ranks = {rank, *(other for other in local if counts[other] > 1)}
+    return {number: fault for number, fault in enumerate(faults) if fault.rank in ranks or fault.host == host}
 
 
 def claim(directory: HostDir, number: int) -> bool:

@@ -37,10 +37,10 @@ def probe(config: Config, site: Site, directory: HostDir) -> None:
     faults = expand(parse(config.faults), site.hosts, config.epochs)
     if site.rank == ROOT:
         _warn_of_impossible(faults, site)
-    mine = of_rank(faults, site.rank, site.host_index)
+    mine = of_rank(faults, site.rank, site.host_index, site.local)
     if mine or proof is not None:
         report = proof.fault if proof else _ignore
-        trace.hook = _Both(proof, Injector(mine, directory, site.index, report) if mine else None)
+        trace.hook = _Both(proof, Injector(mine, directory, site.rank, site.index, report) if mine else None)
 
 
 def _warn_of_impossible(faults: Iterable[Fault], site: Site) -> None:
