@@ -128,7 +128,7 @@ class ProtectedNames:
         self._views = {name: value for name, value in state.items() if isinstance(value, np.ndarray)}
         self._state_of = {id(view.base): name for name, view in self._views.items()}
         self._deleted: dict[str, ProtectedName] = {}
-        self._lists = {name for name, value in given.items() if type(value) is list}
+        self._lists = {name: type(value) for name, value in given.items() if type(value) in (list, deque)}
         self._numbers = {name for name, value in given.items() if isinstance(value, int | float | complex | np.number)}
         for name, view in self._views.items():
             if not is_referred_to(view):
@@ -247,12 +247,14 @@ class ProtectedNames:
         return [name for state, name in self._first.items() if state in self._numbers and not name.is_view]
 
     def explain_array(self, array: object, attribute: str) -> str | None:
-        """Return why a protected array lacks a method of the list that it was made of, or None if it was none."""
-        if (state := self._protected(array)) not in self._lists or not hasattr(list, attribute):
+        """Return why a protected array lacks a method of the list or deque that it was made of, or else None."""
+        state = self._protected(array) or ""
+        if (cls := self._lists.get(state)) is None or not hasattr(cls, attribute):
             return None
+        kind, value = cls.__name__, "[...]" if cls is list else "..."
         return (
-            f"task {self._id} calls {attribute} on the protected {state!r}, but protect has turned that list into an "
-            f"array. To keep it a list, write framework.protect({state!r}, [...], copy=False)"
+            f"task {self._id} calls {attribute} on the protected {state!r}, but protect has turned that {kind} into "
+            f"an array. To keep it a {kind}, write framework.protect({state!r}, {value}, copy=False)"
         )
 
     def _set_aside(self, name: ProtectedName, now: Any) -> bool:

@@ -8,6 +8,7 @@ sequence of byte buffers, called its *parts*.
 from __future__ import annotations
 
 import logging
+import sys
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -19,6 +20,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from taskgraph.core.tasks.collective import checked_group
+from taskgraph.core.tasks.deques import is_used_as_deque
 from taskgraph.core.tasks.device_memory import DeviceMemory
 from taskgraph.core.tasks.own_context import OutsideEpoch
 from taskgraph.core.tasks.replicated import UpdateCall
@@ -331,7 +333,8 @@ class Framework:
             mappings and models) are copied into a new array with the same memory layout. Any other object that
             `taskgraph.steps` can save, such as a model, a dict, or a tuple of these, is protected as it is, along with
             everything it references. In both cases, keep the return value and modify it in place. A large array that
-            nothing else refers to, as in ``protect("u", np.ones(n))``, is not copied.
+            nothing else refers to, as in ``protect("u", np.ones(n))``, is not copied. A deque stays one if the
+            file of the call uses it as one, as in ``self.window.append(x)``.
         copy
             If False, protect the object itself even if NumPy could convert it to an array. Use this for a tensor, a
             list of numbers, or an empty list.
@@ -367,7 +370,8 @@ class Framework:
         if save is not None or load is not None:
             raise UsageError(f"protect({name!r}) was given an array and save= or load=: use one or the other")
         is_ours = is_temporary(array)
-        given = _as_plain_array(array) if copy else None
+        stays = not copy or (isinstance(array, deque) and is_used_as_deque(sys._getframe(1)))
+        given = None if stays else _as_plain_array(array)
         if given is None:
             self._objects[name] = array
             return array
