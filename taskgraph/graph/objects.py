@@ -18,16 +18,18 @@ from taskgraph.core.tasks.context import Context
 from taskgraph.core.tasks.framework import Framework, ObjectParts, SavedObjects, Stored
 from taskgraph.core.tasks.task import Task
 from taskgraph.errors import UsageError
+from taskgraph.graph.wording import for_graph, gap_for_graph
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.attributes import ATOMS, attributes_of
 from taskgraph.state.driver_values import DriverValues
 from taskgraph.state.dry_run import DryRun, views_among
 from taskgraph.state.entries import Entry, Shortcuts, Slot, assign, entries_of, is_within_library
 from taskgraph.state.gaps import Gap
-from taskgraph.state.kinds import DICT, OBJECT, SEQUENCE, is_data, kind_of
+from taskgraph.state.kinds import DICT, OBJECT, SEQUENCE, can_be_pickled, is_data, kind_of
 from taskgraph.state.opaque import opaque_among
 from taskgraph.state.outside import Outside
 from taskgraph.state.packed import Large, Packed, Places, from_parts
+from taskgraph.state.pickling import pack
 from taskgraph.state.shared import in_memory_of
 from taskgraph.state.snapshot import Found, LoopState, SavedOutside, SavedState
 from taskgraph.state.walk import Rules, Unkeepable, walk
@@ -227,7 +229,7 @@ class ProtectedObjects(SavedObjects):
 
     def gaps(self) -> Iterator[Gap]:
         """See `ObjectState.gaps`."""
-        return self._state.gaps()
+        return map(gap_for_graph, self._state.gaps())
 
     @property
     def can_roll_back(self) -> bool:
@@ -276,7 +278,7 @@ class ProtectedObjects(SavedObjects):
         try:
             yield
         except Unkeepable as error:
-            raise UsageError(f"task {self._task_id} cannot protect its objects: {error}") from error
+            raise UsageError(f"task {self._task_id} cannot protect its objects: {for_graph(str(error))}") from error
 
 
 def roots_of(objects: Mapping[str, object]) -> list[object]:
@@ -293,6 +295,12 @@ def _roots_of(name: str, value: object) -> Iterator[object]:
         raise UsageError(
             f"protect({name!r}) was given the module {value.__name__}, whose generator all tasks of a process share: "
             "remove this call, and pass random_streams=True and your seed= to the Job, or draw from ctx.rng"
+        )
+    elif kind_of(value) is None and not can_be_pickled(value, pack):
+        raise UsageError(
+            f"protect({name!r}) was given a {type(value).__name__}, which cannot be saved. If epochs do not change it, "
+            f"it needs no protection. Otherwise write framework.protect({name!r}, save=..., load=...) with functions "
+            "that return its state as bytes, and set it"
         )
     elif isinstance(value, (*ATOMS, frozenset)) or kind_of(value) is None:
         raise UsageError(

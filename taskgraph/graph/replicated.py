@@ -18,6 +18,7 @@ from taskgraph.core.tasks.task import Task
 from taskgraph.errors import UsageError
 from taskgraph.graph.objects import ObjectState, comparable_digests
 from taskgraph.graph.random_streams import call_apart, call_seeded, seed_of
+from taskgraph.graph.wording import for_graph, gap_for_graph
 from taskgraph.ids import Epoch, ReplicatedId, TaskId
 from taskgraph.state.attributes import ATOMS, attributes_of
 from taskgraph.state.driver_values import DriverValues
@@ -83,7 +84,7 @@ class ReplicatedObject(ReplicatedState):
         self._saved: ObjectParts | None = None
         self._is_restored = False
         self._last_update: tuple[Epoch, int] | None = None
-        self._gaps = list(self._state.gaps())
+        self._gaps = list(map(gap_for_graph, self._state.gaps()))
         entries = self._state.entries()
         self.built = comparable_digests(entries)
         self._expected: dict[str, int] | None = {path: entry.digest for path, entry in entries.items()}
@@ -221,7 +222,8 @@ class ReplicatedObject(ReplicatedState):
         try:
             yield
         except Unkeepable as error:
-            raise UsageError(f"the replicated state {self.id.name!r} cannot be protected: {error}") from error
+            why = for_graph(str(error))
+            raise UsageError(f"the replicated state {self.id.name!r} cannot be protected: {why}") from error
 
 
 def replicated_of(framework: Framework) -> list[ReplicatedObject]:

@@ -46,6 +46,8 @@ def is_same(one: Any, other: Any, levels: int) -> bool:
 def _has_same_data(one: Any, other: Any) -> bool:
     if one.dtype != other.dtype or one.shape != other.shape:
         return False
+    if one.dtype.hasobject and one.dtype.names:
+        return all(_has_same_data(np.asarray(one)[name], np.asarray(other)[name]) for name in one.dtype.names)
     if one.dtype.hasobject:
         return all(left is right for left, right in zip(np.asarray(one).flat, np.asarray(other).flat, strict=True))
     first, second = (np.ascontiguousarray(array).reshape(-1).view(np.uint8) for array in (one, other))

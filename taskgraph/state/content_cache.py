@@ -41,6 +41,8 @@ class Cache:
         self._walks: dict[tuple[int, Hashable], Walk] = {}
         self.without_noise: Cache | None = None
         """The cache for readers that skip noise (see `ContentReader`). None: no reader has met any."""
+        self.unreadable: list[type] = []
+        """The class of each object that a reader has met, and whose changes its digest would not show."""
 
     def has(self, value: object, how: Hashable) -> bool:
         """Return True if `once` has a cached result for `value` and `how`."""

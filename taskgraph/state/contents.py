@@ -28,13 +28,34 @@ from taskgraph._native.state.objects import checksum_of_atoms, checksum_of_items
 from taskgraph.core.system.invocation import without_scratch
 from taskgraph.core.system.origin import is_of_library, is_of_program, is_standard
 from taskgraph.state.adapter import Adapter, adapter_of
-from taskgraph.state.attributes import ATOMS, array_attributes, attributes_of, builtin_type, lasting_attributes, named
+from taskgraph.state.attributes import (
+    ATOMS,
+    array_attributes,
+    attributes_of,
+    builtin_type,
+    dict_of,
+    lasting_attributes,
+    named,
+)
 from taskgraph.state.content_cache import Cache, Seen, Walk
 from taskgraph.state.digest import checksum, checksum_of_content, checksum_of_data
 from taskgraph.state.entries import MOST_ITEMS, is_ours
 from taskgraph.state.excerpts import some_of, stride_of
+from taskgraph.state.internals import is_foreign_compiled
 from taskgraph.state.kind import Kind, Parts
-from taskgraph.state.kinds import DICT, OBJECT, OPAQUE, REDUCED, is_data, kind_of, may_be_address, reduced, size_of_data
+from taskgraph.state.kinds import (
+    DICT,
+    OBJECT,
+    OPAQUE,
+    REDUCED,
+    can_be_pickled,
+    is_data,
+    kind_of,
+    may_be_address,
+    reduced,
+    shows_progress,
+    size_of_data,
+)
 from taskgraph.state.mapped import is_on_disk, mapped_file
 from taskgraph.state.own_device import is_own_device
 from taskgraph.state.walk import shortened
@@ -261,6 +282,8 @@ class ContentReader:
                 if self._is_in_shared_data and not is_data(value):
                     return self._cache.once(value, ("opened", bool(self._summarized)), self._open_by_type)
                 return self._open_by_type(value)
+            return 0, (), []
+        self._cache.unreadable.append(cls)
         return 0, (), []
 
     def _open_by_type(self, value: Any) -> _Opened:
@@ -286,8 +309,14 @@ class ContentReader:
         else:
             kind = kind_of(value)
         if kind is None or kind is REDUCED:
-            return _open_as_pickle(value, self._filter_noise, splits_counters=not self._is_complete)
+            if opened := _open_as_pickle(value, self._filter_noise, splits_counters=not self._is_complete):
+                return opened
+            if not (shows_progress(value) or can_be_pickled(value)):
+                self._cache.unreadable.append(cls)
+            return OPAQUE.content(value), (), []
         if kind is OBJECT:
+            if is_foreign_compiled(cls):
+                self._cache.unreadable.append(cls)
             return 1, list(named(self._filter_noise(value, lasting_attributes(value)))), []
         if isinstance(value, _CONTAINERS) and not kind.is_given:
             if len(value) > MOST_ITEMS:
@@ -408,7 +437,9 @@ def is_internal_to_library(value: object, is_holder_internal: bool) -> bool:
         return is_holder_internal
     if is_data(value) or (is_of_program(cls.__module__) and is_standard(builtin_type(cls))):
         return False
-    is_like_array = hasattr(cls, "shape") or hasattr(cls, "__array__")
+    # A symbolic expression has a shape too, but no elements.
+    has_elements = hasattr(cls, "dtype") or "dtype" in dict_of(value)
+    is_like_array = has_elements and (hasattr(cls, "shape") or hasattr(cls, "__array__"))
     return is_holder_internal or not is_like_array
 
 
@@ -437,15 +468,17 @@ def _is_noise(item: object) -> bool:
     return (type(item) is np.ndarray and item.dtype == "S1") or (type(item) is int and 1 << 46 <= item < 1 << 48)
 
 
-def _open_as_pickle(value: object, filter_noise: Callable[[object, Any], Any], *, splits_counters: bool) -> _Opened:
-    """Split an object into the parts that its ``__reduce_ex__`` returns.
+def _open_as_pickle(
+    value: object, filter_noise: Callable[[object, Any], Any], *, splits_counters: bool
+) -> _Opened | None:
+    """Split an object into the parts that its ``__reduce_ex__`` returns. Return None if that refuses.
 
     Unlike the bytes of a pickle, these parts can be sampled, and a mapped file among them need not be read.
     """
     try:
         recipe = reduced(value)
     except Exception:  # classes refuse with errors of any type
-        return OPAQUE.content(value), (), []
+        return None
     if isinstance(recipe, str):
         return checksum(recipe), (), []
     items = [list(iterator or ()) for iterator in recipe[3:5]]

@@ -184,6 +184,8 @@ def _checksum_of_array(array: NDArray[Any], shared: bool) -> int:
     Unless `shared` is set, the objects in an object array are left out, because their printed addresses differ after a
     restart.
     """
+    if array.dtype.hasobject and array.dtype.names and array.size:
+        return checksum([_checksum_of_array(np.asarray(array)[name], shared) for name in array.dtype.names])
     if shared or array.dtype != object:
         return checksum(array)
     return checksum(

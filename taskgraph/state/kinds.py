@@ -104,7 +104,7 @@ class _Array(Kind):
         if type(value) is np.ndarray and value.base is None and not value.dtype.hasobject:
             return ()
         base = base_of(value)
-        inner = [(BASE, base)] if base is not None else _items(np.asarray(value).flat) if value.dtype.hasobject else ()
+        inner = [(BASE, base)] if base is not None else _objects_in(np.asarray(value))
         return [*named(array_attributes(value)), *inner]
 
     def content(self, value: Any) -> Any:
@@ -151,6 +151,15 @@ class _Array(Kind):
         if value.shape != numbers.shape and base_of(value) is not None:
             own_memory(value)
         self.fill(value, (numbers, array_attributes(value)))
+
+
+def _objects_in(array: Any) -> Parts:
+    """Return the objects that an array holds. Those of a structured array are listed field by field."""
+    if not array.dtype.hasobject:
+        return ()
+    if not array.dtype.names:
+        return _items(array.flat)
+    return ((f"[{name!r}]{label}", one) for name in array.dtype.names for label, one in _objects_in(array[name]))
 
 
 class _Sequence(Kind):
@@ -494,6 +503,12 @@ class _Opaque(Kind):
             found.update(_progress_of(value))
             found.update(plain_pickle(value, buffer_callback=lambda one: found.update(one.raw())))
         return found.intdigest()
+
+
+def shows_progress(value: object) -> bool:
+    """Return whether the checksum of an object that refuses to be pickled changes with it all the same."""
+    has_counter = any(hasattr(type(value), name) for name in ("digest", "total_changes", "line_num"))
+    return has_counter or type(value).__module__ == "zlib"
 
 
 def _progress_of(value: Any) -> bytes:

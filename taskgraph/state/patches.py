@@ -27,7 +27,7 @@ class When(Enum):
 
     ALWAYS = "From the import of a library on"
     IMPORT = "Outside of a job"
-    GRAPH = "During the epochs of a graph"
+    GRAPH = "From the task builder of a graph to its last epoch"
     JOB = "During a job"
     FAILURE = "From a failure to the end of the job"
     RESTART = "While setup code is repeated"
@@ -40,7 +40,7 @@ _ROWS: dict[When, Iterable[str]] = {
         "_random.Random.seed", "_random.Random.getstate", "_random.Random.setstate",
         "numpy.random.bit_generator.randbits",
     ),
-    When.GRAPH: ("mpi4py.MPI.Comm",),
+    When.GRAPH: ("mpi4py.MPI.Comm", "mpi4py.MPI.Intracomm", "mpi4py.MPI.Topocomm"),
     When.JOB: (
         # sandbox.recording
         "os.stat", "os.lstat", "os.listdir", "os.scandir", "os.mkdir", "os.remove", "os.unlink", "shutil.rmtree",

@@ -54,7 +54,7 @@ from taskgraph.state.kinds import SCRATCH, can_be_pickled, reduced
 from taskgraph.state.packed import ArrayContent, Large, Packed, from_parts, is_large
 from taskgraph.state.records import AS_NUMBER, in_pieces, joined, reduce_number
 from taskgraph.state.reopened import reduce_output
-from taskgraph.state.views import array_of, base_of, reduce_array, reduce_memoryview, reduce_view
+from taskgraph.state.views import array_of, base_of, reduce_array, reduce_memoryview, reduce_records, reduce_view
 from taskgraph.state.walk import MANY, REGISTER_CONTAINER_ADVICE, Unkeepable
 from taskgraph.state.whole import fill_whole, is_kept_whole, reduce_plain, reduce_whole
 
@@ -365,7 +365,9 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
             if shared := memory.reduce(array, is_state):
                 return shared
         view = None if array.base is None else reduce_view(array, self.paths)
-        return view or (NotImplemented if array.dtype.hasobject else reduce_array(array))
+        if view or not array.dtype.hasobject:
+            return view or reduce_array(array)
+        return reduce_records(array) if array.dtype.names else NotImplemented
 
     def _reduce_object(self, value: object) -> tuple[Any, ...] | None:
         whole = reduce_whole(value, self._is_known) or (reduce_plain(value) if self._is_deep else None)
@@ -482,8 +484,11 @@ def _reduce_subclass(array: Any) -> Any:
     return _of_subclass, (type(array), plain, array_attributes(array))
 
 
-def _of_subclass(cls: type, plain: NDArray[Any], attributes: Mapping[str, object]) -> NDArray[Any]:
+def _of_subclass(cls: type[Any], plain: NDArray[Any], attributes: Mapping[str, object]) -> NDArray[Any]:
     array: NDArray[Any] = plain.view(cls)
+    if plain.dtype.hasobject and plain.base is None:  # the objects of a view would have other paths
+        array = np.ndarray.__new__(cls, plain.shape, plain.dtype, order="F" if plain.flags.fnc else "C")
+        np.asarray(array)[...] = plain
     for name, value in attributes.items():
         object.__setattr__(array, name, value)
     return array

@@ -45,6 +45,7 @@ from taskgraph.state.locks import is_held
 from taskgraph.state.outside import Outside
 from taskgraph.state.packed import Packed
 from taskgraph.state.register import check_registrations
+from taskgraph.state.remade import Remade, unsaveable
 from taskgraph.state.remedies import how_to_save
 from taskgraph.state.shared import in_memory_of
 from taskgraph.state.table import with_table
@@ -181,6 +182,7 @@ class LoopState:
         self._lists = {path for path, (_, kind) in self._found.items() if kind is SEQUENCE}
         self._sharing = [one for one, _ in self._found.values() if adapter_of(type(one)).shared is not None]
         self._hooks = _FirstHooks(self._tensors())
+        self._remade = Remade(self._found.values(), self._leave_out)
         self._paths = {id(value): path for path, value in self.known().items()}
         self._paths.update((id(value), path) for path, (value, _) in self._found.items())
         inner = cached_results.cached_functions({path: value for path, (value, _) in self._found.items()}, {})
@@ -307,6 +309,18 @@ class LoopState:
         Unkeepable
             An object that the loop has created cannot be pickled.
         """
+        while True:
+            with self._remade.left_out():
+                try:
+                    return self._pack(is_readable=is_readable)
+                except Refused:
+                    if not self._remade.add(self._unsaveable(self._variables())):
+                        raise
+
+    def _unsaveable(self, roots: Mapping[str, object]) -> Iterator[list[Slot]]:
+        return unsaveable(roots, self._dump, lambda value: isinstance(value, self._leave_out))
+
+    def _pack(self, *, is_readable: bool) -> Packed:
         self._refuse_held_locks()
         # Read the variables first: until a frame's `f_locals` is refreshed, it keeps their old values alive.
         variables = self._variables()
@@ -496,6 +510,9 @@ class LoopState:
                 value = variables.get(path, self._found.get(path, (None,))[0])
                 if isinstance(own, pickling.CannotCopy):
                     return Unkeepable(path, f"an object that cannot be saved: {own}")
+                for innermost, *_ in self._unsaveable({path: value}):
+                    path, value = innermost.path.removesuffix(".__self__"), innermost.value
+                    break
                 instead = _ITERATOR_ADVICE if hasattr(type(value), "__next__") else INSTEAD
                 return Refused(path, f"an object that cannot be saved: {str(own).rstrip('.')}. {instead}")
         return Unkeepable("the state of the loop", f"impossible to save: {error}")
@@ -575,6 +592,7 @@ class LoopState:
             if path in self._found:
                 self._found[path][0].__class__ = cls
         self._restore_outside(saved)
+        self._remade.note_restore()
         self._fill([one for one in saved.contents if one[0] in self._found], saved.iterators)
         for path in [path for path, number in self._first.items() if number is None]:
             self._first[path] = checksum(self._found[path][0])

@@ -129,6 +129,17 @@ def reduce_array(array: NDArray[Any]) -> Reduced:
     return array_of, (array.transpose(order).tobytes(), array.dtype, array.shape, array.strides)
 
 
+def reduce_records(array: NDArray[Any]) -> Reduced:
+    """Reduce a structured array with objects, field by field. NumPy's own pickle copies the objects of a subarray."""
+    fields = {name: array[name].copy() for name in array.dtype.names or ()}
+    return np.zeros, (array.shape, array.dtype, "F" if array.flags.fnc else "C"), fields, None, None, _set_fields
+
+
+def _set_fields(array: NDArray[Any], fields: dict[str, NDArray[Any]]) -> None:
+    for name, values in fields.items():
+        array[name] = values
+
+
 def _order(strides: tuple[int, ...]) -> list[int]:
     """Return the dimensions in their order in memory."""
     return sorted(range(len(strides)), key=lambda at: -abs(strides[at]))
@@ -141,7 +152,7 @@ def address_of(array: NDArray[Any]) -> int:
 
 def _view(base: NDArray[Any], offset: int, shape: Any, strides: Any, dtype: Any) -> NDArray[Any]:
     memory = base.transpose(_order(base.strides))
-    if not dtype.hasobject and memory.flags.c_contiguous:
+    if (base.dtype.names or not dtype.hasobject) and memory.flags.c_contiguous:
         return np.ndarray(shape, dtype, memory, offset, strides)
     return as_strided(memory.reshape(-1)[offset // base.itemsize :], shape, strides)
 

@@ -2,11 +2,14 @@
 
 import re
 from functools import cached_property
+from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 import taskgraph as tg
+from taskgraph.graph.audit.driver_data import _digests_of
 
 
 class Decaying(tg.Task):
@@ -118,7 +121,9 @@ def test_a_deferred_call_is_named_if_it_reads_a_later_epoch(mpirun, every, named
 )
 def test_a_list_that_holds_a_protected_number_is_named(warnings_of, item, is_named):
     found = warnings_of({"act": lambda self: self.times.append(item(self.time))})
-    assert [text.startswith("self.times of task 0 holds self.time several") for text in found] == [True] * is_named
+    assert [bool(re.match(r"self.times\[0\]\S* of task 0 is self.time itself", text)) for text in found] == [
+        True
+    ] * is_named
 
 
 def test_unless_the_number_never_changes(warnings_of):
@@ -130,6 +135,7 @@ def test_unless_the_number_never_changes(warnings_of):
 
 
 DRIVER = """
+    from pathlib import Path
     import os, socket, sys, tempfile, time
     import numpy as np
     import taskgraph as tg
@@ -151,11 +157,17 @@ DRIVER = """
 """
 
 
+SHUFFLED = "[Path(f'data/{number}') for number in np.random.default_rng().permutation(50)]"
+
+
 @pytest.mark.parametrize(
     ("line", "is_named"),
     [
         ("DATA = np.random.default_rng().permutation(100)", True),
         ("DATA = np.random.default_rng(0).permutation(100), time.time(), os.getpid(), f'{os.getpid()}'", False),
+        (f"DATA = {SHUFFLED}", True),
+        pytest.param(f"DATA = dict(enumerate({SHUFFLED}))", True, marks=pytest.mark.soak),
+        pytest.param(f"DATA = [{{'file': str(path)}} for path in {SHUFFLED}]", True, marks=pytest.mark.soak),
         ("from mpi4py import MPI; DATA = np.arange(MPI.COMM_WORLD.rank)", False),
     ],
 )
@@ -163,6 +175,26 @@ def test_data_of_the_driver_is_named_if_it_differs_between_ranks_by_accident(mpi
     done = mpirun.run(DRIVER.format(line), ranks=3)
     named = [text.partition(", and")[0] for text in done.stderr.splitlines() if "differs" in text]
     assert (done.status, named) == (0, ["taskgraph: DATA differs between the ranks"] * is_named), done
+
+
+@pytest.mark.parametrize(
+    "collect",
+    [
+        list,
+        tuple,
+        lambda paths: list(map(str, paths)),
+        lambda paths: dict(enumerate(paths)),
+        lambda paths: dict.fromkeys(paths, 1),
+        lambda paths: {"train": paths[:2], "test": paths[2:]},
+        lambda paths: [SimpleNamespace(file=str(path), weight=1) for path in paths],
+        np.array,
+    ],
+)
+def test_the_order_of_paths_is_data_but_the_directory_of_a_process_is_not(collect):
+    def digest(directory, names):
+        return _digests_of({"files": collect([Path(directory, name) for name in names]), "out": Path(directory)})
+
+    assert digest("/scratch/1", "abcd") == digest("/scratch/2", "abcd") != digest("/scratch/1", "abdc")
 
 
 def test_a_seed_is_not_called_useless_if_init_seeds_again_and_draws(warnings_of):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+import re
 import signal
 import time
 import traceback
@@ -152,6 +153,45 @@ def test_a_call_of_mpi_in_an_epoch_is_named_unless_it_stays_within_the_process(m
     done = mpirun.run(program, ranks=1)
     assert done.status == 0 and done.stderr.count("of mpi4py while the graph runs") == 1, done
     assert "calls COMM_WORLD.allreduce" in done.stderr, done
+
+
+def test_calls_of_mpi_count_from_the_task_builder_on(mpirun):
+    program = """
+        import sys, numpy as np, taskgraph as tg
+        from mpi4py import MPI
+        from mpi4py.util import pkl5
+
+        world = MPI.COMM_WORLD
+        def call(now):
+            if now == when:
+                function()
+
+        class Node(tg.Task):
+            def __init__(self):
+                call("builder")
+
+            def init(self, framework):
+                call("init")
+
+            def set_epoch(self, ctx, epoch):
+                ctx.compose(lambda ins, outs: call("epoch"))
+
+        before = [dict(vars(cls)) for cls in (MPI.Comm, MPI.Intracomm)]
+        for when, function in [
+            ("builder", lambda: world.bcast(1)),
+            ("init", lambda: world.Ibcast(np.ones(1)).Wait()),
+            ("init", lambda: pkl5.Intracomm(world).isend(1, MPI.PROC_NULL).wait()),
+            ("epoch", lambda: world.scan(1)),
+            ("init", lambda: MPI.COMM_SELF.bcast(1)),
+        ]:
+            job = tg.Job("calls", 1, epochs=2, progress="off")
+            job.set_task_builder(lambda task_id: Node())
+            assert job.start() == 0 and [vars(cls) for cls in (MPI.Comm, MPI.Intracomm)] == before
+    """
+    done = mpirun.run(program, ranks=1)
+    calls = re.findall(r"calls COMM_WORLD\.(\w+) of mpi4py while the graph runs(, through \S+\w)?", done.stderr)
+    expected = [("bcast", ""), ("Ibcast", ""), ("Isend", ", through mpi4py.util.pkl5"), ("scan", "")]
+    assert (done.status, calls) == (0, expected), done
 
 
 def writer(folder, stops, title=""):

@@ -322,6 +322,15 @@ LOOK_ALIKES = {
             return table[step]
         """,
     ),
+    "record array with objects": Row(
+        """
+        table = np.zeros(STEPS, [("scale", "f8"), ("terms", "O")])
+        table["scale"], table["terms"] = 2, [[1] * step for step in range(STEPS)]
+
+        def value(step):
+            return table["scale"][step] * sum(table["terms"][step])
+        """,
+    ),
     "timer": Row(
         """
         def timed(function):

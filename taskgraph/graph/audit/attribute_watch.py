@@ -91,7 +91,8 @@ def attributes_of_task(task: object) -> dict[str, Any]:
     return attributes
 
 
-def _can_watch(cls: type, name: str) -> bool:
+def can_watch(cls: type, name: str) -> bool:
+    """Return False if a class has a property or a method of this name."""
     value = _of_class(cls, name)
     return isinstance(value, MemberDescriptorType) or not hasattr(type(value), "__get__")
 
@@ -101,13 +102,19 @@ class AttributeWatch:
 
     def __init__(self, owner: object, names: Iterable[str], on_access: OnAccess) -> None:
         self._owner, self._cls = owner, type(owner)
+        self._names: set[str] = set()
+        _callbacks[id(owner)] = on_access
+        for name in names:
+            self.add(name)
+
+    def add(self, name: str) -> None:
+        """Watch one more attribute."""
         with _lock:
-            self._names = {name for name in names if _can_watch(self._cls, name)}
-            for name in self._names:
+            if name not in self._names and can_watch(self._cls, name):
+                self._names.add(name)
                 if not _users[self._cls, name]:
                     setattr(self._cls, name, _Spy(self._cls, name))
                 _users[self._cls, name] += 1
-            _callbacks[id(owner)] = on_access
 
     def close(self) -> None:
         """Stop watching, and leave the class as it was."""

@@ -28,7 +28,7 @@ from taskgraph.core.tasks.processor import refuse_if_suspending
 from taskgraph.core.tasks.task import Task
 from taskgraph.graph.audit.carried import CarriedValues, LossCause, Question
 from taskgraph.graph.audit.committed_files import CommittedFiles
-from taskgraph.graph.audit.conversions import ListedNumbers, extended_empty_arrays
+from taskgraph.graph.audit.conversions import HeldNumbers, extended_empty_arrays
 from taskgraph.graph.audit.driver_data import DriverData
 from taskgraph.graph.audit.first_epoch import FirstEpochCheck, read_after_epochs
 from taskgraph.graph.audit.imports import around_imports
@@ -119,11 +119,11 @@ class GraphAudit:
         self._unreported: dict[object, Gap] = {}
         self.reasons: tuple[str, ...] = ()
         self.doubts: tuple[str, ...] = ()
-        self._is_broken = self._is_watching = self._has_begun = False
+        self._is_broken = self._is_watching = self._has_begun = self._names_unchecked = False
         self._boundary, self._began, self._cost_s = 0, 0.0, 0.0
         self._next_watched = self._looked_at_boundary = 0
         self._looked_at = self._credit_s = 0.0
-        self._hazards: dict[TaskId, tuple[Replica, ProtectedReads, ListedNumbers]] = {}
+        self._hazards: dict[TaskId, tuple[Replica, ProtectedReads, HeldNumbers]] = {}
         self._driver_data: DriverData | None = None
         if board is not None:
             with self._harmless():
@@ -133,6 +133,7 @@ class GraphAudit:
     def build(self, make: Callable[[], Replica]) -> Replica:
         """Build a task, and digest its data. If it draws random numbers, find out what depends on them."""
         self._builds += 1
+        self._mpi_calls.watch()
         generators, unseeded = None, seeds.unseeded_generators()
         if self._builds <= FIRST_TASKS:
             with self._harmless():
@@ -175,6 +176,8 @@ class GraphAudit:
             self._watch_hazards()
             self._files.begin(boundary)
             self._mpi_calls.watch()
+        # A rehearsal is the check that such attributes lack.
+        self._names_unchecked = (self._has_begun or boundary > 0) and not self._definition.config.rehearse
         self._has_begun = True
         self._began = self._looked_at = time.perf_counter()
         self._report()
@@ -229,6 +232,7 @@ class GraphAudit:
                     self._board.wait()
                     self._look_at_protected()
                 self._scan(one for one in self._tasks.values() if read_after_epochs(one.replica.task))
+                self._name_unchecked()
                 self._files.last_look()
                 self._look_at_hazards()
                 if self._board is not None and self._driver_data is not None and self._driver_data.awaits_answer:
@@ -365,8 +369,16 @@ class GraphAudit:
         for carried in self._first_tasks:
             replica = carried.replica
             if replica.id not in known or known[replica.id][0] is not replica:
-                known[replica.id] = replica, ProtectedReads(replica, carried.digests), ListedNumbers(replica)
+                known[replica.id] = replica, ProtectedReads(replica, carried.digests), HeldNumbers(replica)
             self._hazards[replica.id] = known[replica.id]
+
+    def _name_unchecked(self) -> None:
+        """Once after a recovery or a resume: name the attributes of which no scan can tell whether they were lost."""
+        if self._names_unchecked:
+            self._names_unchecked = False
+            for carried in self._tasks.values():
+                for name, warning in carried.unchecked():
+                    self._reporter.ask(warning, (type(carried.replica.task), name, Gap))  # unless it is a gap
 
     def _look_at_hazards(self) -> None:
         found: list[tuple[object, str]] = []
@@ -445,6 +457,7 @@ class GraphAudit:
                 self._scan(tasks)
             elif self._inits is not None:
                 self._inits.ask_again()
+            self._name_unchecked()
         self._cost_s += time.perf_counter() - began
         if self._is_watching:
             return epoch + 1

@@ -48,12 +48,18 @@ def _callee(
     path, argument = use.call
     if path:
         function, labels = _reached(variables.get(path[0]), path[1:]), use.labels
-    elif use.labels and all(label.startswith(".") for label in use.labels):
-        function, labels = _reached(value, [label[1:] for label in use.labels]), use.labels[:-1]
-        if not isinstance(function, MethodType):
+    elif all(label.startswith(".") for label in use.labels):
+        function, labels = _reached(value, [label[1:] for label in use.labels]), use.labels
+        if isinstance(function, MethodType):
+            if not labels or function.__self__ is not _reached(value, [label[1:] for label in labels[:-1]]):
+                return None  # an attribute holds the method of another object
+            labels = labels[:-1]
+        elif isinstance(function, FunctionType):
             return None
     else:
         return None
+    if not isinstance(function, FunctionType | MethodType | type):
+        function = _reached(function, ["__call__"])
     plain = function.__func__ if isinstance(function, MethodType) else function
     if not isinstance(plain, FunctionType) or not is_of_program(plain.__globals__.get("__name__")):
         return None

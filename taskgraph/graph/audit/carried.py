@@ -2,36 +2,39 @@
 
 A failure gives each attribute the value that it had after `init`. That matters only if epochs have changed the
 attribute, and a later epoch reads it before it overwrites it. Checksums show the first, and watching the attribute
-until its first use shows the second.
+until its first use shows the second. A first use that would make the same value again if it were missing is no read.
 """
 
 from __future__ import annotations
 
+import ast
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
+from itertools import accumulate
 from types import CodeType, FrameType
 from typing import NamedTuple
 
-import numpy as np
-
 from taskgraph.core.protocol.paths import differing, is_within
 from taskgraph.core.snapshots.replica import Replica
+from taskgraph.graph.audit.advice import Advice
 from taskgraph.graph.audit.attribute_watch import AttributeWatch, attributes_of_task
 from taskgraph.graph.audit.calls import followed
 from taskgraph.graph.audit.disk_arrays import DiskArrays
 from taskgraph.graph.audit.first_epoch import read_after_epochs
+from taskgraph.graph.audit.first_use import Origin, Origins
+from taskgraph.graph.audit.helpers import AttributePlace, HelperWatch, place_of
 from taskgraph.graph.audit.task_digests import digests_of
 from taskgraph.ids import Epoch, TaskId
-from taskgraph.state.attributes import ATOMS
+from taskgraph.state.adapter import full_name
 from taskgraph.state.content_cache import Cache
 from taskgraph.state.contents import INTERNAL, are_internal
 from taskgraph.state.cpython.attribute_use import AttributeUse, use_of
 from taskgraph.state.cpython.bytecode import names_of, occurrences
 from taskgraph.state.entries import is_our_module
 from taskgraph.state.gaps import Gap
-from taskgraph.state.kinds import kind_of
+from taskgraph.state.recipes import FirstUseRecipe, recipe_at
 
 Unused = Mapping[str, tuple[Epoch, list[str]]]
 """Changed attributes that await their first use, each with the last boundary without the change, and the paths."""
@@ -56,12 +59,13 @@ class Doubt(NamedTuple):
 
     name: str
     task: TaskId
+    exemption: str
 
     def __str__(self) -> str:
         return (
             f"does self.{self.name} of task {self.task} carry a value from one epoch into the next? Its code does not "
-            "show whether an epoch overwrites it before any read. Run the program with TASKGRAPH_REHEARSE=1 in one "
-            f"process: if the result changes, protect it; otherwise write tg.scratch(self.{self.name})"
+            "show whether an epoch overwrites it before any read, or would make the same value again. Run the program "
+            f"with TASKGRAPH_REHEARSE=1 in one process: if the result changes, protect it; otherwise {self.exemption}"
         )
 
 
@@ -71,12 +75,13 @@ class InternalDifference(NamedTuple):
     name: str
     task: TaskId
     why: str
+    exemption: str
 
     def __str__(self) -> str:
         return (
             f"does init always build the same self.{self.name} for task {self.task}? It is {self.why}. The difference "
             "lies inside a library's object, and may be only padding or an address. If it is built from the same data "
-            f"and seeds each time, write tg.scratch(self.{self.name}); otherwise protect it"
+            f"and seeds each time, {self.exemption}; otherwise protect it"
         )
 
 
@@ -85,12 +90,13 @@ class InternalChange(NamedTuple):
 
     name: str
     task: TaskId
+    exemption: str
 
     def __str__(self) -> str:
         return (
             f"does self.{self.name} of task {self.task} carry a value from one epoch into the next? A library has "
-            "changed it internally, perhaps only in a cache or a counter. If epochs only query it, write "
-            f"tg.scratch(self.{self.name}); otherwise protect it"
+            "changed it internally, perhaps only in a cache or a counter. If epochs only query it, "
+            f"{self.exemption}; otherwise protect it"
         )
 
 
@@ -130,12 +136,17 @@ class CarriedValues:
         self._unused: dict[str, tuple[Epoch, list[str]]] = {}
         self._ever_unused: set[str] = set()
         self._stale: dict[str, set[str]] = {}
-        self._read: set[str] = set()
+        self._read: dict[str, set[str]] = {}
         self._questions: dict[str, Question] = {}
         self._seen_loads: set[_Load] = set()
         self._written_before: dict[_Load, set[str]] = {}
         self._watch: AttributeWatch | None = None
+        self._in_helpers = HelperWatch(self._on_load_in_helper)
         self._on_disk = DiskArrays(self.digests.disk_arrays)
+        self._origins = Origins(self._task, self.digests, self._has_changed)
+        self._made: set[tuple[str, str]] = set()  # the attributes and paths that are made on first use
+        # The attributes that still refer to the object which `init` has given them.
+        self._identities = {name: id(value) for name, value in attributes_of_task(self._task).items()}
 
     def add_difference(self, name: str, paths: set[str], cause: LossCause) -> None:
         """Note paths within an attribute that have other values in another copy of the task. Call `watch` next."""
@@ -147,9 +158,10 @@ class CarriedValues:
 
         Each attribute enters at most once, and leaves if it returns to its first value, so the result rarely changes.
         """
-        for name in (self._stale.keys() & self._unchanged_at.keys()) - self._ignored - self._ever_unused:
+        stale = self._with_helpers()
+        for name in (stale.keys() & self._unchanged_at.keys()) - self._ignored - self._ever_unused:
             self._ever_unused.add(name)
-            self._unused[name] = self._unchanged_at[name], sorted(self._stale[name])[:_MAX_UNUSED_PATHS]
+            self._unused[name] = self._unchanged_at[name], sorted(stale[name])[:_MAX_UNUSED_PATHS]
         self._unused = {name: one for name, one in self._unused.items() if name in self._unchanged_at}
         return dict(self._unused)
 
@@ -160,6 +172,9 @@ class CarriedValues:
         changed = differing(self._first, self._at_boundary)
         self._unchanged_at = {name: self._unchanged_at.get(name, self._boundary) for name in changed}
         self._boundary = boundary
+        for name in changed:
+            if self._identities.get(name) != id(attributes_of_task(self._task).get(name)):
+                self._identities.pop(name, None)
         self._stale = {name: paths for name in {*changed, *self._differences} if (paths := self._lost_paths(name))}
         self._on_disk.watch(self.digests.with_disk_arrays)
         if self._stale or self._on_disk.watched:
@@ -178,12 +193,33 @@ class CarriedValues:
         if self._watch is not None:
             self._watch.close()
             self._watch = None
+            self._stale = self._with_helpers()
+            self._in_helpers.close()
+
+    def _with_helpers(self) -> dict[str, set[str]]:
+        """Return the paths that await their first use, including those that wait within helpers."""
+        stale = {name: paths for name, paths in self._stale.items() if paths}
+        for name, paths in self._in_helpers:
+            if paths:
+                stale[name] = stale.get(name, set()) | paths
+        return stale
+
+    def unchecked(self) -> Iterator[tuple[str, str]]:
+        """Between two epochs: yield each attribute whose changes no scan would show, with a warning."""
+        for name, cls in self.digests.unreadable.items():
+            if name not in self._ignored and not (self._saved and self._is_saved(name)):
+                warning = (
+                    f"self.{name} of task {self._id} is not checked: taskgraph cannot read its {full_name(cls)}, and "
+                    "no recovery or resume restores that. If epochs do not change it, pass it to tg.scratch where it "
+                    f"is made. Otherwise the result may be wrong: write {self._advice(name).save_and_load()}"
+                )
+                yield name, warning
 
     def findings(self) -> Iterator[tuple[str, Gap | Question]]:
         """Between two epochs: yield each attribute that was read in a state which a failure would destroy."""
         certain, questions = self._read, self._questions
-        self._read, self._questions = set(), {}
-        read = certain | questions.keys()
+        self._read, self._questions = {}, {}
+        read = certain.keys() | questions.keys()
         if read and self._saved:
             self.stop_watching()
             saved = [name for name in self._at_boundary if self._lost_paths(name) and self._is_saved(name)]
@@ -196,7 +232,7 @@ class CarriedValues:
         yield from self._on_disk.findings(self._id)
         for name in sorted(read - self._ignored):
             if name in certain:
-                gap = self._gap(name)
+                gap = self._gap(name, certain[name])
                 self._ignored.add(name)
                 yield name, gap
             else:
@@ -240,7 +276,7 @@ class CarriedValues:
             self._seen_loads.add(load)  # each epoch may use one part of an object, while another part stays watched
             if not is_our_module(frame.f_globals.get("__name__", "")):
                 began = time.thread_time()
-                self._on_load(name, frame)
+                self._on_load(AttributePlace(name, None, self._task, name), frame, self._stale.get(name, set()))
                 self._on_news(self._id, time.thread_time() - began)
         elif self.replica.calls.is_open:  # the code repeats itself, so it has shown how it uses its arrays on disk
             self._on_disk.watched.pop(name, None)
@@ -251,49 +287,122 @@ class CarriedValues:
     def _is_watched(self, name: str) -> bool:
         return bool(self._stale.get(name) or self._on_disk.watched.get(name))
 
-    def _on_load(self, name: str, frame: FrameType) -> None:
-        if (use := use_of(frame.f_code, frame.f_lasti, name)) is not None:
-            for inner in followed(use, attributes_of_task(self._task).get(name), frame):
-                if self._stale.get(name):
-                    self._on_use(name, inner, (name, frame.f_code, frame.f_lasti))
-                if name in self._on_disk.watched and self.replica.calls.is_open:  # only epochs are rolled back
-                    self._on_disk.on_use(name, inner)
-                if inner.is_doubtful:  # the call has not run yet, so checksums cannot tell what its later reads find
-                    break
+    def _on_load_in_helper(self, place: AttributePlace, frame: FrameType, stale: set[str]) -> None:
+        load = place.name + place.path, frame.f_code, frame.f_lasti
+        if load not in self._seen_loads and not is_our_module(frame.f_globals.get("__name__", "")):
+            self._seen_loads.add(load)
+            began = time.thread_time()
+            self._on_load(place, frame, stale)
+            self._on_news(self._id, time.thread_time() - began)
 
-    def _on_use(self, name: str, use: AttributeUse, load: _Load) -> None:
-        at_boundary, labels = self._at_boundary.get(name, {}), list(use.labels)
-        while labels and "".join(labels) not in at_boundary:  # a method, or an element of an array
-            if labels.pop().startswith(".") and use.overwrites:  # a new attribute, which replaces nothing
-                return
-        used = {path for path in self._stale[name] if is_within(path, "".join(labels))}
+    def _on_load(self, place: AttributePlace, frame: FrameType, stale: set[str]) -> None:
+        """Follow the load of an attribute. Remove from `stale` the paths that it overwrites or reads."""
+        name, use = place.name, use_of(frame.f_code, frame.f_lasti, place.attribute)
+        if use is None or (stale and not use.overwrites and self._is_made_again(place, frame)):
+            return
+        for inner in followed(use, attributes_of_task(place.owner).get(place.attribute), frame):
+            is_undecided = inner.is_doubtful
+            if stale:
+                is_undecided &= not self._on_use(place, inner, (name + place.path, frame.f_code, frame.f_lasti), stale)
+            # Only epochs are rolled back.
+            if place.start is None and name in self._on_disk.watched and self.replica.calls.is_open:
+                self._on_disk.on_use(name, inner)
+            if is_undecided:  # the call has not run yet, so checksums cannot tell what its later reads find
+                break
+
+    def _on_use(self, place: AttributePlace, use: AttributeUse, load: _Load, stale: set[str]) -> bool:
+        """Decide on the paths that a use concerns. Return True if all of them wait for an access within a helper."""
+        name, whole = place.name, place.path + "".join(use.labels)
+        part = self._known_part(name, (place.path, *use.labels))
+        if use.overwrites and "." in whole[len(part) :]:  # a new attribute, which replaces nothing
+            return False
+        used = {path for path in stale if is_within(path, part)}
+        if used and not use.overwrites:
+            is_passed = bool(use.call and use.call.function) and part == whole
+            waiting = self._wait_in_helpers(place, used, part, is_passed=is_passed)
+            stale -= waiting
+            if not (used := used - waiting):
+                return True
         if use.is_doubtful:  # a later read of the same values still decides
             if used:
                 self._note_read(name, used, is_certain=False)
-            return
-        self._stale[name] -= used
+            return False
+        stale -= used
         if used and not use.overwrites:
             # The epoch may have overwritten it under another name, such as that of a view.
-            overwritten = set(differing(at_boundary, self.digests.of_attribute(name)))
+            overwritten = set(differing(self._at_boundary.get(name, {}), self.digests.of_attribute(name)))
             written = self._written_before.setdefault(load, set())  # a later epoch may write the same values again
             written.update(path for path in used if path.removesuffix(INTERNAL) in overwritten)
             if used - written:
                 self._note_read(name, used - written)
             if name in self._read:
-                self._stale[name] = set()
+                stale.clear()
+        return False
+
+    def _known_part(self, name: str, labels: Sequence[str]) -> str:
+        """Return the path that some labels lead to, without a method or an element of an array at its end."""
+        known, paths = self._at_boundary.get(name, {}), accumulate(labels, initial="")
+        return max((path for path in paths if path in known), key=len, default="")
+
+    def _wait_in_helpers(self, place: AttributePlace, paths: set[str], used: str, *, is_passed: bool) -> set[str]:
+        """Let the paths that lie within helpers below an attribute wait for an access there, and return them."""
+        if not any("." in path[len(place.path) :] for path in paths):
+            return set()
+        helpers = {path: one for path, one in self.digests.helpers(place.name).items() if is_within(path, place.path)}
+        places = {path: place_of(place.name, path, helpers, used, is_passed=is_passed) for path in paths}
+        for path, inner in places.items():
+            if inner is not None:
+                self._in_helpers.add(inner, path)
+        return {path for path, inner in places.items() if inner is not None}
+
+    def _is_made_again(self, place: AttributePlace, frame: FrameType) -> bool:
+        """Return whether a load is harmless, because its code makes the attribute anew if a failure has reset it."""
+        if (recipe := recipe_at(frame, place.owner, place.attribute)) is None or recipe.guard is None:
+            return False
+        origin = self._origins.of(recipe, place, self._boundary)
+        made = {} if origin is Origin.EPOCHS else self._unchanged_since_made(recipe, place)
+        for attribute, (name, paths) in made.items():
+            if origin is Origin.UNKNOWN and paths:
+                self._note_read(name, paths, is_certain=False)
+            self._made.add((name, place.beside(attribute).path))
+            if not recipe.is_memo:  # other code may read a memo as a whole
+                for within, stale in [*self._stale.items(), *self._in_helpers]:
+                    stale -= paths if within == name else set()
+        # A test reads no content, so the next use decides. But a block of several statements may do anything once.
+        is_pure = origin is Origin.CONSTANTS or [type(one) for one in recipe.guard.block] == [ast.Assign]
+        return place.attribute in made or (is_pure and frame.f_lineno in recipe.guard.test_lines)
+
+    def _unchanged_since_made(self, recipe: FirstUseRecipe, place: AttributePlace) -> dict[str, tuple[str, set[str]]]:
+        """Return the attributes that only a recipe has written, each with the task's attribute and the lost paths."""
+        found = {}
+        for one in map(place.beside, recipe.final):
+            now = self._at_boundary.get(one.name, {})
+            changed = {path for path in self._changed_paths(one.name) & now.keys() if is_within(path, one.path)}
+            changed -= {one.path} if recipe.is_memo else set()  # a long dictionary has one digest, and may grow
+            kept = [self._caches.setdefault((one.name, path), now[path]) == now[path] for path in changed]
+            if all(kept):
+                found[one.attribute] = one.name, {p for p in self._lost_paths(one.name) if is_within(p, one.path)}
+        return found
+
+    def _has_changed(self, name: str, labels: Sequence[str]) -> bool:
+        """Return whether a failure would change a part of an attribute for good."""
+        part, made = self._known_part(name, labels), [path for within, path in self._made if within == name]
+        lost = (path for path in self._lost_paths(name) if is_within(path, part) and not path.endswith(INTERNAL))
+        return any(not any(is_within(path, outer) for outer in made) for path in lost)
 
     def _note_read(self, name: str, paths: set[str], *, is_certain: bool = True) -> None:
         """Note that code reads, or may read, paths within an attribute that a failure would change."""
+        exemption = self._advice(name).exempt()
         if are_internal(paths):
             different, cause = self._differences.get(name, (set(), CARRIED))
             if cause is not CARRIED and paths & different:
-                self._questions.setdefault(name, InternalDifference(name, self._id, cause.why))
+                self._questions.setdefault(name, InternalDifference(name, self._id, cause.why, exemption))
             else:
-                self._questions.setdefault(name, InternalChange(name, self._id))
+                self._questions.setdefault(name, InternalChange(name, self._id, exemption))
         elif is_certain:
-            self._read.add(name)
+            self._read.setdefault(name, set(paths))
         else:
-            self._questions[name] = Doubt(name, self._id)
+            self._questions[name] = Doubt(name, self._id, exemption)
 
     def _is_saved(self, name: str) -> bool:
         """Return whether the result of a ``save`` function depends on an attribute, however it gets at that."""
@@ -316,8 +425,8 @@ class CarriedValues:
         else:
             object.__setattr__(self._task, name, value)
 
-    def _gap(self, name: str) -> Gap:
-        subject, value = f"self.{name} of task {self._id}", attributes_of_task(self._task).get(name)
+    def _gap(self, name: str, read: set[str]) -> Gap:
+        subject = f"self.{name} of task {self._id}"
         different, cause = self._differences.get(name, (set(), CARRIED))
         if self.digests.paths_of_files(name) & (self._changed_paths(name) | different):
             why = "a file that epochs write to: a failure would repeat some of the writes, or reopen the file"
@@ -328,18 +437,13 @@ class CarriedValues:
             return Gap(subject, why, remedy)
         if cause is not CARRIED and are_internal(self._changed_paths(name)):
             return Gap(subject, *cause)
-        why = CARRIED.why
-        is_array = type(value) is np.ndarray
-        if not is_array and (isinstance(value, (*ATOMS, tuple)) or kind_of(value) is None):
-            line = f'self.state = framework.protect("state", {{"{name}": ...}})'
-            return Gap(subject, why, f'In init, write\n    {line}\n  and use self.state["{name}"] in its place')
-        may_become_array = not is_array and (hasattr(value, "__array__") or hasattr(value, "append"))
-        keyword = ", copy=False" if may_become_array else ""
-        remedy = (
-            f'In init, write\n    self.{name} = framework.protect("{name}", self.{name}{keyword})\n'
-            f"  and change it in place. If the result does not depend on what it holds, write tg.scratch(self.{name})"
-        )
-        return Gap(subject, why, remedy)
+        innermost = min((path for path in read if not path.endswith(INTERNAL)), key=lambda path: (len(path), path))
+        why = CARRIED.why.replace(", and", f" in self.{name}{innermost}, and") if innermost else CARRIED.why
+        return Gap(subject, why, self._advice(name).protect())
+
+    def _advice(self, name: str) -> Advice:
+        value = attributes_of_task(self._task).get(name)
+        return Advice(name, value, name in self._first, self._identities.get(name) != id(value))
 
 
 class _Unusable:

@@ -1,22 +1,26 @@
 """Find code that takes an array for the list or the number of which `protect` has made it.
 
-``self.losses += [loss]`` adds to no element of an empty array, and ``self.times.append(self.time)`` appends the same
-array each time.
+``self.losses += [loss]`` adds to no element of an empty array, and ``self.times.append(self.time)`` stores the array
+itself, which goes on changing.
 """
 
 from __future__ import annotations
 
 import sys
-from collections import deque
-from collections.abc import Iterator
+from collections import Counter, deque
+from collections.abc import Iterable, Iterator
 from types import FunctionType
 
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.system.origin import is_of_program
 from taskgraph.graph.audit.attribute_watch import attributes_of_task
+from taskgraph.graph.objects import ProtectedObjects
 from taskgraph.state.cpython.flow import code_within
 from taskgraph.state.cpython.names import attributes_extended
+from taskgraph.state.kinds import BASE
 from taskgraph.state.walk import Rules, walk
+
+_EAGER_SEARCHES = 8
 
 
 def extended_empty_arrays(replica: Replica) -> Iterator[str]:
@@ -33,44 +37,58 @@ def extended_empty_arrays(replica: Replica) -> Iterator[str]:
                 break
 
 
-class ListedNumbers:
-    """Finds the protected numbers of one task that a list holds more than once.
+class HeldNumbers:
+    """Finds the protected numbers of one task that a protected object holds, or that any list holds more than once.
 
-    A search of the task's state takes time, so it waits until such an array has changed and its reference count has
-    grown.
+    A search of the task's state takes time. So it waits until such an array has changed, and is repeated only when its
+    reference count has. After the first few searches, the count has to double.
     """
 
     def __init__(self, replica: Replica) -> None:
-        self._replica = replica
-        self._watched = [(name, sys.getrefcount(name.array)) for name in replica.names.of_numbers()]
+        self._replica, self._searches = replica, 0
+        self._watched = [(name, 0) for name in replica.names.of_numbers()]
         self._first = {name.state: name.array.tobytes() for name, _ in self._watched}
 
     def findings(self) -> Iterator[tuple[object, str]]:
         """Yield the new warnings, each after a key that is the same for other tasks."""
         watched, self._watched = self._watched, []
+        holders: dict[int, str] | None = None
         for name, before in watched:
-            if (now := sys.getrefcount(name.array)) < before + 2 or name.array.tobytes() == self._first[name.state]:
+            now = sys.getrefcount(name.array)
+            is_due = now != before if self._searches < _EAGER_SEARCHES else now >= 2 * before
+            if not is_due or name.array.tobytes() == self._first[name.state]:
                 self._watched.append((name, before))
-            elif not (path := self._list_with(name.array)):
-                self._watched.append((name, 2 * now))
-            else:
-                warning = (
-                    f"{path} of task {self._replica.id} holds {name} several times, and all of these show its latest "
-                    f"value, because protect has turned the number into an array. Store {name}.item() instead"
-                )
-                yield (type(self._replica.task), name.state), warning
+                continue
+            if holders is None:
+                holders = self._holders({id(name.array) for name, _ in watched})
+            if (path := holders.get(id(name.array))) is None:
+                self._watched.append((name, now))
+                continue
+            warning = (
+                f"{path} of task {self._replica.id} is {name} itself, and always shows its latest value, because "
+                f"protect has turned the number into an array. Store {name}.item() instead. If it is meant to follow "
+                f"the number, write framework.protect({name.state!r}, np.array(...))"
+            )
+            yield (type(self._replica.task), name.state), warning
+        self._searches += holders is not None
 
-    def _list_with(self, array: object) -> str:
-        """Return the path of a list that has an array in several of its items, or an empty text."""
-        task = self._replica.task
-        roots = {f"self.{name}": value for name, value in attributes_of_task(task).items()}
-        for path, value, _ in walk(roots, Rules(refuses=False), (type(task),)):
-            if isinstance(value, list | deque) and sum(_has(item, array) for item in value) > 1:
-                return path
-        return ""
+    def _holders(self, arrays: set[int]) -> dict[int, str]:
+        """Return a path by which the task holds each of some arrays by mistake. The arrays are given by id."""
+        task, objects = self._replica.task, self._replica.objects
+        attributes = {f"self.{name}": value for name, value in attributes_of_task(task).items()}
+        found: dict[int, str] = {}
+        for path, value, _ in walk(attributes, Rules(refuses=False), (type(task),)):
+            if isinstance(value, list | deque):
+                counts = Counter(id(one) for item in value for one in _row(item) if id(one) in arrays)
+                found |= {array: f"an item of {path}" for array, count in counts.items() if count > 1}
+        names = {id(value): path for path, value in attributes.items()}
+        roots = objects.roots if isinstance(objects, ProtectedObjects) else ()
+        for root in roots:
+            reached = walk({names.get(id(root), "(a protected object)"): root}, Rules(refuses=False), (type(task),))
+            found |= {id(value): path for path, value, _ in reached if id(value) in arrays and BASE not in path}
+        return found
 
 
-def _has(item: object, array: object) -> bool:
-    """Return True if an item of a list is an array, or a row with it."""
-    row = item.values() if isinstance(item, dict) else item if isinstance(item, list | tuple) else [item]
-    return any(value is array for value in row)
+def _row(item: object) -> Iterable[object]:
+    """Return the values in an item of a list if that is a row, and else the item."""
+    return item.values() if isinstance(item, dict) else item if isinstance(item, list | tuple) else [item]

@@ -10,9 +10,13 @@ import json
 import os
 import re
 import sys
-from collections.abc import Iterator, Mapping
+import tempfile
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import PurePath
 from types import ModuleType, SimpleNamespace
+from typing import cast
+
+import numpy as np
 
 from taskgraph.core.definition import Board, UserCode
 from taskgraph.core.protocol.paths import differing
@@ -21,7 +25,7 @@ from taskgraph.graph.audit.shared_generators import GENERATORS
 from taskgraph.graph.audit.task_digests import TaskDigests
 from taskgraph.state.clocks import is_name_of_time, is_reading
 from taskgraph.state.content_cache import Cache
-from taskgraph.state.contents import INTERNAL
+from taskgraph.state.contents import INTERNAL, Part
 from taskgraph.state.cpython.flow import code_within
 from taskgraph.state.digest import checksum
 from taskgraph.state.globals import Globals, Way
@@ -29,6 +33,9 @@ from taskgraph.state.globals import Globals, Way
 _SUBJECT, _FEW, _HOST = "driver", 16, os.uname().nodename
 _OWN_RANK = re.compile(r"Get_rank|get_rank|COMM_WORLD|[A-Z_]*(RANK|PROCID|LOCALID)")
 """A program that uses such a name or text may give each rank its own data on purpose."""
+_TEXTS = str, PurePath
+_ITEM = re.compile(r"\[[\d#(]")
+"""Finds in a path the item of a sequence, or of a dictionary whose keys are no names."""
 
 _compared: dict[str, int] = {}
 """The id of each variable's value that an earlier job has compared. Its tasks may have changed it since, as a cache."""
@@ -96,15 +103,44 @@ def _asks_for_rank(reached: Globals) -> bool:
 def _digests_of(values: Mapping[str, object]) -> dict[str, int]:
     """Return a digest of each variable, without its parts that belong to one process by their nature."""
     digests = TaskDigests(SimpleNamespace(**values), (), (), marks_internals=True)
-    return {
-        name: checksum([digest for path, value, digest in parts if not _is_of_process(name + path, value)])
-        for name, parts in digests.with_values(Cache())
-    }
+    return {name: _digest_of(name, parts) for name, parts in digests.with_values(Cache())}
+
+
+def _digest_of(name: str, parts: Iterable[Part]) -> int:
+    """Return a digest of a variable. A single text or path may name something of one process, but several are data."""
+    digests, texts, read = list[int](), list[str](), set[str]()
+    for path, value, digest in parts:
+        if _is_of_process(name + path, value) or path.rpartition("[")[0] in read:
+            continue
+        if isinstance(value, _TEXTS):
+            texts += [str(value)] if _ITEM.search(path) else []
+        elif items := _texts_in(value):
+            texts += items
+            read.add(path)
+        else:
+            digests.append(digest)
+    return checksum([digests, _without_own_directory(texts)])
+
+
+def _texts_in(value: object) -> list[str]:
+    """Return the items of a sequence if all of them are texts or paths."""
+    if type(value) is np.ndarray and value.dtype.kind in "OU" and value.ndim == 1:
+        value = value.tolist()
+    is_of_texts = isinstance(value, list | tuple) and all(isinstance(item, _TEXTS) for item in value)
+    return list(map(str, cast("Iterable[object]", value))) if is_of_texts else []
+
+
+def _without_own_directory(texts: list[str]) -> list[str]:
+    """Return paths without the directory that they share, or their temporary one. Each process may have its own."""
+    temporary = re.compile(rf"^{re.escape(tempfile.gettempdir())}/tmp\w{{8}}")
+    texts = [temporary.sub("", text) for text in texts]
+    start = os.path.commonprefix(texts).rfind("/") + 1  # noqa: RUF071  # cut at a separator
+    return [text[start:] for text in texts] if len(texts) > 1 else []
 
 
 def _is_of_process(path: str, value: object) -> bool:
-    """Return True for clocks, names of hosts and of temporary files, process ids, and the internals of libraries."""
-    if isinstance(value, str | PurePath) or path.endswith(INTERNAL) or (type(value) is float and is_name_of_time(path)):
+    """Return True for clocks, names of hosts, process ids, and the internals of libraries."""
+    if path.endswith(INTERNAL) or (type(value) is float and is_name_of_time(path)):
         return True
     items = value if isinstance(value, list | tuple) and len(value) <= _FEW else [value]  # these have no paths
     return any(is_reading(one) or (type(one) in (int, str) and one in (os.getpid(), _HOST)) for one in items)

@@ -1,12 +1,15 @@
-"""Warn if a program communicates through mpi4py while its graph runs, as one that was ported from MPI may.
+"""Warn if a program communicates through mpi4py in its task builder, in `init` or in an epoch.
 
+A program that was ported from MPI may do so, and so may a library that finds itself running under MPI.
 The warning comes before the call, which may never return: the ranks run different numbers of tasks.
 """
 
 from __future__ import annotations
 
+import re
 import sys
 import threading
+import traceback
 from collections.abc import Callable
 from functools import partial, wraps
 from types import FrameType
@@ -14,17 +17,20 @@ from typing import Any
 
 from taskgraph.core.system.invocation import shown
 from taskgraph.core.system.once import shared_logger
+from taskgraph.core.system.origin import is_of_program
 from taskgraph.state import patches
 from taskgraph.state.patches import When
 
 log = shared_logger(__name__)
 
-_IN_BOTH_CASES = (
-    "Allreduce", "Reduce", "Bcast", "Allgather", "Gather", "Scatter", "Alltoall", "Barrier",
-    "Send", "Recv", "Isend", "Irecv", "Sendrecv",
-)  # fmt: skip
-_ONLY_BUFFERS = "Allgatherv", "Gatherv", "Scatterv", "Alltoallv", "Reduce_scatter", "Iallreduce", "Sendrecv_replace"
-_METHODS = *_IN_BOTH_CASES, *map(str.lower, _IN_BOTH_CASES), *_ONLY_BUFFERS
+_CLASSES = "Comm", "Intracomm", "Topocomm"
+_COMMUNICATES = re.compile(
+    r"i?(neighbor_)?(all)?(reduce(_scatter(_block)?)?|bcast|gatherv?|scatterv?|toall[vw]?|barrier|(ex)?scan)(_init)?"
+    r"|i?[bsr]?send(_init)?|i?recv(_init)?|i?sendrecv(_replace)?",
+    re.IGNORECASE,
+)
+"""The names of the methods that send or receive data."""
+_WHEN_WATCHING = "mpi4py.MPI.Comm.Allreduce"
 
 _lock = threading.Lock()  # `taskgraph.testing.run` runs ranks as threads
 
@@ -37,11 +43,11 @@ class MpiCalls:
 
     def watch(self) -> None:
         """Begin to watch, if the program has imported mpi4py by now."""
-        is_watching = patches.is_applied(When.GRAPH, f"mpi4py.MPI.Comm.{_METHODS[0]}")
-        if "mpi4py.MPI" in sys.modules and not (is_watching or self._has_warned):
+        if "mpi4py.MPI" in sys.modules and not (patches.is_applied(When.GRAPH, _WHEN_WATCHING) or self._has_warned):
             with _lock:
-                for name in _METHODS:
-                    patches.wrap(When.GRAPH, "mpi4py.MPI.Comm", partial(self._watched, name), name)
+                for cls in _CLASSES:
+                    for name in filter(_COMMUNICATES.fullmatch, list(vars(getattr(sys.modules["mpi4py.MPI"], cls)))):
+                        patches.wrap(When.GRAPH, f"mpi4py.MPI.{cls}", partial(self._watched, name), name)
 
     def close(self) -> None:
         """Give the communicators their own methods back."""
@@ -51,7 +57,7 @@ class MpiCalls:
     def _watched(self, name: str, method: Callable[..., object]) -> Callable[..., object]:
         @wraps(method)
         def call(comm: Any, /, *arguments: object, **keywords: object) -> object:
-            if not self._has_warned and patches.is_applied(When.GRAPH, f"mpi4py.MPI.Comm.{name}"):
+            if not self._has_warned and patches.is_applied(When.GRAPH, _WHEN_WATCHING):
                 self._note(comm, name, sys._getframe(1))
             return method(comm, *arguments, **keywords)
 
@@ -63,13 +69,19 @@ class MpiCalls:
         is_world = comm == sys.modules["mpi4py.MPI"].COMM_WORLD
         if is_world or (comm and comm.Get_size() > 1):  # a library may well work on COMM_SELF
             self._has_warned = True
+            frames = (frame for frame, _ in traceback.walk_stack(caller))
+            own = next((frame for frame in frames if is_of_program(frame.f_globals.get("__name__"))), caller)
+            library = "" if own is caller else f", through {caller.f_globals.get('__name__')}"
+            remedy = "Turn off the library's use of MPI, or give it COMM_SELF. Between tasks, use" if library else "Use"
             log.warning(
-                "%s, line %d, calls %s.%s of mpi4py while the graph runs. That connects ranks, and not tasks: the "
-                "result depends on the number of ranks, and the call may hang, or fail after a rank has died. Use a "
+                "%s, line %d, calls %s.%s of mpi4py while the graph runs%s. That connects ranks, and not tasks: the "
+                "result depends on the number of ranks, and the call may hang, or fail after a rank has died. %s a "
                 "channel, or a collective such as ctx.allreduce. To keep the MPI calls, use tg.run instead of a graph",
-                shown(caller.f_code.co_filename),
-                caller.f_lineno,
+                shown(own.f_code.co_filename),
+                own.f_lineno,
                 "COMM_WORLD" if is_world else "comm",
                 name,
+                library,
+                remedy,
                 extra={"subject": "MPI calls in a graph"},
             )

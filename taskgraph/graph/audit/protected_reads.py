@@ -25,11 +25,10 @@ from taskgraph.state.attributes import attributes_of, named
 from taskgraph.state.content_cache import Cache
 from taskgraph.state.contents import ContentReader
 from taskgraph.state.cpython.attribute_use import AttributeUse, uses_of_variable
+from taskgraph.state.recipes import OF_FORM
 
 _Labels = tuple[str, ...]
 """The way from a task to a value, as in `AttributeUse`."""
-_OF_FORM = ("len", "shape", "ndim", "size", "empty_like", "zeros_like", "ones_like", "full_like")
-"""These functions do not read the elements of an array."""
 
 
 class ProtectedReads:
@@ -110,7 +109,7 @@ class ProtectedReads:
                     yield from self._through_methods(use, depth)
 
     def _through_methods(self, use: AttributeUse, depth: int) -> Iterator[_Labels]:
-        if not use.labels or use.overwrites or (use.call and "".join(use.call.function[-1:]) in _OF_FORM):
+        if not use.labels or use.overwrites or (use.call and "".join(use.call.function[-1:]) in OF_FORM):
             return
         member = inspect.getattr_static(type(self._task), use.labels[0][1:], None)
         method = member.fget if isinstance(member, property) else member

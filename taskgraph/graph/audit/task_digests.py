@@ -19,6 +19,7 @@ from taskgraph._native.state.objects import checksum_of_atoms
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.tasks.task import Task
 from taskgraph.graph.audit.attribute_watch import attributes_of_task
+from taskgraph.graph.audit.helpers import is_helper
 from taskgraph.graph.objects import ProtectedObjects
 from taskgraph.graph.replicated import ReplicatedObject, replicated_of
 from taskgraph.state.adapter import SCRATCH_OBJECTS
@@ -55,6 +56,9 @@ class TaskDigests:
     ----------
     with_disk_arrays
         The attributes in which `of_all` has met a writable array on disk. Checksums do not show its elements.
+    unreadable
+        The attributes in which the last `of_all` has met an object whose changes checksums do not show, each with the
+        class of one. Of the tasks that share a cache and such an object, only the first may list it.
     """
 
     def __init__(
@@ -80,6 +84,7 @@ class TaskDigests:
         """For each start, the highest end of the memory that starts there or below."""
         self._replicated = replicated
         self.with_disk_arrays: set[str] = set()
+        self.unreadable: dict[str, type] = {}
         self._meets_disk_array = False
         self.add_protected([*objects, *(one.value for one in replicated)])
 
@@ -122,6 +127,10 @@ class TaskDigests:
             if id(value) in SCRATCH_OBJECTS or (with_protected and self.is_protected(value))
         ]
 
+    def helpers(self, name: str) -> dict[str, object]:
+        """Return the objects within an attribute whose own attributes can be watched, by path."""
+        return {path: value for path, value, _ in self._parts(name) if is_helper(value)}
+
     def paths_of_files(self, name: str) -> set[str]:
         """Return the paths within an attribute that lead to files which are open for writing."""
         return {path for path, value, _ in self._parts(name) if is_output(value)}
@@ -143,10 +152,13 @@ class TaskDigests:
     def of_all(self, cache: Cache | None = None) -> dict[str, Digests]:
         """Return the checksums of each attribute."""
         cache = Cache() if cache is None else cache
-        digests = {}
+        digests, self.unreadable = {}, {}
         for name, value in attributes_of_task(self._task).items():
             self._meets_disk_array = False
+            cache.unreadable.clear()
             digests[name] = self._of_value(value, cache)
+            if cache.unreadable:
+                self.unreadable[name] = cache.unreadable[0]
             if self._meets_disk_array:
                 self.with_disk_arrays.add(name)
         return digests
@@ -161,10 +173,10 @@ class TaskDigests:
         for name, value in attributes_of_task(self._task).items():
             yield name, self._read(value, cache)
 
-    def parts_of(self, name: str) -> Iterable[tuple[str, object, int]]:
+    def parts_of(self, name: str, cache: Cache | None = None) -> Iterable[tuple[str, object, int]]:
         """Return the same for one attribute, or nothing if it is missing."""
         attributes = attributes_of_task(self._task)
-        return self._read(attributes[name], Cache()) if name in attributes else ()
+        return self._read(attributes[name], cache or Cache()) if name in attributes else ()
 
     def _read(self, value: object, cache: Cache) -> Sequence[Part]:
         # Most attributes are protected arrays or numbers, and a rank may have thousands of tasks.
