@@ -12,6 +12,7 @@ value                                        two tasks that differ only in it
 the time, the host's name, a scratch folder  are the same
 the job's number of epochs                   are the same, with a warning: the job is now longer
 padding and addresses in a library's object  are the same in an interrupted series, or with ``inputs=``
+anything else within a library's object      differ, but a resume does not blame an edit
 ===========================================  ==========================================================
 """
 
@@ -30,6 +31,7 @@ from taskgraph.core.checkpoints.beginning import (
     FILE,
     LINKAGES,
     NOISELESS,
+    OUTER,
     STEADY,
     VERSION_KEY,
     TaskBeginning,
@@ -44,7 +46,7 @@ from taskgraph.graph.edited_values import ValueSource, combined, watch_restore
 from taskgraph.graph.replicated import replicated_of
 from taskgraph.state.clocks import is_reading
 from taskgraph.state.content_cache import Cache
-from taskgraph.state.contents import VERSION, Part
+from taskgraph.state.contents import INTERNAL, VERSION, Part, is_internal_to_library
 from taskgraph.state.digest import checksum
 
 _LINKED_EPOCHS = 3
@@ -79,9 +81,15 @@ def beginning_of(
         return {prefix: combined(one) for prefix, one in {"": exact, **further}.items()}
 
     def described(version: int, cache: Cache) -> dict[str, int]:
-        found = _by_attribute(task, {})
+        found, with_libraries = _by_attribute(task, {}), []
         for name, parts in TaskDigests(task, (), (), replicated, complete=True, version=version).with_values(cache):
             found |= {prefix + name: one for prefix, one in cache.once(parts, "beginning", digests_of).items()}
+            with_libraries += [name] if cache.once(parts, "has libraries", _has_libraries) else []
+        marking = TaskDigests(task, (), (), replicated, complete=True, version=version, marks_internals=True)
+        for name in with_libraries:
+            outer = [part for part in marking.parts_of(name, cache) if not part[0].endswith(INTERNAL)]
+            of_name = digests_of(outer)
+            found[OUTER + name] = of_name.get(STEADY, of_name[""])
         if (quiet := cache.without_noise) is not None:
             digests = TaskDigests(task, (), (), replicated, complete=True, version=version, skips_noise=True)
             for name, parts in digests.with_values(quiet):
@@ -108,6 +116,10 @@ def beginning_of(
 
     current = described(VERSION, cache)
     return TaskBeginning(current, in_older_version, before_restore)
+
+
+def _has_libraries(parts: Sequence[Part]) -> bool:
+    return any(is_internal_to_library(value, False) for _, value, _ in parts)
 
 
 def _neighbors(definition: JobDefinition, framework: Framework) -> list[tuple[str, list[int]]]:

@@ -15,9 +15,10 @@ POSITION = "its position"
 """The key of how many jobs of its name the program had started. That does not count as a difference."""
 FILE = "the file "
 """Precedes the name of a file that `init` has read. Its version may explain a difference, but is none by itself."""
-STEADY, ANY_LENGTH, NOISELESS = "steady ", "any length ", "noiseless "
+STEADY, ANY_LENGTH, NOISELESS, OUTER = "steady ", "any length ", "noiseless ", "outer "
 """The prefixes for further digests of an attribute. The first leaves out the values that differ in each run, such as
-clocks. The second also leaves out the job's number of epochs, and the third the padding and addresses of libraries."""
+clocks. The second also leaves out the job's number of epochs, the third the padding and addresses of libraries, and
+the fourth all internals of libraries' objects."""
 
 
 class TaskDifferences(NamedTuple):
@@ -51,8 +52,16 @@ class TaskBeginning(dict[str, int]):
 
 def identity(began: Mapping[str, int]) -> dict[str, int]:
     """Return the digests that decide whether two tasks began alike."""
-    keys = (key for key in began if not key.startswith((FILE, STEADY, ANY_LENGTH, NOISELESS)) and key != POSITION)
+    keys = (
+        key for key in began if not key.startswith((FILE, STEADY, ANY_LENGTH, NOISELESS, OUTER)) and key != POSITION
+    )
     return {key: began.get(STEADY + key, began[key]) for key in keys}
+
+
+def are_within_libraries(names: Collection[str], own: Mapping[str, int], saved: Mapping[str, int]) -> bool:
+    """Return whether some `differences` are attributes that differ only in the internals of libraries' objects."""
+    keys = [OUTER + name.removeprefix("self.") for name in names]
+    return all(key in own and own[key] == saved.get(key) for key in keys)
 
 
 def differences(own: Mapping[str, int], saved: Mapping[str, int], *, counts_noise: bool = False) -> TaskDifferences:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 
 from taskgraph import thresholds, trace
-from taskgraph.core.checkpoints.beginning import TaskBeginning, differences
+from taskgraph.core.checkpoints.beginning import TaskBeginning, are_within_libraries, differences
 from taskgraph.core.checkpoints.blocks import Memory
 from taskgraph.core.checkpoints.descriptions import TaskDescription, encode_descriptions, kept_descriptions
 from taskgraph.core.checkpoints.file import LOOP, OBJECTS, WAITING, Head, describe, memory_of, parts_of_file
@@ -289,16 +289,25 @@ class CheckpointReader:
         if isinstance(replica.began, TaskBeginning):
             outcome = replica.began.before_restore(saved, differing)
 
+        if are_within_libraries(differing, replica.began, saved):
+            finding = (
+                f". In task {replica.id}, {few(differing)} differs from that run only inside a library's object. That "
+                "is harmless if it was built with the same arguments: a library may lay it out differently each time"
+            )
+        else:
+            finding = (
+                f", although task {replica.id} began with other values there: {few(differing)}. That is expected after "
+                "an edit, or without a seed"
+            )
+
         def warn() -> None:
             self._warned.add(differing)
             log.warning(
-                "job %r resumes from checkpoint %s, although task %d began with other values there: %s. That is "
-                "expected after an edit, or without a seed. %sIf this is a different computation, give it another "
-                "name=, or start from scratch with resume='never'",
+                "job %r resumes from checkpoint %s%s. %sIf this is a different computation, give it another name=, or "
+                "start from scratch with resume='never'",
                 self._store.job,
                 name,
-                replica.id,
-                few(differing),
+                finding,
                 outcome(),
                 extra={"subject": f"other values in {name}: {differing}"},
             )

@@ -8,6 +8,8 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from scipy.spatial import KDTree
+from sklearn.preprocessing import OneHotEncoder
 
 import taskgraph as tg
 from taskgraph.graph.beginning import beginning_of
@@ -164,6 +166,21 @@ def folds(tmp_path):
 def test_any_difference_tells_the_trials_of_a_sweep_apart(folds, difference):
     folds(1, 2, stop=2, **difference)
     assert folds(2, 3, **difference) == [5, 0]
+
+
+@pytest.mark.parametrize(
+    ("build", "is_blamed"),
+    [
+        (lambda order: KDTree([[ord(letter)] for letter in order]), False),
+        (lambda order: {"codes": OneHotEncoder(categories=[list(order)]), "rate": 1}, False),
+        (lambda order: OneHotEncoder(categories=[list(order)]), False),
+        (lambda order: {"codes": OneHotEncoder(categories=[list(order)]), "rate": order.index("a")}, True),
+    ],
+)
+def test_no_edit_is_blamed_for_a_difference_within_a_librarys_object(folds, caplog, build, is_blamed):
+    folds(1, stop=1, data=lambda fold: build("ab"))
+    assert folds(1, data=lambda fold: build("ba")) == [5]
+    assert (DIFFERS in caplog.text, "only inside a library's object" in caplog.text) == (is_blamed, not is_blamed)
 
 
 def test_a_strict_job_resumes_from_its_only_checkpoint_and_names_a_changed_file(folds, tmp_path, caplog):
