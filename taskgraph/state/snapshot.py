@@ -510,9 +510,11 @@ class LoopState:
                 value = variables.get(path, self._found.get(path, (None,))[0])
                 if isinstance(own, pickling.CannotCopy):
                     return Unkeepable(path, f"an object that cannot be saved: {own}")
-                for innermost, *_ in self._unsaveable({path: value}):
-                    path, value = innermost.path.removesuffix(".__self__"), innermost.value
-                    break
+                # A function or a method is named in place of what it holds, which the program has no name for.
+                for slot in next(self._unsaveable({path: value}), ()):
+                    if not re.search(r" (closure|default) |\.__self__", slot.path[len(path) :]):
+                        path, value = slot.path, slot.value
+                        break
                 instead = _ITERATOR_ADVICE if hasattr(type(value), "__next__") else INSTEAD
                 return Refused(path, f"an object that cannot be saved: {str(own).rstrip('.')}. {instead}")
         return Unkeepable("the state of the loop", f"impossible to save: {error}")
