@@ -222,7 +222,8 @@ def run(
             raise
     if status:
         raise SystemExit(status)
-    if 0 in job.made and not any(task.has_looped for task in job.made.values()):
+    # A process may have built task 0 without ever running it, and then knows nothing about its loops.
+    if 0 in job.made and job.made[0].has_begun and not any(task.has_looped for task in job.made.values()):
         program.reporter.report(
             f"{program.name} ended without a loop over comm.steps, so it was not protected: a failure or a time limit "
             "would have cost all its work. Write `for step in comm.steps(n)` instead of `range(n)`"

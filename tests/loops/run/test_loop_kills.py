@@ -342,3 +342,11 @@ def test_a_loop_that_has_ended_before_a_recovery_counts_as_protected(mpirun):
     done = mpirun.run(ENDS_AT_ONCE, ranks=3, ulfm=True, env={"TASKGRAPH_RANKS_PER_HOST": "1"})
     assert done.stdout == "[0, 2, 4]\n" and "1 failure survived" in done.stderr, done
     assert "NOT PROTECTED" not in done.stderr, done
+
+
+@pytest.mark.soak
+def test_a_rank_that_has_never_run_task_0_does_not_miss_its_loop(mpirun):
+    program = ENDS_AT_ONCE.replace("tasks=2, backups=1", "tasks=3, backups=2").replace("rank=1", "rank=0")
+    done = mpirun.run(program, ranks=4, ulfm=True, env={"TASKGRAPH_RANKS_PER_HOST": "1"})
+    assert done.stdout == "[0, 3, 6]\n" and "1 failure survived" in done.stderr, done
+    assert "NOT PROTECTED" not in done.stderr, done
