@@ -19,7 +19,7 @@
 #     training-test    tg.steps with JAX, TensorBoard, accelerate, datasets, torchdata and transformers; finetune.py
 #     outputs-test     the files of netCDF4, TensorBoard, MLflow and compiled code; needs gfortran and c++
 #     trainers-test    tg.protect with transformers, Lightning, Keras, ignite, Stable-Baselines3 and skorch
-#     science-test     OpenMM, ASE, emcee, Devito, FiPy, REBOUND, NEURON and Mesa
+#     science-test     OpenMM, ASE, emcee, Devito, FiPy, REBOUND, NEURON, Mesa, CVXPY and PySCF
 #     pool-test        tg.pool with pymoo, dynesty, MNE, Dask, Optuna and old versions of joblib
 #     conda-test       on MPICH with PETSc, mpi4py-fft and parallel h5py from conda-forge; needs micromamba
 #     solvers-test     Dedalus and DOLFINx from conda-forge; needs micromamba
@@ -196,8 +196,8 @@ trainers-test: build $(VENV)/.torch
 
 science-test: build $(VENV)/.extra-test
 	pip install --quiet 'openmm==8.6.*' 'ase==3.30.*' 'emcee==3.1.*' 'devito==4.8.*' 'fipy==4.0.*' 'rebound==5.2.*' \
-	    'neuron==9.0.*' 'mesa==3.3.*' networkx schwimmbad
-	python -m pytest tests/libraries -k 'openmm or water or ase_ or emcee or devito or fipy or rebound or neuron or mesa'
+	    'neuron==9.0.*' 'mesa==3.3.*' 'cvxpy==1.10.*' 'pyscf==2.15.*' networkx schwimmbad
+	python -m pytest tests/libraries -k 'openmm or water or ase_ or emcee or devito or fipy or rebound or neuron or mesa or cvxpy or pyscf'
 
 pool-test: build $(VENV)/.extra-test
 	pip install --quiet 'pymoo==0.6.*' 'dynesty==3.2.*' 'mne==1.13.*' 'dask==2026.*' 'optuna==5.1.*'

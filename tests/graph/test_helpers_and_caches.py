@@ -10,6 +10,7 @@ import functools
 import re
 import time
 import zlib
+from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
@@ -53,6 +54,8 @@ def task_with(setup, advance):
 
 
 class NoFramework:
+    task_id = 0
+
     @staticmethod
     def protect(name, value, **options):
         return value
@@ -442,6 +445,36 @@ def test_the_errors_of_a_graph_speak_of_epochs_and_init(make, advance):
     with pytest.raises(tg.UsageError, match="cannot protect its objects") as refused:
         run(task_with(lambda framework: framework.protect("state", make()), advance), rehearse=1)
     assert not re.search(r"\b(steps?|loops?|comm)\b", str(refused.value))
+
+
+KILLED = """
+import bz2, sys
+import taskgraph as tg
+from tests.graph.test_helpers_and_caches import EPOCHS, Base, Filter, Stencil, if_none, plain, rod
+
+class Node(Base):
+    def setup(self, framework):
+        self.x, self.model, self.stencil, self.filter = None, rod(framework), Stencil(), Filter()
+        self.codec = bz2.BZ2Decompressor()
+
+    def advance(self, u):
+        return self.filter.apply(self.stencil(self.model.by_property(if_none(self, u))))
+
+job = tg.Job("killed", 2, epochs=EPOCHS, backups=1, protect_every=2, strict=1, progress="off")
+job.set_task_builder(lambda task_id: Node())
+status = job.start()
+if job.is_main:
+    print(job.results == [plain(Node)] * 2)
+sys.exit(status)
+"""
+
+
+def test_all_of_these_survive_a_kill_and_only_what_cannot_be_read_is_named(mpirun):
+    env = {"TASKGRAPH_FAULTS": "kill rank=1 epoch=3", "PYTHONPATH": str(Path(__file__).parents[2])}
+    done = mpirun.run(KILLED, ranks=2, ulfm=True, env=env)
+    assert (done.status, done.stdout) == (0, "True\n"), done
+    assert re.findall(r"(\S+) of task \d (?:is|carry)", done.stderr) == ["self.codec"], done
+    assert "is not checked" in done.stderr and "takes over" in done.stderr, done
 
 
 # ---- records and deques ----

@@ -62,7 +62,7 @@ class Program:
         return "\n".join(caplog.messages)
 
     def with_line(self, line):
-        return Program(self.folder, f"{self.init}\n{line}", self.epoch)
+        return Program(self.folder, f"{self.init}\n{line}", self.epoch, self.template)
 
     def replace(self, old, new):
         assert old in self.init + self.epoch + self.template
@@ -121,6 +121,49 @@ def test_the_line_that_exempts_a_value_which_does_not_matter(tmp_path, caplog, i
     if other_name := re.search(r"and use (\S+) in its place", message[message.index(line) :]):
         mended.epoch = mended.epoch.replace("self.x", other_name[1])
     mended.assert_mends(original, caplog)
+
+
+@pytest.mark.parametrize(
+    ("first", "change"),
+    [("[]", "SEEN.append(1)"), ("0", "SEEN += 1"), ("np.zeros(2)", "SEEN = SEEN + 1"), ("([],)", "SEEN[0].append(1)")],
+)
+def test_the_advice_that_exempts_a_global_variable(tmp_path, caplog, first, change):
+    original = Program(tmp_path, "", f"global SEEN\n{change}\nreturn u", f"{PROGRAM}\nSEEN = {first}\n")
+    message = original.message(caplog, strict=1)
+    if line := re.search(r"write (tg\.scratch\(SEEN\))", message):
+        mended = original.replace(f"SEEN = {first}\n", f"SEEN = {first}\n{line[1]}\n")
+    else:
+        assert message.endswith("keep it in a dict, and pass that to tg.scratch")
+        mended = original.replace(f"SEEN = {first}\n", f"SEEN = tg.scratch(dict(value={first}))\n")
+        mended = mended.replace(change, change.replace("SEEN", "SEEN['value']"))
+    mended.assert_mends(original, caplog)
+
+
+def test_the_generator_of_the_task_for_one_without_a_seed(tmp_path, caplog):
+    original = Program(tmp_path, "self.x = np.random.default_rng().random(4)", "return u + self.x")
+    seeded = re.search(r"Draw from (\S+),", original.message(caplog, strict=1))[1]
+    mended = original.replace("np.random.default_rng()", seeded)
+    mended.assert_mends(mended, caplog)
+
+
+def test_the_line_that_keeps_a_protected_array(tmp_path, caplog):
+    original = Program(tmp_path, "self.x = np.zeros(4); framework.protect('x', self.x)", "self.x += u; return self.x")
+    line = re.search(r"write (.*)", original.message(caplog))[1]
+    original.replace("framework.protect('x', self.x)", line).assert_mends(original, caplog)
+
+
+def test_the_assignment_that_writes_into_a_protected_array(tmp_path, caplog):
+    init = "self.x = self.state_of_x = framework.protect('x', np.zeros(4))"
+    original = Program(tmp_path, init, "self.x = self.x + u; return self.x")
+    start = re.search(r"as in (\S+ =) \.\.\.", original.message(caplog))[1]
+    original.replace("self.x = self.x + u", f"{start} self.x + u").assert_mends(original, caplog)
+
+
+def test_the_line_that_a_question_offers(tmp_path, caplog):
+    epoch = "scale = 1\nscale += 1\nif self.x is None: self.x = np.full(4, scale)\nreturn u + self.x"
+    original = Program(tmp_path, "self.x = None", epoch)
+    line, item = re.search(r"otherwise write (.*) and use (\S+) in its place", original.message(caplog)).groups()
+    original.replace(epoch, epoch.replace("self.x", item)).with_line(line).assert_mends(original, caplog)
 
 
 def test_protect_is_not_offered_for_an_object_that_cannot_be_saved(tmp_path, caplog):

@@ -16,13 +16,14 @@ from taskgraph.graph.audit.attribute_watch import attributes_of_task
 from taskgraph.graph.audit.shared_generators import GENERATORS
 from taskgraph.graph.audit.task_digests import Digests, TaskDigests, protected_objects
 from taskgraph.graph.replicated import replicated_of
-from taskgraph.state.attributes import class_data
+from taskgraph.state.attributes import ATOMS, class_data
 from taskgraph.state.contents import are_internal
 from taskgraph.state.gaps import Gap
 from taskgraph.state.globals import Globals, Way
 from taskgraph.state.random_state import is_of_process
 
 _BY_NAME = Way.CLASSES | Way.LOCAL_CLASSES
+_IMMUTABLE = *ATOMS, tuple, frozenset
 _WHY = "shared by all tasks of a process, and an epoch has changed it: a failure would not roll it back"
 
 
@@ -45,6 +46,7 @@ class SharedValues:
         self._values = SimpleNamespace()
         self._digests: TaskDigests | None = None
         self._before: dict[str, Digests] = {}
+        self._identities: dict[str, int] = {}
 
     def widen(self) -> None:
         """Follow all ways from the next `before_epoch` on."""
@@ -56,18 +58,22 @@ class SharedValues:
         if self._digests is None:
             self._digests = self._begin()
         self._before = self._checksums(self._digests)
+        self._identities = {path: id(value) for path, value in self._read().items()}
 
     def findings(self) -> Iterator[tuple[Gap, bool]]:
         """Yield each value that the epoch has changed, and whether that is certain to be a gap."""
         before, self._before = self._before, {}
         if not before or self._digests is None:
             return
+        now = self._read()
         for path, digests in self._checksums(self._digests).items():
             if path in before and not are_internal(differing(before[path], digests)):
                 name, owner = path.removeprefix("global "), path.rpartition(".")[0]
-                if is_certain := (owner if owner in self._classes else path) in self._certain:
+                is_certain = (owner if owner in self._classes else path) in self._certain
+                value = now.get(path)
+                if is_certain and id(value) == self._identities.get(path) and not isinstance(value, _IMMUTABLE):
                     harmless = f"If the result does not depend on what it holds, write tg.scratch({name})"
-                else:
+                else:  # tg.scratch needs an object that the variable keeps
                     harmless = "If it is only a timer or a cache, keep it in a dict, and pass that to tg.scratch"
                 yield Gap(name, _WHY, f"Keep it in each task, and protect it in init. {harmless}"), is_certain
 
