@@ -68,6 +68,8 @@ class CheckPlan(NamedTuple):
         Where the checkpoint and the records go.
     own_options
         The options by which the program's real runs find their checkpoints. `Config.from_env` fills them in.
+    ranks
+        For a graph on several ranks: the epoch in which one of them is killed, or -1, and the last epoch to record.
     """
 
     run: int
@@ -75,6 +77,7 @@ class CheckPlan(NamedTuple):
     job: int
     directory: str
     own_options: Mapping[str, str] = {}
+    ranks: tuple[int, ...] = ()
 
     @property
     def writes(self) -> bool:
@@ -100,15 +103,21 @@ class CheckPlan(NamedTuple):
         """Read the value of the option. Raises UsageError if ``taskgraph check`` did not write it."""
         with suppress(ValueError):
             match json.loads(text):
-                case [int(run), int(steps), int(job), str(directory), dict(own_options)]:
-                    return cls(run, steps, job, directory, own_options)
+                case [int(run), int(steps), int(job), str(directory), dict(own_options), list(ranks)]:
+                    return cls(run, steps, job, directory, own_options, tuple(ranks))
         raise UsageError(f"check={text!r} is an internal option: run 'taskgraph check driver.py' instead")
 
     def options(self) -> dict[str, object]:
         """Return the options that take the place of the program's own."""
         store = {"checkpoint": self.store, "checkpoint_every": "auto", "checkpoint_every_s": None, "snapshots": "auto"}
         silent = {"progress": "off", "record": None, "log": None, "replay": "off"}
-        return store | silent | {"strict": 0, "resume": "auto", "rehearse": 0, "faults": ""}
+        options: dict[str, object] = store | silent | {"strict": 0, "resume": "auto", "rehearse": 0, "faults": ""}
+        if self.ranks:
+            options |= {"ranks_per_host": 1, "node": None, "backups": 1, "placement": "buddy", "balance": 0}
+            options |= {"protect_every": 1, "max_lost_s": None, "proof": None}
+            login = (f"etcd_{name}" for name in ("user", "password", "password_file", "ca", "cert", "key"))
+            options |= {"etcd": (), **dict.fromkeys(login)}  # in the user's etcd, a running job may have this name
+        return options
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

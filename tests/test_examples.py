@@ -59,6 +59,22 @@ def test_every_example_is_run_here():
     assert {script.stem for script in RUN.glob("*.py")} == {*LOOPS, "train"}
 
 
+CHECKED = [path for path in sorted(EXAMPLES.glob("*.py")) if path.stem != "search"]  # a pool has no state to compare
+CHECKED += [EXAMPLES / "training" / "contrastive.py", EXAMPLES / "training" / "digits.py", *sorted(RUN.glob("*.py"))]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("script", CHECKED, ids=lambda path: str(path.relative_to(EXAMPLES)))
+def test_an_example_passes_the_check(script, tmp_path):
+    arguments = [tmp_path / "data"] if script.stem == "shards" else []
+    if arguments:
+        in_one_process(script, *arguments, "--sample")
+    command = [sys.executable, "-m", "taskgraph", "check", script, *arguments]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=280)
+    assert done.returncode == 0 and "Not checked" not in done.stdout, done.stdout + done.stderr
+    assert script.parent == RUN or "after one of them was killed" in done.stdout
+
+
 @pytest.mark.parametrize("name", [*LOOPS, "train"])
 def test_an_example_is_no_longer_than_its_twin_in_mpi4py(name):
     assert lines(RUN / f"{name}.py") <= lines(EXAMPLES / "mpi4py" / f"{name}.py")

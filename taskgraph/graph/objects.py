@@ -14,6 +14,7 @@ from types import FrameType, GeneratorType, ModuleType
 
 import numpy as np
 
+from taskgraph.core.snapshots.samples import Sample
 from taskgraph.core.tasks.context import Context
 from taskgraph.core.tasks.framework import Framework, ObjectParts, SavedObjects, Stored
 from taskgraph.core.tasks.task import Task
@@ -21,9 +22,10 @@ from taskgraph.errors import UsageError
 from taskgraph.graph.wording import for_graph, gap_for_graph
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.attributes import ATOMS, attributes_of
+from taskgraph.state.clocks import is_reading
 from taskgraph.state.driver_values import DriverValues
 from taskgraph.state.dry_run import DryRun, views_among
-from taskgraph.state.entries import Entry, Shortcuts, Slot, assign, entries_of, is_within_library
+from taskgraph.state.entries import Entry, Shortcuts, Slot, assign, digest_of_registered, entries_of, is_within_library
 from taskgraph.state.gaps import Gap
 from taskgraph.state.kinds import DICT, OBJECT, SEQUENCE, can_be_pickled, is_data, kind_of
 from taskgraph.state.opaque import opaque_among
@@ -95,6 +97,11 @@ class ObjectState(LoopState):
     def digests(self) -> dict[str, int]:
         """Return a checksum of each protected value, by path."""
         return {path: entry.digest for path, entry in self.entries().items()}
+
+    def samples(self) -> dict[str, Sample]:
+        """Return what ``taskgraph check`` compares of each protected value, by path."""
+        entries = self.entries()
+        return {path: _sample(path, entries) for path in entries}
 
     def to_parts(self, shared_names: Set[str], *, is_readable: bool) -> ObjectParts:
         """Return the state. With `is_readable` it has a table of paths, by which other programs read a checkpoint."""
@@ -240,6 +247,10 @@ class ProtectedObjects(SavedObjects):
         """Return a checksum of each protected value, by path."""
         return self._state.digests()
 
+    def samples(self) -> dict[str, Sample]:
+        """See `ObjectState.samples`."""
+        return self._state.samples()
+
     def comparable_digests(self) -> dict[str, int]:
         """Return those of the `digests` that would be the same in another process."""
         return comparable_digests(self._state.entries())
@@ -309,6 +320,24 @@ def _roots_of(name: str, value: object) -> Iterator[object]:
         )
     else:
         yield value
+
+
+def _sample(path: str, entries: Mapping[str, Entry]) -> Sample:
+    entry = entries[path]
+    value = entry.slot.value
+    if entry.kind is not None and (digest := digest_of_registered(value)) is not None:
+        return Sample(digest)
+    is_unread = entry.digest == 0 and bool(entry.form) and not (callable(value) or isinstance(value, ModuleType))
+    if is_unread or is_reading(value):
+        return Sample(None)
+    is_number = isinstance(value, Number)
+    is_array = is_data(value) or hasattr(type(value), "dtype")
+    is_opaque = not is_array and ((entry.is_opaque and not is_number) or is_within_library(path, entries))
+    return Sample(
+        entry.digest,
+        repr(value) if type(value) is float or (type(value) is int and abs(value) < 2**128) else "",
+        is_opaque,
+    )
 
 
 def comparable_digests(entries: Mapping[str, Entry]) -> dict[str, int]:

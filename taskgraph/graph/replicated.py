@@ -12,6 +12,7 @@ import numpy as np
 from taskgraph.config import Config
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.replicas import copy_of_part
+from taskgraph.core.snapshots.samples import Sample
 from taskgraph.core.tasks.framework import Framework, ObjectParts, ReplicatedState, Stored
 from taskgraph.core.tasks.replicated import UpdateCall
 from taskgraph.core.tasks.task import Task
@@ -184,6 +185,10 @@ class ReplicatedObject(ReplicatedState):
     def digests(self) -> dict[str, int]:
         """Return a checksum of each value that has to be equal in all processes, by path."""
         return comparable_digests(self._state.entries())
+
+    def samples(self) -> dict[str, Sample]:
+        """See `ObjectState.samples`."""
+        return self._state.samples()
 
     def sizes(self) -> dict[str, int]:
         """Return each task's share of the size that the object had when it was last saved."""

@@ -26,7 +26,7 @@ from taskgraph.core.system.once import shared_logger
 from taskgraph.core.system.origin import is_of_program
 from taskgraph.state.attributes import ATOMS
 from taskgraph.state.digest import checksum
-from taskgraph.state.entries import Shortcuts, Slot, entries_of, is_ours
+from taskgraph.state.entries import Shortcuts, Slot, digest_of_registered, entries_of, is_ours
 from taskgraph.state.kind import Kind
 from taskgraph.state.kinds import BASE
 from taskgraph.state.snapshot import Found
@@ -136,7 +136,7 @@ def _digest(value: object, paths: Mapping[int, str]) -> int:
     """Return a digest of an object's own content. Other objects that are restored in place count only by their path."""
 
     def by_path(part: object) -> int | None:
-        return checksum(paths[id(part)]) if part is not value and id(part) in paths else None
+        return checksum(paths[id(part)]) if part is not value and id(part) in paths else digest_of_registered(part)
 
     entries = entries_of([Slot("", value)], {}, shortcuts=Shortcuts(summary=by_path))
     return checksum([(path, entry.digest) for path, entry in entries.items()])

@@ -135,6 +135,14 @@ def entries_of(
     return found
 
 
+def digest_of_registered(value: object) -> int | None:
+    """Return a digest of all that the ``save`` function of a registered object returns. None for other objects."""
+    kind = kind_of(value)
+    if kind is None or not (kind.is_given and kind.has_hidden_state):
+        return None
+    return checksum([(path, one.digest) for path, one in entries_of([Slot("", kind.borrow(value))], {}).items()])
+
+
 def is_within_library(path: str, entries: Mapping[str, Entry]) -> bool:
     """Return whether the innermost object that contains the value at `path` belongs to a library.
 

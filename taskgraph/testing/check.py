@@ -10,17 +10,19 @@ import os
 import shutil
 import signal
 import subprocess
+import tempfile
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from taskgraph.config import CheckPlan
-from taskgraph.core.checkpoints.check import PACE
+from taskgraph.core.checkpoints.check import PACE, STARTED
 from taskgraph.core.protocol.paths import differing, listed, matches
 from taskgraph.core.protocol.verdict import Assurance, ResumeVerdict, Unseen
+from taskgraph.core.record.words import counted
 from taskgraph.core.snapshots.samples import Sample
 from taskgraph.errors import TaskgraphError
 from taskgraph.testing.check_budget import fitting_steps
@@ -38,6 +40,24 @@ class OutOfTime(TaskgraphError):
 
 class ResumeFailed(TaskgraphError):
     """The program runs, but fails when it is resumed."""
+
+
+class NoSuchJob(TaskgraphError):
+    """The program ends, with `status`, before it starts the job."""
+
+    def __init__(self, message: str, status: int) -> None:
+        super().__init__(message)
+        self.status = status
+
+
+class NoState(TaskgraphError):
+    """The job ends before its first snapshot. `record` is that of the run."""
+
+    def __init__(self, record: CheckRecord) -> None:
+        hint = "" if record.unit == "epoch" else ". A loop over range is not protected"
+        after = counted(record.steps, record.unit)
+        super().__init__(f"the program has no state to check: it ends before its first snapshot, after {after}{hint}")
+        self.record = record
 
 
 class _TooManySteps(Exception):
@@ -67,6 +87,10 @@ class CheckRecord(NamedTuple):
     unseen, internals
         The saved objects that cannot be read, and for each rank the last digests of what lies within objects that say
         themselves how to save them.
+    early
+        For a graph, the `states` before the checkpoint.
+    is_complete
+        Whether the job has ended within this run.
     """
 
     has_checkpoint: bool
@@ -83,15 +107,20 @@ class CheckRecord(NamedTuple):
     modules: Sequence[str] = ()
     unseen: Unseen = Unseen()
     internals: Sequence[Mapping[str, int]] = ()
+    early: Mapping[int, Mapping[str, Mapping[str, Sample]]] = {}
+    is_complete: bool = False
 
     @classmethod
     def of(cls, files: Sequence[Mapping[str, Any]]) -> CheckRecord:
         """Join what several processes have written."""
-        states = {
-            int(task): {where: {path: Sample(*one) for path, one in state.items()} for where, state in steps.items()}
-            for file in files
-            for task, steps in file["records"].items()
-        }
+        states, early = (
+            {
+                int(task): {at: {path: Sample(*one) for path, one in state.items()} for at, state in steps.items()}
+                for file in files
+                for task, steps in file[key].items()
+            }
+            for key in ("records", "early")
+        )
         sizes = {int(task): tuple(size) for file in files for task, size in file["sizes"].items()}
         steps = max(file["steps"] for file in files)
         gaps = list(dict.fromkeys(text for file in files for text in file["gaps"]))
@@ -103,10 +132,17 @@ class CheckRecord(NamedTuple):
             modules=sorted({name for file in files for name in file["modules"]}),
             unseen=functools.reduce(Unseen.joined, (Unseen(*file["unseen"]) for file in files)),
             internals=[file["internals"] for file in files],
+            early=early,
+            is_complete=all(file["has_ended"] for file in files),
         )
 
+    def all_states(self) -> dict[int, dict[str, Mapping[str, Sample]]]:
+        """Return the states before and after the checkpoint."""
+        tasks = {**self.early, **self.states}
+        return {task: {**self.early.get(task, {}), **self.states.get(task, {})} for task in tasks}
+
     def timers(self) -> tuple[str, ...]:
-        """Return the paths of the values that were read from a clock, and so were not compared."""
+        """Return the paths of the values that were not compared, such as those that were read from a clock."""
         states = (state for steps in self.states.values() for state in steps.values())
         return tuple({path: None for state in states for path, sample in state.items() if sample.digest is None})
 
@@ -142,7 +178,7 @@ class Difference(NamedTuple):
 
     @property
     def is_opaque(self) -> bool:
-        """Whether only the pickles of the values are known to differ."""
+        """Whether the values may be equal all the same (`Sample.is_opaque`)."""
         return all(one is not None and one.is_opaque for one in (self.first, self.second))
 
 
@@ -159,6 +195,32 @@ def differences(first: CheckRecord, second: CheckRecord, ignore: Sequence[str] =
                 if not (is_timer or matches(path, ignore)):
                     found.setdefault((task, path), Difference(number, where, task, path, *samples))
     return sorted(found.values(), key=lambda one: (one.number, one.task))
+
+
+class Placements(NamedTuple):
+    """The outcome of running a graph on several ranks (`taskgraph.testing.placements`).
+
+    Attributes
+    ----------
+    placed, failed
+        What differs from the single process without a failure, and what differs only after one.
+    error
+        How the program has failed on the ranks.
+    is_compared, has_killed
+        Whether the ranks were compared with the single process, and whether one was killed.
+    opaque
+        The paths whose digests differ, although their values may be equal.
+    unchecked
+        What was not checked, and why.
+    """
+
+    placed: Sequence[Difference] = ()
+    failed: Sequence[Difference] = ()
+    error: str = ""
+    is_compared: bool = False
+    has_killed: bool = False
+    opaque: Sequence[str] = ()
+    unchecked: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,6 +241,12 @@ class Findings:
         What a resume changes of what the steps print and write.
     reservation
         Why the program is not verified although all saved values agree.
+    steps
+        The number of steps before the checkpoint.
+    job_ends
+        Whether the job ends within the steps that the check was asked for.
+    placements
+        What several ranks change.
     """
 
     first: CheckRecord
@@ -187,6 +255,15 @@ class Findings:
     at_once: Sequence[Difference] = ()
     results: Sequence[str] = ()
     reservation: ResumeVerdict | None = None
+    steps: int = 0
+    job_ends: bool = False
+    placements: Placements = Placements()  # noqa: RUF009  (it is immutable)
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether the program is not protected, or a resume, the placement or a failure changes its result."""
+        ranks = self.placements
+        return bool(self.first.gaps or self.lost or self.results or ranks.placed or ranks.failed or ranks.error)
 
 
 def _reservation(first: CheckRecord, resumed: CheckRecord, ignore: Sequence[str]) -> ResumeVerdict | None:
@@ -242,18 +319,16 @@ class Check:
         try:
             first = self.record(0)
         except _TooManySteps as slow:
-            return self._with_steps(slow.steps).run()
+            return self.in_new_directory(slow.steps).run()
         if first.gaps:
             return Findings(first)
         if not first.has_checkpoint:
-            steps = min(self.plan.steps, first.steps) // 2
-            if not steps:
-                raise TaskgraphError(
-                    f"the program has no state to check: it ends before its first snapshot, after {first.steps} "
-                    f"{first.unit}s. "
-                    "A loop over range is not protected"
-                )
-            return self._with_steps(steps).run()
+            if not (steps := min(self.plan.steps, first.steps) // 2):
+                raise NoState(first)
+            return replace(self.in_new_directory(steps).run(), job_ends=first.is_complete)
+        return replace(self._compare_resumes(first), steps=self.plan.steps, job_ends=first.is_complete)
+
+    def _compare_resumes(self, first: CheckRecord) -> Findings:
         resumed = self.record(1)
         found = differences(first, resumed, self.ignore)
         at_once, later = [one for one in found if not one.number], [one for one in found if one.number]
@@ -272,10 +347,10 @@ class Check:
         unrepeatable = [one for one in later if (one.task, one.path) in random]
         return Findings(first, lost, unrepeatable, at_once, self._results(runs), reservation)
 
-    def _with_steps(self, steps: int) -> Check:
-        directory = Path(self.plan.directory, "shorter")
-        directory.mkdir()
-        return replace(self, plan=self.plan._replace(steps=steps, directory=str(directory)))
+    def in_new_directory(self, steps: int = 0) -> Check:
+        """Return a check without the checkpoint and the records of this one, perhaps with another number of steps."""
+        directory = tempfile.mkdtemp(dir=self.plan.directory)
+        return replace(self, plan=self.plan._replace(steps=steps or self.plan.steps, directory=directory))
 
     def _results(self, runs: Sequence[CheckRecord]) -> list[str]:
         """Describe what a resume changes for the user, given the runs so far."""
@@ -286,8 +361,8 @@ class Check:
         files = in_files([one.files for one in runs])
         return found[:1] + [f"{name}: {how}" for name, how in files if not matches(name, self.ignore)]
 
-    def record(self, run: int) -> CheckRecord:
-        """Make one run of the plan, and return its record."""
+    def record(self, run: int, *, is_paced: bool = True) -> CheckRecord:
+        """Make one run of the plan, and return its record. If it `is_paced`, a slow first run is given up early."""
         directory = Path(self.plan.directory)
         plan, output = self.plan._replace(run=run), directory / f"{run}.output"
         if plan.writes:
@@ -297,7 +372,7 @@ class Check:
             shutil.rmtree(plan.store, ignore_errors=True)
             if not plan.writes:
                 shutil.copytree(plan.kept, plan.store)
-        status = self._execute(plan, output)
+        status = self.execute(plan, output, is_paced=is_paced and not run)
         files = sorted(directory.glob(f"{run}.*.json"))
         records = [json.loads(file.read_text(encoding="utf-8")) for file in files]
         logs = [path for rank in range(self.ranks) if (path := directory / f"{run}.{rank}.printed").exists()]
@@ -311,19 +386,25 @@ class Check:
         how = f"did not start job {self.plan.job}" if status == 0 else f"failed with status {status}"
         if status is None:
             how = f"did not finish its steps within {self.timeout_s:g} s: lower --steps, or raise --timeout"
-        text = b"".join(path.read_bytes() for path in (output, *logs))[-_SHOWN_BYTES:].decode(errors="replace").rstrip()
-        failure = TaskgraphError if plan.writes or status is None else ResumeFailed
-        raise failure(f"{what} {how}" + (f". It printed:\n{text}" if text else ""))
+        message = f"{what} {how}{printed_by([output, *logs])}"
+        if status is not None and not run and not (directory / STARTED).exists():
+            raise NoSuchJob(message, status)
+        raise (TaskgraphError if plan.writes or status is None else ResumeFailed)(message)
 
-    def _execute(self, plan: CheckPlan, output: Path) -> int | None:
-        """Run the program, and end all that it has started. Return its status, or None if it takes too long."""
+    def execute(
+        self, plan: CheckPlan, output: Path, is_done: Callable[[], bool] = bool, *, is_paced: bool = False
+    ) -> int | None:
+        """Run the program until it ends or `is_done`, and end all that it has started.
+
+        Return its status, or None if it takes too long.
+        """
         environ = {**self.environ, "TASKGRAPH_CHECK": plan.encode()}
         with output.open("wb") as file:
             process = subprocess.Popen(
                 self.command, env=environ, stdin=subprocess.DEVNULL, stdout=file, stderr=file, start_new_session=True
             )
         try:
-            return self._wait(process, plan)
+            return self._wait(process, plan, is_done, is_paced=is_paced)
         finally:
             # The second signal tells ``taskgraph run`` to end its ranks at once, without a checkpoint.
             process.send_signal(signal.SIGINT)
@@ -334,14 +415,18 @@ class Check:
                 os.killpg(process.pid, signal.SIGKILL)
             process.wait()
 
-    def _wait(self, process: subprocess.Popen[bytes], plan: CheckPlan) -> int | None:
+    def _wait(
+        self, process: subprocess.Popen[bytes], plan: CheckPlan, is_done: Callable[[], bool], *, is_paced: bool
+    ) -> int | None:
         """Wait for a run, and watch whether the steps of the first one fit before the deadline."""
         launched, begun_s = time.monotonic(), list[float]()
         while (now := time.monotonic()) - launched < self.timeout_s:
             with suppress(subprocess.TimeoutExpired):
                 return process.wait(_LOOK_S)
+            if is_done():
+                return 0
             steps = plan.steps
-            if not plan.run and self.deadline < math.inf:
+            if is_paced and self.deadline < math.inf:
                 with suppress(FileNotFoundError):  # reading, unlike stat, makes NFS fetch the current size
                     begun_s += [now - launched] * (len(Path(plan.directory, PACE).read_bytes()) - len(begun_s))
                 steps = fitting_steps(plan.steps, begun_s, now - launched, self.deadline - now)
@@ -350,6 +435,12 @@ class Check:
             if steps < plan.steps:
                 raise _TooManySteps(steps)
         return None
+
+
+def printed_by(outputs: Iterable[Path]) -> str:
+    """Return the end of a run's output as the last sentence of a message, or an empty text."""
+    text = b"".join(path.read_bytes() for path in outputs)[-_SHOWN_BYTES:].decode(errors="replace").rstrip()
+    return f". It printed:\n{text}" if text else ""
 
 
 def _other_steps(first: CheckRecord, resumed: CheckRecord) -> list[Difference]:

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import ast
 import importlib.metadata
 import math
 import os
+import re
 import sys
 import tempfile
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from taskgraph.config import CheckPlan, variable_of
@@ -26,9 +28,11 @@ from taskgraph.loops.outputs.records import HOME
 from taskgraph.loops.resume import facts
 from taskgraph.notices import say
 from taskgraph.testing.as_found import files_as_found
-from taskgraph.testing.check import Check, CheckRecord, Findings
+from taskgraph.testing.check import Check, CheckRecord, Findings, NoState
+from taskgraph.testing.placements import compare_placements
 
 _INSTALLED = "the installed version of "
+_RANK_VARIABLE = re.compile(r"[A-Z_]*(RANK|PROCID|LOCALID)")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,6 +52,8 @@ class CommandCheck:
         Whether ranks run on other machines. These must then share the working directory with this one.
     steps, ignore, job, timeout_s, budget_s
         The options of ``taskgraph check``.
+    compares_placements
+        Whether a graph also runs on several ranks.
     """
 
     program: Sequence[str]
@@ -59,6 +65,7 @@ class CommandCheck:
     job: int = 1
     timeout_s: float = math.inf
     budget_s: float = math.inf
+    compares_placements: bool = False
     _began: float = field(default_factory=time.monotonic)
 
     def run(self) -> Findings:
@@ -66,11 +73,24 @@ class CommandCheck:
         needs_ranks = (self.ranks or 1) > 1 or bool(self.options)
         is_launched = "--torch" in self.options or (needs_ranks and shows_steps(self.program))
         with self._prepared(self.steps, is_launched=is_launched) as check:
-            found = check.run()
+            found = self._with_placements(check) if self.compares_placements and not is_launched else check.run()
         if found.first.uses_steps and needs_ranks and not is_launched:  # the loop is in a package that we do not read
             with self._prepared(self.steps, is_launched=True) as check:
                 found = check.run()
         return found
+
+    def _with_placements(self, check: Check) -> Findings:
+        try:
+            found = check.run()
+        except NoState as short:
+            if not short.record.early:
+                raise
+            found = Findings(short.record, steps=self.steps, job_ends=True)
+        if not found.first.early or found.has_failed or found.unrepeatable:
+            return found
+        asks = any(map(_asks_for_rank, (node for nodes in source_of(self.program).values() for node in nodes)))
+        placements = compare_placements(check.in_new_directory(found.steps), found.first, asks_for_rank=asks)
+        return replace(found, placements=placements)
 
     def own_options(self) -> Mapping[str, str]:
         """Run the program up to its first step, and return the options by which its job finds its checkpoints."""
@@ -135,6 +155,18 @@ def remember(result: CheckResult, own_options: Mapping[str, str]) -> None:
             CheckpointStore(own_options["checkpoint"], own_options["name"]).records.put_check_result(result.encode())
         except TaskgraphError as error:
             say(f"the result of the check could not be stored: {error}")
+
+
+def _asks_for_rank(node: ast.AST) -> bool:
+    """Return whether a piece of source reads the rank of its process, from a communicator or from the environment."""
+    match node:
+        case ast.Attribute(attr="Get_rank" | "get_rank"):
+            return True
+        case ast.Attribute(attr="rank", value=ast.Name(id=owner) | ast.Attribute(attr=owner)):
+            return bool(re.search(r"(^|_)(comm|communicator|world)$", owner.lower()))
+        case ast.Constant(value=str(text)):
+            return bool(_RANK_VARIABLE.fullmatch(text))
+    return False
 
 
 def _verdict_of(found: Findings) -> ResumeVerdict:

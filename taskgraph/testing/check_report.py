@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from taskgraph.core.protocol.paths import listed, outermost
 from taskgraph.core.record.words import counted
 from taskgraph.testing.check import CheckRecord, Difference, Findings
+from taskgraph.testing.placements import RANKS
 
 _MOST = 8
 
@@ -21,12 +23,52 @@ These differ between two resumes too, so the program is not deterministic: it ma
 numbers without a seed. Seed them, and use {ignore} PATH for values that do not affect the result."""
 
 
+_PLACED = """\
+The result depends on which tasks share a process. The first value that differs is computed from something that belongs
+to the process: a global variable or a library's random numbers that several tasks use, data that the driver draws
+without a seed, or a library that communicates through MPI. Give each task its own, and create it from the task's id.
+Exclude values that do not affect the result with {ignore} PATH."""
+
+_FAILED = """\
+A failure would change the result. The first value that differs depends on state that a rollback does not restore, such
+as an attribute, a global variable or a library's state. Protect it, or set it in each epoch.
+Exclude values that do not affect the result with {ignore} PATH."""
+
+
 def report(found: Findings, ignore: str = "--ignore") -> Iterator[str]:
     """Yield the lines of the report. `ignore` is the option by which the user can exclude a value."""
     first = found.first
     if first.gaps:
         yield from (f"NOT PROTECTED: {text}" for text in first.gaps[:_MOST])
         return
+    if first.has_checkpoint:
+        yield from _of_resume(found, ignore)
+    else:
+        yield "The job ends after its first epoch, so there is no resume to check."
+    yield from _of_placements(found, ignore)
+
+
+def _of_placements(found: Findings, ignore: str) -> Iterator[str]:
+    ranks = found.placements
+    if ranks.placed:
+        yield from ("", f"PLACEMENT: these values differ on {RANKS} ranks, without any failure", *_lines(ranks.placed))
+        yield from ("", _PLACED.format(ignore=ignore))
+    elif ranks.failed:
+        yield from ("", "LOST STATE: these values differ after the failure of a rank", *_lines(ranks.failed))
+        yield from ("", _FAILED.format(ignore=ignore))
+    elif ranks.error:
+        yield from ("", f"FAILED: {ranks.error}")
+    elif ranks.is_compared:
+        and_kill = ", and after one of them was killed" if ranks.has_killed else ""
+        yield f"OK: the values are the same on {RANKS} ranks{and_kill}."
+    if ranks.unchecked:
+        yield f"Not checked: {ranks.unchecked}"
+    if found.first.early and (paths := outermost(dict.fromkeys((*found.first.timers(), *ranks.opaque)))):
+        yield f"Not compared, as they are times or have no comparable content: {listed(paths, most=_MOST)}"
+
+
+def _of_resume(found: Findings, ignore: str) -> Iterator[str]:
+    first = found.first
     yield _costs(first)
     if found.lost or found.results:
         results = (f"  {text}" for text in found.results[:_MOST])
@@ -41,7 +83,8 @@ def report(found: Findings, ignore: str = "--ignore") -> Iterator[str]:
     if not is_wrong:
         steps = list(next(iter(first.states.values()), ["the end"]))
         values = len({(task, path) for task, states in first.states.items() for one in states.values() for path in one})
-        yield f"OK: {values} values are the same after a resume, from {steps[0]} to {steps[-1]}."
+        verdict = "" if found.has_failed else "OK: "
+        yield f"{verdict}{values} values are the same after a resume, from {steps[0]} to {steps[-1]}."
         if first.uses_steps:
             lines = counted(sum(map(len, first.printed)), "printed line")
             yield f"The same holds for {lines} and {counted(len(first.files), 'file')}."
@@ -49,7 +92,8 @@ def report(found: Findings, ignore: str = "--ignore") -> Iterator[str]:
             yield f"But the program is {found.reservation}. If you know that this does no harm, pass {ignore} PATH."
         elif not first.has_evidence():
             yield "But these steps changed nothing except counters, so this does not verify the program."
-        yield "State that the program first uses in a later step is not checked; raise --steps for that."
+        if not (first.early and first.is_complete):
+            yield "State that the program first uses in a later step is not checked; raise --steps for that."
 
 
 def _costs(record: CheckRecord) -> str:

@@ -83,8 +83,7 @@ def test_a_short_program_whose_state_is_kept_passes_and_its_own_checkpoints_are_
     done = check(tmp_path, loop(step, before, steps=2, tasks=3))
     assert done.returncode == 0, done
     assert re.fullmatch(
-        r"state: [\d,]+ bytes in 3 tasks; .* ms .*\nOK: .* the end.\nState that the program first uses .*\n"
-        r"Only job 1 of the driver was checked.*\n",
+        r"state: [\d,]+ bytes in 3 tasks; .* ms .*\nOK: .* the end.\nState that the program first uses .*\n",
         done.stdout,
     )
     assert not (tmp_path / "own").exists()

@@ -28,6 +28,12 @@ _MOST_TIMES = 20
 PACE = "pace"
 """The file to which the first run adds a byte at the start of each step, so that the check can fit its budget."""
 
+STARTED, KILLED, DONE = "started", "killed", "done"
+"""Files that tell that the job has started, that a rank was killed, and which tasks the ranks have recorded in full."""
+
+END = "the end"
+"""Stands for the last boundary of a graph in the records of its ranks."""
+
 _jobs = itertools.count(1)
 
 
@@ -61,6 +67,8 @@ class CheckRecorder:
         Whether the checkpoint exists.
     end
         Called when all tasks have recorded their steps.
+    has_ended
+        Whether the job has reached its end.
     """
 
     def __init__(self, plan: CheckPlan, tasks: int, rank: int = 0) -> None:
@@ -68,6 +76,8 @@ class CheckRecorder:
         self._file = Path(plan.directory, f"{plan.run}.{rank}.json")
         self.is_recording = plan.run > 0
         self.end: Callable[[], object] = self.exit
+        self.has_ended = False
+        self._early: dict[TaskId, dict[str, Mapping[str, Sample]]] = {}
         self._steps: dict[TaskId, int] = {}
         self._records: dict[TaskId, dict[str, Mapping[str, Sample]]] = {}
         self._sizes: dict[TaskId, tuple[int, float]] = {}
@@ -81,7 +91,10 @@ class CheckRecorder:
     @classmethod
     def of_next_job(cls, plan: CheckPlan | None, tasks: int, rank: int = 0) -> CheckRecorder | None:
         """Return the recorder of a job that is about to start, or None if this job is not checked."""
-        return cls(plan, tasks, rank) if plan is not None and next(_jobs) == plan.job else None
+        if plan is None or next(_jobs) != plan.job:
+            return None
+        Path(plan.directory, STARTED).touch()
+        return cls(plan, tasks, rank)
 
     @property
     def wants_checkpoint(self) -> bool:
@@ -111,6 +124,8 @@ class CheckRecorder:
                 file.write(b".")
         self._steps[task] = steps
         if not self.is_recording:
+            if self._unit == "epoch":  # ranks are compared with these too
+                self._early.setdefault(task, {})[where] = samples()
             return
         if steps <= self._plan.steps + 1:
             self._records.setdefault(task, {})[where] = samples()
@@ -136,6 +151,8 @@ class CheckRecorder:
             "steps": max(self._steps.values(), default=0),
             "unit": self._unit,
             "records": self._records,
+            "early": self._early,
+            "has_ended": self.has_ended,
             "sizes": self._sizes,
             "uses_steps": uses_steps,
             "gaps": gaps,

@@ -69,6 +69,10 @@ def run_job(start: RankStart) -> int:
     with background, closing(start.board):
         worker, control = _worker(start, background, shared, files, gate)
         gate.plan = worker.plan
+        if (plan := config.check_plan) is not None and plan.ranks and plan.job == start.site.job + 1:
+            from taskgraph.core.rank.probes.checked import RankRecorder
+
+            trace.hook = RankRecorder(plan, config.num_tasks, lambda: worker.primaries)
         background.watching.start(worker)
         if checkpointing is not None:
             checkpointing.follow(worker.callbacks, control.discard_epoch)

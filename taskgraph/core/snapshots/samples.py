@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.tasks.canonical import Leaf, digest_of, leaves
-from taskgraph.core.tasks.framework import SavedObjects
+from taskgraph.core.tasks.framework import Saved, SavedObjects
 from taskgraph.core.tasks.objects import Incomparable, leaves_of
 
 
@@ -18,11 +19,11 @@ class Sample(NamedTuple):
     Attributes
     ----------
     digest
-        Equal values have the same one. None: the value was read from a clock, and may differ.
+        Equal values have the same one. None: the value was read from a clock, or its content cannot be read.
     text
         The value itself, if it is short.
     is_opaque
-        Whether the digest is that of a pickle, which may differ for equal objects.
+        Whether the digest may differ for equal objects, like that of a pickle or of a library's internals.
     """
 
     digest: object
@@ -47,27 +48,29 @@ class ProvenContent(NamedTuple):
 
 def contents(replica: Replica) -> dict[str, ProvenContent]:
     """Return the protected state of a task, by name. Calls user code: ``save``, and the unpickling of its objects."""
-    found = {}
-    for name, value in replica.state.items():
-        if isinstance(value, np.ndarray):
-            found[name] = ProvenContent(list(leaves(value, name)), "")
-            continue
-        if isinstance(value, SavedObjects):
-            digests = value.digests().items()
-            found[name] = ProvenContent([(path, f"checksum {digest:016x}") for path, digest in digests], "")
-            continue
-        data = bytes(value.save())
-        try:
-            found[name] = ProvenContent(leaves_of(data, name), "")
-        except Incomparable as error:
-            found[name] = ProvenContent([(name, data)], str(error))
-    return found
+    return {name: _content(name, value) for name, value in replica.state.items()}
+
+
+def _content(name: str, value: NDArray[Any] | Saved | SavedObjects) -> ProvenContent:
+    if isinstance(value, np.ndarray):
+        return ProvenContent(list(leaves(value, name)), "")
+    if isinstance(value, SavedObjects):
+        return ProvenContent([(path, f"checksum {digest:016x}") for path, digest in value.digests().items()], "")
+    data = bytes(value.save())
+    try:
+        return ProvenContent(leaves_of(data, name), "")
+    except Incomparable as error:
+        return ProvenContent([(name, data)], str(error))
 
 
 def samples_of(replica: Replica) -> dict[str, Sample]:
     """Return a sample of each part of that state, by path."""
-    samples = {}
-    for content in contents(replica).values():
+    samples: dict[str, Sample] = {}
+    for name, value in replica.state.items():
+        if isinstance(value, SavedObjects):
+            samples |= {path: Sample(*one) for path, one in value.samples().items()}
+            continue
+        content = _content(name, value)
         for path, leaf in content.leaves:
             text = repr(leaf)[:40] if isinstance(leaf, int | float | np.number) else ""
             samples[path] = Sample(digest_of([(path, leaf)]), text, is_opaque=bool(content.why))

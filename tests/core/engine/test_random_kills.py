@@ -52,11 +52,13 @@ def test_the_model_does_not_import_taskgraph():
     subprocess.run([sys.executable, "-c", code], cwd=series.ROOT, check=True, timeout=60)
 
 
-def test_a_drawn_program_is_an_ordinary_script(tmp_path):
-    (tmp_path / "drawn.py").write_text(script(0))
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize("seed", range(100))
+def test_a_drawn_program_is_an_ordinary_script_that_passes_the_check(tmp_path, seed):
+    (tmp_path / "drawn.py").write_text(script(seed))
     command = [sys.executable, "-m", "taskgraph", "check", "drawn.py"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300)
-    assert done.returncode == 0, done
+    assert done.returncode == 0 and "after one of them was killed" in done.stdout, done.stdout + done.stderr
 
 
 @needs_own_network

@@ -1,4 +1,4 @@
-"""Support ``taskgraph check`` for a job that runs in one process.
+"""Support ``taskgraph check`` for a job that runs in one process, and for a graph on several ranks.
 
 A check writes one checkpoint and records the tasks' state in the following epochs, so that a run which resumes from
 that checkpoint can be compared with the original. See `taskgraph.core.checkpoints.check`.
@@ -6,16 +6,26 @@ that checkpoint can be compared with the original. See `taskgraph.core.checkpoin
 
 from __future__ import annotations
 
+import json
+import os
+import signal
+import time
+from collections.abc import Callable, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from taskgraph import trace
-from taskgraph.core.checkpoints.check import CheckRecorder
+from taskgraph.config import CheckPlan
+from taskgraph.core.checkpoints.check import DONE, END, KILLED, CheckRecorder
 from taskgraph.core.checkpoints.single_process import SingleProcessCheckpoints
 from taskgraph.core.protocol import messages as do
 from taskgraph.core.replicas import Replicas
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.snapshots.samples import samples_of
+
+_END_S = 3600.0
+"""How long a rank whose job is over waits for the check to end the launch."""
 
 
 class CheckedCheckpoints(SingleProcessCheckpoints):
@@ -32,6 +42,7 @@ class CheckedCheckpoints(SingleProcessCheckpoints):
 
     def take(self, order: do.TakeSnapshot, replicas: Replicas) -> None:
         """Write the checkpoint if it is due, and wait until it is complete."""
+        self._recorder.has_ended = self._ends(order)
         if self._recorder.wants_checkpoint and not self._ends(order):
             self._write_files(*self._copy_all(order, replicas, final=False))
             self._recorder.checkpoint_is_written()
@@ -43,8 +54,48 @@ class CheckedCheckpoints(SingleProcessCheckpoints):
     def close(self, *, finished: bool) -> None:
         """End the process if the job has ended before all steps were recorded."""
         if finished:
+            self._recorder.has_ended = True
             self._recorder.exit()
         super().close(finished=False)
+
+
+class RankRecorder:
+    """Records the tasks of one rank before each epoch, and kills the rank of the last task once. A hook of `trace`.
+
+    Each record is one unbuffered line, which survives the kill. The check ends the launch once it has all records.
+    """
+
+    def __init__(self, plan: CheckPlan, tasks: int, primaries: Callable[[], Sequence[Replica]]) -> None:
+        self._directory, self._last_task, self._primaries = Path(plan.directory), tasks - 1, primaries
+        self._kill, self._last = plan.ranks
+        self._is_after_kill = (self._directory / KILLED).exists()  # without ULFM, the job is launched again
+
+    def __call__(self, point: str, subject: object) -> None:
+        """Record the tasks if this point is a boundary."""
+        match point, subject:
+            case "recovery.restored", _:
+                self._is_after_kill = (self._directory / KILLED).exists()
+            case "epoch", int(epoch) if epoch <= self._last:
+                self._record(f"epoch {epoch}", is_last=epoch == self._last and (self._is_after_kill or self._kill < 0))
+                is_victim = any(replica.id == self._last_task for replica in self._primaries())
+                if epoch == self._kill and is_victim and not (self._directory / KILLED).exists():
+                    (self._directory / KILLED).touch()
+                    os.kill(os.getpid(), signal.SIGKILL)
+            case "exit", _:
+                self._record(END, is_last=True)
+                time.sleep(_END_S)  # nothing after the job runs
+                os._exit(1)
+
+    def _record(self, where: str, *, is_last: bool) -> None:
+        replicas = self._primaries()
+        lines = [json.dumps([self._is_after_kill, one.id, where, samples_of(one)]) for one in replicas]
+        self._append(f"{os.getpid()}.jsonl", lines)
+        if is_last and replicas:
+            self._append(DONE, [str(one.id) for one in replicas])
+
+    def _append(self, name: str, lines: Sequence[str]) -> None:
+        with (self._directory / name).open("ab", buffering=0) as file:
+            file.write("".join(f"{line}\n" for line in lines).encode())
 
 
 def _copy(replica: Replica) -> int:
