@@ -117,11 +117,24 @@ def _tested(test: ast.expr, variables: dict[str, _Target], *, is_missing: bool) 
     match test:
         case ast.UnaryOp(op=ast.Not(), operand=operand):
             return _tested(operand, variables, is_missing=not is_missing)
+        case ast.BoolOp(op=ast.Or(), values=[first, *others]) if is_missing:
+            target = _tested(first, variables, is_missing=True)
+            return target if all(_compared_form(one, variables) == target for one in others) else None
         case ast.Compare(left=left, ops=[ast.Is() | ast.IsNot() as op], comparators=[ast.Constant(value=None)]):
             return _target(left, variables) if isinstance(op, ast.Is) == is_missing else None
         case ast.Compare(left=key, ops=[ast.In() | ast.NotIn() as op], comparators=[ast.Attribute(attr=name)]):
             return _Target(name, key) if isinstance(op, ast.NotIn) == is_missing else None
     return None if is_missing else _target(test, variables)
+
+
+def _compared_form(test: ast.expr, variables: dict[str, _Target]) -> _Target | None:
+    """Return the target whose length, shape or dtype a test compares, as that of a work buffer."""
+    match test:
+        case ast.Compare(left=ast.Call(func=ast.Name(id="len"), args=[value]), ops=[ast.NotEq()]):
+            return _target(value, variables)
+        case ast.Compare(left=ast.Attribute(value=value, attr="shape" | "size" | "dtype"), ops=[ast.NotEq()]):
+            return _target(value, variables)
+    return None
 
 
 def _target(expression: ast.expr, variables: dict[str, _Target]) -> _Target | None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import collections
 import functools
+import pickle
 import re
 import time
 import zlib
@@ -130,6 +131,7 @@ WAYS_TO_CALL = {
     "nested": (lambda helper: Twice(helper()), lambda task, u: task.x(u)),
     "in a dict": (lambda helper: {"blur": helper()}, lambda task, u: task.x["blur"](u)),
     "in a loop": (lambda helper: [helper(), helper()], in_turn),
+    "by an index": (lambda helper: [helper()], lambda task, u: task.x[len(u) - 4](u)),
     "bound": (lambda helper: helper().__call__, lambda task, u: task.x(u)),
     "partial": (lambda helper: functools.partial(helper()), lambda task, u: task.x(u)),
     "by a library": (lambda helper: helper(), lambda task, u: np.apply_along_axis(task.x, 0, u)),
@@ -149,6 +151,25 @@ def test_a_helper_that_accumulates_is_named_with_the_innermost_attribute(way):
     with pytest.raises(tg.UsageError, match=r"self\.x of task 0 is carried .* in self\.x\S*\.padded\b"):
         run(task_with(lambda framework: make(Smoother), advance), strict=1)
     assert "padded" not in vars(Smoother)
+
+
+class Last:
+    def __init__(self):
+        self.value = 0
+
+    def __call__(self, value):
+        self.value = value
+
+
+@pytest.mark.parametrize("send", [lambda task: pickle.dumps(task.x), lambda task: pickle.dumps({"last": task.x})])
+def test_a_helper_that_is_pickled_before_it_is_overwritten_is_named(send):
+    def advance(task, u):
+        sent = send(task)
+        task.x(u[1])
+        return u + sum(sent)
+
+    with pytest.raises(tg.UsageError, match=r"self\.x of task 0 is carried .* in self\.x\.value"):
+        run(task_with(lambda framework: Last(), advance), strict=1)
 
 
 def test_a_buffer_that_a_callable_helper_overwrites_is_correct(caplog):
@@ -209,7 +230,7 @@ def by_key(task, u):
 
 
 def as_a_buffer(task, u):
-    if task.x is None:
+    if task.x is None or task.x.shape != u.shape:
         task.x = np.empty(u.shape)
     task.x[:] = 2 * u
     return task.x

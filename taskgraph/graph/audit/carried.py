@@ -318,8 +318,7 @@ class CarriedValues:
             return False
         used = {path for path in stale if is_within(path, part)}
         if used and not use.overwrites:
-            is_passed = bool(use.call and use.call.function) and part == whole
-            waiting = self._wait_in_helpers(place, used, part, is_passed=is_passed)
+            waiting = self._wait_in_helpers(place, used, part, use if part == whole else None)
             stale -= waiting
             if not (used := used - waiting):
                 return True
@@ -344,12 +343,12 @@ class CarriedValues:
         known, paths = self._at_boundary.get(name, {}), accumulate(labels, initial="")
         return max((path for path in paths if path in known), key=len, default="")
 
-    def _wait_in_helpers(self, place: AttributePlace, paths: set[str], used: str, *, is_passed: bool) -> set[str]:
+    def _wait_in_helpers(self, place: AttributePlace, paths: set[str], used: str, use: AttributeUse | None) -> set[str]:
         """Let the paths that lie within helpers below an attribute wait for an access there, and return them."""
         if not any("." in path[len(place.path) :] for path in paths):
             return set()
         helpers = {path: one for path, one in self.digests.helpers(place.name).items() if is_within(path, place.path)}
-        places = {path: place_of(place.name, path, helpers, used, is_passed=is_passed) for path in paths}
+        places = {path: place_of(place.name, path, helpers, used, use) for path in paths}
         for path, inner in places.items():
             if inner is not None:
                 self._in_helpers.add(inner, path)

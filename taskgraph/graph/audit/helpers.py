@@ -18,11 +18,13 @@ from taskgraph.core.system.origin import is_of_program, is_standard
 from taskgraph.core.tasks.task import Task
 from taskgraph.graph.audit.attribute_watch import AttributeWatch, can_watch
 from taskgraph.state.attributes import builtin_type
+from taskgraph.state.cpython.attribute_use import AttributeUse
 from taskgraph.state.cpython.flow import code_within
 
 _ATTRIBUTE = re.compile(r"\.(\w+)")
 _INDIRECT = {"vars", "__dict__", "__getattr__", "__getattribute__"}
 """With these, code can read an attribute without a watch noticing."""
+_COPYING = {"put", "on_commit", "dump", "dumps", "copy", "deepcopy", "save"}
 
 
 class AttributePlace(NamedTuple):
@@ -70,7 +72,7 @@ def is_helper(value: object) -> bool:
 
 
 def place_of(
-    name: str, path: str, helpers: Mapping[str, object], used: str, *, is_passed: bool
+    name: str, path: str, helpers: Mapping[str, object], used: str, use: AttributeUse | None
 ) -> AttributePlace | None:
     """Return the innermost attribute of a helper that a path lies within, if a read of the path has to load that.
 
@@ -78,14 +80,21 @@ def place_of(
     ----------
     helpers
         The helpers within the attribute `name`, by path.
-    used, is_passed
-        The part that code is about to use, and whether it passes that to a function, which may pickle it.
+    used
+        The part that code is about to use.
+    use
+        What the code does with that part as a whole. None: it loads a method of it.
     """
+    # A helper that goes anywhere else may be pickled, which loads no attribute.
+    is_entered = use is None or use.is_entered or (use.call is not None and not use.call.function)
+    is_argument = use is not None and use.call is not None and _COPYING.isdisjoint(use.call.function)
     for found in reversed(list(_ATTRIBUTE.finditer(path))):
         start, attribute = path[: found.start()], found[1]
         if (owner := helpers.get(start)) is None or not can_watch(type(owner), attribute):
             continue
-        is_behind_methods = attribute in (_names_in_methods(type(owner)) or ()) and (callable(owner) or not is_passed)
+        is_behind_methods = attribute in (_names_in_methods(type(owner)) or ()) and (
+            is_entered or (is_argument and callable(owner))
+        )
         if is_behind_methods or is_within(used, path[: found.end()]):
             return AttributePlace(name, start, owner, attribute)
     return None
