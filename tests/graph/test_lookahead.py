@@ -124,7 +124,7 @@ def test_nobody_runs_ahead_in_a_job_that_is_not_protected(mpirun, tmp_path):
 def test_a_lookahead_would_pay_if_even_the_rank_that_waits_least_does_so_in_two_samples():
     def shares(*waits_s):
         waits = CommitWaits(0.0)
-        reports = [joined([Report([], [], True, 0.0, one) for one in of_ranks]) for of_ranks in waits_s]
+        reports = [joined([Report([], [], waiting=one / 2.0) for one in of_ranks]) for of_ranks in waits_s]
         return [waits.add(report, 2.0 * at) for at, report in enumerate(reports, 1)]
 
     assert shares((1.0, 1.5), (1.8, 0.5), (1.0, 1.0)) == [0.0, 0.25, 0.25]
