@@ -132,7 +132,7 @@ def relaunch(number: int, decision: Decision, epoch_name: str | None = "epoch") 
     return notice(f"relaunch {number} {how}")
 
 
-def slowdown(recovered: Recovered, *, is_supervised: bool, no_move: str | None = "") -> str:
+def slowdown(recovered: Recovered, *, is_supervised: bool, no_move: str | None = "", unit: str = "step") -> str:
     """Return how much slower a job is after a recovery, and what ends or avoids that. Empty if it is as fast as before.
 
     `no_move` is the reason why idle ranks take no tasks over. It is None if they do, and empty if they never could.
@@ -142,13 +142,13 @@ def slowdown(recovered: Recovered, *, is_supervised: bool, no_move: str | None =
     if after <= before * (1.05 if weights else 1):
         return ""
     more = "has more work" if weights else f"runs {after} tasks in place of {before}"
-    slower = f"A process now {more}, so steps take up to {after / before:.2g} times as long"
+    slower = f"A process now {more}, so {unit}s take up to {after / before:.2g} times as long"
     relief = None if no_move == "" else expected_relief(recovered.decision)
     if relief is None:
         return slower + ("" if is_supervised else ". 'taskgraph run' replaces lost processes, and so do spare ranks")
     idle = several("idle rank", sorted(set(relief) & set(recovered.decision.idle)))
     if no_move is None:
-        return f"{slower}. Tasks will move to {idle} in a few steps, if that saves more time than it costs"
+        return f"{slower}. Tasks will move to {idle} in a few {unit}s, if that saves more time than it costs"
     return f"{slower}. No task moves to {idle}, because {no_move}"
 
 
@@ -275,7 +275,8 @@ class Reporter:
         position = self._resume_position(recovered.decision)
         if retry := _retry(recovered, position):
             self._print(notice(retry))
-        slower = slowdown(recovered, is_supervised=self._config.supervised is not None, no_move=self._why_no_move())
+        is_supervised = self._config.supervised is not None
+        slower = slowdown(recovered, is_supervised=is_supervised, no_move=self._why_no_move(), unit=position.unit)
         if slower and position.done != position.total:
             warning += f". {slower}"
         self._print(recovery(recovered, position) + warning)
