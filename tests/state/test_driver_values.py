@@ -78,7 +78,7 @@ def stopped_and_resumed(forked, folder, source, *numbers):
     return ast.literal_eval(done.stdout)
 
 
-@pytest.mark.parametrize("numbers", [(1, 2), (1, 3, 2)])
+@pytest.mark.parametrize("numbers", [pytest.param((1, 2), marks=pytest.mark.soak), (1, 3, 2)])
 @pytest.mark.parametrize("form", FORMS)
 def test_later_graphs_and_all_builders_get_the_values_of_this_run(forked, tmp_path, form, numbers):
     source = GRAPH.format(**dict(zip(("make", "part", "read"), FORMS[form], strict=True)))
@@ -86,6 +86,17 @@ def test_later_graphs_and_all_builders_get_the_values_of_this_run(forked, tmp_pa
     assert first == [(10, 2, 1)] * 2
     assert (second, of_driver) == ([(20, 2, 2)] * 2, 2)
     assert calls == [[*range(10)] * 2] * 2, "what epochs have changed is restored in place"
+
+
+@pytest.mark.soak
+def test_a_rank_that_resumes_and_then_takes_tasks_over_keeps_its_values(forked, mpirun, tmp_path):
+    source = GRAPH.format(make="Config(NUMBER)", part="shared", read="value.factor")
+    (script := tmp_path / "study.py").write_text(HEAD + source.replace("epochs=10,", "epochs=10, backups=1,"))
+    assert forked.run(str(script), NUMBER=1, STOP_AT=2).status == 75
+    env = {"NUMBER": "2", "STOP_AT": "-1", "TASKGRAPH_FAULTS": "kill rank=1 epoch=7"}
+    done = mpirun.run(script, ranks=2, env=env, cwd=tmp_path, ulfm=True, timeout_s=120)
+    assert "fault injected" in done.stderr, done
+    assert ast.literal_eval(done.stdout)[:2] == ([[(10, 2, 1)] * 2, [(20, 2, 2)] * 2], 2), done
 
 
 def test_a_constant_without_a_seed_stays_that_of_the_checkpoint_within_its_job(forked, tmp_path):
@@ -156,7 +167,7 @@ print((totals, read(shared), calls))
 """
 
 
-@pytest.mark.parametrize("numbers", [(1, 2), (1, 3, 2)])
+@pytest.mark.parametrize("numbers", [pytest.param((1, 2), marks=pytest.mark.soak), (1, 3, 2)])
 @pytest.mark.parametrize("form", ["frozen", "nested", "view"])
 def test_later_loops_get_the_values_of_this_run(forked, tmp_path, form, numbers):
     make, _, read = FORMS[form]
