@@ -12,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import taskgraph as tg
+from taskgraph import thresholds
 from taskgraph.testing.loopback import LoopbackPort
 from tests.helpers.jobs import job_of, put
 from tests.helpers.selection import scaled
@@ -102,6 +103,14 @@ def test_values_of_any_kind_and_length_are_gathered_and_broadcast(place, makers,
         assert [exactly(got[task]) for task in range(7)] == [exactly(values)] * 7
     for got in collected("broadcast", [values] * 2, place=place, copy=copy, root=root, among=range(1, 7)):
         assert [exactly(got[task]) for task in range(1, 7)] == [exactly(values[root])] * 6
+
+
+@pytest.mark.parametrize("root", range(4))
+def test_a_lent_array_is_broadcast_among_hosts_of_different_sizes(monkeypatch, root):
+    monkeypatch.setattr(thresholds, "RADIX", 3)  # the ranks then form units of three and one, like such hosts
+    values = [noise(task) for task in range(4)]
+    [got] = collected("broadcast", [values], place=range(4), copy=False, root=root)
+    assert [exactly(value) for value in got.values()] == [exactly(values[root])] * 4
 
 
 @pytest.mark.slow

@@ -85,10 +85,17 @@ cdef class LongValues:
                 slices.setdefault(task, []).append(slice(size, size + length))
                 size += -(-length // ALIGNMENT) * ALIGNMENT
             held[process_of[task]] = [(first, size)]
-        if len(announcements) == 1 and len(announcements[0].lengths) == 1:      # no padding, and no copy
+        is_one_frame = len(announcements) == 1 and len(announcements[0].lengths) == 1
+        if is_one_frame:    # no padding
             size = announcements[0].lengths[0]
             held = {process: [(0, size)] for process in held}
-            buffer = frames.pop(announcements[0].task)[0] if frames else empty_bytes(size)
+        key = tuple([(process, spans[0]) for process, spans in held.items()])
+        rounds = self.rounds_for(key, partial(plan.spreading, size, held))
+
+        # Among hosts of different sizes, even the rank that has the whole value receives pieces, to pass them on. They
+        # must not be written into its frame, which may be read-only, for example if the task has lent it.
+        if is_one_frame and frames and not any([one.receives for one in rounds]):
+            buffer = frames.pop(announcements[0].task)[0]
         else:
             buffer = empty_bytes(size)
         for task, own_frames in frames.items():
@@ -96,8 +103,6 @@ cdef class LongValues:
                 buffer[where] = frame
         frames.clear()
 
-        key = tuple([(process, spans[0]) for process, spans in held.items()])
-        rounds = self.rounds_for(key, partial(plan.spreading, size, held))
         yield from copy_pieces(rounds, plan.own, buffer, self.conversation.send)
         codec = self.conversation.collective.runner.codec
         return {
