@@ -15,8 +15,9 @@ _WAYS_OUT = """\
 A failure or a resume would change the result. The first value that differs depends on state that taskgraph cannot see,
 such as the random numbers of a compiled library, or an object that its pickle does not restore. Set that state in each
 step (for example, seed it with the step number), create the object in each step, or define how to save it with
-tg.register or tg.register_global. In a graph program, protect it. Uninitialized memory from np.empty also differs,
-which is harmless: exclude it with {ignore} PATH."""
+tg.register or tg.register_global. In a graph program, protect it, or pass random_streams=True to the Job if it is the
+global generator of NumPy, Python or PyTorch. Uninitialized memory from np.empty also differs, which is harmless:
+exclude it with {ignore} PATH."""
 
 _UNREPEATABLE = """\
 These differ between two resumes too, so the program is not deterministic: it may measure a time, or draw random
