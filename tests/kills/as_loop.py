@@ -10,8 +10,8 @@ from tests.kills.as_graph import append
 from tests.kills.program import CHANNELS, timeline
 from tests.kills.state import State
 
-BUFFERS = ("ints", "floats")
-"""Flows of these values use the calls for buffers, unless they are personal."""
+BUFFERS = ("ints", "floats", "float32", "int8")
+"""Channels of these values use the calls for buffers, and so do all-reduces that are not personal."""
 
 
 def run(job, **options):
@@ -49,7 +49,7 @@ def run_epoch(comm, program, state, epoch):
 
 
 def uses_buffers(flow):
-    return flow.value in BUFFERS and not flow.odd and not flow.is_personal
+    return flow.value in BUFFERS and not flow.odd and (flow.kind in CHANNELS or not flow.is_personal)
 
 
 def receive(comm, flow, tag):

@@ -11,8 +11,8 @@ from tests.kills import plans, series, shrink
 from tests.kills.__main__ import IMPORTS, script
 from tests.kills.program import Flow, Program, source
 
-SEEDS = range(10)
-"""A few seeds. ``make kills-test`` runs hundreds."""
+SEEDS = [6, 10, 23, 47, 58, 87, 94, 95, 104, 119, 149, 161, 170, 212, 246]
+"""Few seeds that cover everything twice between them. ``make kills-test`` runs hundreds."""
 
 
 def assert_right(outcomes):
@@ -67,9 +67,11 @@ def test_programs_have_the_results_of_plain_numpy_on_each_placement():
 
 
 @needs_own_network
+@pytest.mark.timeout(1200)
 def test_tiny_jobs_on_all_paths_survive_with_the_result_of_plain_numpy():
     outcomes = list(series.play_all([plans.with_kills(seed) for seed in SEEDS], at_a_time=1))
     assert_right(outcomes)
+    assert not [name for name, count in series.coverage(outcomes).items() if not count]
 
 
 @needs_own_network
