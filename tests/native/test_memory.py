@@ -63,10 +63,11 @@ def test_a_received_array_may_be_resized(size, factor):
 
 def test_memory_of_arrays_that_were_let_go_is_taken_again():
     del received(1, 1_000_000)[:]
-    idle_before = pool_state()[1]
+    in_use_before, idle_before, _ = pool_state()
     assert idle_before >= 1_000_000
     (array,) = received(1, 1_000_000)
-    assert pool_state()[1] == idle_before - -(-array.nbytes // 4096) * 4096
+    in_use, idle, _ = pool_state()
+    assert in_use - in_use_before == idle_before - idle >= array.nbytes  # an earlier test may have left a larger block
 
 
 def test_the_pool_keeps_no_more_than_was_once_in_use():

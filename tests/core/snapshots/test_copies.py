@@ -92,6 +92,7 @@ def test_a_commit_that_comes_with_a_copy_frees_room_before_the_copy_is_written()
     )
     orders = worker._member.adopt(decision, {0: 0}, [])
     worker._epochs.composing.adopt(decision)
+    worker._epochs.balancing.adopt(decision)
     worker._execute(orders)
     sent.messages.clear()
     worker._inbox.is_computing = True

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from taskgraph.core.system import ulfm_settings
 from taskgraph.core.system.ulfm_settings import corrections, make_safe, warning
 from tests.helpers.supervised import supervised
 from tests.kills.series import OVER_TCP
@@ -20,8 +21,9 @@ def variables(**settings):
 
 
 @pytest.fixture
-def site(tmp_path):
+def site(tmp_path, monkeypatch):
     """Return the environment of an installation that has its files in `tmp_path`."""
+    monkeypatch.setattr(ulfm_settings, "_has_started", lambda: False)  # another test may have started MPI here
     return {"OPAL_SYSCONFDIR": str(tmp_path), "HOME": str(tmp_path)}
 
 

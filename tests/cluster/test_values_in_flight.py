@@ -1,6 +1,6 @@
 """A host falls silent while long values travel, and only its own ranks are lost.
 
-``SILENT_HOST_JOBS=20 python -m pytest tests/cluster/test_long_values.py`` runs a longer series.
+``SILENT_HOST_JOBS=20 python -m pytest tests/cluster/test_values_in_flight.py`` runs a longer series.
 """
 
 from __future__ import annotations
