@@ -13,8 +13,8 @@ from tests.kills.state import State, first_replica, updated
 from tests.kills.values import ABSENT
 
 UFUNCS = {"sum": np.add, "max": np.maximum, "min": np.minimum}
-COPIES = {"graph": deepcopy, "run": lambda value: pickle.loads(pickle.dumps(value, 5))}
-"""What arrives of a value. `tg.run` follows mpi4py, whose pickle turns a slice of a Fortran array into C order."""
+COPIES = {"graph": deepcopy, "run": lambda value: deepcopy(pickle.loads(pickle.dumps(value, 5)))}
+"""What arrives of a value: a writable copy. In `tg.run`, as in mpi4py, a slice of a Fortran array gets C order."""
 
 
 def run(programs, seed=0, kind="graph"):
