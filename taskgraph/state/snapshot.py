@@ -511,12 +511,13 @@ class LoopState:
                 if isinstance(own, pickling.CannotCopy):
                     return Unkeepable(path, f"an object that cannot be saved: {own}")
                 # A function or a method is named in place of what it holds, which the program has no name for.
+                inner = path
                 for slot in next(self._unsaveable({path: value}), ()):
                     if not re.search(r" (closure|default) |\.__self__", slot.path[len(path) :]):
-                        path, value = slot.path, slot.value
+                        inner, value = slot.path, slot.value
                         break
                 instead = _ITERATOR_ADVICE if hasattr(type(value), "__next__") else INSTEAD
-                return Refused(path, f"an object that cannot be saved: {str(own).rstrip('.')}. {instead}")
+                return Refused(inner, f"an object that cannot be saved: {str(own).rstrip('.')}. {instead}", path)
         return Unkeepable("the state of the loop", f"impossible to save: {error}")
 
     def restore(self, state: Packed, needs_all: bool) -> None:

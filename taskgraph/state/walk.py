@@ -93,18 +93,20 @@ class Unkeepable(Exception):
     ----------
     path
         The path of the object.
+    holder
+        The path of the part of the state that cannot be saved because of it. By default, that is the object itself.
     """
 
-    def __init__(self, path: str, why: str) -> None:
+    def __init__(self, path: str, why: str, holder: str | None = None) -> None:
         super().__init__(f"{path} is {why}")
-        self.path = path
+        self.path, self.holder = path, holder or path
 
 
 class Refused(Unkeepable):
     """An object cannot be saved unless the program defines how."""
 
-    def __init__(self, path: str, why: str) -> None:
-        super().__init__(path, f"{why}. {REGISTER_ADVICE}")
+    def __init__(self, path: str, why: str, holder: str | None = None) -> None:
+        super().__init__(path, f"{why}. {REGISTER_ADVICE}", holder)
 
 
 class RefusedPart(Unkeepable):

@@ -478,16 +478,16 @@ class Variables(LoopState):
 
     def _leave_out_after(self, error: Unkeepable) -> bool:
         """Go on without the object that cannot be saved or restored, if that is allowed. Return whether it is."""
-        if self.iterator is not None and error.path.startswith(_ITEMS):
+        if self.iterator is not None and error.holder.startswith(_ITEMS):
             self.skip_iterator()
             return True
-        if self._found.get(error.path, (None, SCRATCH))[1] is SCRATCH:
+        if self._found.get(error.holder, (None, SCRATCH))[1] is SCRATCH:
             return False
-        if error.path in self._enclosed.found:
-            paths = [error.path]
-            causes = self.causes(has_begun=True, only=error.path)
-            note_gap(Gap(error.path.removesuffix(".__dict__"), "not saved", str(causes[0] if causes else error)))
-        elif root := next((one for one in self._optional if error.path.startswith(one)), None):
+        if error.holder in self._enclosed.found:
+            paths = [error.holder]
+            causes = self.causes(has_begun=True, only=error.holder)
+            note_gap(Gap(error.holder.removesuffix(".__dict__"), "not saved", str(causes[0] if causes else error)))
+        elif root := next((one for one in self._optional if error.holder.startswith(one)), None):
             paths = [path for path in self._found if path.startswith(root)]
         else:
             return False
