@@ -145,7 +145,8 @@ def test_where_all_copies_of_a_task_are_lost_the_same_run_goes_back_to_the_check
     faults = "; ".join(str(kill_host(number, epoch=27)) for number in (1, 2))  # tasks 1 and 2, and all their copies
     done = job.run(ranks=4, ranks_per_host=1, faults=faults, pause_s=0.02)
     found = re.search(
-        r"restored from checkpoint (\d+)\..*work committed after that point is rolled back; epoch (\d+) is", done.stderr
+        r"restored from checkpoint (\d+)\..*work committed after that point is rolled back; .* to epoch (\d+) ",
+        done.stderr,
     )
     assert found, done
     assert found[1] == found[2]
