@@ -235,6 +235,36 @@ def test_the_example_has_the_same_bits_on_other_ranks_and_after_the_loss_of_a_ho
     torch.testing.assert_close(*weights, rtol=0, atol=0)
 
 
+SLEEPY_TRAINER = """
+    import sys, time
+    import torch
+    import taskgraph as tg
+
+    def loss(model, batch):
+        time.sleep(float(sys.argv[1]))
+        return (model(batch[0]) - batch[1]).square().mean()
+
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Dropout(0.2), torch.nn.Linear(8, 1))
+    data = torch.utils.data.TensorDataset(torch.randn(120, 4), torch.randn(120, 1))
+    trainer = tg.Trainer(model, torch.optim.Adam(model.parameters()), data, loss, batch_size=12, tasks=3, passes=10)
+    status = trainer.start()
+    if trainer.is_main:
+        print(torch.cat([parameter.flatten() for parameter in model.parameters()]).tolist())
+    sys.exit(status)
+"""
+
+
+@pytest.mark.soak
+def test_an_idle_rank_relieves_the_rank_that_has_taken_over_a_task_of_the_trainer(mpirun, tmp_path):
+    env, options = files_of_torch(tmp_path), {"cwd": tmp_path, "timeout_s": 240}
+    alone = mpirun.run(SLEEPY_TRAINER, ranks=1, args=[0], env=env, **options)
+    env |= {"TASKGRAPH_RANKS_PER_HOST": "1", "TASKGRAPH_FAULTS": "kill rank=0 epoch=5"}
+    done = mpirun.run(SLEEPY_TRAINER, ranks=4, args=[0.2], env=env, **options)
+    assert (done.status, done.stdout.splitlines()[-1]) == (0, alone.stdout.splitlines()[-1]), done
+    assert re.search(r"tasks move at step \d+: rank 3 takes over task 0", done.stderr), done
+
+
 def test_trainers_in_a_row_leave_the_same_state_on_every_rank_also_after_a_kill(mpirun, tmp_path):
     env = files_of_torch(tmp_path)
     options = {"cwd": tmp_path, "ulfm": True, "timeout_s": 240}
