@@ -149,6 +149,13 @@ def test_the_rest_of_a_dead_ranks_payload_reaches_no_other_receive(mpirun, tmp_p
     assert done.stdout == "foreign numbers 0\n", done
 
 
+def test_a_rank_survives_further_sends_to_a_rank_to_which_one_has_failed(mpirun, tmp_path):
+    env = {"OMPI_MCA_btl_tcp_sndbuf": "4096", "OMPI_MCA_btl_tcp_rcvbuf": "4096", "PYTHONPATH": str(PROGRAM.parents[1])}
+    args = ["sends_follow_one_that_has_failed"]
+    done = mpirun.run(PROGRAM, ranks=2, ulfm=True, args=args, env=env, flags=OVER_TCP, cwd=tmp_path)
+    assert done.stdout == "alive\n", done
+
+
 def test_an_interrupt_ends_a_wait(scenario):
     assert scenario("an_interrupt_ends_a_wait") == ["interrupted"]
 

@@ -642,6 +642,29 @@ def the_rest_of_a_dead_ranks_payload_reaches_no_other_receive() -> None:
     os._exit(0)
 
 
+def sends_follow_one_that_has_failed() -> None:
+    """Rank 1 dies while its socket is full. MPI learns of that in a call that is not the transport's."""
+    line = Line(spin_s=0, is_far=True)  # as on a shared core, where no send is tested at once
+    value = np.zeros(100)
+    WORLD.Barrier()
+    if RANK == 1:
+        while not os.path.exists("sent"):
+            time.sleep(0.01)
+        os.kill(os.getpid(), signal.SIGKILL)
+    for _ in range(50):
+        line.peer.send(1, 0, value, True)
+    os.mknod("sent")
+    while not WORLD.Get_failed().size:
+        MPI.COMM_SELF.Iprobe()
+    until = time.monotonic() + 0.2
+    while time.monotonic() < until:
+        MPI.COMM_SELF.Iprobe()
+    for _ in range(10):
+        line.peer.send(1, 0, value, True)
+    print("alive", flush=True)
+    os._exit(0)
+
+
 def _naps() -> int:
     """Return how often this thread has gone to sleep. Yielding the core does not count."""
     return resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw

@@ -26,8 +26,8 @@ from taskgraph._native.memory.message cimport (
     SCALAR, STREAMED, copied, describe, empty_bytes, head_bytes, is_plain, lead_bytes, piece_bytes, sizes_for,
 )
 from taskgraph._native.transport.mpih cimport (
-    MPI_BYTE, MPI_STATUS_IGNORE, MPI_SUCCESS, MPI_Comm_rank, MPI_Comm_size, MPI_Error_string, MPI_Iprobe, MPI_Isend,
-    MPI_Request, tg_test,
+    MPI_STATUS_IGNORE, MPI_SUCCESS, MPI_Comm_rank, MPI_Comm_size, MPI_Error_string, MPI_Iprobe, MPI_Request, tg_isend,
+    tg_test,
 )
 from taskgraph._native.transport.requests cimport MESSAGE, PAYLOAD, PIECE, UNUSED
 from taskgraph._native.thresholds cimport (
@@ -369,7 +369,7 @@ cdef class MpiSender(Pump):
         if self.must_defer(peer):
             copy = buffer[0][:nbytes]
             return self.backlog.add(peer, <char*>copy, <int>nbytes, tag, copy, False)
-        if not self.check_mpi(MPI_Isend(buffer[0], <int>nbytes, MPI_BYTE, peer, tag, self.comm, &request), peer):
+        if not self.check_mpi(tg_isend(buffer[0], <int>nbytes, peer, tag, self.comm, &request), peer):
             return 0
 
         # If the send is already complete, the buffer can be used again and there is no request to keep. But testing an
@@ -404,7 +404,7 @@ cdef class MpiSender(Pump):
         self.traffic[peer].sent += 1
         if self.must_defer(peer):
             return self.backlog.add(peer, memory, nbytes, PAYLOAD, owner, awaited)
-        if not self.check_mpi(MPI_Isend(memory, nbytes, MPI_BYTE, peer, PAYLOAD, self.comm, &request), peer):
+        if not self.check_mpi(tg_isend(memory, nbytes, peer, PAYLOAD, self.comm, &request), peer):
             return 0
         if nbytes <= <int>EAGER_BYTES and not self.shares_core:
             code = tg_test(&request, &done, MPI_STATUS_IGNORE)

@@ -4,8 +4,8 @@ This module waits for messages and notices deaths. Its base classes turn values 
 MPI messages into values (`mpi_receiver`).
 
 Rule 1: a buffer stays alive until its request is complete. `requests` keeps it.
-Rule 2: a send to a dead rank may never complete. Nothing waits for a send of an older generation. Requests are tested
-and given up only with the functions of `mpih`, which keep those to a dead rank alive.
+Rule 2: a send to a dead rank may never complete. Nothing waits for a send of an older generation. Requests are started,
+tested and given up with the functions of `mpih`, which avoid Open MPI's faults after a death.
 Rule 3: every wait polls the abort word and every open receive, without the GIL.
 Rule 4: if ranks share a core, an MPI poll that finds nothing gives the core to another rank, which may keep it for a
 millisecond. So a rank that has work polls only from time to time.

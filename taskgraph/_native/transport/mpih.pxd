@@ -18,8 +18,6 @@ cdef extern from "mpi.h" nogil:
     MPI_Request MPI_REQUEST_NULL
     int MPI_SUCCESS, MPI_ERR_NO_MEM, MPI_UNDEFINED, MPI_MAX_ERROR_STRING
     MPI_Status* MPI_STATUS_IGNORE
-    int MPI_Isend(const void* buffer, int count, MPI_Datatype datatype, int peer, int tag, MPI_Comm comm,
-                  MPI_Request* request)
     int MPI_Issend(const void* buffer, int count, MPI_Datatype datatype, int peer, int tag, MPI_Comm comm,
                    MPI_Request* request)
     int MPI_Irecv(void* buffer, int count, MPI_Datatype datatype, int peer, int tag, MPI_Comm comm,
@@ -83,6 +81,25 @@ cdef extern from * nogil:
     """
     bint tg_has_ulfm()
     void tg_give_up(MPI_Request* request)   # in place of MPI_Request_free
+
+# MPI_Isend, which drops a message for a rank that ULFM knows to be dead. When a fragment to that rank fails, ob1
+# empties its list of ways there, and the shortcut of MPI_Isend for short messages then reads beyond that list. The rank
+# is marked as dead in the same call. MPI_Issend has no such shortcut. The caller learns of the death from its receives.
+# https://github.com/open-mpi/ompi/blob/v5.0.10/ompi/mca/pml/ob1/pml_ob1_sendreq.c#L240
+# https://github.com/open-mpi/ompi/blob/v5.0.10/ompi/mca/pml/ob1/pml_ob1_isend.c#L92
+cdef extern from * nogil:
+    """
+    #if defined(OPEN_MPI) && OMPI_MAJOR_VERSION <= 6
+    extern _Bool ompi_comm_is_proc_active(MPI_Comm, int, _Bool) __attribute__((weak));
+    #  define TG_IS_DEAD(comm, peer) (tg_has_ulfm() && !ompi_comm_is_proc_active(comm, peer, 0))
+    #else
+    #  define TG_IS_DEAD(comm, peer) 0
+    #endif
+    static inline int tg_isend(const void* bytes, int count, int peer, int tag, MPI_Comm comm, MPI_Request* request) {
+        return MPI_Isend(bytes, count, MPI_BYTE, TG_IS_DEAD(comm, peer) ? MPI_PROC_NULL : peer, tag, comm, request);
+    }
+    """
+    int tg_isend(const void* bytes, int count, int peer, int tag, MPI_Comm comm, MPI_Request* request)
 
 # MPI_Test and MPI_Testany, for which a cancelled request has failed. We test no request that we have cancelled. But UCX
 # cancels those of a peer that has died, and Open MPI reports a success, with the length of an earlier message.
