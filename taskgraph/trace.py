@@ -39,6 +39,7 @@ point                       reached
 ``recovery.adopted``        this rank has adopted the decision, and has not restored the state
 ``recovery.restored``       the state is restored; the subject is the `Decision`
 ``exit``                    the last epoch is safe, ``exit`` of tasks comes next; the subject is (generation, replicas)
+``results``                 ``exit`` of a graph's tasks on this rank has returned; the subject is the results, by task
 ``path``                    the engine takes a path that a size or a count has selected; the subject is its name
 ``end``                     this rank leaves the job; the subject is the `Ending`
 ==========================  ===========================================================================================

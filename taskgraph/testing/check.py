@@ -24,6 +24,7 @@ from taskgraph.core.protocol.paths import differing, listed, matches
 from taskgraph.core.protocol.verdict import Assurance, ResumeVerdict, Unseen
 from taskgraph.core.record.words import counted
 from taskgraph.core.snapshots.samples import Sample
+from taskgraph.core.system.processes import tied
 from taskgraph.errors import TaskgraphError
 from taskgraph.testing.check_budget import fitting_steps
 from taskgraph.testing.results import in_files, in_lines, lines_of, written_since
@@ -91,6 +92,8 @@ class CheckRecord(NamedTuple):
         For a graph, the `states` before the checkpoint.
     is_complete
         Whether the job has ended within this run.
+    results
+        For such a graph, the samples of what ``exit`` of each task has returned.
     """
 
     has_checkpoint: bool
@@ -109,6 +112,7 @@ class CheckRecord(NamedTuple):
     internals: Sequence[Mapping[str, int]] = ()
     early: Mapping[int, Mapping[str, Mapping[str, Sample]]] = {}
     is_complete: bool = False
+    results: Mapping[int, Mapping[str, Sample]] = {}
 
     @classmethod
     def of(cls, files: Sequence[Mapping[str, Any]]) -> CheckRecord:
@@ -134,12 +138,17 @@ class CheckRecord(NamedTuple):
             internals=[file["internals"] for file in files],
             early=early,
             is_complete=all(file["has_ended"] for file in files),
+            results={task: {path: Sample(*one) for path, one in some.items()} for task, some in files[0]["results"]},
         )
 
     def all_states(self) -> dict[int, dict[str, Mapping[str, Sample]]]:
-        """Return the states before and after the checkpoint."""
+        """Return the states before and after the checkpoint. The last one of a task includes its result."""
         tasks = {**self.early, **self.states}
-        return {task: {**self.early.get(task, {}), **self.states.get(task, {})} for task in tasks}
+        found = {task: {**self.early.get(task, {}), **self.states.get(task, {})} for task in tasks}
+        for task in found.keys() & self.results.keys():
+            *_, last = found[task]
+            found[task][last] = {**found[task][last], **self.results[task]}
+        return found
 
     def timers(self) -> tuple[str, ...]:
         """Return the paths of the values that were not compared, such as those that were read from a clock."""
@@ -399,9 +408,11 @@ class Check:
         Return its status, or None if it takes too long.
         """
         environ = {**self.environ, "TASKGRAPH_CHECK": plan.encode()}
+        program = shutil.which(self.command[0], path=environ.get("PATH"))
+        command = self.command if program is None else tied([program, *self.command[1:]])  # else Popen says why
         with output.open("wb") as file:
             process = subprocess.Popen(
-                self.command, env=environ, stdin=subprocess.DEVNULL, stdout=file, stderr=file, start_new_session=True
+                command, env=environ, stdin=subprocess.DEVNULL, stdout=file, stderr=file, start_new_session=True
             )
         try:
             return self._wait(process, plan, is_done, is_paced=is_paced)

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import ast
 import importlib.metadata
 import math
 import os
-import re
 import sys
 import tempfile
 import time
@@ -32,7 +30,6 @@ from taskgraph.testing.check import Check, CheckRecord, Findings, NoState
 from taskgraph.testing.placements import compare_placements
 
 _INSTALLED = "the installed version of "
-_RANK_VARIABLE = re.compile(r"[A-Z_]*(RANK|PROCID|LOCALID)")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,8 +85,7 @@ class CommandCheck:
             found = Findings(short.record, steps=self.steps, job_ends=True)
         if not found.first.early or found.has_failed or found.unrepeatable:
             return found
-        asks = any(map(_asks_for_rank, (node for nodes in source_of(self.program).values() for node in nodes)))
-        placements = compare_placements(check.in_new_directory(found.steps), found.first, asks_for_rank=asks)
+        placements = compare_placements(check.in_new_directory(found.steps), found.first, source_of(self.program))
         return replace(found, placements=placements)
 
     def own_options(self) -> Mapping[str, str]:
@@ -155,18 +151,6 @@ def remember(result: CheckResult, own_options: Mapping[str, str]) -> None:
             CheckpointStore(own_options["checkpoint"], own_options["name"]).records.put_check_result(result.encode())
         except TaskgraphError as error:
             say(f"the result of the check could not be stored: {error}")
-
-
-def _asks_for_rank(node: ast.AST) -> bool:
-    """Return whether a piece of source reads the rank of its process, from a communicator or from the environment."""
-    match node:
-        case ast.Attribute(attr="Get_rank" | "get_rank"):
-            return True
-        case ast.Attribute(attr="rank", value=ast.Name(id=owner) | ast.Attribute(attr=owner)):
-            return bool(re.search(r"(^|_)(comm|communicator|world)$", owner.lower()))
-        case ast.Constant(value=str(text)):
-            return bool(_RANK_VARIABLE.fullmatch(text))
-    return False
 
 
 def _verdict_of(found: Findings) -> ResumeVerdict:

@@ -64,8 +64,9 @@ def _of_placements(found: Findings, ignore: str) -> Iterator[str]:
         yield f"OK: the values are the same on {RANKS} ranks{and_kill}."
     if ranks.unchecked:
         yield f"Not checked: {ranks.unchecked}"
-    if found.first.early and (paths := outermost(dict.fromkeys((*found.first.timers(), *ranks.opaque)))):
-        yield f"Not compared, as they are times or have no comparable content: {listed(paths, most=_MOST)}"
+    unread = (path for some in found.first.results.values() for path, one in some.items() if one.digest is None)
+    if found.first.early and (paths := outermost(dict.fromkeys((*found.first.timers(), *unread, *ranks.opaque)))):
+        yield f"Not compared, as they may be times, or have no comparable content: {listed(paths, most=_MOST)}"
 
 
 def _of_resume(found: Findings, ignore: str) -> Iterator[str]:

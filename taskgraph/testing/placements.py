@@ -1,6 +1,7 @@
 """Find out whether a graph depends on its processes: run it on two ranks, kill one, and compare with a single process.
 
-One launch is enough for a correct program. Further runs are made only to find the cause of a difference:
+One launch is enough for a correct program, or two if its tasks exit with results. Further runs are made only to find
+the cause of a difference:
 
 ================================================  ================================================================
 the ranks differ from the single process          so
@@ -14,17 +15,21 @@ otherwise                                         a failure changes it
 from __future__ import annotations
 
 import json
+import os
+import re
 import shutil
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections import ChainMap
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from taskgraph.core.checkpoints.check import DONE, END, KILLED
-from taskgraph.core.protocol.paths import listed, outermost
-from taskgraph.core.snapshots.samples import Sample
+from taskgraph.core.protocol.paths import is_within, listed, outermost
+from taskgraph.core.snapshots.samples import RESULT, Sample
+from taskgraph.state.cpython import rank_tracer
 from taskgraph.testing.check import Check, CheckRecord, Difference, OutOfTime, Placements, differences, printed_by
 
 RANKS = 2
@@ -53,8 +58,8 @@ class _Launch(NamedTuple):
     error: str
 
 
-def compare_placements(check: Check, first: CheckRecord, *, asks_for_rank: bool) -> Placements:
-    """Compare a graph on several ranks with the `first` run of its check.
+def compare_placements(check: Check, first: CheckRecord, sources: Iterable[str]) -> Placements:
+    """Compare a graph on several ranks with the `first` run of its check. `sources` are the files of the program.
 
     Raises
     ------
@@ -62,11 +67,25 @@ def compare_placements(check: Check, first: CheckRecord, *, asks_for_rank: bool)
         Values differ, and there is no time to find out why.
     """
     found = _Comparison(check, first).run()
-    if asks_for_rank and (found.placed or found.failed or found.error):
+    if (found.placed or found.failed or found.error) and _asks_for_rank(check, first, sources):
         paths = listed(outermost(one.path for one in (*found.placed, *found.failed)))
         effect = f"there, it computes other values for {paths}" if paths else "there, it does not finish"
         return Placements(unchecked=f"several ranks and a failure, since the program asks for its rank; {effect}")
     return found
+
+
+def _asks_for_rank(check: Check, first: CheckRecord, sources: Iterable[str]) -> bool:
+    """Return whether the program reads its rank in one more launch. Tracing would slow down those that are compared."""
+    paths = [os.path.realpath(one) for one in sources if re.search(b"(?i)rank|procid|localid", Path(one).read_bytes())]
+    if not paths:
+        return False
+    directory = Path(check.in_new_directory().plan.directory)
+    shutil.copy(rank_tracer.__file__, directory / "sitecustomize.py")
+    (directory / rank_tracer.SOURCES).write_text(json.dumps(paths), encoding="utf-8")
+    path = os.pathsep.join(filter(None, [str(directory), check.environ.get("PYTHONPATH")]))
+    traced = replace(check, environ=ChainMap({"PYTHONPATH": path}, cast("dict[str, str]", check.environ)))
+    _Comparison(traced, first).launch(kills=False, until=(directory / rank_tracer.ASKED).exists)
+    return (directory / rank_tracer.ASKED).exists()
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,44 +98,43 @@ class _Comparison:
 
     def run(self) -> Placements:
         try:
-            launch = self._launch(kills=True)
+            launch = self.launch(kills=True)
             if launch.error and not launch.before and (why := self._why_no_ranks()):
                 return Placements(unchecked=f"several ranks and a failure, since MPI cannot start a job here:\n{why}")
+            # After the kill, all tasks exit in one process.
+            calm = self.launch(kills=False) if self.single.results and not launch.error else None
         except OutOfTime:
             return Placements(unchecked="several ranks and a failure, for lack of time")
-        before, after = self._differences(launch.before), self._differences(launch.after)
-        opaque = [one.path for one in (*before, *after) if one.is_opaque]
-        placed, failed = _comparable(before), _comparable(after)
-        if not (placed or failed):
-            unchecked = "" if launch.has_killed or launch.error else "a failure, since the job ended before the kill"
-            return Placements((), (), launch.error, True, launch.has_killed, opaque, unchecked)
+        found = self._differences((calm or launch).before), self._differences(launch.after)
+        error = (calm or launch).error
         try:
-            if not self.resumes and (found := self._from_checkpoint()) is not None:
-                return found
-            placed = placed or _comparable(self._differences(self._launch(kills=False).before))
+            # Two runs that begin differently cannot show whether `exit` returns a time.
+            varying = [one.path for some in found for one in some if self.resumes and _is_result(one)]
+            if not self.resumes and any(map(_comparable, found)):
+                again = self.check.in_new_directory()
+                second = again.record(0, is_paced=False)
+                drawn = _comparable(self._differences(second.all_states()))
+                if not all(map(_is_result, drawn)):
+                    return _from_checkpoint(again, second, drawn)
+                varying = [one.path for one in drawn]
+            placed, failed = (_comparable(some, varying) for some in found)
+            if failed and not placed and calm is None:
+                placed = _comparable(self._differences(self.launch(kills=False).before), varying)
         except OutOfTime:
-            names = listed(outermost(one.path for one in placed or failed))
+            names = listed(outermost(one.path for some in found for one in _comparable(some)))
             raise OutOfTime(f"{names} differed on {RANKS} ranks, and the check could not find out why") from None
-        return Placements(placed=placed, failed=() if placed else failed, is_compared=True, opaque=opaque)
-
-    def _from_checkpoint(self) -> Placements | None:
-        """Compare again from a checkpoint on, if even two single processes differ. Otherwise return None."""
-        again = self.check.in_new_directory()
-        second = again.record(0, is_paced=False)
-        if not (drawn := _comparable(self._differences(second.all_states()))):
-            return None
-        why = f"since the values of {listed(outermost(one.path for one in drawn))} differ in each run"
-        if not second.has_checkpoint:
-            return Placements(unchecked=f"several ranks and a failure, {why}")
-        found = _Comparison(again, second, resumes=True).run()
-        return found._replace(unchecked=found.unchecked or f"several ranks before epoch {again.plan.steps}, {why}")
+        opaque = [*varying, *(one.path for some in found for one in some if one.is_opaque)]
+        if placed or failed:
+            return Placements(placed=placed, failed=() if placed else failed, is_compared=True, opaque=opaque)
+        unchecked = "" if launch.has_killed or error else "a failure, since the job ended before the kill"
+        return Placements((), (), error, True, launch.has_killed, opaque, unchecked)
 
     def _differences(self, states: States) -> list[Difference]:
         own = self.single.all_states()
         found = differences(self.single._replace(states=own), self.single._replace(states=states), self.check.ignore)
         return sorted(found, key=lambda one: (_epoch_of(one.where), one.task))
 
-    def _launch(self, *, kills: bool) -> _Launch:
+    def launch(self, *, kills: bool, until: Callable[[], bool] = bool) -> _Launch:
         check, last = self.check.in_new_directory(), max(map(_epoch_of, self.single.all_states()[0]))
         if self.resumes:
             shutil.copytree(self.check.plan.store, check.plan.store)
@@ -131,7 +149,8 @@ class _Comparison:
                 return len(set((directory / DONE).read_text().split("\n")[:-1])) == len(self.single.all_states())
             return False
 
-        status = replace(check, command=[*_LAUNCH, "--", *check.command]).execute(plan, directory / "output", is_done)
+        launched = replace(check, command=[*_LAUNCH, "--", *check.command])
+        status = launched.execute(plan, directory / "output", lambda: is_done() or until())
         before, after = _read(directory.glob("*.jsonl"), f"epoch {last}" if self.single.is_complete else None)
         newest = max((_epoch_of(where) for one in (before, after) for where in one.get(0, ())), default=-1)
         error = ""
@@ -152,26 +171,38 @@ class _Comparison:
         return (directory / "output").read_text(errors="replace")[-1000:].strip() or "the launcher printed nothing"
 
 
+def _from_checkpoint(check: Check, single: CheckRecord, drawn: Sequence[Difference]) -> Placements:
+    """Compare from the checkpoint of a run on, because even two single processes differ in the `drawn` values."""
+    why = f"since the values of {listed(outermost(one.path for one in drawn))} differ in each run"
+    if not single.has_checkpoint:
+        return Placements(unchecked=f"several ranks and a failure, {why}")
+    found = _Comparison(check, single, resumes=True).run()
+    return found._replace(unchecked=found.unchecked or f"several ranks before epoch {check.plan.steps}, {why}")
+
+
 def _read(files: Iterable[Path], end: str | None) -> tuple[States, States]:
     """Return the states before the kill and after the recovery. `end` is where the single process has ended."""
     before: States = {}
     after: States = {}
     for file in files:
-        for line in file.read_text(encoding="utf-8").split("\n")[
-            :-1
-        ]:  # the end of the launch may have cut the last one
+        *lines, _ = file.read_text(encoding="utf-8").split("\n")  # the end of the launch may have cut the last one
+        for line in lines:
             is_after, task, where, samples = json.loads(line)
             if where := end if where == END else where:
                 states = (after if is_after else before).setdefault(task, {})
-                states[where] = {path: Sample(*one) for path, one in samples.items()}
+                states[where] = {**states.get(where, {}), **{path: Sample(*one) for path, one in samples.items()}}
     for states in after.values():  # as after a resume, what differs only right after the restore does no harm
         if len(states) > 1:
             del states[min(states, key=_epoch_of)]
     return before, after
 
 
-def _comparable(found: Sequence[Difference]) -> list[Difference]:
-    return [one for one in found if not one.is_opaque]
+def _comparable(found: Sequence[Difference], varying: Sequence[str] = ()) -> list[Difference]:
+    return [one for one in found if not (one.is_opaque or one.path in varying)]
+
+
+def _is_result(difference: Difference) -> bool:
+    return is_within(difference.path, RESULT)
 
 
 def _epoch_of(where: str) -> int:

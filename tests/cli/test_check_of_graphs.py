@@ -7,7 +7,9 @@ import re
 import subprocess
 import sys
 import textwrap
+import time
 
+import psutil
 import pytest
 
 GRAPH = """
@@ -27,6 +29,9 @@ class Adder(tg.Task):
     def add(self, ins, outs):
         {step}
 
+    def exit(self):
+        return {result}
+
 for number, epochs in enumerate({epochs}):
     job = tg.Job(f"adder-{{number}}", num_tasks=4, epochs=epochs)
     job.set_task_builder(lambda task_id: Adder())
@@ -35,8 +40,11 @@ for number, epochs in enumerate({epochs}):
 """
 
 
-def check(folder, *options, driver="", init="", step="self.total += self.ctx.rng.random()", epochs=(100,), **environ):
-    source = GRAPH.format(driver=textwrap.dedent(driver), init=init, step=step, epochs=epochs)
+STEP = "self.total += self.ctx.rng.random()"
+
+
+def check(folder, *options, driver="", init="", step=STEP, result=None, epochs=(100,), **environ):
+    source = GRAPH.format(driver=textwrap.dedent(driver), init=init, step=step, result=result, epochs=epochs)
     (folder / "driver.py").write_text(source)
     command = [sys.executable, "-m", "taskgraph", "check", *options, "driver.py"]
     done = subprocess.run(command, cwd=folder, env=os.environ | environ, capture_output=True, text=True, timeout=300)
@@ -72,7 +80,7 @@ def test_a_value_that_depends_on_the_placement_is_named(tmp_path, cause):
 @pytest.mark.parametrize("draw", ["random.sample(range(1000), 1000)", "np.random.permutation(1000).tolist()"])
 def test_data_that_each_process_deals_differently_fails_although_one_process_always_has_all_of_it(tmp_path, draw):
     step = "self.total += sum(ins[0].get())"
-    source = GRAPH.format(driver=f"data = {draw}", init="", step=step, epochs=[100]).replace(
+    source = GRAPH.format(driver=f"data = {draw}", init="", step=step, result=None, epochs=[100]).replace(
         "ctx.compose(self.add)",
         "parts = ctx.allreduce('parts')\n"
         "        ctx.compose(lambda ins, outs: outs[0].put(np.array([sum(data[ctx.task_id :: 4])])), outs=parts)\n"
@@ -127,9 +135,49 @@ def test_a_graph_that_begins_without_a_seed_is_compared_from_its_checkpoint_on(t
 
 
 @pytest.mark.soak
-def test_a_program_that_asks_for_its_rank_is_told_what_was_not_checked(tmp_path):
-    status, said = check(tmp_path, driver="from mpi4py import MPI", init="self.total += MPI.COMM_WORLD.rank")
+@pytest.mark.parametrize("rank", ["MPI.COMM_WORLD.rank", "MPI.COMM_WORLD.Get_rank()", "int(os.getenv('PMIX_RANK', 0))"])
+def test_a_program_that_asks_for_its_rank_is_told_what_was_not_checked(tmp_path, rank):
+    status, said = check(tmp_path, driver="from mpi4py import MPI", init=f"self.total += {rank}")
     assert status == 0 and re.search("Not checked: several ranks.*asks for its rank.*total", said), said
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    "unused", ["def debug(comm): print(comm.Get_rank())", "if '-v' in sys.argv: print(os.environ['PMIX_RANK'])"]
+)
+def test_a_program_that_only_mentions_its_rank_is_checked(tmp_path, unused):
+    status, said = check(tmp_path, driver=f"numbers = itertools.count()\n{unused}", init="self.total += next(numbers)")
+    assert status == 1 and "PLACEMENT" in said, said
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("epochs", [1, 8, 15])
+def test_what_exit_returns_is_compared_apart_from_times(tmp_path, epochs):
+    result = "{'total': self.total, 'ended': time.time(), 'share': %s}"
+    status, said = check(tmp_path, result=result % "ctypes.CDLL(None).rand()", epochs=[epochs])
+    assert status == 1 and re.search(rf"PLACEMENT.*\n  exit\(\)\['share'\], at epoch {epochs} .*\n\n", said), said
+    status, said = check(tmp_path, result=result % 1, epochs=[epochs])
+    assert status == 0 and re.search(r"Not compared.*: exit\(\)\['ended'\]\n", said), said
+
+
+@pytest.mark.soak
+def test_the_ranks_end_when_the_check_is_killed(tmp_path):
+    step = "if MPI.COMM_WORLD.size > 1: open(f'{os.getpid()}.pid', 'w').close(), time.sleep(600)"
+    source = GRAPH.format(driver="from mpi4py import MPI", init="", step=step, result=None, epochs=[100])
+    (tmp_path / "driver.py").write_text(source)
+    command, environ = [sys.executable, "-m", "taskgraph", "check", "driver.py"], os.environ | {"TMPDIR": str(tmp_path)}
+    with subprocess.Popen(command, cwd=tmp_path, env=environ) as checking:
+        try:
+            while len(list(tmp_path.glob("*.pid"))) < 2 and checking.poll() is None:
+                time.sleep(0.1)
+            started = psutil.Process(checking.pid).children(recursive=True)
+        finally:
+            checking.kill()
+    assert {int(file.stem) for file in tmp_path.glob("*.pid")} < {one.pid for one in started}
+    alive = [one for one in psutil.wait_procs(started, 60)[1] if one.status() != psutil.STATUS_ZOMBIE]
+    for one in alive:
+        one.kill()
+    assert not alive
 
 
 @pytest.mark.soak
@@ -156,3 +204,48 @@ def test_the_check_goes_on_to_the_job_after_those_that_end(tmp_path, epochs):
 def test_a_script_whose_only_job_ends_is_not_told_of_other_jobs(tmp_path):
     status, said = check(tmp_path, epochs=[15])
     assert status == 0 and "job" not in said.lower(), said
+
+
+def result_of(folder, *launcher, **environ):
+    """Return the results of the driver that was checked last."""
+    command = [sys.executable, *launcher, "driver.py"]
+    done = subprocess.run(command, cwd=folder, env=os.environ | environ, capture_output=True, text=True, timeout=200)
+    assert done.returncode == 0 and "NOT PROTECTED" not in done.stderr, done
+    return done.stdout
+
+
+REMEDIES = {
+    r"pass (random_streams)=True to the Job": (
+        {"step": "self.total += np.random.random()"},
+        lambda option: {f"TASKGRAPH_{option.upper()}": "1"},
+    ),
+    r"In a graph program, (protect) it": (
+        {"init": "self.seen = []", "step": "self.seen.append(1); self.total += len(self.seen)"},
+        lambda method: {"init": f"self.seen = framework.{method}('seen', [], copy=False)"},
+    ),
+    r"(seed) it with the step number": (
+        {"driver": "libc = ctypes.CDLL(None)", "step": "self.total += libc.rand()"},
+        lambda _: {"step": "libc.srand(self.ctx.epoch); self.total += libc.rand()"},
+    ),
+    r"create it from the task's (id)": (
+        PLACED["a counter of the process"],
+        lambda _: {"init": "self.total += next(itertools.count(framework.task_id))"},
+    ),
+}
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("remedy", REMEDIES)
+def test_a_printed_remedy_passes_the_check_and_gives_the_result_of_one_process_after_a_kill(tmp_path, remedy):
+    original, mend = REMEDIES[remedy]
+    status, said = check(tmp_path, "--steps=2", **original)
+    assert status == 1, said
+    mended = original | mend(re.search(remedy, " ".join(said.split()))[1])
+    status, said = check(tmp_path, "--steps=2", result="self.total.item()", **mended)
+    assert status == 0 and "Not checked" not in said, said
+    with (tmp_path / "driver.py").open("a") as driver:
+        driver.write("if job.is_main:\n    print(job.results)\n")
+    environ = {name: value for name, value in mended.items() if name.isupper()}
+    launcher = "-m", "taskgraph", "run", "-n", "2", "--host", "localhost:2"
+    killed = result_of(tmp_path, *launcher, TASKGRAPH_FAULTS="kill rank=1 epoch=50", **environ)
+    assert killed.splitlines()[-1] == result_of(tmp_path, **environ).strip()

@@ -18,7 +18,7 @@ from typing import NoReturn, Protocol, runtime_checkable
 from taskgraph.config import CheckPlan, from_environment
 from taskgraph.core.checkpoints.place import anchored
 from taskgraph.core.protocol.verdict import Facts, Unseen
-from taskgraph.core.snapshots.samples import Sample
+from taskgraph.core.snapshots.samples import Sample, samples_of_result
 from taskgraph.core.system.invocation import command_directory, inherited_environment
 from taskgraph.ids import TaskId
 
@@ -81,6 +81,7 @@ class CheckRecorder:
         self._steps: dict[TaskId, int] = {}
         self._records: dict[TaskId, dict[str, Mapping[str, Sample]]] = {}
         self._sizes: dict[TaskId, tuple[int, float]] = {}
+        self._results: list[tuple[TaskId, Mapping[str, Sample]]] = []
         self._unit = "step"
         self._pace = Path(plan.directory, PACE) if not (rank or plan.run) else None
         self._own_options = dict(plan.own_options)
@@ -107,9 +108,11 @@ class CheckRecorder:
         self._steps.clear()
 
     def __call__(self, point: str, subject: object) -> None:
-        """Record a loop that has reached a step."""
+        """Record a loop that has reached a step, or the results of a graph."""
         if point == "state" and isinstance(subject, Observed):
             self.record(*subject.place(), subject.samples, subject.copy)
+        elif point == "results" and isinstance(subject, dict):
+            self._results += [(task, samples_of_result(one)) for task, one in subject.items() if one is not None]
 
     def record(
         self, task: TaskId, where: str, samples: Callable[[], Mapping[str, Sample]], copy: Callable[[], int]
@@ -133,7 +136,8 @@ class CheckRecorder:
             began = time.monotonic()
             self._sizes[task] = copy(), time.monotonic() - began
         done = sum(one > self._plan.steps for one in self._steps.values())
-        if done == self._tasks or steps > _MOST_TIMES * self._plan.steps:
+        awaits_results = self.has_ended and self._unit == "epoch"
+        if (done == self._tasks and not awaits_results) or steps > _MOST_TIMES * self._plan.steps:
             self.end()
 
     def write(
@@ -153,6 +157,7 @@ class CheckRecorder:
             "records": self._records,
             "early": self._early,
             "has_ended": self.has_ended,
+            "results": self._results,
             "sizes": self._sizes,
             "uses_steps": uses_steps,
             "gaps": gaps,

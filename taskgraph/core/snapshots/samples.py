@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -10,7 +11,11 @@ from numpy.typing import NDArray
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.tasks.canonical import Leaf, digest_of, leaves
 from taskgraph.core.tasks.framework import Saved, SavedObjects
-from taskgraph.core.tasks.objects import Incomparable, leaves_of
+from taskgraph.core.tasks.objects import Incomparable, apart, leaves_of
+
+RESULT = "exit()"
+"""The path of what ``exit`` of a task returns."""
+_MOST_PARTS = 1000
 
 
 class Sample(NamedTuple):
@@ -71,7 +76,23 @@ def samples_of(replica: Replica) -> dict[str, Sample]:
             samples |= {path: Sample(*one) for path, one in value.samples().items()}
             continue
         content = _content(name, value)
-        for path, leaf in content.leaves:
-            text = repr(leaf)[:40] if isinstance(leaf, int | float | np.number) else ""
-            samples[path] = Sample(digest_of([(path, leaf)]), text, is_opaque=bool(content.why))
+        samples |= {path: _sample(path, leaf, is_opaque=bool(content.why)) for path, leaf in content.leaves}
     return samples
+
+
+def samples_of_result(result: object) -> dict[str, Sample]:
+    """Return a sample of each part of what ``exit`` has returned. A value with many parts is a single sample."""
+    if result is None:
+        return {}
+    try:
+        parts = list(islice(leaves(result, RESULT, apart), _MOST_PARTS))
+        if len(parts) == _MOST_PARTS:
+            return {RESULT: Sample(digest_of(leaves(result, RESULT, apart)))}
+    except (Incomparable, RecursionError):
+        return {RESULT: Sample(None)}
+    return {path: _sample(path, leaf) for path, leaf in parts}
+
+
+def _sample(path: str, leaf: Leaf, *, is_opaque: bool = False) -> Sample:
+    text = repr(leaf)[:40] if isinstance(leaf, int | float | np.number) else ""
+    return Sample(digest_of([(path, leaf)]), text, is_opaque)

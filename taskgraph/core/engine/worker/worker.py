@@ -583,6 +583,7 @@ class Worker:
         results = self._replicas.exit(task for task in action.tasks if task not in self._results.known)
         if self._definition.user_tasks is None:
             return self._member.exited()
+        trace.reached("results", results)
         self._results.add(results)
         self._awaits_results = True
         return self._pass_results_on()

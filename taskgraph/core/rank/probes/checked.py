@@ -10,7 +10,7 @@ import json
 import os
 import signal
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -22,7 +22,8 @@ from taskgraph.core.checkpoints.single_process import SingleProcessCheckpoints
 from taskgraph.core.protocol import messages as do
 from taskgraph.core.replicas import Replicas
 from taskgraph.core.snapshots.replica import Replica
-from taskgraph.core.snapshots.samples import samples_of
+from taskgraph.core.snapshots.samples import Sample, samples_of, samples_of_result
+from taskgraph.ids import TaskId
 
 _END_S = 3600.0
 """How long a rank whose job is over waits for the check to end the launch."""
@@ -76,22 +77,24 @@ class RankRecorder:
             case "recovery.restored", _:
                 self._is_after_kill = (self._directory / KILLED).exists()
             case "epoch", int(epoch) if epoch <= self._last:
-                self._record(f"epoch {epoch}", is_last=epoch == self._last and (self._is_after_kill or self._kill < 0))
+                is_last = epoch == self._last and (self._is_after_kill or self._kill < 0)
+                self._record(f"epoch {epoch}", {one.id: samples_of(one) for one in self._primaries()}, is_last=is_last)
                 is_victim = any(replica.id == self._last_task for replica in self._primaries())
                 if epoch == self._kill and is_victim and not (self._directory / KILLED).exists():
                     (self._directory / KILLED).touch()
                     os.kill(os.getpid(), signal.SIGKILL)
             case "exit", _:
-                self._record(END, is_last=True)
+                self._record(END, {one.id: samples_of(one) for one in self._primaries()}, is_last=False)
+            case "results", dict(results):
+                self._record(END, {task: samples_of_result(one) for task, one in results.items()}, is_last=True)
                 time.sleep(_END_S)  # nothing after the job runs
                 os._exit(1)
 
-    def _record(self, where: str, *, is_last: bool) -> None:
-        replicas = self._primaries()
-        lines = [json.dumps([self._is_after_kill, one.id, where, samples_of(one)]) for one in replicas]
+    def _record(self, where: str, samples: Mapping[TaskId, Mapping[str, Sample]], *, is_last: bool) -> None:
+        lines = [json.dumps([self._is_after_kill, task, where, some]) for task, some in samples.items()]
         self._append(f"{os.getpid()}.jsonl", lines)
-        if is_last and replicas:
-            self._append(DONE, [str(one.id) for one in replicas])
+        if is_last:
+            self._append(DONE, list(map(str, samples)))
 
     def _append(self, name: str, lines: Sequence[str]) -> None:
         with (self._directory / name).open("ab", buffering=0) as file:
