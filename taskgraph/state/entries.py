@@ -19,7 +19,7 @@ import xxhash
 
 from taskgraph._native.state.objects import checksum_of_atoms
 from taskgraph.core.system.origin import is_of_library, is_of_program, is_standard
-from taskgraph.state.adapter import adapt, adapter_of
+from taskgraph.state.adapter import adapt, adapter_of, registered_by_program
 from taskgraph.state.attributes import ATOMS, attributes_of, attributes_without_caches, set_attributes
 from taskgraph.state.digest import checksum, checksum_of_content, fingerprint
 from taskgraph.state.draws import RewindingPickler
@@ -140,7 +140,18 @@ def digest_of_registered(value: object) -> int | None:
     kind = kind_of(value)
     if kind is None or not (kind.is_given and kind.has_hidden_state):
         return None
-    return checksum([(path, one.digest) for path, one in entries_of([Slot("", kind.borrow(value))], {}).items()])
+    return _digest_of_all(kind.borrow(value))
+
+
+def compared_digest(entry: Entry) -> int:
+    """Return the digest that the check of a loop compares. The stored one omits the buffers of registered objects."""
+    value = entry.slot.value
+    named_state = adapter_of(type(value)).named_state if entry.form and registered_by_program(type(value)) else None
+    return entry.digest if named_state is None else _digest_of_all(named_state(value))
+
+
+def _digest_of_all(state: object) -> int:
+    return checksum([(path, one.digest) for path, one in entries_of([Slot("", state)], {}).items()])
 
 
 def is_within_library(path: str, entries: Mapping[str, Entry]) -> bool:

@@ -191,7 +191,7 @@ def look_at(
 ) -> tuple[Excerpt | None, Parts]:
     """Return the sample of an object itself, or None if it has none, and the parts to visit next."""
     cls = type(value)
-    if issubclass(cls, ATOMS):
+    if issubclass(cls, ATOMS) or (cls is bytearray and kind is not SCRATCH):
         return _of_atom(value), ()
     adapter = adapter_of(cls)
     is_handle = kind is SCRATCH and adapter.is_given and adapter.reduce is None  # such as a communicator
@@ -229,7 +229,7 @@ def look_at(
 
 def _is_readable(value: object) -> bool:
     """Return False for a long string, such as the text of a restart file, since it may contain times and addresses."""
-    return not isinstance(value, str | bytes) or len(value) < _LONG_STRING
+    return not isinstance(value, str | bytes | bytearray) or len(value) < _LONG_STRING
 
 
 def excerpt_of_data(value: Any, most_digested: int) -> Excerpt | None:
@@ -243,7 +243,7 @@ def excerpt_of_data(value: Any, most_digested: int) -> Excerpt | None:
 def _of_atom(value: Any) -> Excerpt | None:
     if isinstance(value, int | float | complex | np.number) and (excerpt := _of_array(np.asarray(value))):
         return excerpt._replace(is_array=False)
-    if isinstance(value, bytes):
+    if isinstance(value, bytes | bytearray):
         return Excerpt(checksum(np.frombuffer(value, np.uint8)))
     return Excerpt(checksum(value)) if isinstance(value, int | str | range | np.generic | None) else None
 

@@ -99,9 +99,14 @@ class Remade:
         The objects that are restored in place, each with its kind, before the first step.
     leave_out
         The types of the objects that are not part of the state.
+    variables
+        The variables before the first step.
     """
 
-    def __init__(self, found: Iterable[tuple[Any, Kind]], leave_out: tuple[type, ...]) -> None:
+    def __init__(
+        self, found: Iterable[tuple[Any, Kind]], leave_out: tuple[type, ...], variables: Mapping[str, object]
+    ) -> None:
+        self._were_none, self._reset = {name for name, value in variables.items() if value is None}, set[str]()
         self._leave_out = leave_out
         self._made: dict[tuple[int, str], _Made] = {}
         self._first: dict[int, dict[object, object]] = {}  # by holder: its parts that are None or scratch
@@ -122,13 +127,16 @@ class Remade:
 
     def add(self, chains: Iterable[list[Slot]]) -> bool:
         """Leave out those results of `unsaveable` that the program makes again. Return whether there were new ones."""
-        new = {}
+        new, reset = {}, set()
         for chain in chains:
+            if chain[-1].path in self._were_none and _is_scratch(chain[-1].value):
+                reset.add(chain[-1].path)
             for slot, first, made, _ in self._omissions_for(chain):
                 inner = chain[0].value
                 omission = _Omission(slot._replace(value=type(inner)), first, made, _is_scratch(inner))
                 new[id(slot.holder), slot.key] = omission
-        has_news = not new.keys() <= self._omissions.keys()
+        has_news = not (new.keys() <= self._omissions.keys() and reset <= self._reset)
+        self._reset |= reset
         # A holder that the program has made later may be gone, and must not be kept alive.
         self._omissions = {key: one for key, one in self._omissions.items() if key[0] in self._first} | new
         return has_news
@@ -145,6 +153,11 @@ class Remade:
                 if self._is_restored and not is_scratch:
                     self._name(slot)
             yield
+
+    def as_saved(self, variables: dict[str, object]) -> dict[str, object]:
+        """Return the variables as a snapshot has them."""
+        reset = [name for name in self._reset & variables.keys() if _is_scratch(variables[name])]
+        return variables | dict.fromkeys(reset) if reset else variables
 
     def note_restore(self) -> None:
         """Note that the state has been restored, so that the objects are new ones."""

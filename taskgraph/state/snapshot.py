@@ -182,7 +182,7 @@ class LoopState:
         self._lists = {path for path, (_, kind) in self._found.items() if kind is SEQUENCE}
         self._sharing = [one for one, _ in self._found.values() if adapter_of(type(one)).shared is not None]
         self._hooks = _FirstHooks(self._tensors())
-        self._remade = Remade(self._found.values(), self._leave_out)
+        self._remade = Remade(self._found.values(), self._leave_out, variables)
         self._paths = {id(value): path for path, value in self.known().items()}
         self._paths.update((id(value), path) for path, (value, _) in self._found.items())
         inner = cached_results.cached_functions({path: value for path, (value, _) in self._found.items()}, {})
@@ -323,7 +323,7 @@ class LoopState:
     def _pack(self, *, is_readable: bool) -> Packed:
         self._refuse_held_locks()
         # Read the variables first: until a frame's `f_locals` is refreshed, it keeps their old values alive.
-        variables = self._variables()
+        variables = self._remade.as_saved(self._variables())
         self._release_unreferenced_arrays()
         contents = [
             (path, content)

@@ -33,6 +33,7 @@ from taskgraph.loops.run.variables import TaskVariables
 from taskgraph.state import random_state
 from taskgraph.state.clocks import Time, is_reading, stale
 from taskgraph.state.cpython import flow
+from taskgraph.state.entries import compared_digest
 from taskgraph.state.packed import Packed
 from taskgraph.state.snapshot import Growth
 from taskgraph.state.walk import SharedByTasks, Unkeepable
@@ -306,7 +307,7 @@ class TaskSteps(StepIterator):
         assert self._state is not None
         wait_for_calls()
         return {
-            path: Sample(None if is_reading(one.slot.value) else one.digest, text_of(one), one.is_opaque)
+            path: Sample(None if is_reading(one.slot.value) else compared_digest(one), text_of(one), one.is_opaque)
             for path, one in self._state.entries().items()
         }
 

@@ -41,7 +41,7 @@ from taskgraph.loops.steps.working_directory import WorkingDirectory
 from taskgraph.state import random_state, seeds
 from taskgraph.state.clocks import is_name_of_time, is_reading, times_among
 from taskgraph.state.cpython.flow import is_left_as_at_its_end, is_left_on_purpose, last_exit
-from taskgraph.state.entries import Entry, is_within_library
+from taskgraph.state.entries import Entry, compared_digest, is_within_library
 from taskgraph.state.excerpts import Excerpts
 from taskgraph.state.gaps import Gap, note_gap
 from taskgraph.state.last_item import is_same_item
@@ -543,7 +543,7 @@ class Loop:
         with moved_back(self._state, self._moves):
             entries = self._state.entries()
             return {
-                path: Sample(None if _is_timer(path, entries) else one.digest, text_of(one), one.is_opaque)
+                path: Sample(None if _is_timer(path, entries) else compared_digest(one), text_of(one), one.is_opaque)
                 for path, one in without_addresses(entries).items()
             }
 
