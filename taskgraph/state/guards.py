@@ -5,20 +5,22 @@ A *guard* tests whether an attribute is missing, and its *block* then makes the 
     if self.kernel is None:
         self.kernel = np.exp(-self.x)
 
-The test may also be ``not``, `hasattr`, an exception, or a look into a dictionary, which is then a *memo*. Only
-statements that do nothing else count as guards: the code after them must not depend on whether the block has run.
+Any choice between a block and merely passing the attribute on is a guard, whether it is written with ``if``, ``try``,
+``or`` or ``setdefault``. If the test looks into a dictionary, that is a *memo*. The code after a guard must not depend
+on whether the block has run.
 `taskgraph.state.recipes` finds out what a block reads.
 """
 
 from __future__ import annotations
 
 import ast
+import copy
 import linecache
 import warnings
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from types import CodeType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 _MUTATORS = frozenset({
     "append", "appendleft", "extend", "insert", "add", "update", "setdefault", "pop", "popleft", "remove", "sort",
@@ -33,17 +35,26 @@ class Guard(NamedTuple):
     ----------
     key
         The key that is looked up in a memo, or None.
+    conditions
+        What else decides whether the block runs.
     lines
         The lines from the guard to the end of the statements that follow it.
+    is_exact
+        Whether the block is known to run whenever the attribute is missing, and to have no effect on what follows.
     test_lines
         The lines of the test, unless that keeps the value in a variable.
+    statement
+        The statement that makes the choice, or None for a call of ``setdefault``, which is the whole block.
     """
 
     attribute: str
     key: ast.expr | None
     block: Sequence[ast.stmt]
+    conditions: Sequence[ast.expr]
     lines: range
-    test_lines: range = range(0)
+    is_exact: bool
+    test_lines: range
+    statement: ast.stmt | None
 
 
 class Source(NamedTuple):
@@ -83,58 +94,96 @@ def _functions_in(text: str) -> dict[int, Source]:
 
 
 @lru_cache(256)
-def guards_in(function: ast.FunctionDef) -> list[Guard]:
-    """Return the guards of a function."""
+def guards_in(function: ast.FunctionDef, *, are_exact: bool = True) -> list[Guard]:
+    """Return the exact guards of a function, or all of them."""
     blocks = (getattr(node, part, None) for node in ast.walk(function) for part in ("body", "orelse"))
-    found = (_guard(block[at:]) for block in blocks if isinstance(block, list) for at in range(len(block)))
-    return [guard for guard in found if guard is not None and not _leaks(guard, function)]
+    starts = (block[at:] for block in blocks if isinstance(block, list) for at in range(len(block)))
+    found = []
+    for guard in (guard for one in starts for guard in _guards(one) if guard.is_exact or not are_exact):
+        if not _leaks(guard, function):
+            found.append(guard)
+        elif not (are_exact or guard.key) and isinstance(guard.statement, ast.Assign | ast.Return):
+            # The block has a value of its own, which is probably the attribute.
+            found.append(guard._replace(is_exact=False, test_lines=range(0)))
+    return sorted(found, key=lambda one: not one.is_exact)
 
 
-def _guard(statements: Sequence[ast.stmt]) -> Guard | None:
-    """Return the guard with which some statements begin, if they do."""
+def _guards(statements: Sequence[ast.stmt]) -> Iterator[Guard]:
+    """Yield the guards with which some statements begin."""
     lines = range(statements[0].lineno, (statements[-1].end_lineno or 0) + 1)
     variables: dict[str, _Target] = {}
     match statements:
         case [ast.Assign(targets=[ast.Name(id=name)], value=value), ast.If(), *_] if target := _target(value, {}):
             variables, statements = {name: target}, statements[1:]
+    first, *rest = statements
+    for call in ast.walk(first) if isinstance(first, ast.Assign | ast.AugAssign | ast.Return | ast.Expr) else ():
+        match call:
+            case ast.Call(ast.Attribute(holder, "setdefault"), [key, _]) if target := _item(holder, key):
+                own = lines if isinstance(key, ast.Constant) else _lines(call)  # what follows may read other items
+                yield Guard(*target, [ast.copy_location(ast.Expr(call), call)], (), own, True, range(0), None)
+    for test, if_true, if_false in _choices(first, rest):
+        for block, other, is_missing in (if_true, if_false, True), (if_false, if_true, False):
+            exact = _tested(test, variables, is_missing=is_missing)
+            loaded = (_Target(node.attr) for node in ast.walk(test) if isinstance(node, ast.Attribute))
+            for target in [exact] if exact else loaded:
+                if not (block and _passes_on(other, target, variables) and assigned_in(other) <= assigned_in(block)):
+                    continue
+                operands = [one for node in ast.walk(test) if isinstance(node, ast.BoolOp) for one in node.values[1:]]
+                tested = test if isinstance(first, ast.If) else first
+                is_direct = isinstance(first, ast.If | ast.Assign) and not (variables or assigned_in([tested]))
+                test_lines = _lines(tested) if exact and is_direct else range(0)
+                yield Guard(*target, block, operands if exact else [test], lines, bool(exact), test_lines, first)
+
+
+def _choices(first: ast.stmt, rest: list[ast.stmt]) -> Iterator[tuple[ast.expr, list[ast.stmt], list[ast.stmt]]]:
+    """Yield each test of a statement, with what runs if it is true, and what runs otherwise."""
+    match first:
+        case ast.If(test=test, body=[*_, ast.Return()] as body, orelse=[]):
+            yield test, body, rest
+        case ast.If(test=test, body=body, orelse=orelse):
+            if not any(isinstance(one, ast.Return) for one in (*body, *orelse)):
+                yield test, body, orelse
+        case ast.Try(body=[ast.Assign() | ast.Return() | ast.Expr() as load], handlers=[handler], orelse=[]):
+            if load.value:
+                yield load.value, [load], handler.body
+        case ast.Assign(value=ast.IfExp() as choice) | ast.Return(value=ast.IfExp() as choice):
+            yield choice.test, _with_value(first, choice.body), _with_value(first, choice.orelse)
+        case (
+            ast.Assign(value=ast.BoolOp(ast.Or(), [one, other])) | ast.Return(value=ast.BoolOp(ast.Or(), [one, other]))
+        ):
+            yield one, _with_value(first, one), _with_value(first, other)
+
+
+def _with_value(statement: ast.stmt, value: ast.expr) -> list[ast.stmt]:
+    branch: Any = copy.copy(statement)
+    branch.value = value
+    return [branch]
+
+
+def _passes_on(statements: Sequence[ast.stmt], target: _Target, variables: dict[str, _Target]) -> bool:
+    """Return whether some statements do nothing but return a target, or assign it to itself or to variables."""
     match statements:
-        case [ast.If(test=test, body=body, orelse=[]), *rest]:
-            is_direct = not variables and not any(isinstance(node, ast.NamedExpr) for node in ast.walk(test))
-            test_lines = range(test.lineno, (test.end_lineno or 0) + 1) if is_direct else range(0)
-            if target := _tested(test, variables, is_missing=True):
-                return Guard(*target, body, lines, test_lines)
-            target = _tested(test, variables, is_missing=False)
-            if target and len(body) == 1 and _returns(body[0], target, variables):
-                return Guard(*target, rest, lines, test_lines)
-        case [ast.Try(body=[ast.Assign() | ast.Return() | ast.Expr() as load], handlers=[handler], orelse=[]), *_]:
-            if load.value and (target := _target(load.value, {})):
-                return Guard(*target, handler.body, lines)
-    return None
+        case [ast.Assign(targets=targets, value=value)]:
+            sides = [value, *(one for one in targets if not isinstance(one, ast.Name))]
+        case [ast.Expr(value=value)]:
+            sides = [value]
+        case _:
+            return all(isinstance(one, ast.Pass) or _returns(one, target, variables) for one in statements)
+    return all((_target(side, variables) or ("",))[0] == target.attribute for side in sides)
 
 
 def _tested(test: ast.expr, variables: dict[str, _Target], *, is_missing: bool) -> _Target | None:
-    """Return the target that is missing whenever a test is true, or the one that is present."""
+    """Return the target whose absence makes a test true if `is_missing`, and false otherwise."""
     match test:
         case ast.UnaryOp(op=ast.Not(), operand=operand):
             return _tested(operand, variables, is_missing=not is_missing)
-        case ast.BoolOp(op=ast.Or(), values=[first, *others]) if is_missing:
-            target = _tested(first, variables, is_missing=True)
-            return target if all(_compared_form(one, variables) == target for one in others) else None
-        case ast.Compare(left=left, ops=[ast.Is() | ast.IsNot() as op], comparators=[ast.Constant(value=None)]):
-            return _target(left, variables) if isinstance(op, ast.Is) == is_missing else None
-        case ast.Compare(left=key, ops=[ast.In() | ast.NotIn() as op], comparators=[ast.Attribute(attr=name)]):
-            return _Target(name, key) if isinstance(op, ast.NotIn) == is_missing else None
+        case ast.BoolOp(op=op, values=[first, *_]) if isinstance(op, ast.Or) == is_missing:
+            return _tested(first, variables, is_missing=is_missing)
+        case ast.Compare(left=left, ops=[op], comparators=[ast.Constant(value=None)]):
+            return _target(left, variables) if isinstance(op, ast.Is | ast.Eq) == is_missing else None
+        case ast.Compare(left=key, ops=[ast.In() | ast.NotIn() as op], comparators=[holder]):
+            return _item(holder, key) if isinstance(op, ast.NotIn) == is_missing else None
     return None if is_missing else _target(test, variables)
-
-
-def _compared_form(test: ast.expr, variables: dict[str, _Target]) -> _Target | None:
-    """Return the target whose length, shape or dtype a test compares, as that of a work buffer."""
-    match test:
-        case ast.Compare(left=ast.Call(func=ast.Name(id="len"), args=[value]), ops=[ast.NotEq()]):
-            return _target(value, variables)
-        case ast.Compare(left=ast.Attribute(value=value, attr="shape" | "size" | "dtype"), ops=[ast.NotEq()]):
-            return _target(value, variables)
-    return None
 
 
 def _target(expression: ast.expr, variables: dict[str, _Target]) -> _Target | None:
@@ -143,15 +192,26 @@ def _target(expression: ast.expr, variables: dict[str, _Target]) -> _Target | No
             return _Target(name)
         case ast.Call(func=ast.Name(id="getattr" | "hasattr"), args=[_, ast.Constant(value=str(name)), *_]):
             return _Target(name)
-        case ast.Subscript(value=ast.Attribute(attr=name), slice=key):
-            return _Target(name, key)
-        case ast.Call(func=ast.Attribute(value=ast.Attribute(attr=name), attr="get"), args=[key]):
-            return _Target(name, key)
+        case ast.Subscript(holder, key) | ast.Call(ast.Attribute(holder, "get"), [key]):
+            return _item(holder, key)
         case ast.NamedExpr(value=value):
             return _target(value, variables)
         case ast.Name(id=name):
             return variables.get(name)
     return None
+
+
+def _item(holder: ast.expr, key: ast.expr) -> _Target | None:
+    match holder, key:
+        case ast.Attribute(attr="__dict__") | ast.Call(func=ast.Name(id="vars")), ast.Constant(value=str(name)):
+            return _Target(name)
+        case ast.Attribute(attr=name), _:
+            return _Target(name, key)
+    return None
+
+
+def _lines(node: ast.stmt | ast.expr) -> range:
+    return range(node.lineno, (node.end_lineno or 0) + 1)
 
 
 def _returns(statement: ast.stmt, target: _Target, variables: dict[str, _Target]) -> bool:
@@ -204,6 +264,8 @@ def attributes_written(surroundings: ast.AST, without: Iterable[ast.AST]) -> set
                 skipped.append(node)
             case ast.Assign(value=ast.Constant(value=None | False) | ast.Dict(keys=[])):  # as before the first use
                 skipped.append(node)
+            case ast.Call(ast.Attribute(attr="setdefault"), [ast.Constant(), ast.Constant()]):  # a guard of its own
+                skipped.append(node)
     written = set()
     for node in set(ast.walk(surroundings)) - set(nodes_in(skipped)):
         match node:
@@ -217,4 +279,6 @@ def attributes_written(surroundings: ast.AST, without: Iterable[ast.AST]) -> set
             if isinstance(target, ast.Attribute):
                 written.add(target.attr)
             target = target.value
+            if isinstance(target, ast.Call) and getattr(target.func, "attr", "") == "setdefault":
+                target = target.func
     return written

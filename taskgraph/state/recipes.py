@@ -80,10 +80,9 @@ def recipe_at(frame: FrameType, owner: object, attribute: str) -> FirstUseRecipe
     """Return the recipe of an attribute that a frame is loading, if the load is part of a guard, or follows one."""
     if (source := source_of(frame.f_code)) is None:
         return None
-    for guard in guards_in(source.function):
-        if guard.attribute == attribute and frame.f_lineno in guard.lines:
-            return _recipe(source, guard, owner, frame.f_locals, frame.f_globals)
-    return None
+    guards = guards_in(source.function, are_exact=False)
+    around = (one for one in guards if one.attribute == attribute and frame.f_lineno in one.lines)
+    return next(filter(None, (_recipe(source, one, owner, frame.f_locals, frame.f_globals) for one in around)), None)
 
 
 def recipes_of(owner: object) -> dict[str, FirstUseRecipe]:
@@ -121,8 +120,12 @@ def _recipe(
     key = None if known is None else known.key
     constants = assigned_in(block) - _parameters(source.function) | {key.id for key in _names_of_key(key)}
     places = {name: Input(name, (), (value,)) for name, value in variables.items()}
-    search = _Search(owner, {attribute} if known is None or key is not None else set(), key)
-    search.read_all(block, _Scope(source.function, places, module, constants, _DEPTH))
+    search, scope = _Search(owner, {attribute}, key), _Scope(source.function, places, module, constants, _DEPTH)
+    if known is not None:
+        search.read_all(list(map(ast.Expr, known.conditions)), scope)
+        if key is None and known.statement is not None:
+            search.assigned.clear()  # the block has to show that it assigns the attribute
+    search.read_all(block, scope)
     if search.has_effects or attribute not in search.assigned:
         return None
     final = search.assigned - attributes_written(source.surroundings, search.statements)

@@ -12,7 +12,7 @@ import re
 import time
 import zlib
 from pathlib import Path
-from types import SimpleNamespace
+from types import FunctionType, SimpleNamespace
 
 import numpy as np
 import pytest
@@ -251,6 +251,46 @@ class Filter:
         return u * self.weights / self.total
 
 
+def by_a_conditional(task, u):
+    task.x = task.x if task.x is not None else np.arange(task.n)
+    return u + task.x
+
+
+def by_or(task, u):
+    task.x = task.x or [1.0] * task.n
+    return u + task.x
+
+
+def with_else(task, u):
+    if task.x is not None:
+        kernel = task.x
+    else:
+        kernel = task.x = np.arange(task.n)
+    return u + kernel
+
+
+def by_setdefault(task, u):
+    size = int(abs(u[0]) * 100) % 3
+    return u + task.x.setdefault(size, np.full(4, size))
+
+
+def by_defaults(task, u):
+    task.x.setdefault("scale", 2.0)
+    return task.x["scale"] * u + task.x.setdefault("shift", 1)
+
+
+def by_its_dict(task, u):
+    if "kernel" not in vars(task):
+        task.kernel = np.arange(task.n)
+    return u + task.kernel
+
+
+def as_a_buffer_by_a_conditional(task, u):
+    task.x = np.empty(u.shape) if task.x is None else task.x
+    task.x[:] = 2 * u
+    return task.x
+
+
 def nothing(framework):
     return None
 
@@ -263,6 +303,13 @@ FROM_CONSTANTS = {
     "early return": (nothing, lambda task, u: u + kernel_of(task)),
     "memo": (lambda framework: {}, by_key),
     "buffer": (nothing, as_a_buffer),
+    "conditional": (nothing, by_a_conditional),
+    "or": (nothing, by_or),
+    "else": (nothing, with_else),
+    "setdefault": (lambda framework: {}, by_setdefault),
+    "defaults": (lambda framework: {}, by_defaults),
+    "vars": (nothing, by_its_dict),
+    "buffer by a conditional": (nothing, as_a_buffer_by_a_conditional),
     "flag of a helper": (lambda framework: Filter(), lambda task, u: task.x.apply(u)),
 }
 
@@ -344,6 +391,45 @@ def sums_by_key(task, u):
     return u * task.x[task.n]
 
 
+def from_state_by_a_conditional(task, u):
+    task.x = task.x if task.x is not None else task.u.copy()
+    return u + task.x
+
+
+def counted_after_or(task, u):
+    task.x = task.x or 0
+    task.x += 1
+    return u * task.x
+
+
+def differs_by_else(task, u):
+    scale = 1
+    if task.x is None:
+        task.x = 2
+    else:
+        scale = task.x
+    return scale * u
+
+
+def first_by_setdefault(task, u):
+    return u + task.x.setdefault("first", u.copy())
+
+
+def grows_by_setdefault(task, u):
+    seen = task.x.setdefault("seen", [])
+    seen.append(u[1])
+    return u * sum(seen)
+
+
+def largest_by_a_comparison(task, u):
+    if u.max() > task.x:  # only in the first epoch
+        task.x = u.max()
+    return u / task.x
+
+
+FIRST = {sums_by_key: dict, first_by_setdefault: dict, grows_by_setdefault: dict, largest_by_a_comparison: int}
+
+
 @pytest.mark.parametrize(
     "advance",
     [
@@ -354,11 +440,14 @@ def sums_by_key(task, u):
         first_epoch_differs,
         has_another_branch,
         kicks_once,
-        sums_by_key,
+        from_state_by_a_conditional,
+        counted_after_or,
+        differs_by_else,
+        *FIRST,
     ],
 )
 def test_any_other_value_that_is_made_on_first_use_is_named(advance):
-    cls = task_with(lambda framework: {} if advance is sums_by_key else None, advance)
+    cls = task_with(lambda framework: FIRST.get(advance, type(None))(), advance)
     assert run(cls, rehearse=1) != plain(cls)
     with pytest.raises(tg.UsageError, match=r"self\.x of task 0 is carried"):
         run(cls, strict=1)
@@ -376,12 +465,47 @@ def scaled(task, u, scale):
     return u + task.x
 
 
-@pytest.mark.parametrize("advance", [from_the_clock, lambda task, u: scaled(task, u, u[1])])
+def by_an_unknown_test(task, u):
+    if not isinstance(task.x, np.ndarray):
+        task.x = np.arange(task.n)
+    return u + task.x
+
+
+def new_kernel(task):
+    task.x = np.arange(task.n)
+    return task.x
+
+
+def by_a_call_that_returns_it(task, u):
+    kernel = task.x if task.x is not None else new_kernel(task)
+    return u + kernel
+
+
+def without_source(function):
+    return FunctionType(function.__code__.replace(co_filename="<stdin>"), function.__globals__)
+
+
+@pytest.mark.parametrize(
+    "advance",
+    [
+        from_the_clock,
+        lambda task, u: scaled(task, u, u[1]),
+        by_an_unknown_test,
+        by_a_call_that_returns_it,
+        *map(without_source, [if_none, by_a_conditional, as_a_buffer, from_state]),
+    ],
+)
 def test_a_value_of_unknown_origin_is_a_question(advance, caplog):
     run(task_with(nothing, advance), strict=1)
     assert [text.partition("?")[0] for text in caplog.messages] == [
         "does self.x of task 0 carry a value from one epoch into the next"
     ]
+
+
+@pytest.mark.parametrize("advance", [accumulated, counted_after_or])
+def test_a_value_that_keeps_changing_is_named_even_without_the_source(advance):
+    with pytest.raises(tg.UsageError, match=r"self\.x of task 0 is carried"):
+        run(task_with(nothing, without_source(advance)), strict=1)
 
 
 # ---- factorizations in protected objects ----

@@ -18,11 +18,11 @@ from tests.graph.test_helpers_and_caches import EPOCHS, plain, run
 from tests.helpers.program_runs import end_program
 
 PROGRAM = """
-import bz2, collections, functools
+import bz2, collections, functools, random
 import numpy as np
 from scipy.sparse.linalg import splu
 import taskgraph as tg
-from tests.graph.test_helpers_and_caches import MATRIX, Base, Rod, Smoother, rod
+from tests.graph.test_helpers_and_caches import MATRIX, Base, Doubler, Rod, Smoother, rod
 
 class Model:
     def __init__(self):
@@ -137,6 +137,59 @@ def test_the_advice_that_exempts_a_global_variable(tmp_path, caplog, first, chan
         mended = original.replace(f"SEEN = {first}\n", f"SEEN = tg.scratch(dict(value={first}))\n")
         mended = mended.replace(change, change.replace("SEEN", "SEEN['value']"))
     mended.assert_mends(original, caplog)
+
+
+IN_A_CLOSURE = "(lambda memo: lambda key: memo.setdefault(key, key**2))({})"
+
+
+@pytest.mark.parametrize(
+    ("first", "epoch"),
+    [
+        ("{}", "if u[1] not in SHARED: SHARED[u[1]] = u[1] ** 2\nreturn u + SHARED[u[1]]"),
+        ("dict.fromkeys(range(200), 0)", "return u + SHARED.setdefault(u[1], u[1] ** 2)"),
+        ("np.zeros(6)", "SHARED[1:-1] = u\nreturn SHARED[2:] + SHARED[:-2]"),
+        ("np.zeros(4)", "np.multiply(u, 2, out=SHARED)\nSHARED[0] += 1\nreturn SHARED"),
+        ("np.zeros(4)", "double = Doubler()\ndouble(u, SHARED)\nreturn SHARED"),
+        ("[]", "SHARED.clear()\nSHARED.extend(2 * u)\nreturn np.array(SHARED)"),
+        (IN_A_CLOSURE, "return u + SHARED(u[1])"),
+    ],
+)
+def test_a_shared_memo_or_work_buffer_is_only_a_question_which_scratch_settles(tmp_path, caplog, first, epoch):
+    original = Program(tmp_path, "", epoch, f"{PROGRAM}\nSHARED = {first.replace('{}', 'dict()')}\n")
+    message = original.message(caplog, strict=1)
+    assert message.startswith("possibly NOT PROTECTED") and "cannot know" in message
+    if line := re.search(r"write (tg\.scratch\(SHARED\))", message):
+        mended = Program(tmp_path, "", epoch, f"{original.template}{line[1]}\n")
+    else:
+        mended = original.replace("dict()", re.search(r"pass it to (\S+) where it is made", message)[1] + "(dict())")
+    mended.assert_mends(original, caplog)
+
+
+@pytest.mark.parametrize(
+    ("first", "epoch"),
+    [
+        ("np.zeros(4)", "change = u - SHARED\nSHARED[:] = u\nreturn change"),
+        ("np.zeros(4)", "np.add(SHARED, u, out=SHARED)\nreturn SHARED"),
+        ("dict(calls=0)", "SHARED['calls'] += 1\nreturn u * SHARED['calls']"),
+        ("None", "global SHARED\nif SHARED is None: SHARED = np.zeros(4)\nSHARED += u\nreturn SHARED"),
+    ],
+)
+def test_a_shared_variable_that_carries_a_value_is_no_question(tmp_path, caplog, first, epoch):
+    message = Program(tmp_path, "", epoch, f"{PROGRAM}\nSHARED = {first}\n").message(caplog, strict=1)
+    assert message.startswith("NOT PROTECTED (strict=True): SHARED is shared")
+
+
+@pytest.mark.parametrize("module", ["np.random", "random"])
+def test_random_streams_for_a_generator_that_each_epoch_may_seed(tmp_path, caplog, module):
+    seeded = Program(tmp_path, "", f"{module}.seed(int(100 * abs(u[1])))\nreturn u + {module}.random()")
+    message = seeded.message(caplog, strict=1)
+    assert message.startswith(f"possibly NOT PROTECTED: {module} is") and "cannot know" in message
+    options = {re.search(r"pass (\w+)=True", message)[1]: True, "strict": 1}
+    assert seeded.message(caplog, **options) == ""
+    assert run(seeded.task(), rehearse=1, **options) == plain(seeded.task())
+    only_in_init = Program(tmp_path, "", f"return u + {module}.random()", PROGRAM + "    def __init__(self):\n")
+    only_in_init.template += f"        {module}.seed(0)\n"
+    assert only_in_init.message(caplog, strict=1).startswith(f"NOT PROTECTED (strict=True): {module} is")
 
 
 def test_the_generator_of_the_task_for_one_without_a_seed(tmp_path, caplog):

@@ -480,12 +480,13 @@ class GraphAudit:
                 continue
             else:
                 remedy = "Draw from ctx.rng"
-            why = (
-                "a random number generator that all tasks of a process share, and an epoch has drawn from it: the "
-                "result depends on the number of processes, and differs after a failure"
-            )
-            if may_be_seeded := name in random_state.of_thread():  # nothing shows a seed in compiled code
-                remedy += ". If each call seeds it first, nothing is lost"
+            why = "a random number generator that all tasks of a process share, and an epoch has drawn from it: "
+            # A state does not show whether a seed came before the draws. Nor does any code, if that is compiled.
+            if may_be_seeded := name in random_state.of_thread() or self._shared.may_seed():
+                why += "taskgraph cannot know whether each function of each task seeds it before it draws"
+                remedy = f"If so, nothing is lost. To be sure, {remedy[0].lower()}{remedy[1:]}"
+            else:
+                why += "the result depends on the number of processes, and differs after a failure"
             self._note(name, Gap(name, why, remedy), is_certain=not may_be_seeded)
 
     # ---- findings ----

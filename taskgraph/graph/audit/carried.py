@@ -19,13 +19,13 @@ from typing import NamedTuple
 from taskgraph.core.protocol.paths import differing, is_within
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.graph.audit.advice import Advice
-from taskgraph.graph.audit.attribute_watch import AttributeWatch, attributes_of_task
+from taskgraph.graph.audit.attribute_watch import AttributeWatch, attributes_of_task, overlook_assignment
 from taskgraph.graph.audit.calls import followed
 from taskgraph.graph.audit.disk_arrays import DiskArrays
 from taskgraph.graph.audit.first_epoch import read_after_epochs
 from taskgraph.graph.audit.first_use import Origin, Origins
 from taskgraph.graph.audit.helpers import AttributePlace, HelperWatch, place_of
-from taskgraph.graph.audit.task_digests import digests_of
+from taskgraph.graph.audit.task_digests import digests_of, only_fills
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.state.adapter import full_name
 from taskgraph.state.content_cache import Cache
@@ -34,6 +34,7 @@ from taskgraph.state.cpython.attribute_use import AttributeUse, use_of
 from taskgraph.state.cpython.bytecode import names_of, occurrences
 from taskgraph.state.entries import is_our_module
 from taskgraph.state.gaps import Gap
+from taskgraph.state.guards import source_of
 from taskgraph.state.recipes import FirstUseRecipe, recipe_at
 
 Unused = Mapping[str, tuple[Epoch, list[str]]]
@@ -298,7 +299,7 @@ class CarriedValues:
     def _on_load(self, place: AttributePlace, frame: FrameType, stale: set[str]) -> None:
         """Follow the load of an attribute. Remove from `stale` the paths that it overwrites or reads."""
         name, use = place.name, use_of(frame.f_code, frame.f_lasti, place.attribute)
-        if use is None or (stale and not use.overwrites and self._is_made_again(place, frame)):
+        if use is None or (stale and not use.overwrites and self._is_made_again(place, frame, use)):
             return
         for inner in followed(use, attributes_of_task(place.owner).get(place.attribute), frame):
             is_undecided = inner.is_doubtful
@@ -354,8 +355,10 @@ class CarriedValues:
                 self._in_helpers.add(inner, path)
         return {path for path, inner in places.items() if inner is not None}
 
-    def _is_made_again(self, place: AttributePlace, frame: FrameType) -> bool:
+    def _is_made_again(self, place: AttributePlace, frame: FrameType, use: AttributeUse) -> bool:
         """Return whether a load is harmless, because its code makes the attribute anew if a failure has reset it."""
+        if not frame.f_code.co_name.startswith("<") and source_of(frame.f_code) is None:
+            return self._may_be_made_again(place, use)
         if (recipe := recipe_at(frame, place.owner, place.attribute)) is None or recipe.guard is None:
             return False
         origin = self._origins.of(recipe, place, self._boundary)
@@ -369,7 +372,20 @@ class CarriedValues:
                     stale -= paths if within == name else set()
         # A test reads no content, so the next use decides. But a block of several statements may do anything once.
         is_pure = origin is Origin.CONSTANTS or [type(one) for one in recipe.guard.block] == [ast.Assign]
-        return place.attribute in made or (is_pure and frame.f_lineno in recipe.guard.test_lines)
+        is_test = is_pure and frame.f_lineno in recipe.guard.test_lines
+        if is_test and isinstance(recipe.guard.statement, ast.Assign) and not recipe.is_memo:
+            overlook_assignment(place.owner, place.attribute)
+        return place.attribute in made or is_test
+
+    def _may_be_made_again(self, place: AttributePlace, use: AttributeUse) -> bool:
+        """Without the source, ask about an attribute that was missing after `init`, and has kept its first value."""
+        first = {path: one for path, one in self._first.get(place.name, {}).items() if is_within(path, place.path)}
+        if use.updates or not only_fills(first, self._at_boundary.get(place.name, {}), None, False, {}):
+            return False
+        recipe = FirstUseRecipe(frozenset(), frozenset([place.attribute]), (), has_unknown_inputs=True)
+        if is_doubtful := bool(self._unchanged_since_made(recipe, place)) or use.is_test:
+            self._note_read(place.name, self._lost_paths(place.name), is_certain=False)
+        return is_doubtful
 
     def _unchanged_since_made(self, recipe: FirstUseRecipe, place: AttributePlace) -> dict[str, tuple[str, set[str]]]:
         """Return the attributes that only a recipe has written, each with the task's attribute and the lost paths."""

@@ -55,7 +55,12 @@ class Origins:
     def of(self, recipe: FirstUseRecipe, place: AttributePlace, boundary: Epoch) -> Origin:
         """Return the origin of an attribute, in the epoch after a boundary."""
         origins = [self._of_input(one, place, boundary) for one in recipe.inputs]
-        return max([Origin.UNKNOWN if recipe.has_unknown_inputs else Origin.CONSTANTS, *origins])
+        origin = max([Origin.UNKNOWN if recipe.has_unknown_inputs else Origin.CONSTANTS, *origins])
+        if recipe.guard is None or recipe.guard.is_exact:
+            return origin
+        # ``if loss < self.best`` is such a guard too. So it is in doubt only if it reads nothing that may change.
+        reads_state = any(self._digest(one.objects[0], one.labels) is not None for one in recipe.inputs)
+        return Origin.EPOCHS if origin or reads_state else Origin.UNKNOWN
 
     def _of_input(self, read: Input, place: AttributePlace, boundary: Epoch) -> Origin:
         root, labels = read.objects[0], read.labels

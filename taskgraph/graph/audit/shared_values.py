@@ -1,30 +1,38 @@
 """Notice that epochs change variables outside of the tasks, which all tasks of a process share.
 
 A change is a gap if the code of the tasks leads to the variable by bare names alone. Behind modules, closures, default
-arguments and wrappers it is only a question, because the timers and memos of decorators look the same there.
+arguments and wrappers it is only a question, because the timers and memos of decorators look the same there. So is a
+variable that looks like a memo or a work buffer: only the program knows whether other code reads what they hold.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
-from types import BuiltinMethodType, CellType, MethodType, ModuleType, SimpleNamespace
+from functools import cached_property
+from types import BuiltinMethodType, CellType, CodeType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
+
+import numpy as np
 
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.graph.audit.attribute_watch import attributes_of_task
 from taskgraph.graph.audit.shared_generators import GENERATORS
-from taskgraph.graph.audit.task_digests import Digests, TaskDigests, protected_objects
+from taskgraph.graph.audit.task_digests import Digests, TaskDigests, only_fills, protected_objects
 from taskgraph.graph.replicated import replicated_of
 from taskgraph.state.attributes import ATOMS, class_data
 from taskgraph.state.contents import are_internal
+from taskgraph.state.cpython.attribute_use import ASSIGNMENT, uses_of_name
+from taskgraph.state.cpython.flow import code_within
 from taskgraph.state.gaps import Gap
 from taskgraph.state.globals import Globals, Way
 from taskgraph.state.random_state import is_of_process
 
 _BY_NAME = Way.CLASSES | Way.LOCAL_CLASSES
 _IMMUTABLE = *ATOMS, tuple, frozenset
-_WHY = "shared by all tasks of a process, and an epoch has changed it: a failure would not roll it back"
+_SEEDING = re.compile("seed|^set_?(rng_)?state$")
+_WHY = "shared by all tasks of a process, and an epoch has changed it"
 
 
 class SharedValues:
@@ -40,6 +48,7 @@ class SharedValues:
 
     def __init__(self, primaries: Sequence[Replica], variables: Mapping[str, object], *, only_names: bool) -> None:
         self._primaries, self._of_driver, self._only_names = primaries, variables, only_names
+        self._home = type(primaries[0].task).__module__ if primaries else "__main__"
         self._variables: dict[str, tuple[Mapping[str, Any], str]] = {}
         self._classes: dict[str, type] = {}
         self._certain: set[str] = set()
@@ -47,6 +56,7 @@ class SharedValues:
         self._digests: TaskDigests | None = None
         self._before: dict[str, Digests] = {}
         self._identities: dict[str, int] = {}
+        self._lengths: dict[str, int] = {}
 
     def widen(self) -> None:
         """Follow all ways from the next `before_epoch` on."""
@@ -58,7 +68,9 @@ class SharedValues:
         if self._digests is None:
             self._digests = self._begin()
         self._before = self._checksums(self._digests)
-        self._identities = {path: id(value) for path, value in self._read().items()}
+        values = self._read()
+        self._identities = {path: id(value) for path, value in values.items()}
+        self._lengths = {path: dict.__len__(value) for path, value in values.items() if isinstance(value, dict)}
 
     def findings(self) -> Iterator[tuple[Gap, bool]]:
         """Yield each value that the epoch has changed, and whether that is certain to be a gap."""
@@ -68,14 +80,56 @@ class SharedValues:
         now = self._read()
         for path, digests in self._checksums(self._digests).items():
             if path in before and not are_internal(differing(before[path], digests)):
-                name, owner = path.removeprefix("global "), path.rpartition(".")[0]
-                is_certain = (owner if owner in self._classes else path) in self._certain
-                value = now.get(path)
-                if is_certain and id(value) == self._identities.get(path) and not isinstance(value, _IMMUTABLE):
-                    harmless = f"If the result does not depend on what it holds, write tg.scratch({name})"
-                else:  # tg.scratch needs an object that the variable keeps
-                    harmless = "If it is only a timer or a cache, keep it in a dict, and pass that to tg.scratch"
-                yield Gap(name, _WHY, f"Keep it in each task, and protect it in init. {harmless}"), is_certain
+                name, owner, value = path.removeprefix("global "), path.rpartition(".")[0], now.get(path)
+                is_named = (owner if owner in self._classes else path) in self._certain
+                if id(value) != self._identities.get(path) or isinstance(value, _IMMUTABLE):
+                    exempt = "keep it in a dict, and pass that to tg.scratch"  # that needs an object which stays
+                else:
+                    exempt = f"write tg.scratch({name})" if is_named else "pass it to tg.scratch where it is made"
+                # A long dictionary has one digest.
+                has_grown = isinstance(value, dict) and dict.__len__(value) > self._lengths.get(path, 0)
+                is_memo = only_fills(
+                    before[path], digests | {"": before[path].get("", 0)} if has_grown else digests, None
+                )
+                if is_named and not (is_memo or self._may_be_buffer(name.rpartition(".")[2], value)):
+                    remedy = f"Keep it in each task, and protect it in init. If it is only a timer or a cache, {exempt}"
+                    yield Gap(name, f"{_WHY}: a failure would not roll it back", remedy), True
+                else:
+                    why = f"{_WHY}: taskgraph cannot know whether the result depends on what epochs have left in it"
+                    remedy = "If so, keep it in each task, and protect it in init. For a memo, a work buffer or a timer"
+                    yield Gap(name, why, f"{remedy}, {exempt}"), False
+
+    def may_seed(self) -> bool:
+        """Return whether the code of the epochs calls a function that seeds a generator, or sets its state."""
+        names = ((code, name) for code in self._code_of_epochs for name in code.co_names if _SEEDING.search(name))
+        uses = (use for code, name in names for use in uses_of_name(code, name))
+        return any(use.call is not None and not (use.call.function or use.labels) for use in uses)
+
+    def _may_be_buffer(self, name: str, value: object) -> bool:
+        """Return whether some function may overwrite a variable before any read, and none reads it and then writes."""
+        found = False
+        for code in self._code_of_epochs:
+            uses = [use for use in uses_of_name(code, name) if not (use.call and use.call.function == ("len",))]
+            if any(use.is_test for use in uses):  # the assignments make it on its first use
+                uses = [use for use in uses if not use.is_test and use is not ASSIGNMENT]
+            if uses and not uses[0].overwrites and any(use.overwrites or use.updates for use in uses):
+                return False
+            callee = uses[0].call.function if uses and uses[0].call and isinstance(value, np.ndarray) else ()
+            found |= bool(uses) and (uses[0].overwrites or len(callee) == 1 or callee[:1] == ("self",))
+        return found
+
+    @cached_property
+    def _code_of_epochs(self) -> list[CodeType]:
+        """The functions that the tasks lead to in any way, apart from those that build them."""
+        functions = (code for code in self._reached(~Way(0)).functions if code.co_name not in ("init", "__init__"))
+        return [one for code in functions for one in (code, *code_within(code))]
+
+    def _reached(self, ways: Way) -> Globals:
+        tasks = {type(replica.task): replica.task for replica in self._primaries}
+        reached = Globals(self._home, ways)
+        values = (value for task in tasks.values() for value in attributes_of_task(task).values())
+        reached.add(*tasks, *(values if Way.OBJECTS in ways else ()))
+        return reached
 
     def _begin(self) -> TaskDigests:
         self._search()
@@ -87,14 +141,9 @@ class SharedValues:
         return TaskDigests(self._values, arrays, objects, list(replicated))
 
     def _search(self) -> None:
-        tasks = {type(replica.task): replica.task for replica in self._primaries}
-        home = next(iter(tasks)).__module__ if tasks else "__main__"
-        reached = named = Globals(home, _BY_NAME)
-        named.add(*tasks)
-        if not self._only_names:
-            reached = Globals(home, ~Way(0))
-            reached.add(*tasks, *(value for task in tasks.values() for value in attributes_of_task(task).values()))
-        saved = Globals(home, ~_BY_NAME)
+        named = self._reached(_BY_NAME)
+        reached = named if self._only_names else self._reached(~Way(0))
+        saved = Globals(self._home, ~_BY_NAME)
         # The task protects by its own functions what these use.
         savers = (f for replica in self._primaries for one in replica.saved for f in (one.save, one.load))
         saved.add(*{getattr(function, "__code__", None): function for function in savers}.values())

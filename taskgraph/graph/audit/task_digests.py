@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from itertools import accumulate
+from types import SimpleNamespace
 from typing import Any
 from weakref import ProxyTypes
 
@@ -16,6 +17,7 @@ from numpy.lib.array_utils import byte_bounds
 from numpy.typing import NDArray
 
 from taskgraph._native.state.objects import checksum_of_atoms
+from taskgraph.core.protocol.paths import differing
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.tasks.task import Task
 from taskgraph.graph.audit.attribute_watch import attributes_of_task
@@ -235,6 +237,12 @@ class TaskDigests:
 def protected_objects(replica: Replica) -> Iterable[object]:
     """Return the protected objects of a task that are no arrays."""
     return replica.objects.roots if isinstance(replica.objects, ProtectedObjects) else ()
+
+
+def only_fills(before: Digests, after: Digests, *blanks: object) -> bool:
+    """Return whether each part that has changed was missing, or was one of some `blanks`."""
+    digests = [TaskDigests(SimpleNamespace(blank=one), (), ()).of_attribute("blank")[""] for one in blanks]
+    return all(before[path] in digests for path in differing(before, after, only_common=True))
 
 
 def digests_of(replica: Replica, *, of_init: bool = False) -> TaskDigests:

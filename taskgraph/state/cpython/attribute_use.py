@@ -69,6 +69,8 @@ class AttributeUse(NamedTuple):
     is_entered
         True if the code goes on into that part in a way that `labels` do not show: it iterates over it, or calls an
         item or loads an attribute of one.
+    is_test
+        True if the code only tests whether the value is None.
     """
 
     labels: tuple[str, ...] = ()
@@ -77,6 +79,11 @@ class AttributeUse(NamedTuple):
     call: Call | None = None
     updates: bool = False
     is_entered: bool = False
+    is_test: bool = False
+
+
+ASSIGNMENT = AttributeUse(overwrites=True)
+"""The very object that `uses_of_name` gives for an assignment to the name itself."""
 
 
 @lru_cache(1024)
@@ -106,6 +113,14 @@ def uses_of_variable(code: CodeType, name: str) -> tuple[AttributeUse, ...]:
     inner = [one for one in code.co_consts if isinstance(one, CodeType) and name in one.co_freevars]
     uses = filter(None, (_use_at(code, instructions, at) for at in loads))
     return (*uses, *(use for one in inner for use in uses_of_variable(one, name)))
+
+
+def uses_of_name(code: CodeType, name: str) -> list[AttributeUse]:
+    """Return the uses of the global variables and the attributes that have a name, in code order."""
+    instructions = instructions_of(code) if name in code.co_names else []
+    named = [at for at, one in enumerate(instructions) if one.opcode in dis.hasname and one.argval == name]
+    uses = (ASSIGNMENT if "STORE" in instructions[at].opname else _use_at(code, instructions, at) for at in named)
+    return list(filter(None, uses))
 
 
 def _uses_of_parameter(code: CodeType, name: str) -> Iterator[AttributeUse]:
@@ -144,6 +159,9 @@ def _use_at(code: CodeType, instructions: Sequence[dis.Instruction], at: int) ->
     """Return the use of the value that the instruction at the index `at` loads, or None if only metadata is read."""
     if at >= 2 and instructions[at - 2].argval == "copyto":
         return AttributeUse(overwrites=True)
+    after = [one.opname for one in instructions[at + 1 : at + 3]]
+    if after[0].endswith("_NONE") or (after == ["LOAD_CONST", "IS_OP"] and instructions[at + 1].argval is None):
+        return AttributeUse(is_test=True)
     labels: list[str] = []
     is_exact = True
     while (user := _user_of(instructions, at)) is not None:
