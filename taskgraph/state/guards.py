@@ -7,8 +7,7 @@ A *guard* tests whether an attribute is missing, and its *block* then makes the 
 
 Any choice between a block and merely passing the attribute on is a guard, whether it is written with ``if``, ``try``,
 ``or`` or ``setdefault``. If the test looks into a dictionary, that is a *memo*. The code after a guard must not depend
-on whether the block has run.
-`taskgraph.state.recipes` finds out what a block reads.
+on whether the block has run. `taskgraph.state.recipes` finds out what a block reads.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ import ast
 import copy
 import linecache
 import warnings
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from functools import lru_cache
 from types import CodeType
 from typing import Any, NamedTuple
@@ -38,7 +37,7 @@ class Guard(NamedTuple):
     conditions
         What else decides whether the block runs.
     lines
-        The lines from the guard to the end of the statements that follow it.
+        The lines from the guard to the end of the statements that follow it. After ``setdefault``, those with its key.
     is_exact
         Whether the block is known to run whenever the attribute is missing, and to have no effect on what follows.
     test_lines
@@ -51,7 +50,7 @@ class Guard(NamedTuple):
     key: ast.expr | None
     block: Sequence[ast.stmt]
     conditions: Sequence[ast.expr]
-    lines: range
+    lines: Container[int]
     is_exact: bool
     test_lines: range
     statement: ast.stmt | None
@@ -119,7 +118,8 @@ def _guards(statements: Sequence[ast.stmt]) -> Iterator[Guard]:
     for call in ast.walk(first) if isinstance(first, ast.Assign | ast.AugAssign | ast.Return | ast.Expr) else ():
         match call:
             case ast.Call(ast.Attribute(holder, "setdefault"), [key, _]) if target := _item(holder, key):
-                own = lines if isinstance(key, ast.Constant) else _lines(call)  # what follows may read other items
+                items = (node for node in nodes_in(statements) if isinstance(node, ast.Subscript))
+                own = {*_lines(call), *(one.lineno for one in items if ast.dump(one.slice) == ast.dump(key))}
                 yield Guard(*target, [ast.copy_location(ast.Expr(call), call)], (), own, True, range(0), None)
     for test, if_true, if_false in _choices(first, rest):
         for block, other, is_missing in (if_true, if_false, True), (if_false, if_true, False):

@@ -427,7 +427,19 @@ def largest_by_a_comparison(task, u):
     return u / task.x
 
 
-FIRST = {sums_by_key: dict, first_by_setdefault: dict, grows_by_setdefault: dict, largest_by_a_comparison: int}
+def note_once(notes, u):
+    if not notes.get("first"):
+        notes["first"] = u[1]
+
+
+def reads_beside_a_default(task, u):
+    scale = task.x.setdefault("scale", 2)
+    note_once(task.x, u)
+    return scale * u + task.x["first"]
+
+
+FIRST = {largest_by_a_comparison: int}
+FIRST |= dict.fromkeys([sums_by_key, first_by_setdefault, grows_by_setdefault, reads_beside_a_default], dict)
 
 
 @pytest.mark.parametrize(

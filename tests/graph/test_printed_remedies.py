@@ -188,7 +188,7 @@ def test_random_streams_for_a_generator_that_each_epoch_may_seed(tmp_path, caplo
     assert seeded.message(caplog, **options) == ""
     assert run(seeded.task(), rehearse=1, **options) == plain(seeded.task())
     only_in_init = Program(tmp_path, "", f"return u + {module}.random()", PROGRAM + "    def __init__(self):\n")
-    only_in_init.template += f"        {module}.seed(0)\n"
+    only_in_init.template += f"        set_seed()\ndef set_seed():\n    {module}.seed(0)\n"
     assert only_in_init.message(caplog, strict=1).startswith(f"NOT PROTECTED (strict=True): {module} is")
 
 

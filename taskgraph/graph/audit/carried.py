@@ -380,7 +380,8 @@ class CarriedValues:
     def _may_be_made_again(self, place: AttributePlace, use: AttributeUse) -> bool:
         """Without the source, ask about an attribute that was missing after `init`, and has kept its first value."""
         first = {path: one for path, one in self._first.get(place.name, {}).items() if is_within(path, place.path)}
-        if use.updates or not only_fills(first, self._at_boundary.get(place.name, {}), None, False, {}):
+        now = self._at_boundary.get(place.name, {})
+        if use.updates or place.name in self._differences or not only_fills(first, now, None, False, {}):
             return False
         recipe = FirstUseRecipe(frozenset(), frozenset([place.attribute]), (), has_unknown_inputs=True)
         if is_doubtful := bool(self._unchanged_since_made(recipe, place)) or use.is_test:
@@ -395,7 +396,7 @@ class CarriedValues:
             changed = {path for path in self._changed_paths(one.name) & now.keys() if is_within(path, one.path)}
             changed -= {one.path} if recipe.is_memo else set()  # a long dictionary has one digest, and may grow
             kept = [self._caches.setdefault((one.name, path), now[path]) == now[path] for path in changed]
-            if all(kept):
+            if all(kept) and not (recipe.is_memo and changed & self._first.get(one.name, {}).keys()):
                 found[one.attribute] = one.name, {p for p in self._lost_paths(one.name) if is_within(p, one.path)}
         return found
 

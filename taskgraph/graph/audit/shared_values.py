@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
+from itertools import chain
 from types import BuiltinMethodType, CellType, CodeType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
@@ -17,6 +18,7 @@ import numpy as np
 
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.snapshots.replica import Replica
+from taskgraph.core.system.origin import is_of_program
 from taskgraph.graph.audit.attribute_watch import attributes_of_task
 from taskgraph.graph.audit.shared_generators import GENERATORS
 from taskgraph.graph.audit.task_digests import Digests, TaskDigests, only_fills, protected_objects
@@ -31,6 +33,7 @@ from taskgraph.state.random_state import is_of_process
 
 _BY_NAME = Way.CLASSES | Way.LOCAL_CLASSES
 _IMMUTABLE = *ATOMS, tuple, frozenset
+_INITS = "init", "__init__"
 _SEEDING = re.compile("seed|^set_?(rng_)?state$")
 _WHY = "shared by all tasks of a process, and an epoch has changed it"
 
@@ -49,6 +52,7 @@ class SharedValues:
     def __init__(self, primaries: Sequence[Replica], variables: Mapping[str, object], *, only_names: bool) -> None:
         self._primaries, self._of_driver, self._only_names = primaries, variables, only_names
         self._home = type(primaries[0].task).__module__ if primaries else "__main__"
+        self._tasks = {type(replica.task): replica.task for replica in primaries}.values()
         self._variables: dict[str, tuple[Mapping[str, Any], str]] = {}
         self._classes: dict[str, type] = {}
         self._certain: set[str] = set()
@@ -88,9 +92,7 @@ class SharedValues:
                     exempt = f"write tg.scratch({name})" if is_named else "pass it to tg.scratch where it is made"
                 # A long dictionary has one digest.
                 has_grown = isinstance(value, dict) and dict.__len__(value) > self._lengths.get(path, 0)
-                is_memo = only_fills(
-                    before[path], digests | {"": before[path].get("", 0)} if has_grown else digests, None
-                )
+                is_memo = only_fills(before[path], {at: digests[at] for at in digests if at or not has_grown}, None)
                 if is_named and not (is_memo or self._may_be_buffer(name.rpartition(".")[2], value)):
                     remedy = f"Keep it in each task, and protect it in init. If it is only a timer or a cache, {exempt}"
                     yield Gap(name, f"{_WHY}: a failure would not roll it back", remedy), True
@@ -121,15 +123,12 @@ class SharedValues:
     @cached_property
     def _code_of_epochs(self) -> list[CodeType]:
         """The functions that the tasks lead to in any way, apart from those that build them."""
-        functions = (code for code in self._reached(~Way(0)).functions if code.co_name not in ("init", "__init__"))
+        reached = Globals(self._home, ~Way(0))
+        for task in self._tasks:
+            members = (vars(cls).items() for cls in type(task).__mro__ if is_of_program(cls.__module__))
+            reached.add(*(one for name, one in chain(*members, attributes_of_task(task).items()) if name not in _INITS))
+        functions = (code for code in reached.functions if code.co_name not in _INITS)
         return [one for code in functions for one in (code, *code_within(code))]
-
-    def _reached(self, ways: Way) -> Globals:
-        tasks = {type(replica.task): replica.task for replica in self._primaries}
-        reached = Globals(self._home, ways)
-        values = (value for task in tasks.values() for value in attributes_of_task(task).values())
-        reached.add(*tasks, *(values if Way.OBJECTS in ways else ()))
-        return reached
 
     def _begin(self) -> TaskDigests:
         self._search()
@@ -141,8 +140,12 @@ class SharedValues:
         return TaskDigests(self._values, arrays, objects, list(replicated))
 
     def _search(self) -> None:
-        named = self._reached(_BY_NAME)
-        reached = named if self._only_names else self._reached(~Way(0))
+        reached = named = Globals(self._home, _BY_NAME)
+        named.add(*map(type, self._tasks))
+        if not self._only_names:
+            reached = Globals(self._home, ~Way(0))
+            values = (value for task in self._tasks for value in attributes_of_task(task).values())
+            reached.add(*map(type, self._tasks), *values)
         saved = Globals(self._home, ~_BY_NAME)
         # The task protects by its own functions what these use.
         savers = (f for replica in self._primaries for one in replica.saved for f in (one.save, one.load))
