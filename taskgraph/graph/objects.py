@@ -23,11 +23,12 @@ from taskgraph.graph.wording import for_graph, gap_for_graph
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.attributes import ATOMS, attributes_of
 from taskgraph.state.clocks import is_reading
+from taskgraph.state.digest import checksum
 from taskgraph.state.driver_values import DriverValues
 from taskgraph.state.dry_run import DryRun, views_among
 from taskgraph.state.entries import Entry, Shortcuts, Slot, assign, digest_of_registered, entries_of, is_within_library
 from taskgraph.state.gaps import Gap
-from taskgraph.state.kinds import DICT, OBJECT, SEQUENCE, can_be_pickled, is_data, kind_of
+from taskgraph.state.kinds import BASE, DICT, OBJECT, SEQUENCE, can_be_pickled, is_data, kind_of
 from taskgraph.state.opaque import opaque_among
 from taskgraph.state.outside import Outside
 from taskgraph.state.packed import Large, Packed, Places, from_parts
@@ -101,7 +102,9 @@ class ObjectState(LoopState):
     def samples(self) -> dict[str, Sample]:
         """Return what ``taskgraph check`` compares of each protected value, by path."""
         entries = self.entries()
-        return {path: _sample(path, entries) for path in entries}
+        # Whether a received array is a view depends on where its sender runs. Its base is no value of the program.
+        shown = (path for path, one in entries.items() if not (path.endswith(BASE) and _has_numbers(one)))
+        return {path: _sample(path, entries) for path in shown}
 
     def to_parts(self, shared_names: Set[str], *, is_readable: bool) -> ObjectParts:
         """Return the state. With `is_readable` it has a table of paths, by which other programs read a checkpoint."""
@@ -322,11 +325,18 @@ def _roots_of(name: str, value: object) -> Iterator[object]:
         yield value
 
 
+def _has_numbers(entry: Entry) -> bool:
+    value = entry.slot.value
+    return bool(entry.form) and isinstance(value, np.ndarray) and not value.dtype.hasobject
+
+
 def _sample(path: str, entries: Mapping[str, Entry]) -> Sample:
     entry = entries[path]
     value = entry.slot.value
     if entry.kind is not None and (digest := digest_of_registered(value)) is not None:
         return Sample(digest)
+    if _has_numbers(entry):
+        return Sample(checksum(value))
     is_unread = entry.digest == 0 and bool(entry.form) and not (callable(value) or isinstance(value, ModuleType))
     if is_unread or is_reading(value):
         return Sample(None)

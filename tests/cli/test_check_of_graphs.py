@@ -127,6 +127,14 @@ def test_a_correct_graph_passes_and_its_times_are_listed(tmp_path):
 
 
 @pytest.mark.soak
+def test_an_array_counts_by_its_elements_whatever_it_is_a_view_of(tmp_path):
+    init = "self.kept = framework.protect('kept', {})"
+    step = "self.kept['x'] = np.ones(2) if MPI.COMM_WORLD.size == 1 else np.ones(5)[3:]"
+    status, said = check(tmp_path, "--steps=2", driver="from mpi4py import MPI", init=init, step=step)
+    assert status == 0 and "one of them was killed" in said, said
+
+
+@pytest.mark.soak
 def test_a_graph_that_begins_without_a_seed_is_compared_from_its_checkpoint_on(tmp_path):
     status, said = check(tmp_path, init="self.total += np.random.default_rng().random()")
     assert status == 0 and "one of them was killed" in said and "Not checked: several ranks before epoch 10" in said, (
