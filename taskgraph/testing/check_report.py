@@ -21,7 +21,8 @@ exclude it with {ignore} PATH."""
 
 _UNREPEATABLE = """\
 These differ between two resumes too, so the program is not deterministic: it may measure a time, or draw random
-numbers without a seed. Seed them, and use {ignore} PATH for values that do not affect the result."""
+numbers without a seed. Seed them, and use {ignore} PATH for values that do not affect the result. In a graph program,
+pass random_streams=True to the Job to seed the global generators of NumPy, Python and PyTorch."""
 
 
 _PLACED = """\

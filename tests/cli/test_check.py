@@ -142,3 +142,16 @@ def test_a_graph_is_checked_too(tmp_path, value, status, said):
 def test_a_program_that_cannot_be_checked_is_told_why(tmp_path, source, said):
     done = check(tmp_path, source)
     assert (done.returncode, said in done.stderr) == (1, True), done
+
+
+@pytest.mark.soak
+def test_a_loop_over_epochs_is_not_taken_for_a_graph(tmp_path):
+    source = """
+        import taskgraph as tg
+        total = 1.0
+        for epoch in tg.steps(5):
+            for step in tg.steps(50):
+                total *= 1.5
+    """
+    done = check(tmp_path, source, "--steps=2")
+    assert done.returncode == 0 and "from epoch 0" in done.stdout and "ranks" not in done.stdout, done

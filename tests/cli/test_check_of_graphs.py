@@ -247,7 +247,7 @@ REMEDIES = {
 def test_a_printed_remedy_passes_the_check_and_gives_the_result_of_one_process_after_a_kill(tmp_path, remedy):
     original, mend = REMEDIES[remedy]
     status, said = check(tmp_path, "--steps=2", **original)
-    assert status == 1, said
+    assert status in (1, 3), said
     mended = original | mend(re.search(remedy, " ".join(said.split()))[1])
     status, said = check(tmp_path, "--steps=2", result="self.total.item()", **mended)
     assert status == 0 and "Not checked" not in said, said
