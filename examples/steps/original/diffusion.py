@@ -11,7 +11,7 @@ SIZE, STEPS, DT = 96, 300, 0.05
 
 def main():
     grid = PETSc.DMDA().create([SIZE, SIZE], stencil_width=1)
-    matrix, row, column = grid.createMatrix(), PETSc.Mat.Stencil(), PETSc.Mat.Stencil()
+    matrix, row, column = grid.createMat(), PETSc.Mat.Stencil(), PETSc.Mat.Stencil()
     (x0, x1), (y0, y1) = grid.getRanges()
     for j in range(y0, y1):
         for i in range(x0, x1):
