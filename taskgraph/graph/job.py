@@ -309,7 +309,7 @@ class GraphDefinition(JobDefinition):
         self._driver_values = self._values_of_driver(build) if may_be_restored else DriverValues()
 
     def _values_of_driver(self, build: object) -> DriverValues:
-        return DriverValues(reached_from([build, *self._variables.values(), *_subclasses(Task)]))
+        return DriverValues(lambda: reached_from([build, *self._variables.values(), *_subclasses(Task)]))
 
     def with_driver_values(self) -> AbstractContextManager[None]:
         return self._driver_values.of_this_run()

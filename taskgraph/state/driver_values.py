@@ -55,12 +55,13 @@ class DriverValues:
 
     Parameters
     ----------
-    is_of_driver
-        Returns whether an object existed before the job's tasks.
+    search
+        Returns a test of whether the driver can reach an object now, such as `reached_from` does. It is first called
+        here, so create this before the job's tasks.
     """
 
-    def __init__(self, is_of_driver: Callable[[object], bool] = lambda value: False) -> None:
-        self._is_of_driver = is_of_driver
+    def __init__(self, search: Callable[[], Callable[[object], bool]] = lambda: lambda value: False) -> None:
+        self._search, self._is_of_driver = search, search()
         self._aside: dict[int, _SetAside] = {}
         self._named: set[str] = set()
 
@@ -89,11 +90,15 @@ class DriverValues:
         for path, content in contents.items():
             if content is not None and now[path] == saved[path]:
                 self._aside[id(found[path][0])] = _SetAside(*found[path], content, digests[path], saved[path])
-        self._name(path for path in intact if path not in origins)
+        self._name({path.removesuffix(BASE): found[path][0] for path in intact if path not in origins})
 
-    def _name(self, paths: Iterable[str]) -> None:
-        if new := outermost(path.removesuffix(BASE) for path in paths if path.removesuffix(BASE) not in self._named):
-            self._named.update(new)
+    def _name(self, objects: Mapping[str, object]) -> None:
+        paths = [path for path in objects if path not in self._named]
+        self._named.update(paths)
+
+        # The search keeps no object alive, so one of a task may have got the id of one that the driver has dropped.
+        is_of_driver = self._search() if paths else self._is_of_driver
+        if new := outermost(path for path in paths if is_of_driver(objects[path])):
             log.warning(
                 "the checkpoint's values have replaced those of this run in %s, which the driver refers to as well. "
                 "This checkpoint cannot tell whether the job had changed them, so the rest of the program gets the "

@@ -66,7 +66,7 @@ def _values_beside(process: TrainingProcess) -> DriverValues:
     recipe, training = process.recipe, process.training
     results = [*recipe.model.modules(), *recipe.optimizers, *recipe.schedules]
     results += [*training.parameters.by_name.values(), *recipe.model.parameters(), *recipe.model.buffers()]
-    return DriverValues(reached_from([*variables_of_callers(), *vars(recipe).values()], apart=results))
+    return DriverValues(lambda: reached_from([*variables_of_callers(), *vars(recipe).values()], apart=results))
 
 
 class TrainerDefinition(GraphDefinition):

@@ -7,6 +7,9 @@ import textwrap
 
 import pytest
 
+from taskgraph.graph.objects import ObjectState
+from taskgraph.state.driver_values import DriverValues, reached_from
+
 HEAD = """
 import dataclasses, os, signal, sys, time, types
 import numpy as np
@@ -206,3 +209,15 @@ def test_a_trainer_leaves_the_drivers_values_and_returns_the_model_of_its_checkp
     main()
     """
     assert stopped_and_resumed(forked, tmp_path, source, 1, 2) == (1, 2, 2, 1, 1)
+
+
+@pytest.mark.parametrize("is_of_driver", [True, False])
+def test_an_object_without_an_origin_is_named_only_if_the_driver_really_refers_to_it(caplog, is_of_driver):
+    parts = ObjectState(0, None, {"settings": {"rate": 1}}).to_parts(frozenset(), is_readable=False).parts
+    variables = [settings := {"rate": 2}]
+    driver = DriverValues(lambda: reached_from(variables))
+    if not is_of_driver:  # to the first search, this looks like a new object with the id of one that has died
+        variables.clear()
+    ObjectState(0, None, {"settings": settings}, driver=driver).from_parts(parts)
+    assert settings == {"rate": 1}
+    assert ("cannot tell" in caplog.text) == is_of_driver

@@ -132,7 +132,7 @@ class Program:
         self._warned_of: set[str] = set()
         self._threads = threading.enumerate()
         self.private = PrivateValues()
-        self.driver_values = defaultdict[TaskId, DriverValues](partial(DriverValues, self.private.__contains__))
+        self.driver_values = defaultdict[TaskId, DriverValues](partial(DriverValues, lambda: self.private.__contains__))
         self.process_wide = ProcessWide(self.private)
         self.libraries = LibraryValues(self.private)
         share(plain, [self._owner, *args, *keywords.values()], self.private, self.libraries)
