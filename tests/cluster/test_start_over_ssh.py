@@ -36,7 +36,8 @@ def loading(lab, name):
             lab.wait_for(lambda: log.read_text().count("loading on") == 2, "both ranks run", LIMIT_S)
             yield job, log, loaded
         finally:
-            job.kill()
+            job.kill()  # this is only the process that has entered the host
+            lab.power_off("n1")
             lab.power_off("n2")
             print(log.read_text())
 
