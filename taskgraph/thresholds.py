@@ -33,7 +33,7 @@ MESSAGE_BYTES = 1 << 30
 HELD_BYTES = 1024
 """Within a host, a message up to this size may wait for others to the same rank, and share an MPI message."""
 REUSED_BYTES = 1024
-"""An array up to this size is reused for the next value of its channel, if nothing refers to it."""
+"""An array up to this size is reused for the next value if nothing refers to it, and is reduced without NumPy."""
 POOLED_BYTES = 64 << 10
 """From this size on, the memory of a value comes from a pool."""
 READ_AHEAD_BYTES = 256 << 20

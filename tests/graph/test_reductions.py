@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from decimal import Decimal
 from functools import partial
+from itertools import product
 
 import numpy as np
 import pandas as pd
@@ -37,6 +38,78 @@ def test_an_absent_value_contributes_nothing(ranks, length, present):
     values = [np.full(length, 2.0**task) if task in present else tg.ABSENT for task in range(5)]
     total = reduced(values, ranks=ranks)
     assert np.array_equal(total, sum(values[task] for task in present)) if present else total is tg.ABSENT
+
+
+UFUNCS = {"sum": np.add, "max": np.maximum, "min": np.minimum}
+
+
+def reduced_pairs(pairs, op, ranks=1):
+    """Return the result of one collective for each pair of values, in an epoch after the first."""
+    got = []
+
+    def task(side):
+        def compose(ctx, epoch):
+            for tag, pair in enumerate(pairs):
+                ctx.compose(put(pair[side]), outs=ctx.allreduce(tag, op))
+                ctx.compose(get_into(got if side else []), ins=ctx.allreduce(tag, op))
+
+        return compose
+
+    assert run(task(0), task(1), ranks=ranks, epochs=2) == 0
+    return got[len(pairs) :]
+
+
+@pytest.mark.parametrize("op", UFUNCS)
+@pytest.mark.parametrize("dtype", ["f8", "f4", "c16", "i8", "i4", "u4", "f2", ">f8"])
+def test_short_arrays_are_combined_to_the_bits_of_numpy(op, dtype):
+    if np.issubdtype(dtype, np.integer):
+        extremes = [0, 1, np.iinfo(dtype).min, np.iinfo(dtype).max]
+    else:
+        extremes = [0.0, -0.0, 0.1, -np.inf, np.inf, np.nan, np.finfo(dtype).max, np.finfo(dtype).smallest_subnormal]
+    pairs = [(np.array([7, left], dtype), np.array([2, right], dtype)) for left, right in product(extremes, repeat=2)]
+    drawn = np.random.default_rng(0).uniform(0, 1000, (2, 2, 5, 3))
+    drawn = (drawn[0] + 1j * drawn[1] if dtype == "c16" else drawn[0]).astype(dtype)
+    pairs += [tuple(drawn), (drawn[0], np.asfortranarray(drawn[1])), (drawn[0, :0], drawn[1, :0])]
+    with np.errstate(all="ignore"):
+        expected = [UFUNCS[op](left, right).astype(dtype).tobytes() for left, right in pairs]
+        assert [result.tobytes() for result in reduced_pairs(pairs, op)] == expected
+
+
+@pytest.mark.parametrize("op", ["max", "min"])
+def test_the_extremum_of_numbers_is_that_of_python_or_of_numpy_and_a_nan_wins(op):
+    floats = list(product([0.0, -0.0, 0.5, -np.inf, np.nan], repeat=2))
+    scalars = [(np.float64(left), np.float64(right)) for left, right in floats]
+    plain = [*floats, (3, 2**70), (-4, -5), (1, 1.0)]
+    expected = [np.nan if np.nan in pair else {"max": max, "min": min}[op](pair) for pair in plain]
+    expected += [UFUNCS[op](*pair) for pair in scalars]
+    assert list(map(repr, reduced_pairs(plain + scalars, op))) == list(map(repr, expected))
+
+
+@pytest.mark.parametrize(("left", "right", "text"), [(1e308, 1e308, "overflow"), (np.inf, -np.inf, "invalid value")])
+def test_a_short_sum_that_is_not_finite_warns_or_raises_as_numpy_does(left, right, text):
+    pairs = [(np.array([1.0, left]), np.array([1.0, right]))]
+    with pytest.warns(RuntimeWarning, match=f"{text} encountered in add"):
+        assert reduced_pairs(pairs, "sum")[0][0] == 2
+    with np.errstate(all="raise"), pytest.raises(FloatingPointError, match=text):
+        reduced_pairs(pairs, "sum")
+
+
+@on_any_ranks
+def test_a_short_result_that_a_task_keeps_is_not_reused(ranks):
+    kept = tg.scratch([])
+
+    def compose(ctx, epoch):
+        def keep(ins, outs):
+            if (epoch + ctx.task_id) % 3 == 0:
+                kept.append((epoch, ins[0].get(copy=epoch % 2)[::-1]))
+            else:
+                ins[0].get()[:] = -1
+
+        ctx.compose(put(np.full(2, float(epoch))), outs=ctx.allreduce("x"))
+        ctx.compose(keep, ins=ctx.allreduce("x"))
+
+    assert run(*[compose] * 5, ranks=ranks, epochs=12) == 0
+    assert len(kept) == 20 and all(view.tolist() == [5 * epoch] * 2 for epoch, view in kept)
 
 
 SPLITS = [(0.3, 5, 0.25), (0.9, 2, 0.5), (0.1, 7, 0.75), (0.9, 1, 0.0)]

@@ -48,6 +48,7 @@ cdef class InboundChannel:
     cdef readonly uint64_t key
 
     cdef int route(self, way) except -1
+    cdef object read(self)
     cdef int drop_value(self) except -1
 
 cdef class OutboundChannel:

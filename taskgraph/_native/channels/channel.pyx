@@ -201,6 +201,9 @@ cdef class InboundChannel:
         GraphError
             Called outside the `compute` of the processor that the channel belongs to.
         """
+        return self.read()
+
+    cdef object read(self):
         if self.processor is None or self.processor is not self.epoch.running:
             raise misplaced("get", self.id, self.processor, self.epoch)
         return self.value

@@ -10,9 +10,11 @@ cdef class Relay:
     cdef object __weakref__
     cdef int64_t due            # the epoch with which its values are stamped; 0: the current one
     cdef int take(self, object value) except -1
+    cdef ndarray take_spare(self)
 
 cdef class GraphRunner(EpochRunner):
-    cdef object relays          # key -> Relay, weakly: a collective lives as long as a task remembers it
+    cdef dict relays            # key -> weak reference to a Relay: a collective lives as long as a task remembers it
+    cdef Py_ssize_t relay_room  # the dead references are removed when `relays` has more entries
     cdef bint has_relays
     cdef object arrivals        # (relay, value), to be taken between two processors
     cdef public bint has_delays
@@ -36,6 +38,7 @@ cdef class GraphRunner(EpochRunner):
 
     cdef int add_relay(self, uint64_t key, Relay relay) except -1
     cdef int remove_relay(self, uint64_t key) except -1
+    cdef Relay relay_of(self, uint64_t key)
     cdef int owe(self, int64_t due, Py_ssize_t count) except -1
     cdef int take_arrivals(self) except -1
     cdef int choose_order(self) except -1

@@ -18,7 +18,7 @@ from taskgraph._native.thresholds cimport ALIASES, ORDERED_PROCESSORS, PIECEWISE
 
 from collections import Counter, deque
 from heapq import heappop, heappush
-from weakref import WeakValueDictionary
+from weakref import ref
 
 from taskgraph.core.protocol.priorities import Links, by_priority
 
@@ -27,6 +27,7 @@ cnp.import_array()
 cdef enum:
     COARSE_NS = 50000       # the order matters if the mean processor takes longer. It costs 5 us to find its place
     MOST_ORDERS = 64        # for so many graphs the order is remembered
+    FEW_RELAYS = 64         # so many dead references to relays are not worth removing
     MOST_HELD_NS = 100000   # short processors hold their values for so long, at most
 
 
@@ -40,12 +41,16 @@ cdef class Relay:
     cdef int take(self, object value) except -1:
         raise NotImplementedError
 
+    cdef ndarray take_spare(self):
+        """Return an array that nothing refers to, into which the next value may be received, or None."""
+        return None
+
 
 cdef class GraphRunner(EpochRunner):
     """The `EpochRunner` of a graph program."""
 
     def __cinit__(self):
-        self.relays, self.arrivals = WeakValueDictionary(), deque()
+        self.relays, self.arrivals = {}, deque()
         self.orders, self.heap, self.fan_keys, self.aliases = {}, [], {}, {}
         self.is_coarse, self.owed_later = True, {}
 
@@ -68,7 +73,7 @@ cdef class GraphRunner(EpochRunner):
     def close(self):
         """Drop all values and processors, and all that depends on where tasks run."""
         EpochRunner.close(self)
-        self.relays, self.has_relays, self.fanned, self.busy_ns = WeakValueDictionary(), False, None, 0
+        self.relays, self.has_relays, self.fanned, self.busy_ns = {}, False, None, 0
         self.far_outs = 0
         for pending in (self.arrivals, self.orders, self.heap, self.fan_keys, self.aliases, self.owed_later):
             pending.clear()
@@ -95,7 +100,10 @@ cdef class GraphRunner(EpochRunner):
     cdef int add_relay(self, uint64_t key, Relay relay) except -1:
         """Let a relay take the values with a key. That of this epoch may have arrived."""
         cdef dict early = self.early.get(relay.due or self.number)
-        self.relays[key], self.has_relays = relay, True
+        if len(self.relays) > self.relay_room:
+            self.relays = {other: weak for other, weak in self.relays.items() if weak() is not None}
+            self.relay_room = 2 * len(self.relays) + FEW_RELAYS
+        self.relays[key], self.has_relays = ref(relay), True
         if early is not None and key in early:
             self.arrivals.append((relay, early.pop(key)))
         return 0
@@ -103,6 +111,15 @@ cdef class GraphRunner(EpochRunner):
     cdef int remove_relay(self, uint64_t key) except -1:
         del self.relays[key]
         return 0
+
+    cdef Relay relay_of(self, uint64_t key):
+        """Return the relay that takes the values with a key, or None."""
+        weak = self.relays.get(key)
+        return None if weak is None else <Relay>weak()
+
+    cdef ndarray take_spare(self, uint64_t key):
+        cdef Relay relay = self.relay_of(key) if self.has_relays and self.find(key) is None else None
+        return EpochRunner.take_spare(self, key) if relay is None else relay.take_spare()
 
     cdef int deliver(self, uint64_t key, int64_t epoch, object value) except -1:
         cdef Relay relay
@@ -113,7 +130,7 @@ cdef class GraphRunner(EpochRunner):
             for other in self.aliases.pop((key, epoch), ()):
                 EpochRunner.deliver(self, other, epoch, copied(value))
         if self.has_relays and (epoch == self.number or self.has_delays) and self.find(key) is None:
-            relay = self.relays.get(key)
+            relay = self.relay_of(key)
             if relay is not None and epoch == (relay.due or self.number):
                 self.arrivals.append((relay, value))
                 return 0

@@ -1,6 +1,7 @@
 """The ends of collective channels, and what the work of a rank between them has in common for all kinds."""
 
 from libc.stdint cimport int64_t, uint64_t
+from numpy cimport ndarray
 
 from taskgraph._native.channels.channel cimport InboundChannel, OutboundChannel, Port
 from taskgraph._native.channels.graph_runner cimport GraphRunner, Relay
@@ -28,10 +29,14 @@ cdef class Collective:
     cdef object way
     cdef object function        # of the user, or Python's max or min; else None
     cdef bint leaves_rank       # another rank takes part
+    cdef list spares            # short arrays that it may use again, up to `num_spares`
+    cdef Py_ssize_t num_spares
     cdef object __weakref__
     cdef int give(self, task, object value, bint copy) except -1
     cdef int transmit(self, Port port, uint64_t key, object value) except -1
     cdef object own(self, object value, Hold hold)
+    cdef int keep_spare(self, object value) except -1
+    cdef ndarray take_spare(self)
     cdef int deliver(self, object value, Hold hold, list keys) except -1
 
 cdef class Conversation(Relay):

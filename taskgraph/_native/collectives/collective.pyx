@@ -11,12 +11,20 @@ their own memory, so a write would change what the receiver gets. `Hold` says wh
 
 cimport cython
 from libc.stdint cimport int64_t, uint64_t
+cimport numpy as cnp
 from numpy cimport ndarray
 
 from taskgraph._native.channels.channel cimport Port, in_own_order, own_copy, scrambled
-from taskgraph._native.collectives.combining cimport is_number, read_only
+from taskgraph._native.collectives.combining cimport read_only
+from taskgraph._native.memory.message cimport is_dense, is_unreferenced
+from taskgraph._native.thresholds cimport REUSED_BYTES
 
 from collections.abc import Mapping
+
+cnp.import_array()
+
+cdef enum:
+    MOST_SPARES = 8
 
 
 cdef uint64_t key_of(uint64_t collective, Purpose purpose, uint64_t number) noexcept:
@@ -28,6 +36,7 @@ cdef uint64_t key_of(uint64_t collective, Purpose purpose, uint64_t number) noex
 
 
 @cython.final
+@cython.freelist(8)
 cdef class Result:
     """The result of a collective in one epoch, for some tasks of this rank."""
     cdef Collective collective
@@ -52,6 +61,7 @@ cdef class Collective:
 
     def __init__(self, GraphRunner runner not None, id, uint64_t key, int64_t due, way):
         self.runner, self.id, self.due, self.way = runner, id, due, way
+        self.spares = [None] * MOST_SPARES
 
         # With a delay, the instances of several epochs are in progress at once. The runner has one relay for each key,
         # so each instance needs keys of its own.
@@ -82,6 +92,23 @@ cdef class Collective:
     cdef object own(self, object value, Hold hold):
         """Return a value that a task may change: this one, or a copy."""
         return value if hold == OWNED else own_copy(value, self.runner.codec)
+
+    cdef int keep_spare(self, object value) except -1:
+        """Keep a short array for `take_spare`. Creating one takes as long as a message."""
+        if self.num_spares < MOST_SPARES and is_dense(value) and cnp.PyArray_NBYTES(<ndarray>value) <= REUSED_BYTES:
+            self.spares[self.num_spares] = value
+            self.num_spares += 1
+        return 0
+
+    cdef ndarray take_spare(self):
+        """Return an array of `keep_spare` that nothing refers to any more, or None."""
+        cdef ndarray spare
+        if not self.num_spares:
+            return None
+        self.num_spares -= 1
+        spare = <ndarray>self.spares[self.num_spares]
+        self.spares[self.num_spares] = None
+        return spare if is_unreferenced(spare) else None
 
     cdef int deliver(self, object value, Hold hold, list keys) except -1:
         """Give a result to the in ends with these keys."""
@@ -162,12 +189,12 @@ cdef class CollectiveIn(InboundChannel):
     cdef object delays              # None: it has no delay
     cdef Collective collective      # keeps it alive: the runner refers to its relays only weakly
     cdef object __weakref__
-    cdef object own, shared         # what `get` has returned in this epoch, in a tuple since it may be None itself
+    cdef tuple own, shared          # what `get` has returned in this epoch, in a tuple since it may be None itself
     cdef bint has_read
 
     def get(self, copy=True):
         """Return the result of this epoch. With ``copy=False`` its arrays are read-only, and shared among tasks."""
-        cdef Result result = InboundChannel.get(self)
+        cdef Result result = self.read()
         cdef Hold hold
         if result is None:      # the first epochs of a collective with a delay
             return None
@@ -201,10 +228,13 @@ cdef class CollectiveIn(InboundChannel):
         return 0
 
     cdef int drop_value(self) except -1:
-        if self.delays is not None:
-            self.delays.has_read(self)
+        cdef object own = None if self.own is None else self.own[0]
         self.value = self.own = self.shared = None
         self.has_read = False
+        if self.delays is not None:
+            self.delays.has_read(self)
+        elif type(own) is ndarray and is_unreferenced(<ndarray>own):
+            self.collective.keep_spare(own)
         return 0
 
 
@@ -215,6 +245,7 @@ cdef class CollectiveOut(OutboundChannel):
     cdef Collective collective
     cdef object function
     cdef object delays
+    cdef bint divides, is_mail      # as in its `Pattern`
 
     cdef int route(self, way) except -1:
         if self.delays is None:
@@ -228,9 +259,9 @@ cdef class CollectiveOut(OutboundChannel):
         return self.delays is None
 
     cdef object with_ordered_items(self, value):
-        if isinstance(value, (list, tuple)) and self.id.pattern.divides:
+        if isinstance(value, (list, tuple)) and self.divides:
             return [in_own_order(item) for item in value]
-        if not is_number(value) and self.id.pattern.runs_as == "mail" and isinstance(value, Mapping):
+        if self.is_mail and isinstance(value, Mapping):
             return {task: in_own_order(item) for task, item in value.items()}   # unlike any mapping, it has a pickle
         return value
 
@@ -278,6 +309,7 @@ cdef class CollectiveChannel:
         if task in id.sources:
             self.outbound = outbound = CollectiveOut(runner, id, out_key(id, key, task), task)
             outbound.find, outbound.delays = find, delays
+            outbound.divides, outbound.is_mail = id.pattern.divides, id.pattern.runs_as == "mail"
 
     @property
     def function(self):

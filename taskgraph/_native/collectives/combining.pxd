@@ -4,6 +4,11 @@ from numpy cimport ndarray
 
 from taskgraph._native.channels.channel cimport EpochRunner
 
+cdef enum Operation:
+    SUM
+    MAXIMUM
+    MINIMUM
+
 cdef bint is_number(object value)
 cdef bint is_mapping(object value)
 cdef bint is_sequence(object value)
@@ -14,6 +19,7 @@ cdef object with_candidates(object value)
 
 cdef class Combiner:
     cdef readonly object ufunc
+    cdef Operation operation
     cdef object codec
     cdef bint has_added_booleans    # a sum has given booleans, which is a logical or
     cdef object disputed            # a `Candidate` whose two results differ; None: there was none

@@ -4,11 +4,14 @@ Rule: a result does not depend on which operand may be overwritten, since that d
 includes its memory order, on which the rounding of a later product may depend.
 """
 
+from libc.math cimport isfinite, signbit
+from libc.stdint cimport int32_t, int64_t, uint64_t
 cimport numpy as cnp
 from numpy cimport ndarray
 
 from taskgraph._native.channels.channel cimport EpochRunner, own_copy
 from taskgraph._native.memory.message cimport empty_like, is_dense
+from taskgraph._native.thresholds cimport REUSED_BYTES
 
 from collections import Counter, OrderedDict
 
@@ -21,6 +24,12 @@ from taskgraph.core.tasks.leaves import (
 cnp.import_array()
 
 cdef object add = np.add, float64 = np.float64
+
+ctypedef fused Item:
+    double
+    float
+    int64_t
+    int32_t
 
 
 cdef bint is_number(object value):
@@ -88,7 +97,7 @@ cpdef object read_only(object value, object codec):
 
 cdef object with_candidates(object value):
     """Return the same value, with a `Candidate` in place of each tuple of scalars."""
-    if is_tuple_of_scalars(value):
+    if isinstance(value, tuple) and is_tuple_of_scalars(value):
         return Candidate(value, value)
     if is_sequence(value):
         return like(value, [with_candidates(leaf) for leaf in value])
@@ -97,11 +106,57 @@ cdef object with_candidates(object value):
     return value
 
 
+cdef inline bint are_ordered(double left, double right) noexcept:
+    """Return False if the extremum of two numbers is a matter of convention: for a NaN, and for 0.0 and -0.0."""
+    return left < right or left > right or (left == right and (signbit(left) != 0) == (signbit(right) != 0))
+
+
+cdef bint combine_items(Operation operation, const Item* left, const Item* right, Item* out, size_t nbytes) noexcept:
+    """Combine two arrays into `out`, which may be one of them. Return False, and write nothing, if NumPy has to.
+
+    That is so for a sum that is not finite, for which ``numpy.errstate`` may ask for a warning or an error.
+    """
+    cdef size_t i, count = nbytes // sizeof(Item)
+    cdef Item total
+    for i in range(count):
+        if Item is double or Item is float:
+            total = left[i] + right[i]
+            if not (isfinite(<double>total) if operation == SUM else are_ordered(left[i], right[i])):
+                return False
+    for i in range(count):
+        if operation != SUM:
+            out[i] = max(left[i], right[i]) if operation == MAXIMUM else min(left[i], right[i])
+        elif Item is double or Item is float:
+            out[i] = left[i] + right[i]
+        else:       # it wraps around as in NumPy, which C promises only for unsigned numbers
+            out[i] = <Item>(<uint64_t>left[i] + <uint64_t>right[i])
+    return True
+
+
+cdef bint combine_short(Operation operation, ndarray left, ndarray right, ndarray out) except -1:
+    """Combine short arrays of one common dtype without NumPy, whose call takes longer. Return False for all others."""
+    cdef size_t nbytes = cnp.PyArray_NBYTES(left)
+    cdef int number = cnp.PyArray_TYPE(left)
+    cdef void* a = cnp.PyArray_DATA(left)
+    cdef void* b = cnp.PyArray_DATA(right)
+    cdef void* c = cnp.PyArray_DATA(out)
+    if nbytes > REUSED_BYTES or not (cnp.PyArray_ISCARRAY_RO(left) and cnp.PyArray_ISCARRAY_RO(right)):
+        return False
+    if number == cnp.NPY_FLOAT64 or (number == cnp.NPY_COMPLEX128 and operation == SUM):
+        return combine_items(operation, <double*>a, <double*>b, <double*>c, nbytes)
+    if number == cnp.NPY_FLOAT32:
+        return combine_items(operation, <float*>a, <float*>b, <float*>c, nbytes)
+    if number == cnp.NPY_INT64:
+        return combine_items(operation, <int64_t*>a, <int64_t*>b, <int64_t*>c, nbytes)
+    return number == cnp.NPY_INT32 and combine_items(operation, <int32_t*>a, <int32_t*>b, <int32_t*>c, nbytes)
+
+
 cdef class Combiner:
     """One of the built-in operations: ``"sum"``, ``"max"`` or ``"min"``. `codec` knows the types of libraries."""
 
     def __init__(self, str op, codec):
         self.ufunc = {"sum": np.add, "max": np.maximum, "min": np.minimum}[op]
+        self.operation = SUM if op == "sum" else MAXIMUM if op == "max" else MINIMUM
         self.codec = codec
 
     cdef object combined(self, object left, object right, bint owns_left, bint owns_right):
@@ -115,6 +170,8 @@ cdef class Combiner:
             return self.combined_arrays(<ndarray>left, <ndarray>right, owns_left, owns_right)
         if self.ufunc is add and is_number(left) and is_number(right):
             return left + right
+        if is_number(left) and type(left) is type(right) and (type(left) is int or are_ordered(left, right)):
+            return max(left, right) if self.operation == MAXIMUM else min(left, right)
         if type(left) is PackedLeaf or type(right) is PackedLeaf:
             if type(left) is not type(right) or left != right:
                 raise Mismatch(described(left), described(right))
@@ -155,6 +212,7 @@ cdef class Combiner:
 
     cdef object combined_arrays(self, ndarray left, ndarray right, bint owns_left, bint owns_right):
         cdef object ufunc = self.ufunc
+        cdef ndarray out
         if not cnp.PyArray_SAMESHAPE(left, right):
             raise Mismatch(described(left), described(right))
         if ufunc is add and cnp.PyArray_ISBOOL(left) and cnp.PyArray_ISBOOL(right):
@@ -165,10 +223,12 @@ cdef class Combiner:
             except TypeError as error:
                 raise Mismatch.of_types(left, right) from error
         if owns_left:
-            return ufunc(left, right, out=left)
-        if owns_right and cnp.PyArray_IS_C_CONTIGUOUS(left) == cnp.PyArray_IS_C_CONTIGUOUS(right):
-            return ufunc(left, right, out=right)
-        return ufunc(left, right, out=empty_like(left))
+            out = left
+        elif owns_right and cnp.PyArray_IS_C_CONTIGUOUS(left) == cnp.PyArray_IS_C_CONTIGUOUS(right):
+            out = right
+        else:
+            out = empty_like(left)
+        return out if combine_short(self.operation, left, right, out) else ufunc(left, right, out=out)
 
     cdef object combined_candidates(self, object left, object right):
         """Combine two values of which at least one is a `Candidate`."""

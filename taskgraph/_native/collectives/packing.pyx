@@ -24,9 +24,9 @@ cnp.import_array()
 
 cdef object outline_of(object value, Combiner combiner):
     """Return the outline of a value, or None if it has no kind of array that is long enough for pieces."""
-    cdef dict nbytes = {}
     if not bytes_in(value) >= LONG_VALUE_BYTES:
         return None
+    cdef dict nbytes = {}
     outline = with_packed_leaves(value, combiner, nbytes, None)
     long_kinds = {kind for kind, total in nbytes.items() if total >= LONG_VALUE_BYTES}
     if len(long_kinds) < len(nbytes):

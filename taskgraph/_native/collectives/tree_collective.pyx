@@ -23,7 +23,7 @@ from taskgraph._native.channels.channel cimport Port, own_copy
 from taskgraph._native.collectives.collective cimport (
     BORROWED, IN_END, OWNED, PART, REPEAT, SHARED, Collective, Conversation, Hold, key_of,
 )
-from taskgraph._native.collectives.combining cimport Combiner, is_number, kept, with_candidates
+from taskgraph._native.collectives.combining cimport SUM, Combiner, is_number, kept, with_candidates
 from taskgraph._native.channels.graph_runner cimport GraphRunner, Relay
 from taskgraph._native.collectives.long_values cimport LongValues
 from taskgraph._native.memory.message cimport copied, is_dense
@@ -60,6 +60,9 @@ cdef class Part(Relay):
 
     cdef int take(self, object value) except -1:
         return self.collective.arrive(self, value, OWNED, False)
+
+    cdef ndarray take_spare(self):
+        return self.collective.take_spare()
 
 
 @cython.final
@@ -161,7 +164,7 @@ cdef class TreeCollective(Collective):
             if self.outlines:
                 value = self.with_stand_in(part, value, &hold)
             other = None if part.parent is None else part.parent.first
-            if hold == BORROWED and (other is None or part.ports):
+            if hold == BORROWED and part.ports and not is_copied_when_sent(value):
                 value, hold = copied(<ndarray>value), OWNED
             if not was_sent:
                 self.missing -= 1
@@ -184,6 +187,8 @@ cdef class TreeCollective(Collective):
             elif not self.gathers or other.hold != OWNED:     # the user's function may keep what it returns
                 hold = SHARED
             part, was_sent = part.parent, False
+        if hold == BORROWED:
+            value, hold = copied(<ndarray>value, self.take_spare()), OWNED
         if part.parent is not None:
             part.value, part.hold, part.parent.first = value, hold, part
         elif part is self.parts[0] and (self.reader_keys or self.announced_bytes):
@@ -209,8 +214,7 @@ cdef class TreeCollective(Collective):
             self.transmit(port, part.key, value)
         if self.runner.hook is not None:
             self.runner.hook("send.put", None)
-        is_copied = type(value) is not ndarray or cnp.PyArray_NBYTES(<ndarray>value) <= PIECEWISE_BYTES
-        return hold if is_copied else SHARED
+        return hold if is_copied_when_sent(value) else SHARED
 
     cdef object combine(self, Part left, left_value, Hold left_hold, Part right, right_value, Hold right_hold):
         if self.gathers:
@@ -235,6 +239,10 @@ cdef class TreeCollective(Collective):
             raise
         if self.combiner.has_added_booleans:
             self.warn_of_booleans()
+        if left_hold == OWNED and left_value is not value:
+            self.keep_spare(left_value)
+        if right_hold == OWNED and right_value is not value:
+            self.keep_spare(right_value)
         return value
 
     cdef object call(self, left, right):
@@ -258,7 +266,7 @@ cdef class TreeCollective(Collective):
 
     cdef int hand_out(self, object value, Hold hold) except -1:
         """Give the tasks of this rank their result."""
-        if self.combiner is not None and self.id.op != "sum":
+        if self.combiner is not None and self.combiner.operation != SUM:
             value = self.best_tuples(value)
         if not self.scatters or value is ABSENT:
             return self.deliver(value, hold, self.reader_keys)
@@ -269,6 +277,8 @@ cdef class TreeCollective(Collective):
     cdef object own(self, object value, Hold hold):
         if hold == OWNED:
             return value
+        if type(value) is ndarray:
+            return own_copy(value, self.runner.codec, self.take_spare())
         if self.combiner is not None:
             return kept(value, self.runner, True)
         if self.gathers:
@@ -406,6 +416,10 @@ cdef class TreeCollective(Collective):
         for index, (value, hold) in withheld.items():
             self.repeat.arrive(self.repeat.parts[index], value, hold, index not in indices)
         return 0
+
+
+cdef inline bint is_copied_when_sent(object value) noexcept:
+    return type(value) is not ndarray or cnp.PyArray_NBYTES(<ndarray>value) <= PIECEWISE_BYTES
 
 
 cdef bint has_announcement(object value, bint is_list) except -1:
