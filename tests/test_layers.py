@@ -129,6 +129,8 @@ def imports() -> dict[str, set[str]]:
 
 def layer(module: str) -> str:
     """The interface of the engine lies at the top of its folder, but is called from the level of the snapshots."""
+    if module == "taskgraph._native.tasks.task_contexts":  # it is compiled, but part of the class `Task`
+        return "core.tasks"
     name = ".".join(module.split(".")[1 : 3 if module.startswith("taskgraph.core.") else 2])
     return "core.snapshots" if name in ("core.definition", "core.replicas") else name
 
@@ -272,7 +274,8 @@ def test_only_the_table_and_the_public_methods_name_a_collective():
     name = re.compile(rf'(?<!``)(?<!adapter, )"({"|".join(COLLECTIVES)})"')
     paths = [path for module, paths in modules().items() if "loops.run" not in module for path in paths]
     found = Counter(path.name for path in paths for _ in name.findall(path.read_text(encoding="utf-8")))
-    assert found == {"ids.py": len(COLLECTIVES), "context.py": len(COLLECTIVES)}
+    public = [name for name in COLLECTIVES if hasattr(taskgraph.Context, name)]
+    assert found == {"ids.py": len(COLLECTIVES), "context.py": len(COLLECTIVES), "repeats.pyx": len(public)}
 
 
 def test_only_one_folder_analyzes_bytecode():

@@ -15,6 +15,7 @@ from taskgraph import trace
 from taskgraph._native.channels.channel import EpochRunner, Port
 from taskgraph._native.tasks.bindings import Bindings, first_changed
 from taskgraph._native.tasks.repeats import QuickContext, compose
+from taskgraph._native.tasks.task_contexts import set_context
 from taskgraph.core.definition import JobDefinition, ReplayRecorder
 from taskgraph.core.protocol.attempts import generations_before
 from taskgraph.core.protocol.checkpoints import Name
@@ -35,7 +36,7 @@ from taskgraph.core.tasks.device_memory import DeviceMemory
 from taskgraph.core.tasks.framework import Framework
 from taskgraph.core.tasks.mpi_habits import advice_on
 from taskgraph.core.tasks.on_commit import CommitCalls
-from taskgraph.core.tasks.own_context import AMBIGUOUS, set_context
+from taskgraph.core.tasks.own_context import AMBIGUOUS
 from taskgraph.core.tasks.task import Task
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, Generation, TaskId

@@ -14,7 +14,7 @@ from taskgraph.core.definition import Conclude, JobDefinition
 from taskgraph.core.snapshots.replicated_table import ReplicatedTable
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.tasks.framework import Framework
-from taskgraph.core.tasks.own_context import set_context
+from taskgraph._native.tasks.task_contexts import set_context
 from taskgraph.core.tasks.task import Task
 from taskgraph.graph.audit.shared_generators import SharedGenerators
 from taskgraph.graph.audit.task_digests import Digests

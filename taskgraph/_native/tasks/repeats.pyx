@@ -28,6 +28,8 @@ cdef extern from "Python.h":
     PyObject* PyMethod_GET_SELF(PyObject* method) noexcept
     PyObject* PyMethod_GET_FUNCTION(PyObject* method) noexcept
 
+cdef object builtin_max = max, builtin_min = min
+
 cdef enum:
     MOST_ANSWERS = 16
     MOST_GROUPS = 256
@@ -36,6 +38,7 @@ cdef enum Call:
     NEIGHBORS
     INBOUND
     OUTBOUND
+    COLLECTIVE
 
 cdef struct Answer:         # what a call of the context returned
     Call call
@@ -117,19 +120,54 @@ cdef class _Repeats:
         known = self.channels(OUTBOUND, task, tag)
         return known if known is not None else Context.outbound(self, task, tag)
 
+    # The collectives have no docstrings, so that `help` shows those of `Context`.
+
+    def allreduce(self, tag, op="sum", *, among=None, delay=0):
+        return self.collective("allreduce", tag, among, None, op, delay)
+
+    def reduce(self, tag, op="sum", *, root=0, among=None, delay=0):
+        return self.collective("reduce", tag, among, root, op, delay)
+
+    def broadcast(self, tag, *, root=0, among=None, delay=0):
+        return self.collective("broadcast", tag, among, root, None, delay)
+
+    def allgather(self, tag, *, among=None, delay=0):
+        return self.collective("allgather", tag, among, None, None, delay)
+
+    def gather(self, tag, *, root=0, among=None, delay=0):
+        return self.collective("gather", tag, among, root, None, delay)
+
+    def scatter(self, tag, *, root=0, among=None, delay=0):
+        return self.collective("scatter", tag, among, root, None, delay)
+
+    def reduce_scatter(self, tag, op="sum", *, among=None, delay=0):
+        return self.collective("reduce_scatter", tag, among, None, op, delay)
+
+    def exchange(self, tag, *, among=None, delay=0):
+        return self.collective("exchange", tag, among, None, None, delay)
+
     def _collective(self, kind, tag, among, root, op, delay):
-        cdef PyObject* found = NULL
+        return self.collective(kind, tag, among, root, op, delay)
+
+    cdef object collective(self, kind, tag, among, root, op, delay):
+        """Return the ends of a collective. Only a new one, or one with the user's function, is left to `Context`."""
+        cdef PyObject* found
+        cdef tuple last
         if type(delay) is not int or delay:
             tag = delayed_tag(tag, delay)
         if type(among) is list or type(among) is tuple:
             among = group_of(kind, among, self._num_tasks)
-        if ((op is None or type(op) is str) and (among is None or type(among) is range or type(among) is Group)
-                and type(tag) in (str, int, DelayedTag)):
-            found = PyDict_GetItemWithError(self._outbound, (kind, tag, among, root if type(root) is int else None, op))
-        if found is not NULL:
-            return <object>found
-        self.may_differ = True
-        return Context._collective(self, kind, tag, among, root, op, 0)
+        found = self.answer(COLLECTIVE, kind, tag)
+        last = None if found is NULL else <tuple>found
+        if last is not None and last[0] is among and last[1] is root and last[2] is op:
+            return last[3]
+        found = cached_collective(self._outbound, kind, tag, among, root, op)
+        if found is NULL:
+            self.may_differ = True
+            return Context._collective(self, kind, tag, among, root, op, 0)
+        if last is None:
+            self.remember(COLLECTIVE, kind, tag, (among, root, op, <object>found))
+        return <object>found
 
     cdef object channels(self, Call call, task, tag):
         """Return the channel, or a list of channels, that was returned for these arguments before, or None."""
@@ -363,6 +401,18 @@ cdef PyObject* cached(dict known, task, tag) except? NULL:
         return NULL                     # it may not be hashable
     try:
         return PyDict_GetItemWithError(known, (task, tag))
+    except TypeError:                   # a tuple with an element that is not hashable
+        return NULL
+
+
+cdef PyObject* cached_collective(dict known, kind, tag, among, root, op) except? NULL:
+    """Return the collective that was returned for these arguments before, or NULL."""
+    if not ((op is None or type(op) is str or op is builtin_max or op is builtin_min)
+            and (among is None or type(among) is range or type(among) is Group)
+            and (root is None or type(root) is int) and type(tag) in (str, int, tuple, DelayedTag)):
+        return NULL
+    try:
+        return PyDict_GetItemWithError(known, (kind, tag, among, root, op))
     except TypeError:                   # a tuple with an element that is not hashable
         return NULL
 

@@ -1,36 +1,12 @@
-"""`Task.ctx`: how a task finds its own context.
-
-The contexts are kept in a table, and not among the attributes of the task. Those belong to the program, which may use
-the name ``ctx`` for something else, and the checks for unprotected state look at all of them.
-"""
+"""What `Task.ctx` is when a task has no `Context`. `taskgraph._native.tasks.task_contexts` has the attribute itself."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NoReturn
-from weakref import WeakValueDictionary
+from typing import NoReturn
 
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
-
-_contexts: WeakValueDictionary[int, Any] = WeakValueDictionary()
-"""By the ``id`` of the task, which need not be hashable."""
-
-
-def set_context(task: object, context: object) -> None:
-    """Let ``task.ctx`` return `context`, for as long as the caller keeps that alive."""
-    _contexts[id(task)] = context
-
-
-class ContextAttribute:
-    """The descriptor of `Task.ctx`. It has no ``__set__``, so an attribute that the program assigns hides it."""
-
-    def __get__(self, task: object, cls: type) -> Any:
-        try:
-            return _contexts[id(task)]
-        except KeyError:  # also for the class itself, or a data class would take this for the default of its field
-            message = f"{cls.__name__!r} object has no attribute 'ctx' before its method init is called"
-            raise AttributeError(message, name="ctx", obj=task) from None
 
 
 class OutsideEpoch:

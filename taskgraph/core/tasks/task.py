@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Any
 
-from taskgraph.core.tasks.own_context import ContextAttribute
+from taskgraph._native.tasks.task_contexts import ContextAttribute
 
 if TYPE_CHECKING:
     from taskgraph.core.tasks.context import Context

@@ -1,0 +1,6 @@
+from typing import Any
+
+def set_context(task: object, context: object) -> None: ...
+
+class ContextAttribute:
+    def __get__(self, task: object, cls: type | None = None, /) -> Any: ...
