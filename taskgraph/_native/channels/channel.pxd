@@ -18,6 +18,7 @@ cdef class Pump:
     cpdef int poll(self) except -1
     cpdef int drain(self) except -1
     cpdef int send_control(self, int peer, uint64_t topic, uint64_t epoch, bytes data) except -1
+    cdef int send_bytes(self, int peer, uint64_t topic, uint64_t epoch, const char* data, size_t size) except -1
     cpdef int send_copy(self, int peer, list frames) except -1
     cdef int leave(self) except -1
     cdef void enter(self) noexcept

@@ -140,6 +140,10 @@ cdef class Pump:
         """Send bytes to the worker on another rank. They arrive in order with all other messages to that rank."""
         raise NotImplementedError
 
+    cdef int send_bytes(self, int peer, uint64_t topic, uint64_t epoch, const char* data, size_t size) except -1:
+        """Do the same as `send_control`, without an object for the bytes."""
+        return self.send_control(peer, topic, epoch, data[:size])
+
     cpdef int send_copy(self, int peer, list frames) except -1:
         """Send a copy of a snapshot. Its frames, buffers of bytes, must not change until they are sent."""
         raise NotImplementedError

@@ -37,7 +37,7 @@ cdef class Committer:
     cpdef void end(self) noexcept
     cdef Done try_to_commit(self, uint64_t idle, uint64_t balance, int vote) except? _NOT_DONE
     cdef bint save(self, int64_t boundary) except -1
-    cdef bint handle_control(self, int source, uint64_t topic, bytes data) except -1
+    cdef bint handle_control(self, int source, uint64_t topic, const char* data, size_t size) except -1
     cdef int send_copies(self, int64_t boundary) except -1
     cdef int admit(self) except -1
     cdef bint store_copy(self, int source, list frames) except -1

@@ -258,20 +258,20 @@ cdef class Committer:
 
     def receive(self, int source, uint64_t topic, bytes data not None):
         """Do the same as `handle_control`, for a transport written in Python."""
-        return self.handle_control(source, topic, data)
+        return self.handle_control(source, topic, data, len(data))
 
     def receive_copy(self, int source, list frames not None):
         """Do the same as `store_copy`, for a transport written in Python."""
         return self.store_copy(source, frames)
 
-    cdef bint handle_control(self, int source, uint64_t topic, bytes data) except -1:
+    cdef bint handle_control(self, int source, uint64_t topic, const char* data, size_t size) except -1:
         """Handle a control message. Return False if the member has to handle it."""
         cdef Step step
         cdef bint is_ahead
         if self.fast is None:
             return False
         is_ahead = self.fast.begun > self.fast.committed
-        step = self.fast.handle(source, topic, data)
+        step = self.fast.handle(source, topic, data, size)
         if step == NOT_HANDLED:
             return False
         self.send_step(step)
@@ -287,10 +287,10 @@ cdef class Committer:
             return 0
         self.admit()
         if step == UP:
-            self.transport.send_control(fast.parent, CONTRIBUTION, 0, fast.message)
+            self.transport.send_bytes(fast.parent, CONTRIBUTION, 0, <char*>&fast.up, sizeof(fast.up))
         else:
             for i in range(fast.count):
-                self.transport.send_control(fast.children[i].rank, COMMIT, 0, fast.message)
+                self.transport.send_bytes(fast.children[i].rank, COMMIT, 0, <char*>&fast.down, sizeof(fast.down))
         if step == UP or fast.count:
             reached("commit.sent")
         return 0

@@ -1,6 +1,6 @@
 """The commits of one rank as long as there are no failures or other events."""
 
-from libc.stdint cimport int64_t, uint64_t
+from libc.stdint cimport int64_t, uint8_t, uint64_t
 
 cdef enum:          # values of `taskgraph.core.protocol.messages.Topic`
     CONTRIBUTION = 1
@@ -15,8 +15,30 @@ cdef enum:          # values of `taskgraph.core.protocol.snapshot_plan`
 cdef enum Step:
     NOT_HANDLED = -1       # the fast path does not handle this event: the member has to
     HANDLED = 0
-    UP = 1              # send `message` to the parent
-    DOWN = 2            # the epoch is committed: send `message` to the children
+    UP = 1              # send `up` to the parent
+    DOWN = 2            # the epoch is committed: send `down` to the children
+
+cdef packed struct Contribution:        # the layout is that of `taskgraph.core.protocol.commit`
+    int64_t epoch
+    uint64_t idle
+    uint8_t last
+    uint8_t status
+    uint64_t balance
+    int64_t safe
+    int64_t committed_called
+    uint8_t vote
+    uint8_t length
+    uint8_t needs_lockstep
+
+cdef packed struct Commit:
+    int64_t epoch
+    uint8_t last
+    uint8_t status
+    int64_t safe
+    int64_t committed_called
+    uint8_t vote
+    uint8_t length
+    uint8_t needs_lockstep
 
 cdef struct Child:      # the last contribution of a child in the commit tree
     int rank
@@ -52,7 +74,9 @@ cdef class FastCommit:
     cdef readonly bint has_finished
     cdef readonly uint64_t idle, balance
     cdef readonly int vote
-    cdef readonly bytes message
+    cdef Contribution up
+    cdef Commit down
+    cdef Step sent              # the last step with a message
     cdef int64_t boundaries[REMEMBERED]     # those that commits have chosen, the newest first
     cdef int remembered
     cdef readonly int64_t choices
@@ -68,9 +92,9 @@ cdef class FastCommit:
     cdef int64_t own_safe(self, int64_t saved) noexcept
     cdef void reduce(self, uint64_t* idle, uint64_t* balance, int64_t saved, int64_t* safe, int64_t* called) noexcept
     cdef Step finish(self, uint64_t idle, uint64_t balance, int vote) except *
-    cdef Step handle(self, int source, uint64_t topic, bytes data) except *
+    cdef Step handle(self, int source, uint64_t topic, const char* data, size_t size) except *
     cdef Step handle_acks(self, int source, const char* message, Py_ssize_t count) except *
-    cdef Step handle_commit(self, const char* message, bytes data) except *
+    cdef Step handle_commit(self, const char* message) except *
     cdef Step handle_contribution(self, int source, const char* message) except *
     cdef Step complete(self) except *
-    cdef Step commit(self, bytes message, int64_t safe, int64_t called, int vote) except *
+    cdef Step commit(self) noexcept

@@ -5,30 +5,8 @@ It is compiled, because every epoch of every rank uses it. With a lookahead, rea
 
 cimport cython
 from cpython.bytes cimport PyBytes_FromStringAndSize
-from libc.stdint cimport int64_t, uint8_t, uint64_t
+from libc.stdint cimport int64_t, uint64_t
 from libc.stdlib cimport calloc, free
-
-cdef packed struct Contribution:        # the layout is that of `taskgraph.core.protocol.commit`
-    int64_t epoch
-    uint64_t idle
-    uint8_t last
-    uint8_t status
-    uint64_t balance
-    int64_t safe
-    int64_t committed_called
-    uint8_t vote
-    uint8_t length
-    uint8_t needs_lockstep
-
-cdef packed struct Commit:
-    int64_t epoch
-    uint8_t last
-    uint8_t status
-    int64_t safe
-    int64_t committed_called
-    uint8_t vote
-    uint8_t length
-    uint8_t needs_lockstep
 
 cdef int64_t UNBOUNDED = 1 << 62
 
@@ -120,11 +98,16 @@ cdef class FastCommit:
         self.safe, self.saved = safe, saved
         self.committed_called = committed_called
         self.reported_safe = self.reported_called = -1
-        self.message = b""
 
     def __dealloc__(self):
         free(self.children)
         free(self.backups)
+
+    @property
+    def message(self):
+        if self.sent == UP:
+            return PyBytes_FromStringAndSize(<char*>&self.up, sizeof(self.up))
+        return PyBytes_FromStringAndSize(<char*>&self.down, sizeof(self.down) if self.sent == DOWN else 0)
 
     @property
     def reported_watermarks(self):
@@ -155,7 +138,7 @@ cdef class FastCommit:
 
     def received(self, int source, uint64_t topic, bytes data not None):
         """Handle a control message. Return a `Step`."""
-        return int(self.handle(source, topic, data))
+        return int(self.handle(source, topic, data, len(data)))
 
     @property
     def contributions(self):
@@ -272,15 +255,15 @@ cdef class FastCommit:
             self.begin(reached)
         return step
 
-    cdef Step handle(self, int source, uint64_t topic, bytes data) except *:
+    cdef Step handle(self, int source, uint64_t topic, const char* data, size_t size) except *:
         if self.is_over:
             return NOT_HANDLED
-        if topic == COMMIT and self.has_finished and source == self.parent and len(data) == sizeof(Commit):
-            return self.handle_commit(<const char*>data, data)
-        if topic == CONTRIBUTION and len(data) == sizeof(Contribution):
-            return self.handle_contribution(source, <const char*>data)
-        if topic == ACK and len(data) % sizeof(Copy) == 0:
-            return self.handle_acks(source, <const char*>data, len(data) // sizeof(Copy))
+        if topic == COMMIT and self.has_finished and source == self.parent and size == sizeof(Commit):
+            return self.handle_commit(data)
+        if topic == CONTRIBUTION and size == sizeof(Contribution):
+            return self.handle_contribution(source, data)
+        if topic == ACK and size % sizeof(Copy) == 0:
+            return self.handle_acks(source, data, size // sizeof(Copy))
         return NOT_HANDLED
 
     cdef Step handle_acks(self, int source, const char* message, Py_ssize_t count) except *:
@@ -293,13 +276,14 @@ cdef class FastCommit:
             self.backups[<int>at].acked = max(self.backups[<int>at].acked, acks[i].boundary)
         return HANDLED
 
-    cdef Step handle_commit(self, const char* message, bytes data) except *:
+    cdef Step handle_commit(self, const char* message) except *:
         cdef const Commit* given = <const Commit*>message
         if given.last or given.needs_lockstep or given.vote == OVERDUE or given.epoch != self.committed:
             return NOT_HANDLED
         if not self.leaves_room(given.safe):
             return NOT_HANDLED
-        return self.commit(data, given.safe, given.committed_called, given.vote)
+        self.down = given[0]
+        return self.commit()
 
     cdef Step handle_contribution(self, int source, const char* message) except *:
         cdef const Contribution* given = <const Contribution*>message
@@ -329,8 +313,8 @@ cdef class FastCommit:
 
     cdef Step complete(self) except *:
         """Send the contribution of the subtree to the parent, or, at the root, commit the epoch."""
-        cdef Contribution up
-        cdef Commit down
+        cdef Contribution* up = &self.up
+        cdef Commit* down = &self.down
         cdef uint64_t idle = self.idle
         cdef uint64_t balance = self.balance
         cdef int64_t safe, called
@@ -341,18 +325,18 @@ cdef class FastCommit:
             up.safe, up.committed_called, up.vote = safe, called, vote
             up.length, up.needs_lockstep = self.next - self.committed, 0
             self.reported_safe, self.reported_called = safe, called
-            self.message = PyBytes_FromStringAndSize(<char*>&up, sizeof(up))
+            self.sent = UP
             return UP
         down.epoch, down.last, down.status = self.committed, 0, 0
         down.safe, down.committed_called, down.vote = safe, called, vote
         down.length, down.needs_lockstep = self.next - self.committed, 0
-        return self.commit(PyBytes_FromStringAndSize(<char*>&down, sizeof(down)), safe, called, vote)
+        return self.commit()
 
-    cdef Step commit(self, bytes message, int64_t safe, int64_t called, int vote) except *:
-        """Go on to the next epoch."""
+    cdef Step commit(self) noexcept:
+        """Go on to the next epoch, after the commit in `down`."""
         cdef int i
         self.committed, self.next = self.next, self.after(self.next)
-        if not self.every and vote % 2 == 0:  # see `Vote`
+        if not self.every and self.down.vote % 2 == 0:  # see `Vote`
             for i in range(REMEMBERED - 1, 0, -1):
                 self.boundaries[i] = self.boundaries[i - 1]
             self.boundaries[0] = self.next
@@ -362,8 +346,8 @@ cdef class FastCommit:
             self.children[i].here = False
         self.missing = self.count
         self.has_finished = False
-        self.safe = max(self.safe, safe)
-        self.committed_called = max(self.committed_called, called)
-        self.message = message
+        self.safe = max(self.safe, self.down.safe)
+        self.committed_called = max(self.committed_called, self.down.committed_called)
+        self.sent = DOWN
         self.begin(self.committed)
         return DOWN

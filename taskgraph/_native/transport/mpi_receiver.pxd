@@ -49,4 +49,5 @@ cdef class MpiReceiver(MpiSender):
     cdef int expect(self, Arriving arriving, const Header* header) except -1
     cdef int deliver_value(self, int kind, int source, uint64_t channel, uint64_t epoch, object memory) except -1
     cdef int deliver_copy(self, int source, object frames) except -1
-    cdef int deliver_control(self, int source, bint more, uint64_t topic, uint64_t epoch, bytes data) except -1
+    cdef int deliver_control(self, int source, bint more, uint64_t topic, uint64_t epoch, const char* data,
+                             size_t size) except -1

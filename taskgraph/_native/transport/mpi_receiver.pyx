@@ -226,7 +226,7 @@ cdef class MpiReceiver(MpiSender):
                 if channel != BLOCKS:
                     self.deliver_copy(source, memory)
             elif kind == CONTROL:
-                self.deliver_control(source, more, channel, epoch, memory)
+                self.deliver_control(source, more, channel, epoch, <bytes>memory, len(<bytes>memory))
             elif kind == BULK:
                 self.handlers.on_control(source, channel, epoch, memory)
             elif kind == PART:
@@ -252,19 +252,26 @@ cdef class MpiReceiver(MpiSender):
         cdef Header header
         cdef object memory = None, queue = None
         cdef Arriving arriving
+        cdef bint is_read_in_place
         if received >= sizeof(Header) and message.kind == BATCH:
             return self.read_batch(peer, <char*>message, received)
         try:
             check(message, received, &self.traffic[peer].sizes)
             header = message[0]
+            is_read_in_place = (header.kind == CONTROL and header.channel != RECEIPT
+                                and self.is_current(header.generation))
             if header.kind == COPY and header.channel == BLOCKS:
                 memory = self.memory_for_blocks(peer, message)
             elif opened == NULL:
                 memory = self.waiting_buffer(peer, &header)
-            if memory is None:
+            if memory is None and not is_read_in_place:
                 memory = self.make_memory(message, opened)
         except Exception as error:
             raise unreadable(peer, error) from error
+        if is_read_in_place:
+            self.received += self.is_counted(CONTROL, header.channel)
+            return self.deliver_control(peer, header.flags & MORE, header.channel, header.epoch,
+                                        <char*>message + lead_bytes(message), header.nbytes)
         self.fill(peer, message, memory)
 
         if header.flags & INLINE and self.is_next(peer, &header):
@@ -414,14 +421,18 @@ cdef class MpiReceiver(MpiSender):
         self.storing_ns += now_ns() - start
         return 0
 
-    cdef int deliver_control(self, int source, bint more, uint64_t topic, uint64_t epoch, bytes data) except -1:
+    cdef int deliver_control(self, int source, bint more, uint64_t topic, uint64_t epoch, const char* data,
+                             size_t size) except -1:
+        """Deliver a control message. `data` may lie in the buffer of a receive, which is valid until the next poll."""
+        cdef bytes whole
         if more:
-            self.pieces.setdefault((source, topic), []).append(data)
+            self.pieces.setdefault((source, topic), []).append(data[:size])
             return 0
         if self.pieces and (source, topic) in self.pieces:
-            data = b"".join([*self.pieces.pop((source, topic)), data])
-        if self.committer is None or not self.committer.handle_control(source, topic, data):
-            self.handlers.on_control(source, topic, epoch, data)
+            whole = b"".join([*self.pieces.pop((source, topic)), data[:size]])
+            data, size = whole, len(whole)
+        if self.committer is None or not self.committer.handle_control(source, topic, data, size):
+            self.handlers.on_control(source, topic, epoch, data[:size])
         return 0
 
 

@@ -45,6 +45,7 @@ cdef class MpiSender(Pump):
 
     cdef int send_value(self, int peer, uint64_t channel, uint64_t epoch, object value, bint copy) except -1
     cpdef int send_control(self, int peer, uint64_t topic, uint64_t epoch, bytes data) except -1
+    cdef int send_bytes(self, int peer, uint64_t topic, uint64_t epoch, const char* data, size_t size) except -1
     cpdef int send_copy(self, int peer, list frames) except -1
     cdef Header* start_header(self, uint64_t channel, uint64_t epoch) noexcept
     cdef int send_array(self, int peer, uint64_t channel, uint64_t epoch, ndarray array, bint copy) except -1

@@ -99,15 +99,17 @@ cdef class MpiSender(Pump):
         return self.send_object(peer, channel, epoch, value)
 
     cpdef int send_control(self, int peer, uint64_t topic, uint64_t epoch, bytes data) except -1:
+        return self.send_bytes(peer, topic, epoch, data, len(data))
+
+    cdef int send_bytes(self, int peer, uint64_t topic, uint64_t epoch, const char* data, size_t size) except -1:
         """Send bytes to the worker on another rank. They are copied, and arrive in the order of the calls.
 
         To keep this order, long ones are sent in several eager messages: a separate payload could complete after the
         next message.
         """
         cdef Header* header
-        cdef const char* memory = data
         cdef size_t room = EAGER_BYTES - sizeof(Header) - 8     # the size of the only frame follows the header
-        cdef size_t at = 0, size = len(data), part = min(size, room)
+        cdef size_t at = 0, part = min(size, room)
         while True:
             header = self.start_header(topic, epoch)
             header.kind = CONTROL
@@ -117,7 +119,7 @@ cdef class MpiSender(Pump):
             header.nbytes = part
             header.flags = (INLINE | MORE) if at + part < size else INLINE
             (<uint64_t*>(header + 1))[0] = part
-            memcpy(self.scratch + lead_bytes(header), memory + at, part)
+            memcpy(self.scratch + lead_bytes(header), data + at, part)
             self.send_scratch(peer, lead_bytes(header) + part, MESSAGE)
             at += part
             if at == size:
