@@ -40,8 +40,8 @@ SHARED = "taskgraph._native._cyutility"
 LOOPING = ("blocks",)
 """These hash and copy all memory of a snapshot, and get -O3. Other C mostly calls Python, where -O2 is as fast."""
 COLD = (
-    "_cyutility", "aligned", "exit_guard", "generator_frames", "interpreter", "lifelines", "long_values", "mapped_file",
-    "packing", "sets", "thresholds",
+    "_cyutility", "aligned", "exit_guard", "generator_frames", "inbox", "interpreter", "lifelines", "long_values",
+    "mapped_file", "packing", "sets", "thresholds",
 )  # fmt: skip
 """These run rarely, or only pass a call on. They get -O1, which compiles in half the time of -O3."""
 CORES = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else 1

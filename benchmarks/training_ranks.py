@@ -23,7 +23,8 @@ from mpi4py import MPI
 from time_slices import RankClock
 from torch.utils.data import DataLoader, DistributedSampler
 
-from taskgraph.core.engine.worker import copying, pacer
+from taskgraph._native.epochs import pacer
+from taskgraph.core.engine.worker import copying
 from taskgraph.core.watch import sampler as rank_sampler
 from taskgraph.training.gradients import Gradients
 from taskgraph.training.heap import KeptHeap

@@ -7,14 +7,15 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from types import FunctionType
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 
 from taskgraph import trace
-from taskgraph._native.channels.channel import EpochRunner, Port
+from taskgraph._native.channels.channel import EpochRunner
 from taskgraph._native.tasks.bindings import Bindings, first_changed
-from taskgraph._native.tasks.repeats import QuickContext, compose
+from taskgraph._native.tasks.repeats import QuickContext, ReplicasBase
 from taskgraph._native.tasks.task_contexts import set_context
 from taskgraph.core.definition import JobDefinition, ReplayRecorder
 from taskgraph.core.protocol.attempts import generations_before
@@ -86,7 +87,7 @@ class RestoreSource(Protocol):
         """
 
 
-class Replicas:
+class Replicas(ReplicasBase):
     """The tasks of this rank, through all generations.
 
     Parameters
@@ -116,6 +117,8 @@ class Replicas:
         The size of all calls that have been registered.
     log
         What the tasks have logged.
+    auditor
+        What looks for unprotected state; None in a loop program.
     next_audit
         The epoch after which `audit` is due.
     recorder
@@ -151,7 +154,7 @@ class Replicas:
         self.callbacks = CallbackProgress()
         self.log = RankLog(definition.config, sorts_names=definition.user_tasks is not None)
         self._with_calls: set[CommitCalls] = set()
-        self._audit = None if self._user_tasks is None else self._user_tasks.audit()
+        self.auditor = None if self._user_tasks is None else self._user_tasks.audit()
         self.next_audit: Epoch = sys.maxsize
         self._recording = recording
         self.recorder: ReplayRecorder | None = None
@@ -215,8 +218,8 @@ class Replicas:
         for task, late in self.shutdowns.late.items():
             self._all[task].calls.forget(late.calls_done)
         self._list_primaries()
-        if self._audit is not None:
-            self.next_audit = self._audit.begin(self.primaries, restore.boundary)
+        if self.auditor is not None:
+            self.next_audit = self.auditor.begin(self.primaries, restore.boundary)
         return committed_called
 
     def _to_restore(self, task: TaskId, kept: Mapping[TaskId, Replica], snapshots: RestoreSource) -> Replica:
@@ -308,8 +311,8 @@ class Replicas:
             self._runner.caller = None
             self._promote(replica, boundary, 1)
         self._list_primaries()
-        if self._audit is not None:
-            self.next_audit = self._audit.begin(self.primaries, boundary)
+        if self.auditor is not None:
+            self.next_audit = self.auditor.begin(self.primaries, boundary)
 
     def _list_primaries(self) -> None:
         self.primaries.sort(key=lambda replica: replica.id)
@@ -364,7 +367,7 @@ class Replicas:
     def _make(self, task_id: TaskId, is_primary: bool, snapshots: RestoreSource) -> Replica:
         """Build a task and run its `init`, and declare it to the snapshots."""
         build = partial(self._build, task_id, is_primary)
-        audited = build if self._audit is None else partial(self._audit.build, build)
+        audited = build if self.auditor is None else partial(self.auditor.build, build)
         with self._definition.with_driver_values():
             replica = self._attempt(task_id, audited, snapshots)
         self._runner.caller = task_id
@@ -406,9 +409,10 @@ class Replicas:
         replica.names = ProtectedNames(task_id, task, replica.state, framework.forget_given(), saved)
         return replica
 
-    def compose(self, epoch: Epoch, way: Callable[[TaskId], Port | None]) -> tuple[bool, bool]:
-        """Let every task that this rank runs compose the epoch (`taskgraph._native.tasks.repeats.compose`)."""
-        return compose(self._runner, epoch, self._tasks, self._contexts, way)
+    @property
+    def runs_bytecode(self) -> bool:
+        """Whether some task that this rank runs has its ``set_epoch`` in Python, and not in compiled code."""
+        return any(isinstance(type(task).set_epoch, FunctionType) for task in self._tasks)
 
     def check_changed_tasks(self) -> None:
         """Check each task whose `bindings` have changed: it must not need state that a failure would destroy.
@@ -433,33 +437,33 @@ class Replicas:
 
     def before_audit(self) -> None:
         """Prepare `audit`, before its epoch."""
-        assert self._audit is not None
-        self._audit.before_look()
+        assert self.auditor is not None
+        self.auditor.before_look()
 
     def audit(self, epoch: Epoch) -> None:
         """Look for unprotected state after an epoch. Raises UsageError if there is some, and the job is strict."""
-        assert self._audit is not None
-        self.next_audit = self._audit.look(epoch)
+        assert self.auditor is not None
+        self.next_audit = self.auditor.look(epoch)
 
     @property
     def why_unprotected(self) -> tuple[str, ...]:
         """What the audit has found."""
-        return () if self._audit is None else self._audit.reasons
+        return () if self.auditor is None else self.auditor.reasons
 
     @property
     def doubts(self) -> tuple[str, ...]:
         """The variables of which the audit cannot tell whether they need protection."""
-        return () if self._audit is None else self._audit.doubts
+        return () if self.auditor is None else self.auditor.doubts
 
     def note_unprotected(self, subject: str, why: str, remedy: str) -> None:
         """Report state that is not protected, like the audit. Raises UsageError if the job is strict."""
-        assert self._audit is not None
-        self._audit.add_finding(subject, why, remedy)
+        assert self.auditor is not None
+        self.auditor.add_finding(subject, why, remedy)
 
     def stop_audit(self) -> None:
         """Stop watching the tasks, since no further epoch follows in this generation."""
-        if self._audit is not None:
-            self._audit.close()
+        if self.auditor is not None:
+            self.auditor.close()
 
     def explained(self, error: BaseException) -> BaseException:
         """Return an error of user code, perhaps with advice, or one that explains why an attribute is missing."""
@@ -571,12 +575,12 @@ class Replicas:
     def exit(self, tasks: Iterable[TaskId]) -> dict[TaskId, object]:
         """Call ``exit`` of tasks, as the job is over. Return their results."""
         self.log.close()
-        if self._audit is not None:
-            self._audit.last_look()
+        if self.auditor is not None:
+            self.auditor.last_look()
         replicas = [self._all[task] for task in tasks]
         results = {one.id: self._call(one, self._definition.wrap(one.id, one.task).exit) for one in replicas}
-        if self._audit is not None:
-            self._audit.report()
+        if self.auditor is not None:
+            self.auditor.report()
         self.stop_audit()
         return results
 

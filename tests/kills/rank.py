@@ -17,8 +17,9 @@ from pathlib import Path
 from unittest.mock import patch
 
 from taskgraph import thresholds, trace
+from taskgraph._native.epochs import pacer
 from taskgraph._native.thresholds import reload
-from taskgraph.core.engine.worker import balancing, pacer, task_timer
+from taskgraph.core.engine.worker import balancing, task_timer
 from taskgraph.core.protocol import balance, faults, pacing, slowness
 from taskgraph.core.rank.probes import install
 from taskgraph.core.snapshots.slots import SlotDir

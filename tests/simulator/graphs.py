@@ -37,18 +37,21 @@ class Graphs:
         self._rank = rank
         self._before: dict[int, TaskGraph] = {}
         self._wake: Any = None
-        replicas = _Replicas(world, rank, self._before)
+        self.composed = -1
+        replicas = self._replicas = _Replicas(world, rank, self._before)
         self._composing = Composing(rank.number, rank.member, replicas, self, self, self, rank.stride)  # type: ignore[arg-type]
 
     def adopt(self, decision: Decision) -> None:
         """Enter a generation."""
         self._before.clear()
         self.sent = self.received = 0
+        self.composed = -1
         self._composing.adopt(decision)
 
     def compose(self, epoch: int) -> None:
         """Compose an epoch."""
-        self._check(self._composing.compose, epoch)
+        self._replicas.compose(epoch)
+        self.composed = epoch
 
     def receive(self, source: int, body: tuple[Topic, bytes]) -> None:
         """Process a message about composing."""
@@ -140,13 +143,10 @@ class _Replicas:
         assert decision is not None
         return [_Replica(task, self._graph(task)) for task in decision.layout.primaries_of(self._rank.number)]
 
-    def compose(self, epoch: int, way: object) -> tuple[bool, bool]:
-        """Compose an epoch. Return whether a graph changed, and whether no task composed anything."""
+    def compose(self, epoch: int) -> None:
+        """Compose an epoch."""
         self._epoch = epoch
-        graphs = {replica.id: replica.composed for replica in self.primaries}
-        changed = graphs != self._before
-        self._before.update(graphs)
-        return changed, False
+        self._before.update({replica.id: replica.composed for replica in self.primaries})
 
     def _graph(self, task: int) -> TaskGraph:
         """Return the graph that a task composes now: it sends to its neighbors, then computes with their values."""

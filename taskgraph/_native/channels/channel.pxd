@@ -20,6 +20,7 @@ cdef class Pump:
     cpdef int send_control(self, int peer, uint64_t topic, uint64_t epoch, bytes data) except -1
     cdef int send_bytes(self, int peer, uint64_t topic, uint64_t epoch, const char* data, size_t size) except -1
     cpdef int send_copy(self, int peer, list frames) except -1
+    cpdef finish_sends(self)
     cdef int leave(self) except -1
     cdef void enter(self) noexcept
 
@@ -104,6 +105,7 @@ cdef struct Mark:               # the layout is that of `taskgraph.core.system.r
 cdef class EpochRunner:
     cdef readonly int64_t number
     cdef readonly int64_t entered
+    cdef readonly int64_t composed      # `number`, once all tasks have composed that epoch; else -1
     cdef readonly Processor running
     cdef object mistake         # error that has to end the epoch, even if user code has caught it
     cdef unsigned long thread   # the one that runs the processors

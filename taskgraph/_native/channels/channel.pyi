@@ -43,6 +43,7 @@ class Pump:
     def drain(self) -> int: ...
     def send_control(self, peer: Rank, topic: int, epoch: int, data: bytes) -> int: ...
     def send_copy(self, peer: Rank, frames: list[Any]) -> int: ...
+    def finish_sends(self) -> None: ...
 
 @disjoint_base
 class InboundChannel:
@@ -115,6 +116,10 @@ class EpochRunner:
     @property
     def entered(self) -> int:
         """The epoch that `begin` was last called for, -1 before the first."""
+
+    @property
+    def composed(self) -> int:
+        """`number`, once all tasks have composed that epoch; else -1."""
 
     @property
     def caller(self) -> TaskId | None: ...

@@ -30,6 +30,8 @@ from taskgraph.ids import delay_of, plain_tag
 
 cnp.import_array()
 
+cdef dict tracing = vars(trace)
+
 # A child that user code forks inherits the runner and MPI's connections, and could send messages as if it were the
 # rank. A counter lets every `put` detect that without calling getpid.
 cdef int forks = 0          # number of forks between the first process of the program and this one
@@ -146,6 +148,10 @@ cdef class Pump:
 
     cpdef int send_copy(self, int peer, list frames) except -1:
         """Send a copy of a snapshot. Its frames, buffers of bytes, must not change until they are sent."""
+        raise NotImplementedError
+
+    cpdef finish_sends(self):
+        """Wait until all arrays that were put with ``copy=False`` are sent, and make them writable again."""
         raise NotImplementedError
 
     cdef int leave(self) except -1:
@@ -506,7 +512,7 @@ cdef class EpochRunner:
     def __init__(self, object codec, Pump transport=None):
         self.codec = codec
         self.transport = transport
-        self.number = self.entered = self.calling = -1
+        self.number = self.entered = self.composed = self.calling = -1
         self.forks = forks
         self.tasks = []
         self.inbound = {}
@@ -731,9 +737,10 @@ cdef class EpochRunner:
         there: the new graph either has this channel too, or the value is for no one.
         """
         self.number = self.entered = number
+        self.composed = -1
         self.mark.epoch = number
         self.mark.entered_ns = since_1970_ns()
-        self.hook = trace.hook
+        self.hook = tracing["hook"]
         self.thread = PyThread_get_thread_ident()
         self.running = self.mistake = None
         self.visited = self.finished = self.owed = 0
@@ -956,6 +963,7 @@ cdef class EpochRunner:
         """Drop all values and processors. Channels refuse `get` and `put` from now on. Any epoch may begin next."""
         cdef InboundChannel inbound
         self.number = -1    # the next epoch may have a lower number, and its values may arrive before `begin`
+        self.composed = -1
         for inbound in self.inbound.values():
             self.remove(inbound)
         self.inbound = {}

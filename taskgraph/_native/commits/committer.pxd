@@ -34,6 +34,7 @@ cdef class Committer:
     cdef int64_t copied         # the newest boundary whose snapshots were sent to all backups; -1: unknown
     cdef readonly int64_t saving_ns, waiting_ns
 
+    cpdef Done commit(self, uint64_t idle, uint64_t balance, int vote=*) except? _NOT_DONE
     cpdef void end(self) noexcept
     cdef Done try_to_commit(self, uint64_t idle, uint64_t balance, int vote) except? _NOT_DONE
     cdef bint save(self, int64_t boundary) except -1

@@ -88,7 +88,7 @@ cdef class Committer:
         self.backup_writers, self.copied = backup_writers, -1
         self.by_task = {writer.task: writer for writer in writers or ()}
 
-    def commit(self, uint64_t idle, uint64_t balance, int vote=LATER):
+    cpdef Done commit(self, uint64_t idle, uint64_t balance, int vote=LATER) except? _NOT_DONE:
         """Finish an epoch, and wait until all ranks have finished it, unless this rank may run ahead.
 
         Parameters
@@ -111,7 +111,7 @@ cdef class Committer:
         cdef Done done = self.try_to_commit(idle, balance, vote)
         if done != _COMMITTED:
             self.end()              # otherwise later messages would not reach the member
-        return int(done)
+        return done
 
     cpdef void end(self) noexcept:
         """Turn the fast path off until `begin`."""

@@ -84,6 +84,8 @@ cdef class FastCommit:
     cdef int64_t after(self, int64_t boundary) noexcept
     cdef void begin(self, int64_t boundary) noexcept
     cdef bint may_finish(self, uint64_t idle, uint64_t balance, int vote) noexcept
+    cdef bint follows_commit(self) noexcept
+    cdef bint awaits_backups(self) noexcept
     cdef bint is_planned(self) noexcept
     cdef bint is_due(self) noexcept
     cdef bint may_complete(self, uint64_t idle, uint64_t balance, int64_t saved) noexcept

@@ -158,7 +158,7 @@ cdef class FastCommit:
     @property
     def is_behind(self):
         """True if a backup has not acknowledged the newest snapshot yet."""
-        return self.own_safe(self.saved) < self.saved
+        return self.awaits_backups()
 
     @property
     def acked(self):
@@ -188,6 +188,13 @@ cdef class FastCommit:
         if self.called < self.safe and self.next >= self.stop_at:
             return False    # back in lockstep, the member runs the pending callbacks before it waits
         return self.missing > 0 or self.may_complete(idle, balance, self.next if self.is_due() else self.saved)
+
+    cdef bint follows_commit(self) noexcept:
+        """Return True if all epochs before the newest one of this rank are committed (`strides.may_finish`)."""
+        return self.committed >= self.begun
+
+    cdef bint awaits_backups(self) noexcept:
+        return self.own_safe(self.saved) < self.saved
 
     cdef bint is_planned(self) noexcept:
         """Return True if the boundary at the end of the epoch has a snapshot."""

@@ -3,6 +3,8 @@ from typing import Any, final
 
 from numpy.typing import NDArray
 
+__pyx_capi__: dict[str, object]
+
 @final
 class Bindings:
     links: list[tuple[Any, Any, Any]] | None

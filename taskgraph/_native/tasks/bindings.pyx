@@ -60,7 +60,7 @@ cdef class Bindings:
         return True
 
 
-def first_changed(list tasks not None, Py_ssize_t start=0):
+cpdef Py_ssize_t first_changed(list tasks, Py_ssize_t start=0) except -2:
     """Return the index of the first `Bindings`, from `start` on, with a changed reference, or -1. Skip None."""
     cdef Py_ssize_t i
     cdef Bindings bindings

@@ -5,13 +5,25 @@ This case is handled in compiled code. All other cases are left to `core.tasks.c
 
 from collections.abc import Callable
 
-from taskgraph._native.channels.channel import EpochRunner, Port
+from typing_extensions import disjoint_base
+
+from taskgraph._native.channels.channel import Port
+from taskgraph._native.tasks.bindings import Bindings
 from taskgraph.core.tasks.context import Context
 from taskgraph.core.tasks.task import Task
 from taskgraph.ids import Epoch, TaskId
 
 class QuickContext(Context): ...
 
-def compose(
-    runner: EpochRunner, epoch: Epoch, tasks: list[Task], contexts: list[Context], way: Callable[[TaskId], Port | None]
-) -> tuple[bool, bool]: ...
+@disjoint_base
+class ReplicasBase:
+    _tasks: list[Task]
+    _contexts: list[Context]
+    bindings: list[Bindings | None]
+    has_calls: bool
+    has_delays: bool
+    call_bytes: int
+    unbuilt_bytes: int
+    next_audit: Epoch
+
+    def compose(self, epoch: Epoch, way: Callable[[TaskId], Port | None]) -> None: ...

@@ -318,43 +318,41 @@ class QuickContext(_Repeats, Context):
     """The `Context` that tasks get. It requires the channels and processors of `taskgraph._native.channels.channel`."""
 
 
-def compose(EpochRunner runner not None, epoch, list tasks not None, list contexts not None, way):
-    """Let the tasks of a rank compose an epoch, and connect the graphs that changed.
+cdef class ReplicasBase:
+    """The base class of `taskgraph.core.replicas.Replicas`, which describes the attributes. Each epoch reads them."""
 
-    With many tasks, they also begin to run, block by block. Otherwise each task would leave the cache between the two.
-    The last block, the only one of a rank with few tasks, is left to `EpochRunner.run`: so a task that is the last of
-    its rank runs when all of them have composed.
+    def compose(self, epoch, way):
+        """Let the tasks compose an epoch outside of the loop over epochs, as a replay does."""
+        self.compose_tasks(self._runner, epoch, way)
 
-    Parameters
-    ----------
-    tasks, contexts
-        The tasks, and the `QuickContext` of each.
-    way
-        See `EpochRunner.connect`.
+    cdef (bint, bint) compose_tasks(self, EpochRunner runner, epoch, way) except *:
+        """Let the tasks of a rank compose an epoch, and connect the graphs that changed (`EpochRunner.connect`).
 
-    Returns
-    -------
-    tuple of bool
-        Whether a graph changed, and whether no task composed anything.
-    """
-    cdef _Repeats context
-    cdef Py_ssize_t at
-    cdef bint changed = False, idle = True
-    for at in range(len(tasks)):
-        if at and at % COMPOSED_TASKS == 0:
-            took("tasks composed in batches")
-            runner.set_caller(-1)
-            runner.run_until(at)
-        context = contexts[at]
-        runner.set_caller(context._task)        # it remains set if the task raises an error
-        context.start(epoch)
-        tasks[at].set_epoch(context, epoch)
-        if context.stop():
-            runner.connect(at, context._processors, way)
-            changed = True
-        idle = idle and not context._processors
-    runner.set_caller(-1)
-    return changed, idle
+        With many tasks, they also begin to run, block by block. Otherwise each task would leave the cache between the
+        two. The last block, the only one of a rank with few tasks, is left to `EpochRunner.run`: so a task that is the
+        last of its rank runs when all of them have composed.
+
+        Returns whether a graph changed, and whether no task composed anything.
+        """
+        cdef _Repeats context
+        cdef Py_ssize_t at
+        cdef list tasks = self._tasks, contexts = self._contexts
+        cdef bint changed = False, idle = True
+        for at in range(len(tasks)):
+            if at and at % COMPOSED_TASKS == 0:
+                took("tasks composed in batches")
+                runner.set_caller(-1)
+                runner.run_until(at)
+            context = contexts[at]
+            runner.set_caller(context._task)        # it remains set if the task raises an error
+            context.start(epoch)
+            tasks[at].set_epoch(context, epoch)
+            if context.stop():
+                runner.connect(at, context._processors, way)
+                changed = True
+            idle = idle and not context._processors
+        runner.set_caller(-1)
+        return changed, idle
 
 
 cdef dict groups = {}       # by the id of a list or tuple: its items, the number of tasks, and its group

@@ -305,7 +305,7 @@ cdef class MpiTransport(MpiReceiver):
         self.epoch.mark.working = working
         return 0
 
-    def finish_sends(self):
+    cpdef finish_sends(self):
         """Wait until all arrays that were put with ``copy=False`` are sent, and make them writable again.
 
         Messages are received during the wait.

@@ -15,7 +15,7 @@ import logging
 from collections.abc import Callable
 from typing import NamedTuple
 
-from taskgraph.core.checkpoints.gate import Gate
+from taskgraph._native.epochs.gate import Gate
 from taskgraph.core.etcd.coordinator import Coordinator
 from taskgraph.core.protocol import etcd_keys
 from taskgraph.core.protocol.checkpoints import Name, few

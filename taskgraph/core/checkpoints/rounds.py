@@ -40,10 +40,10 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from taskgraph import trace
+from taskgraph._native.epochs.gate import Gate
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.arrivals import Arrivals, pause_s
 from taskgraph.core.checkpoints.catalog import CheckpointCatalog
-from taskgraph.core.checkpoints.gate import Gate
 from taskgraph.core.checkpoints.loan import Loan
 from taskgraph.core.checkpoints.root_stop import RootStop
 from taskgraph.core.checkpoints.schedule import LIMIT_S, POLL_S, AdvanceNotice, CheckpointSchedule

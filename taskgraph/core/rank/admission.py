@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 
-from taskgraph.core.checkpoints.gate import Gate
+from taskgraph._native.epochs.gate import Gate
 from taskgraph.core.protocol import etcd_keys
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.ending import Ending
@@ -36,9 +36,13 @@ class Admission:
         self._held_until = 0.0
         self._paused: Generation | None = None
 
+    def resumed(self, decision: Decision) -> None:
+        """Note that the rank has restored its tasks in a generation. The timeline wants to hear of its first epochs."""
+        self.decision, self.gate.is_guarded = decision, True
+
     def hold(self, seconds: float) -> None:
         """Keep new epochs from beginning for `seconds`. The rank still responds to messages, stops and failures."""
-        self._held_until = time.monotonic() + seconds
+        self._held_until, self.gate.is_guarded = time.monotonic() + seconds, True
 
     def begins(self, epoch: Epoch, committed: Epoch) -> bool:
         """See `Control.begins`."""
@@ -47,6 +51,7 @@ class Admission:
         if is_open and not (self._held_until and self._is_held()):
             if self._timeline.is_behind:
                 self._timeline.epoch(epoch, time.time())
+            self.gate.is_guarded = self._timeline.is_behind
             return True
 
         listener, generation = self._background.listener, self.decision.generation

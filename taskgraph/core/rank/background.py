@@ -17,7 +17,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from taskgraph.core.checkpoints.gate import Gate
+from taskgraph._native.epochs.gate import Gate
 from taskgraph.core.engine.host.roster import leave
 from taskgraph.core.engine.host.stacks import StacksOnRequest, stacks_on_demand
 from taskgraph.core.engine.keeper.guard import KeeperGuard

@@ -72,13 +72,12 @@ class RankControl(Control):
         self._on_resumed = on_resumed
         self._interrupted_at: JobPosition | None = None
         self._asked_move_in: Generation | None = None
-        self.discards_epoch = False
+        self.discards_epoch, self.gate = False, admission.gate
 
-        # These methods are called in every epoch. Binding them directly saves the cost of a forwarding call.
+        # These methods may be called in every step. Binding them directly saves the cost of a forwarding call.
         self.begins = admission.begins  # type: ignore[method-assign]
         self.needs_boundary = admission.needs_boundary  # type: ignore[method-assign]
         self.unwritten_checkpoint = background.unwritten_checkpoint  # type: ignore[method-assign]
-        self.wants_snapshot = admission.gate.wants  # type: ignore[method-assign]
 
     @property
     def _reports_to_user(self) -> bool:
@@ -120,7 +119,7 @@ class RankControl(Control):
 
     def resumed(self, decision: Decision) -> None:
         """Record that this rank has restored its state. One rank prints what was lost and where the job resumes."""
-        self._admission.decision = decision
+        self._admission.resumed(decision)
         self._background.adopted(decision)
         self._on_resumed(decision)
         if not decision.is_first:

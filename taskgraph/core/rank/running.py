@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 
 from taskgraph import trace
 from taskgraph._native.channels.channel import EpochRunner
+from taskgraph._native.epochs.gate import Gate
 from taskgraph.core.checkpoints.catalog import CheckpointCatalog
-from taskgraph.core.checkpoints.gate import Gate
 from taskgraph.core.definition import JobDefinition
 from taskgraph.core.engine.host_snapshots import HostSnapshots
 from taskgraph.core.engine.site import ROOT

@@ -17,13 +17,13 @@ from contextlib import contextmanager
 import numpy as np
 
 from taskgraph._native.memory.aligned import call_with_zeros
+from taskgraph._native.tasks.task_contexts import set_context
 from taskgraph.core.definition import Board, JobDefinition, UserCode
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.system.file_use import FILE_USE
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.tasks.framework import Framework
-from taskgraph._native.tasks.task_contexts import set_context
 from taskgraph.core.tasks.processor import refuse_if_suspending
 from taskgraph.core.tasks.task import Task
 from taskgraph.graph.audit.carried import CarriedValues, LossCause, Question

@@ -11,11 +11,11 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from taskgraph._native.epochs.gate import Gate
 from taskgraph.config import Config
 from taskgraph.core.checkpoints import writer
 from taskgraph.core.checkpoints.candidates import candidates
 from taskgraph.core.checkpoints.catalog import CheckpointCatalog, ResumePoint
-from taskgraph.core.checkpoints.gate import Gate
 from taskgraph.core.checkpoints.rounds import CheckpointRounds
 from taskgraph.core.checkpoints.schedule import FIRST_S
 from taskgraph.core.checkpoints.store import CheckpointStore

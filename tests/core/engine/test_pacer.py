@@ -7,20 +7,22 @@ from types import SimpleNamespace
 
 import pytest
 
+from taskgraph._native.epochs import pacer
+from taskgraph._native.tasks.repeats import ReplicasBase
 from taskgraph.config import Config
-from taskgraph.core.engine.worker import pacer
+from taskgraph.core.engine.worker.job_warnings import report_pace
 from taskgraph.core.protocol.snapshot_plan import SnapshotPlan, Vote
 from taskgraph.thresholds import CALLS_BYTES, SMALL_BYTES, SMALL_TASKS
 
 LARGE = SMALL_BYTES + 1
 
 
-class Replicas(list):
-    call_bytes, unbuilt_bytes, has_delays = 0, 0, False
+class Replicas(ReplicasBase):
+    def __init__(self, replicas):
+        self.all, self.primaries = replicas, [replica for replica in replicas if replica.context is not None]
 
-    @property
-    def primaries(self):
-        return [replica for replica in self if replica.context is not None]
+    def __iter__(self):
+        return iter(self.all)
 
 
 @pytest.fixture
@@ -52,23 +54,17 @@ def run(monkeypatch):
             Replicas([*primaries, SimpleNamespace(nbytes=backed_up, context=None)]),
             SimpleNamespace(has_backups=False, decision=decision),
         )
-        voter = pacer.Pacer(
-            Config(name="paced", num_tasks=tasks, **options),
-            member,
-            replicas,
-            lambda: spent_s,
-            wanted.__contains__,
-            warn=warn,
-        )
+        config = Config(name="paced", num_tasks=tasks, **options)
+        voter = pacer.Pacer(config, member, replicas, lambda: spent_s, warn, report_pace)
         voter.adopted()
         plan, snapshots = SnapshotPlan(None).resumed(-1, 0), {}
         for epoch in range(epochs):
             now += epoch_s(epoch) if callable(epoch_s) else epoch_s
             replicas.call_bytes += calls(epoch)
-            member.saves_next = plan.is_due(epoch + 1)
-            vote = max(others, voter.vote(epoch + 2))
+            saves = plan.is_due(epoch + 1)
+            vote = max(others, voter.vote(epoch + 2, saves, epoch + 2 in wanted))
             plan = plan.after(epoch + 2, vote)
-            if member.saves_next or vote == Vote.OVERDUE:
+            if saves or vote == Vote.OVERDUE:
                 now, spent_s, snapshots[epoch + 1] = now + cost_s, spent_s + cost_s, now + cost_s
         return snapshots
 

@@ -49,6 +49,8 @@ class Balancing:
     ----------
     due
         The epoch after which `after_epoch` has to be called.
+    moves_after
+        The root asks for its move once a later boundary than this one is safe. None: it has asked, or has no move.
     """
 
     def __init__(
@@ -77,17 +79,16 @@ class Balancing:
         self._said: set[object] = set()
         self._move: Rebalance | None = None
         """The move that the root has planned, until it is made."""
-        self._after: Epoch | None = None
-        """The root asks for it once a later boundary than this one is safe. None: it has asked, or has no move."""
+        self.moves_after: Epoch | None = None
 
     def adopt(self, decision: Decision) -> None:
         """Enter a generation. Reports of its children may arrive from now on."""
         self._decision, self._place = decision, tree_place(decision.live, self._rank)
-        self._reports, self._judge, self._after, self.due = {}, None, None, NEVER
+        self._reports, self._judge, self.moves_after, self.due = {}, None, None, NEVER
         primaries = decision.layout.primaries
         self._lacks_room = bool(decision.warning)
         if self._move is not None and decision.is_move and not self._lacks_room and self._move.primaries != primaries:
-            self._after = decision.boundary  # this decision has only added backups
+            self.moves_after = decision.boundary  # this decision has only added backups
         else:
             self._move = None
 
@@ -121,7 +122,7 @@ class Balancing:
 
     def wants_snapshot(self, boundary: Epoch) -> bool:
         """Return True if a move needs a snapshot of a boundary: else it would repeat the epochs since the last one."""
-        return self._after is not None and self._member.plan.newest(boundary - 1) <= self._after
+        return self.moves_after is not None and self._member.plan.newest(boundary - 1) <= self.moves_after
 
     def after_epoch(self, epoch: Epoch) -> None:
         """Report at the end of a window, and ask for a move that is ready."""
@@ -134,10 +135,10 @@ class Balancing:
             waiting = (self._reported[0] - before_s) / (now - then) if self._replicas.primaries else math.inf
             is_protected = not self._replicas.why_unprotected
             self._add(self._rank, balance.Report(list(seconds), list(seconds.values()), is_protected, setup_s, waiting))
-        if self._move is not None and self._after is not None and self._member.safe > self._after:
-            self._after = None
+        if self._move is not None and self.moves_after is not None and self._member.safe > self.moves_after:
+            self.moves_after = None
             self._control.ask_move(self._decision.generation, self._move)
-        self.due = timer.due if self._after is None else epoch + 1
+        self.due = timer.due if self.moves_after is None else epoch + 1
 
     def receive(self, source: Rank, data: bytes) -> None:
         """Handle the report of a child."""
@@ -153,8 +154,8 @@ class Balancing:
             self._transport.send_control(self._place.parent, Topic.TIMES, 0, report.encode())
             return
         self._name_lookahead(report)
-        if not report.is_protected and self._after is not None:  # found while a move was being prepared
-            self._move, self._after = None, None
+        if not report.is_protected and self.moves_after is not None:  # found while a move was being prepared
+            self._move, self.moves_after = None, None
         elif self._judge is not None:
             self._weigh(self._judge, report)
 
@@ -232,7 +233,7 @@ class Balancing:
                 weights = coarse(imbalance.work, len(decision.live))
                 self._uneven_moves += 1
             self._move = Rebalance(imbalance.primaries, weights, why)
-            self._judge, self._after, self.due = None, boundary, min(self.due, boundary)
+            self._judge, self.moves_after, self.due = None, boundary, min(self.due, boundary)
         elif imbalance.saved_s * imbalance.epochs_left >= _WORTH_A_WORD_S:
             is_in_blocks = decision.is_first and not decision.weights and trigger is Trigger.UNEVEN_WORK
             remedy = "pass balance=True to the Job" + (", or weights=" if is_in_blocks else "")

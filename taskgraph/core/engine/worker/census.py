@@ -13,9 +13,9 @@ import json
 import logging
 from collections.abc import Mapping, Sequence
 
+from taskgraph._native.epochs.pacer import saves_each_epoch
 from taskgraph.config import Config
 from taskgraph.core.engine.worker.control import Control
-from taskgraph.core.engine.worker.pacer import saves_each_epoch
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.memory import Footprint, Level, RankSizes, Room, TaskSize, choose
 from taskgraph.core.protocol.messages import Topic

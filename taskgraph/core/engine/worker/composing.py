@@ -1,4 +1,4 @@
-"""The graph of an epoch on one rank: compose it, and connect its channels.
+"""The graph of an epoch on one rank: connect its channels, and find out what is wrong with it.
 
 Nothing is sent about a graph while the job makes progress. The commit shows whether the graph of a finished epoch is
 valid (`core.protocol.commit`). A wrong graph may also block, and so may a valid one if a bug loses a value. The root
@@ -119,7 +119,7 @@ class Routes:
 
 
 class Composing:
-    """Composes the epochs of one rank.
+    """Connects and checks the graphs of one rank.
 
     Parameters
     ----------
@@ -130,6 +130,8 @@ class Composing:
     ----------
     way
         Returns the port to a task in the layout of the generation (`Routes.to`).
+    checks_until
+        In a single process, the last epoch that needs `check_alone` even if no graph changes.
     """
 
     def __init__(
@@ -147,7 +149,6 @@ class Composing:
         self._replicas = replicas
         self._runner = runner
         self._transport = transport
-        self._composed: Epoch = -1
         self._valid: set[int] = set()  # in one process: the fingerprints of the graphs that were checked
 
     def adopt(self, decision: Decision) -> None:
@@ -158,7 +159,7 @@ class Composing:
         self._last_activity: Activity | None = None
         self._subject, self._questions = Subject.ACTIVITY, 0
         self._idle_at, self._idle_calls = -1, 0
-        self._composed = self._changed = self._mismatched = -1
+        self.checks_until = self._mismatched = -1
 
         # While a replay is recorded, a task that has raised leaves the others waiting on purpose, until a deadline.
         is_watched = self._parent is None and self._delays is not None and decision.recording is None
@@ -166,23 +167,16 @@ class Composing:
             self._transport.on_idle = self._waited if is_watched else None
         self.way = Routes(self._rank, decision.layout, self._transport).to
 
-    def compose(self, epoch: Epoch) -> bool:
-        """Let every task compose the epoch, and connect what changed. Return True if no task composed anything.
-
-        If the rank has many tasks, some of them run already.
-        """
-        self._composed = -1  # a task that runs already may wait, and a question may arrive meanwhile
-        changed, idle = self._replicas.compose(epoch, self.way)
-        delays = self._delays
-        if delays is not None and delays.longest:
-            delays.composed(epoch)
-        self._composed = epoch
-        if self._transport is None:
-            if changed:  # the other end of a channel with a delay may miss this change only so much later
-                self._changed = max(self._changed, epoch + (0 if delays is None else delays.longest))
-            if epoch <= self._changed:
-                self._check_alone(epoch)
-        return idle
+    def check_alone(self, epoch: Epoch, is_changed: bool) -> None:
+        """Check a new graph before it runs, since a single process cannot wait."""
+        delay = 0 if self._delays is None else self._delays.longest
+        if is_changed:  # the other end of a channel with a delay may miss this change only so much later
+            self.checks_until = max(self.checks_until, epoch + delay)
+        if delay or self._runner.fingerprint not in self._valid:
+            check(self._graphs(), epoch)
+            if len(self._valid) >= _REMEMBERED:
+                self._valid.clear()
+            self._valid.add(self._runner.fingerprint)
 
     def explain_mismatch(self, epoch: Epoch) -> None:
         """Find, at the root, the channel of a finished epoch that has one end only. Raises GraphError, now or later."""
@@ -199,18 +193,10 @@ class Composing:
         else:
             self._add(source, *pickle.loads(data))
 
-    def _check_alone(self, epoch: Epoch) -> None:
-        """Check a new graph before it runs, since a single process cannot wait."""
-        if self._runner.fingerprint not in self._valid or (self._delays is not None and self._delays.longest):
-            check(self._graphs(), epoch)
-            if len(self._valid) >= _REMEMBERED:
-                self._valid.clear()
-            self._valid.add(self._runner.fingerprint)
-
     def _graphs(self) -> dict[TaskId, TaskGraph]:
         primaries = self._replicas.primaries
         graphs = {replica.id: replica.context.graph() for replica in primaries if replica.context is not None}
-        return graphs if self._delays is None else self._delays.as_checked(graphs, self._composed)
+        return graphs if self._delays is None else self._delays.as_checked(graphs, self._runner.composed)
 
     # ---- the questions of the root, and the answers ----
 
@@ -242,7 +228,7 @@ class Composing:
         for child in self._children:
             self._send(child, Topic.ASK, question)
         if question.subject is Subject.GRAPHS:
-            is_composed = self._composed == question.epoch
+            is_composed = self._runner.composed == question.epoch
             waits = [MissingValue(*wait) for wait in self._runner.waits()] if is_composed else []
             self._add(self._rank, question, Graphs(self._graphs() if is_composed else {}, waits, is_composed))
             return

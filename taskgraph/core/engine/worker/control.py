@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from taskgraph._native.epochs.gate import Gate
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.ending import Ending, JobEnded
 from taskgraph.core.protocol.history import History
@@ -27,9 +28,13 @@ class Control:
     ----------
     discards_epoch
         Whether the current epoch must not be committed, because a signal may have damaged it. The job is stopping.
+    gate
+        Says which boundaries a stop or a checkpoint needs. While it is not guarded, `begins` is asked only if the gate
+        holds an epoch back. None: `begins` is asked in each epoch.
     """
 
     discards_epoch = False
+    gate: Gate | None = None
 
     def next_decision(self, after: Generation, serve: Callable[[], bool]) -> tuple[Decision, History]:
         """Wait for the decision of a generation above `after`. Call `serve` repeatedly during the wait.
@@ -89,10 +94,6 @@ class Control:
 
     def needs_boundary(self) -> bool:
         """Return True if the next boundary shall come soon, for a checkpoint or the end of the job."""
-        return False
-
-    def wants_snapshot(self, boundary: Epoch) -> bool:
-        """Return True if a stop or a checkpoint needs a snapshot of a boundary. Asked in each epoch of a paced job."""
         return False
 
     def unwritten_checkpoint(self) -> Epoch | None:

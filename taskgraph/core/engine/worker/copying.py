@@ -8,8 +8,9 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from taskgraph import thresholds, trace
+from taskgraph._native.epochs.inbox import Inbox
+from taskgraph._native.epochs.pacer import SnapshotClock
 from taskgraph._native.snapshots.bundles import bundled, unbundled
-from taskgraph.core.engine.worker.inbox import Inbox
 from taskgraph.core.engine.worker.rank_messenger import RankMessenger
 from taskgraph.core.engine.worker.shared_copies import SharedCopies
 from taskgraph.core.protocol import messages as do
@@ -65,7 +66,7 @@ class Copying:
         self._awaits_copies = False
         """Whether the copies in `outbox` have to arrive before this rank reports its epoch."""
         self._arrived: ArrivedCopy | None = None
-        self._saving_s = 0.0
+        self.clock = SnapshotClock(self.committer, transport)
         inbox.release_copies = self._release_copies
 
     def adopt(self) -> None:
@@ -77,12 +78,6 @@ class Copying:
         """Drop the copies that have not left, as the generation is over."""
         self.outbox.clear()
         self._awaits_copies = False
-
-    def spent_s(self) -> float:
-        """Return how long this rank has spent on snapshots: its own, their copies, and the copies of others."""
-        writing_ns = 0 if self.committer is None else self.committer.saving_ns
-        storing_ns = 0 if self._transport is None else self._transport.copying_ns
-        return self._saving_s + (writing_ns + storing_ns) / 1e9
 
     # ---- as a primary ----
 
@@ -108,7 +103,7 @@ class Copying:
         table, saves = self._replicas.replicated, not isinstance(self._snapshots, NoSnapshots)
         saves = saves and self._member.plan.slots != ON_DISK
         digests = {one: table.digests(one) if saves else table[one].digests() for one in action.objects}
-        self._saving_s += time.monotonic() - began
+        self.clock.worker_s += time.monotonic() - began
         return self._member.digested(digests)
 
     @counts_as("saving")
@@ -116,7 +111,7 @@ class Copying:
         """Write the snapshots of a boundary."""
         began = time.monotonic()
         self._snapshots.take(action, self._replicas)
-        self._saving_s += time.monotonic() - began
+        self.clock.worker_s += time.monotonic() - began
 
         # With `tg.run`, the progress thread cannot move copies during the steps, because the program's libraries may
         # call MPI at the same time. So they are sent now, while all ranks wait for the commit. No value then has to
@@ -128,9 +123,9 @@ class Copying:
     @counts_as("saving")
     def send_copies(self, boundary: Epoch) -> None:
         """Send the snapshots that compiled code has taken at a boundary to the backups."""
-        saving_s = self._saving_s
+        saving_s = self.clock.worker_s
         self._inbox.execute(self._member.copies(boundary))
-        self._saving_s = saving_s  # compiled code counts this time
+        self.clock.worker_s = saving_s  # compiled code counts this time
 
     @counts_as("saving")
     def replicate(self, action: do.Replicate) -> None:
@@ -142,7 +137,7 @@ class Copying:
             if self._member.plan.slots == FEW_SLOTS and sum(map(len, copy.blocks)) > thresholds.LONG_COPY_BYTES:
                 copy = self._send_blocks(action.to, copy)
             self.outbox.setdefault(action.to, []).append(copy.frames())
-        self._saving_s += time.monotonic() - began
+        self.clock.worker_s += time.monotonic() - began
 
     def _send_blocks(self, backup: Rank, copy: OutgoingCopy) -> OutgoingCopy:
         """Send the first two parts of a long copy (`taskgraph.core.snapshots.long_copies`), and return the last."""
@@ -168,7 +163,7 @@ class Copying:
                 trace.reached("replicate.sent")
         if awaits:
             self._transport.finish_copies()
-        self._saving_s += time.monotonic() - began
+        self.clock.worker_s += time.monotonic() - began
 
     def send_pieces(self, backup: Rank, request: bytes) -> RankActions:
         """Send the pieces of shared state that a backup has asked for."""
@@ -257,7 +252,7 @@ class Copying:
         arrived.discard()
         self._replicas.note_copy(action.snapshot.task, sum(arrived.head.lengths))
         if not (self._inbox.is_computing or self._inbox.is_committing):  # else the transport counts this time
-            self._saving_s += time.monotonic() - began
+            self.clock.worker_s += time.monotonic() - began
         if refusal is None:
             trace.reached("replicate.stored")
             self._inbox.execute(self._member.stored(action.source, action.snapshot))

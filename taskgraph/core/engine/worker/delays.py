@@ -111,7 +111,7 @@ class Delays:
             self.replicas[task].in_flight.expire(epoch)
             correction -= key
         self._instances.pop(epoch, None)
-        return correction
+        return correction % 2**64
 
     def as_checked(self, graphs: dict[TaskId, TaskGraph], epoch: Epoch) -> dict[TaskId, TaskGraph]:
         """Return the graphs of an epoch with those ends that have to match in it."""

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from taskgraph import thresholds, trace
+from taskgraph._native.epochs.pacer import saves_each_epoch
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.blocks import Memory
 from taskgraph.core.checkpoints.loan import LentTask, borrowed
 from taskgraph.core.engine.worker.control import Control
-from taskgraph.core.engine.worker.pacer import saves_each_epoch
 from taskgraph.core.protocol import messages as do
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.inventory import NO_END

@@ -31,8 +31,8 @@ class LongStrides:
 
     Attributes
     ----------
-    due
-        `took_long` has to be called after an epoch that ends later than this, by the monotonic clock.
+    first_look_s
+        `took_long` has to be called after the first epoch that ends so long after the beginning of its stride.
     """
 
     def __init__(
@@ -46,22 +46,23 @@ class LongStrides:
         self._rank, self._transport, self._control, self._warn = rank, transport, control, warn
         self._limit_s = config.max_lost_s or math.inf
         self._longest_s = self._limit_s / (2 if config.backups else 1) / _STRIDES_PER_SNAPSHOT
-        self._first_look_s = min(self._longest_s, _BEAT_S)
-        self.due = self._beaten_at = -math.inf
+        self.first_look_s = min(self._longest_s, _BEAT_S)
+        self._beaten_at = -math.inf
 
     def adopt(self, decision: Decision) -> None:
         """Enter a generation."""
         place = tree_place(decision.live, self._rank)
-        self._decision, self._has_asked = decision, False
+        self._decision, self._has_asked, self._start = decision, False, -1
         self._neighbors = place.neighbors
 
-    def begin(self, epoch: Epoch) -> None:
-        """Begin a stride."""
-        self._since_s, self._since, self._fitted = monotonic(), epoch, 0
-        self.due = self._since_s + self._first_look_s
+    def took_long(self, start: Epoch, began_s: float, boundary: Epoch) -> float:
+        """Tell the other ranks that this one has reached a boundary, and shorten the strides if they are too long.
 
-    def took_long(self, boundary: Epoch) -> None:
-        """Tell the other ranks that this one has reached a boundary, and shorten the strides if they are too long."""
+        The stride has begun with the epoch `start`, at the time `began_s` of the monotonic clock. Returns the time
+        after which the next call in this stride is due.
+        """
+        if start != self._start:
+            self._start, self._since_s, self._since, self._fitted = start, began_s, start, 0
         now = monotonic()
         self.beat(None)
         if now - self._since_s >= self._longest_s:
@@ -69,7 +70,7 @@ class LongStrides:
             if self._fitted:  # the first time may have been a single slow epoch
                 self._shorten(max(fitted, self._fitted) - 1)
             self._since_s, self._since, self._fitted = now, boundary, fitted
-        self.due = min(now + _BEAT_S, self._since_s + self._longest_s)
+        return min(now + _BEAT_S, self._since_s + self._longest_s)
 
     def beat(self, source: Rank | None) -> None:
         """Note that some rank has made progress, and pass that on to all neighbors but the one that has told of it."""

@@ -29,9 +29,10 @@ class Lookahead:
     Attributes
     ----------
     reached
-        The boundary that the tasks of this rank have reached. The worker sets it after each epoch.
+        The boundary that the tasks of this rank have reached. The loop sets it after each epoch.
     needs_each_epoch
-        Whether the worker has to call `before_epoch` and `after_epoch` although no task has asked for the end.
+        Whether the loop has to call `before_epoch` and `after_epoch` although no task has asked for the end. If not,
+        `may_finish` is true.
     """
 
     def __init__(

@@ -1,7 +1,7 @@
 """The loop of a rank's main thread: it executes the actions that `taskgraph.core.protocol.member` returns.
 
 Before each action the worker checks the floor of its host: if its generation is over, it drops the remaining actions
-and waits for the next decision. `epochs` runs the epochs, `copying` deals with snapshots, and `inbox` decides when a
+and waits for the next decision. `epochs` runs the epochs, `copying` deals with snapshots, and `Inbox` decides when a
 message is handled.
 """
 
@@ -17,6 +17,7 @@ from taskgraph import trace
 from taskgraph._native.channels.channel import EpochRunner
 from taskgraph._native.channels.graph_runner import GraphRunner
 from taskgraph._native.commits.fast_commit import FastCommit
+from taskgraph._native.epochs.inbox import Inbox
 from taskgraph._native.state.interpreter import stack_of
 from taskgraph.core.definition import JobDefinition
 from taskgraph.core.engine.worker import census
@@ -27,7 +28,6 @@ from taskgraph.core.engine.worker.copying import Copying
 from taskgraph.core.engine.worker.delays import Delays
 from taskgraph.core.engine.worker.disk_snapshots import DiskSnapshots
 from taskgraph.core.engine.worker.epochs import Epochs
-from taskgraph.core.engine.worker.inbox import Inbox
 from taskgraph.core.engine.worker.job_warnings import JobWarnings
 from taskgraph.core.engine.worker.rank_messenger import RankMessenger
 from taskgraph.core.engine.worker.results import ResultExchange
@@ -516,7 +516,7 @@ class Worker:
             self._replicas.forget_calls(task, calls_done)
         if self._delays is not None:
             self._delays.restored()
-        self._epochs.restored(time.monotonic() - began, disk)
+        self._epochs.restored(time.monotonic() - began, disk, self._census.level.slots)
         self._control.resumed(self._decision)
         if not self._decision.is_first:
             trace.reached("recovery.restored", self._decision)

@@ -5,19 +5,13 @@ an action that sends or waits. It is then queued, so that nothing changes betwee
 is a message handled at once, inside the wait for values.
 """
 
-from __future__ import annotations
+cimport cython
 
 from collections import deque
-from collections.abc import Callable
-from typing import Any
-
-from taskgraph.core.protocol.messages import RankActions
-
-Event = Callable[..., RankActions]
-"""Reports a message to the member, and returns the actions that follow from it."""
 
 
-class Inbox:
+@cython.final
+cdef class Inbox:
     """The inbox of one rank.
 
     Attributes
@@ -25,7 +19,8 @@ class Inbox:
     execute
         Executes actions.
     queue
-        The events that wait, each with its arguments.
+        The events that wait, each with its arguments. An event reports a message to the member, and returns the
+        actions that follow from it.
     release_copies
         Queues the copies of snapshots that were put aside and may now be stored. Returns True if anything is queued.
     is_computing
@@ -34,26 +29,22 @@ class Inbox:
         Whether compiled code waits for a commit. A copy that only needs storing is then stored on arrival.
     """
 
-    release_copies: Callable[[], bool]
+    def __init__(self, execute):
+        self.execute, self.queue = execute, deque()
 
-    def __init__(self, execute: Callable[[RankActions], RankActions]) -> None:
-        self.execute = execute
-        self.queue: deque[tuple[Event, tuple[Any, ...]]] = deque()
-        self.is_computing = self.is_committing = False
-
-    def handle(self, event: Event, *details: Any) -> None:
+    def handle(self, event, *details):
         """Handle a message at once during an epoch; else queue it."""
         if self.is_computing:
             self.execute(event(*details))
         else:
             self.queue.append((event, details))
 
-    def handle_all(self) -> None:
+    def handle_all(self):
         """Handle all queued messages, and the copies that need not wait any more."""
         while self.queue or self.release_copies():
             self.execute(self.next())
 
-    def next(self) -> RankActions:
+    def next(self):
         """Report the oldest queued message to the member. Return the actions that follow from it."""
         event, details = self.queue.popleft()
         return event(*details)
