@@ -43,18 +43,23 @@ PROGRAMS = {"mpi4py": [PLAIN], "graph": [GRAPH, "0"], "lookahead": [GRAPH, "16"]
 SIDES = list(PROGRAMS)
 
 
-def measure(transport, side, patterns):
-    """Return the seconds of a step and its result, by pattern."""
+def output_of(transport, program):
+    """Run a program on two simulated hosts, and return the JSON of its last line."""
     flags, variables = TRANSPORTS[transport]
-    command = ["mpirun", *flags, "-n", "2", sys.executable, *PROGRAMS[side], *patterns]
+    command = ["mpirun", *flags, "-n", "2", *program]
     env = os.environ | variables | {"TASKGRAPH_RANKS_PER_HOST": "1", "OMP_NUM_THREADS": "1"}
     prefix = OWN_NETWORK if flags is UCX else []
     done = subprocess.run(
         [*prefix, *command], env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=900
     )
     if done.returncode:
-        sys.exit(f"{side} has failed over {transport}:\n{done.stderr}")
+        sys.exit(f"{' '.join(program)} has failed over {transport}:\n{done.stderr}")
     return json.loads(done.stdout.splitlines()[-1])
+
+
+def measure(transport, side, patterns):
+    """Return the seconds of a step and its result, by pattern."""
+    return output_of(transport, [sys.executable, *PROGRAMS[side], *patterns])
 
 
 def compare(transport, patterns, num_rounds):
