@@ -1,4 +1,4 @@
-"""What a step costs between two hosts, counted from outside: MPI messages, and copies of long arrays."""
+"""What a step costs between two hosts, counted from outside: MPI messages, copies of long arrays, Python calls."""
 
 import json
 import subprocess
@@ -31,6 +31,13 @@ def test_a_step_sends_few_messages_and_copies_a_long_array_at_most_once(mpirun, 
         "4 MiB in a dict": [COMMIT + 2 + 4, 4 * MIB],
         "a sum of 4 MiB": [COMMIT + 1 + 4, 4 * MIB],
     }
+
+
+def test_an_ordinary_epoch_runs_no_python_but_that_of_the_tasks(mpirun, tmp_path):
+    done = mpirun.run(PROGRAMS / "counted_calls.py", ranks=2, env={"TASKGRAPH_RANKS_PER_HOST": "1"}, cwd=tmp_path)
+    assert done.status == 0, done
+    calls = json.loads(done.stdout)
+    assert len(calls) == 5 and calls == {case: [[], []] for case in calls}
 
 
 def test_a_value_arrives_while_its_receiver_computes(mpirun, tmp_path):

@@ -38,6 +38,17 @@ cpdef object own_copy(object value, object codec, ndarray spare=*)
 cdef object in_own_order(object value)
 cdef uint64_t scrambled(uint64_t word) noexcept
 
+cdef class Fifo:
+    cdef list items
+    cdef Py_ssize_t first, stop     # the indices of the oldest item, and after the newest
+
+    cdef int push(self, object item) except -1
+    cdef object pop(self)
+    cdef int clear(self) except -1
+
+cdef inline bint has_items(Fifo fifo) noexcept:
+    return fifo.first < fifo.stop
+
 cdef class InboundChannel:
     cdef EpochRunner epoch      # these five are used in each epoch
     cdef Processor processor    # the last that had this channel; None: none yet
@@ -122,7 +133,7 @@ cdef class EpochRunner:
     cdef Py_ssize_t finished    # so many of them have run in this epoch
     cdef Py_ssize_t owed        # so many collectives have begun in this epoch, and still need this rank
     cdef Py_ssize_t visited     # so many tasks have begun to run. `run_until` comes back to those that wait
-    cdef object ready           # for each task whose awaited value has arrived, the processor that waited
+    cdef Fifo ready             # for each task whose awaited value has arrived, the processor that waited
     cdef bint has_fired         # a processor has run since the last wait
     cdef dict inbound           # key -> InboundChannel, of this graph and of earlier ones
     cdef Place* places          # `inbound` as an open-addressed table: no Python int for a key, saves 0.05 us a message

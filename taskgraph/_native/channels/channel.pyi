@@ -46,6 +46,9 @@ class Pump:
     def finish_sends(self) -> None: ...
 
 @disjoint_base
+class Fifo: ...
+
+@disjoint_base
 class InboundChannel:
     @property
     def id(self) -> ChannelId:

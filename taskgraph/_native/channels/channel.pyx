@@ -22,7 +22,8 @@ from taskgraph._native.memory.message cimport copied, is_dense, is_unreferenced,
 from taskgraph._native.thresholds cimport KEPT_BYTES, PIECEWISE_BYTES
 
 import os
-from collections import deque
+
+import numpy as np
 
 from taskgraph import trace
 from taskgraph.errors import CannotPickle, EpochAborted, GraphError, UsageError
@@ -31,6 +32,7 @@ from taskgraph.ids import delay_of, plain_tag
 cnp.import_array()
 
 cdef dict tracing = vars(trace)
+cdef object float64 = np.float64
 
 # A child that user code forks inherits the runner and MPI's connections, and could send messages as if it were the
 # rank. A counter lets every `put` detect that without calling getpid.
@@ -170,6 +172,34 @@ cdef class Recipient:
     cdef ndarray buffer_for(self, uint64_t key, uint64_t stamp, int dtype, uint64_t nbytes):
         """Return the buffer that waits for the next array of a sender, or None. `take` then gets it as the value."""
         return None
+
+
+cdef class Fifo:
+    """A queue that is often empty. A deque would take several times as long, since its methods have to be looked up."""
+
+    def __cinit__(self):
+        self.items = []
+
+    cdef int push(self, object item) except -1:
+        if self.stop == len(self.items):
+            self.items.append(item)
+        else:
+            self.items[self.stop] = item
+        self.stop += 1
+        return 0
+
+    cdef object pop(self):
+        """Remove the oldest item, and return it. There has to be one."""
+        item = self.items[self.first]
+        self.items[self.first] = None
+        self.first += 1
+        if self.first == self.stop:
+            self.first = self.stop = 0
+        return item
+
+    cdef int clear(self) except -1:
+        self.items, self.first, self.stop = [], 0, 0
+        return 0
 
 
 cdef class InboundChannel:
@@ -425,6 +455,8 @@ cpdef object own_copy(object value, object codec, ndarray spare=None):
     """Copy a value for a task of the same process, into `spare` if it fits. The copy shares no memory with `value`."""
     if type(value) is ndarray and is_plain(<ndarray>value):
         return copied(<ndarray>value, spare)
+    if type(value) is float or type(value) is int or type(value) is float64:
+        return value
     return codec.copy(value)
 
 
@@ -516,7 +548,7 @@ cdef class EpochRunner:
         self.forks = forks
         self.tasks = []
         self.inbound = {}
-        self.ready = deque()
+        self.ready = Fifo()
         self.early = {}
         self.lent = []
         self.deferred = []
@@ -745,7 +777,7 @@ cdef class EpochRunner:
         self.running = self.mistake = None
         self.visited = self.finished = self.owed = 0
         self.has_fired = False
-        if self.ready:
+        if has_items(self.ready):
             self.ready.clear()
         if self.early:
             self.early.pop(number - 1, None)
@@ -762,7 +794,7 @@ cdef class EpochRunner:
             if inbound is not None:
                 if inbound.arrived != epoch:
                     if inbound.arrived == AWAITED:
-                        self.ready.append(inbound.processor)
+                        self.ready.push(inbound.processor)
                     inbound.value = value
                     inbound.arrived = epoch
                 return 0
@@ -846,8 +878,8 @@ cdef class EpochRunner:
             self.graphs[at].next = 0
             self.visited += 1
             self.go_on(at)
-        while self.ready:
-            self.go_on((<Processor>self.ready.popleft()).task_index)
+        while has_items(self.ready):
+            self.go_on((<Processor>self.ready.pop()).task_index)
         return 0
 
     cdef int go_on(self, Py_ssize_t index) except -1:

@@ -3,7 +3,10 @@
 from libc.stdint cimport int64_t, uint64_t
 from numpy cimport ndarray
 
-from taskgraph._native.channels.channel cimport EpochRunner, OutboundChannel, Port, Processor
+from taskgraph._native.channels.channel cimport EpochRunner, Fifo, OutboundChannel, Port, Processor
+
+cdef enum:
+    RECENT_RELAYS = 64
 
 cdef class Relay:
     """Takes a value of another rank that is for no processor: a part of a collective."""
@@ -15,8 +18,10 @@ cdef class Relay:
 cdef class GraphRunner(EpochRunner):
     cdef dict relays            # key -> weak reference to a Relay: a collective lives as long as a task remembers it
     cdef Py_ssize_t relay_room  # the dead references are removed when `relays` has more entries
+    cdef list recent            # by the lowest bits of its key, a relay that `relay_of` has found, or None
+    cdef uint64_t recent_keys[RECENT_RELAYS]
     cdef bint has_relays
-    cdef object arrivals        # (relay, value), to be taken between two processors
+    cdef Fifo arrivals          # (relay, value), to be taken between two processors
     cdef public bint has_delays
     cdef dict owed_later        # epoch -> what `owed` is at its start
     # short values that share a message

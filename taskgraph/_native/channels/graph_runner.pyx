@@ -11,12 +11,12 @@
 from libc.string cimport memcmp
 cimport numpy as cnp
 
-from taskgraph._native.channels.channel cimport InboundChannel, Port, Processor
+from taskgraph._native.channels.channel cimport InboundChannel, Port, Processor, has_items
 from taskgraph._native.clock cimport now_ns
 from taskgraph._native.memory.message cimport copied, is_dense
 from taskgraph._native.thresholds cimport ALIASES, ORDERED_PROCESSORS, PIECEWISE_BYTES, took
 
-from collections import Counter, deque
+from collections import Counter
 from heapq import heappop, heappush
 from weakref import ref
 
@@ -50,7 +50,7 @@ cdef class GraphRunner(EpochRunner):
     """The `EpochRunner` of a graph program."""
 
     def __cinit__(self):
-        self.relays, self.arrivals = {}, deque()
+        self.relays, self.recent, self.arrivals = {}, [None] * RECENT_RELAYS, Fifo()
         self.orders, self.heap, self.fan_keys, self.aliases = {}, [], {}, {}
         self.is_coarse, self.owed_later = True, {}
 
@@ -74,8 +74,9 @@ cdef class GraphRunner(EpochRunner):
         """Drop all values and processors, and all that depends on where tasks run."""
         EpochRunner.close(self)
         self.relays, self.has_relays, self.fanned, self.busy_ns = {}, False, None, 0
-        self.far_outs = 0
-        for pending in (self.arrivals, self.orders, self.heap, self.fan_keys, self.aliases, self.owed_later):
+        self.far_outs, self.recent = 0, [None] * RECENT_RELAYS
+        self.arrivals.clear()
+        for pending in (self.orders, self.heap, self.fan_keys, self.aliases, self.owed_later):
             pending.clear()
 
     @property
@@ -104,18 +105,26 @@ cdef class GraphRunner(EpochRunner):
             self.relays = {other: weak for other, weak in self.relays.items() if weak() is not None}
             self.relay_room = 2 * len(self.relays) + FEW_RELAYS
         self.relays[key], self.has_relays = ref(relay), True
+        self.recent[key % RECENT_RELAYS] = None
         if early is not None and key in early:
-            self.arrivals.append((relay, early.pop(key)))
+            self.arrivals.push((relay, early.pop(key)))
         return 0
 
     cdef int remove_relay(self, uint64_t key) except -1:
         del self.relays[key]
+        self.recent[key % RECENT_RELAYS] = None
         return 0
 
     cdef Relay relay_of(self, uint64_t key):
         """Return the relay that takes the values with a key, or None."""
-        weak = self.relays.get(key)
-        return None if weak is None else <Relay>weak()
+        cdef Py_ssize_t at = key % RECENT_RELAYS
+        cdef Relay relay = <Relay>self.recent[at]
+        if relay is None or self.recent_keys[at] != key:    # the dict takes as long as the rest of a small collective
+            weak = self.relays.get(key)
+            relay = None if weak is None else weak()
+            if relay is not None and not relay.due:         # one with a delay serves once, and has to be freed then
+                self.recent[at], self.recent_keys[at] = relay, key
+        return relay
 
     cdef ndarray take_spare(self, uint64_t key):
         cdef Relay relay = self.relay_of(key) if self.has_relays and self.find(key) is None else None
@@ -132,17 +141,17 @@ cdef class GraphRunner(EpochRunner):
         if self.has_relays and (epoch == self.number or self.has_delays) and self.find(key) is None:
             relay = self.relay_of(key)
             if relay is not None and epoch == (relay.due or self.number):
-                self.arrivals.append((relay, value))
+                self.arrivals.push((relay, value))
                 return 0
         return EpochRunner.deliver(self, key, epoch, value)
 
     cdef int take_arrivals(self) except -1:
         cdef Relay relay
-        while self.arrivals:
-            relay, value = self.arrivals.popleft()
+        while has_items(self.arrivals):
+            relay, value = <tuple>self.arrivals.pop()
             relay.take(value)
-            if not self.arrivals and self.transport is not None:    # other ranks wait for what was passed on
-                self.transport.flush()
+            if not has_items(self.arrivals) and self.transport is not None:
+                self.transport.flush()      # other ranks wait for what was passed on
         return 0
 
     # ---- the order of work ----
@@ -158,7 +167,7 @@ cdef class GraphRunner(EpochRunner):
             self.run_in_order()
         else:
             EpochRunner.run_until(self, stop)
-            while self.has_relays and self.arrivals:
+            while has_items(self.arrivals):
                 self.take_arrivals()
                 EpochRunner.run_until(self, stop)
         self.busy_ns += now_ns() - start
@@ -185,8 +194,8 @@ cdef class GraphRunner(EpochRunner):
             self.offer(self.visited - 1)
         while True:
             self.take_arrivals()
-            while self.ready:
-                self.offer((<Processor>self.ready.popleft()).task_index)
+            while has_items(self.ready):
+                self.offer((<Processor>self.ready.pop()).task_index)
             if not self.heap:
                 return 0
             position = self.positions[heappop(self.heap)]
@@ -194,7 +203,7 @@ cdef class GraphRunner(EpochRunner):
             self.finished += 1
             self.graphs[position].next += 1
             self.offer(position)
-            while (self.heap or self.ready) and self.transport.poll():
+            while (self.heap or has_items(self.ready)) and self.transport.poll():
                 pass
 
     cdef int offer(self, Py_ssize_t position) except -1:
