@@ -1,5 +1,6 @@
 """Cases of the compiled channels and collectives that no valid random program meets."""
 
+import gc
 from collections import OrderedDict, UserDict
 
 import numpy as np
@@ -7,6 +8,7 @@ import pytest
 
 import taskgraph as tg
 from taskgraph._native.channels.channel import EpochRunner, InboundChannel, Processor
+from taskgraph._native.collectives.tree_collective import TreeCollective
 from taskgraph.core.tasks.codec import Codec
 from taskgraph.ids import ChannelId
 from tests.helpers.jobs import get_into, put, run
@@ -130,3 +132,29 @@ def test_a_long_reduction_may_have_another_length_in_each_epoch_and_a_root_outsi
     got = []
     assert run(*[compose] * 4, ranks=4, epochs=20) == 0
     assert [(len(total), set(total)) for total in got] == [(LONG + epoch, {6}) for epoch in range(20)]
+
+
+def test_one_tag_names_another_collective_with_another_operation_or_group():
+    def compose(ctx, epoch):
+        collectives = [ctx.allreduce("x"), ctx.allreduce("x", "max"), ctx.allreduce("x", among=[ctx.task_id])]
+        ctx.compose(put(2 + ctx.task_id), outs=collectives)
+        ctx.compose(get_into(got if ctx.task_id else []), ins=collectives)
+        with pytest.raises(tg.UsageError, match="is a list"):
+            ctx.allreduce(("x", [epoch]))
+
+    got = []
+    assert run(compose, compose, epochs=4) == 0
+    assert got == [5, 3, 3] * 4
+
+
+def test_collectives_with_a_new_tag_in_each_epoch_are_freed():
+    def compose(ctx, epoch):
+        ctx.compose(put(np.full(2, epoch)), outs=ctx.allreduce(epoch))
+        ctx.compose(get_into(got if ctx.task_id else []), ins=ctx.allreduce(epoch))
+        if epoch in (300, 599) and ctx.task_id:
+            gc.collect()
+            alive.append(sum(type(one) is TreeCollective for one in gc.get_objects()))
+
+    got, alive = [], []
+    assert run(compose, compose, ranks=2, epochs=600) == 0
+    assert [total[0] for total in got] == list(range(0, 1200, 2)) and alive[1] < 600
