@@ -273,6 +273,8 @@ def _placed(rng, job, backups):
         "weights": tuple(rng.randrange(10) for _ in range(tasks)),
     }
     options = options | {name: value for name, value in rare.items() if rng.random() < 0.3}
+    if not any(rare["weights"]):  # the job would refuse them
+        options.pop("weights", None)
     if backups == 1 and rng.random() < 0.1:
         options["placement"] = "dedicated"
     if job.pace == "always":
