@@ -121,7 +121,7 @@ def find_live(
         has_keeper = other.keeper is not None and other.machine == own.machine and alive(Process(*other.keeper))
         wait = rescues.setdefault(other.run, RescueWait(since))
         return not is_same_run(own, other) and wait.goes_on(
-            other, store.runs.rescue_notes(other.run), has_keeper, clock()
+            other, store.runs.rescue_pulse(other.run), has_keeper, clock()
         )
 
     check, since, warned = SingleRunCheck(own), clock(), is_quiet

@@ -273,7 +273,7 @@ class CheckpointStore:
         with self.files.converted_errors("list"):
             return [
                 name
-                for name in self.files.entries(self.files.parent or "/")
+                for name in self.files.names(self.files.parent or "/")
                 if name != self.job and JOB_NAME.fullmatch(name)
             ]
 
@@ -288,7 +288,7 @@ class CheckpointStore:
     def former_place(self, name: Name) -> str | None:
         """Return the former place of the job (`place.Place`) if a checkpoint lies there, or else None."""
         with self.files.converted_errors("list"):
-            is_there = str(name) in self._former_entries() and str(name) not in self.files.entries(self.path)
+            is_there = str(name) in self._former_entries() and str(name) not in self.files.names(self.path)
         return self.files.former if is_there else None
 
     def _directory(self, name: Name) -> str:
@@ -296,7 +296,7 @@ class CheckpointStore:
 
     def _former_entries(self) -> list[str]:
         try:
-            return [] if self.files.former is None else list(self.files.entries(self.files.former))
+            return [] if self.files.former is None else self.files.names(self.files.former)
         except NotADirectoryError:
             return []
 
@@ -306,7 +306,7 @@ class CheckpointStore:
         A manifest of a later revision shows that they belong to another job, whose ``checkpoint=`` names that place.
         """
         entries = self._former_entries()
-        if not entries or any(MANIFEST in self.files.sizes(f"{self.path}/{name}") for name in self.names(own=True)):
+        if not entries or any(MANIFEST in self.files.names(f"{self.path}/{name}") for name in self.names(own=True)):
             return []
         for name in filter(Name.parse, entries):
             with contextlib.suppress(FileNotFoundError, ValueError, CheckpointTooNew):
@@ -424,9 +424,8 @@ class CheckpointStore:
     def _file(self, name: Name, file: str) -> str:
         return f"{self.path}/{name}/{file}"
 
-    def _files_of(self, name: Name) -> Iterable[str]:
-        """Return the names of the files of a checkpoint. `sizes` would ask a local filesystem about each one."""
-        return os.listdir(f"{self.path}/{name}") if self.files.is_local else self.files.sizes(f"{self.path}/{name}")
+    def _files_of(self, name: Name) -> list[str]:
+        return self.files.names(f"{self.path}/{name}")
 
 
 def jobs_at(url: str) -> list[str]:

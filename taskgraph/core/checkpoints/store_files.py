@@ -146,6 +146,17 @@ class StoreFiles:
         else:
             self.fs.invalidate_cache(f"{self.path}/{name}")
 
+    def has(self, name: str) -> bool:
+        """Return whether the job's directory has a file, without listing it."""
+        if self.is_local:
+            return os.path.exists(f"{self.path}/{name}") or _appears(f"{self.path}/{name}")
+        self.fs.invalidate_cache()
+        return bool(self.fs.isfile(f"{self.path}/{name}"))
+
+    def names(self, directory: str) -> list[str]:
+        """Return the names in a directory. Unlike `entries`, this asks a metadata server about none of them."""
+        return _local_names(directory) if self.is_local else list(self.entries(directory))
+
     def sizes(self, directory: str) -> Mapping[str, int | None]:
         """Return the size of each entry of a directory."""
         return {name: entry.get("size") for name, entry in self.entries(directory).items()}
@@ -153,7 +164,7 @@ class StoreFiles:
     def entries(self, directory: str) -> Mapping[str, Mapping[str, Any]]:
         """Return what the filesystem says about each entry of a directory. A missing directory has none."""
         if self.is_local:
-            return {} if os.path.isfile(directory) else _local_entries(directory)
+            return _local_entries(directory)
         self.fs.invalidate_cache(directory)
         try:
             entries = self.fs.ls(directory, detail=True)
@@ -233,6 +244,22 @@ class StoreFiles:
         self.put(path, fill)
         self.sync(os.path.dirname(path))
 
+    def overwrite(self, path: str, content: bytes) -> None:
+        """Write a short file in place. Readers may see a mix of old and new content, and old content at its end.
+
+        Over NFS, other machines may see a replaced file late, and elsewhere there would be a moment without any file.
+        Besides, a rename is the costliest call for a metadata server.
+        """
+        if not self.is_local:
+            self.fs.pipe_file(path, content)
+            return
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+        try:
+            os.pwrite(descriptor, content, 0)
+            self.owner = os.fstat(descriptor).st_uid
+        finally:
+            os.close(descriptor)
+
     def put_if_absent(self, path: str, content: bytes) -> None:
         """Write a small file to a remote store, unless it exists."""
         if self.has_objects:
@@ -253,12 +280,15 @@ class StoreFiles:
             self.fs.mv(draft, path)
 
     def sync(self, directory: str) -> None:
-        """Make the names in a directory durable."""
+        """Make the names in a directory durable, unless its file system leaves that to the server."""
         if not self.is_local:
             return
         descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             os.fsync(descriptor)
+        except OSError as error:
+            if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP, errno.ENOSYS):
+                raise
         finally:
             os.close(descriptor)
 
@@ -292,20 +322,28 @@ def store_error(url: str, doing: str, error: Exception) -> CheckpointError:
     return kind(f"{url}: cannot {doing}: {type(error).__name__}: {error}")
 
 
-def _local_entries(directory: str) -> dict[str, dict[str, int]]:
-    """List a directory that other hosts are changing. What they remove meanwhile is left out."""
+def _local_names(directory: str) -> list[str]:
+    """List a directory that other hosts are changing."""
     for tries_left in reversed(range(_READS)):
         try:
-            names = os.listdir(directory)
+            return os.listdir(directory)
+        except NotADirectoryError:
+            if not os.path.isfile(directory):
+                raise
             break
         except FileNotFoundError:
-            if not _appears(directory) or not tries_left:
-                return {}
+            if not _appears(directory):
+                break
         except OSError as error:
             if error.errno != errno.ESTALE or not tries_left:
                 raise
+    return []
+
+
+def _local_entries(directory: str) -> dict[str, dict[str, int]]:
+    """Describe the entries of such a directory. What other hosts remove meanwhile is left out."""
     entries = {}
-    for name in names:
+    for name in _local_names(directory):
         try:
             status = os.stat(f"{directory}/{name}")
         except OSError as error:

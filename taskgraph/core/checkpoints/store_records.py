@@ -31,7 +31,7 @@ class JobRecords:
             self._files.converted_errors("read the notes of a job"),
             contextlib.suppress(ValueError, FileNotFoundError),
         ):
-            files = [file for file in self._files.sizes(directory) if not file.endswith(".part")]
+            files = [file for file in self._files.names(directory) if not file.endswith(".part")]
             return [typed_json.loads(JobNote, self._files.read(f"{directory}/{file}", MOST_BYTES)) for file in files]
         return []
 

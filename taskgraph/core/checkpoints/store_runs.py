@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import re
 import secrets
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator
+from pathlib import Path
 
 from taskgraph.core.checkpoints.store_files import MOST_BYTES, StoreFiles
 from taskgraph.core.protocol.single_run import Heartbeat
@@ -18,6 +20,7 @@ from taskgraph.errors import (
 _LIVE = re.compile(r"live\.([0-9a-f]{16})")
 _MOST_HEARTBEAT = 4096
 _READS = 5
+_PULSE, _PROPOSAL = "pulse", "proposal"
 
 
 class RunFiles:
@@ -30,9 +33,6 @@ class RunFiles:
     def write_heartbeat(self, heartbeat: Heartbeat) -> None:
         """Write or renew the heartbeat of a run: the file that shows that it is alive.
 
-        The file is overwritten in place. Over NFS, other machines may see a replaced file late; on other filesystems
-        there would be a moment without any file.
-
         Raises
         ------
         UsageError
@@ -44,19 +44,13 @@ class RunFiles:
                 self._write_remote_heartbeat(path, content, is_first=not heartbeat.beat)
                 return
             self._files.make(self._path)
-            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
-            try:
-                os.pwrite(descriptor, content, 0)
-                self._files.owner = os.fstat(descriptor).st_uid
-            finally:
-                os.close(descriptor)
+            self._files.overwrite(path, content)
 
     def _write_remote_heartbeat(self, path: str, content: bytes, *, is_first: bool) -> None:
         if not self._has_written:
             self._files.make(self._path)
         try:
-            with self._files.fs.open(path, "wb") as stream:
-                stream.write(content)
+            self._files.overwrite(path, content)
         except FileNotFoundError as error:
             if self._files.has_objects and is_first:
                 raise UsageError(
@@ -71,19 +65,18 @@ class RunFiles:
     def heartbeats(self, is_wanted: Callable[[str], bool] = lambda run: True) -> dict[str, Heartbeat]:
         """Return the heartbeats of all runs, or the wanted ones, that are alive or died without removing their file."""
         with self._files.converted_errors("list"):
-            runs = [found[1] for entry in self._files.sizes(self._path) if (found := _LIVE.fullmatch(entry))]
-            return {
-                run: heartbeat for run in filter(is_wanted, runs) if (heartbeat := self._heartbeat(run)) is not None
-            }
+            runs = [found[1] for entry in self._files.names(self._path) if (found := _LIVE.fullmatch(entry))]
+        return {run: heartbeat for run in filter(is_wanted, runs) if (heartbeat := self.heartbeat(run)) is not None}
 
-    def _heartbeat(self, run: str) -> Heartbeat | None:
+    def heartbeat(self, run: str) -> Heartbeat | None:
+        """Return the heartbeat of one run, if it has one."""
         for _ in range(_READS):  # another process may be writing to it
-            try:
-                heartbeat = Heartbeat.decode(
-                    self._files.read(f"{self._path}/live.{run}", _MOST_HEARTBEAT).partition(b"\n")[0]
-                )
-            except FileNotFoundError:
-                return None
+            with self._files.converted_errors(f"read live.{run}"):
+                try:
+                    content = self._files.read(f"{self._path}/live.{run}", _MOST_HEARTBEAT)
+                except FileNotFoundError:
+                    return None
+            heartbeat = Heartbeat.decode(content.partition(b"\n")[0])
             if heartbeat is not None and heartbeat.run == run:
                 return heartbeat
             time.sleep(0.01)
@@ -92,7 +85,7 @@ class RunFiles:
     def sees_heartbeat(self, run: str) -> bool:
         """Return True if the file that another rank of the run has written with `write_heartbeat` is visible here."""
         with self._files.converted_errors("list"):
-            return f"live.{run}" in self._files.sizes(self._path)
+            return self._files.has(f"live.{run}")
 
     def remove_heartbeat(self, run: str) -> None:
         """Remove the heartbeat of a run, and then the notes of its rescue."""
@@ -112,43 +105,76 @@ class RunFiles:
 
     def is_end_announced(self, run: str) -> bool:
         """Return whether `announce_end` has been called."""
-        return f"ending.{run}" in self._files.own_entries()
+        with self._files.converted_errors("list"):
+            return self._files.has(f"ending.{run}")
 
-    def rescue_notes(self, run: str) -> Mapping[str, object]:
-        """Return the names of the notes of a rescue, each with a description that changes whenever it is written."""
+    # ---- the rescue ----
+
+    def show_rescue(self, run: str) -> None:
+        """Change the pulse of a rescue. All hosts write the same file, so that a watcher reads only one."""
+        with self._writing_note(run, _PULSE) as path:
+            self._files.overwrite(path, secrets.token_hex(8).encode())
+
+    def rescue_pulse(self, run: str) -> bytes:
+        """Return a value that changes as long as a rescue goes on; empty if none has begun, or it has ended."""
+        return self.rescue_note(run, _PULSE)
+
+    def rescue_notes(self, run: str) -> list[str]:
+        """Return the names of the notes of a rescue."""
         with self._files.converted_errors(f"list rescue.{run}"):
-            return self._files.entries(f"{self._path}/rescue.{run}")
+            return [name for name in self._files.names(f"{self._path}/rescue.{run}") if not name.endswith(".part")]
 
     def rescue_note(self, run: str, note: str) -> bytes:
         """Return a note of a rescue; empty if there is none."""
-        with self._files.converted_errors(f"read {note} of rescue.{run}"), contextlib.suppress(FileNotFoundError):
-            self._files.refresh(f"rescue.{run}")
-            return self._files.read(f"{self._path}/rescue.{run}/{note}", MOST_BYTES, checks_owner=True)
+        path = f"rescue.{run}/{note}"
+        with self._files.converted_errors(f"read {note} of rescue.{run}"):
+            for is_again in (False, True):
+                with contextlib.suppress(FileNotFoundError):
+                    if is_again:
+                        self._files.refresh(f"rescue.{run}")
+                    return self._files.read(f"{self._path}/{path}", MOST_BYTES, checks_owner=True)
         return b""
 
-    def put_rescue_note(self, run: str, note: str, content: bytes, *, replaces: bool = True) -> None:
-        """Write a note of a rescue. It is not synced, since it is useless after a crash.
+    def put_rescue_note(self, run: str, note: str, content: bytes) -> None:
+        """Write a note of a rescue. It is not synced, since it is useless after a crash."""
+        with self._writing_note(run, note) as path:
+            if self._files.is_local:
+                (draft := Path(f"{path}.{secrets.token_hex(4)}.part")).write_bytes(content)
+                draft.replace(path)
+            else:
+                self._files.put_bytes(path, content)
 
-        Parameters
-        ----------
-        replaces
-            If False, an existing note stays. Of several writers at the same moment exactly one wins in a directory,
-            where ``link`` is atomic even over NFS, and on S3. In another kind of store the last one may.
+    def decision(self, run: str, subject: str) -> bytes:
+        """Return the first proposal on a subject; empty if there is none yet."""
+        return self.rescue_note(run, f"{subject}/{_PROPOSAL}" if self._files.is_local else subject)
+
+    def propose(self, run: str, subject: str, content: bytes) -> None:
+        """Make `content` the `decision` on a subject, unless there is one.
+
+        Of several hosts at the same moment, exactly one wins on S3 and in a directory. In another kind of store the
+        last one may. In a directory, the proposal is a subdirectory, since a rename cannot replace one that holds a
+        file. That needs neither locks nor hard links, which parallel file systems may lack.
         """
-        directory = f"{self._path}/rescue.{run}"
-        path, draft = f"{directory}/{note}", f"{directory}/{note}.{secrets.token_hex(4)}.part"
-        with self._files.converted_errors(f"write {note} of rescue.{run}"):
+        with self._writing_note(run, subject) as path:
             if not self._files.is_local:
-                if replaces or not self.rescue_note(run, note):
-                    self._files.make(directory)
-                    (self._files.put_bytes if replaces else self._files.put_if_absent)(path, content)
+                self._files.put_if_absent(path, content)
                 return
-            # A missing directory means that the user has deleted the job, or that the rescue is over.
-            with contextlib.suppress(FileNotFoundError):
-                with contextlib.suppress(FileExistsError):
+            (draft := Path(f"{path}.{secrets.token_hex(4)}.part")).mkdir(0o700)
+            (draft / _PROPOSAL).write_bytes(content)
+            try:
+                draft.rename(path)
+            except OSError as error:
+                if error.errno not in (errno.EEXIST, errno.ENOTEMPTY):
+                    raise
+
+    @contextlib.contextmanager
+    def _writing_note(self, run: str, note: str) -> Iterator[str]:
+        """Yield the path of a note. If its directory vanishes, the job was deleted, or the rescue is over."""
+        directory = f"{self._path}/rescue.{run}"
+        with self._files.converted_errors(f"write {note} of rescue.{run}"), contextlib.suppress(FileNotFoundError):
+            if self._files.is_local:
+                with contextlib.suppress(FileExistsError, FileNotFoundError):
                     os.mkdir(directory, 0o700)
-                with open(draft, "xb") as stream:
-                    stream.write(content)
-                with contextlib.suppress(FileExistsError):
-                    (os.replace if replaces else os.link)(draft, path)
-                self._files.discard(draft)
+            else:
+                self._files.make(directory)
+            yield f"{directory}/{note}"

@@ -48,6 +48,19 @@ class RescuePlan:
         """Return the tasks that a host writes."""
         return [task for task, writer in enumerate(self.writers) if writer == host]
 
+    def meetings(self, host: Host) -> list[tuple[str, str]]:
+        """Return how a host that has written its files learns whether it was the last one.
+
+        The hosts are the leaves of a binary tree. For each pair of names, the host leaves a note with the first, which
+        says that its subtree is done, and goes on only if it finds one with the second, of the neighboring subtree. Of
+        two hosts that do this at once, at least one goes on. So the last host reaches the top, and all hosts together
+        ask for a few notes each, where looking for all files would take each of them as long as there are hosts.
+        """
+        hosts = sorted(set(self.writers))
+        at, levels = hosts.index(host), range((len(hosts) - 1).bit_length())
+        pairs = ((level, at >> level, (at >> level) ^ 1) for level in levels)
+        return [(f"{level}-{own}", f"{level}-{other}") for level, own, other in pairs if other << level < len(hosts)]
+
 
 def plan_rescue(
     held: Mapping[Host, InheritedSnapshots], num_tasks: int, lookahead: int, *, saves_end: bool = False

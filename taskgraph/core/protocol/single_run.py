@@ -133,18 +133,18 @@ class RescueWait:
     """Decides how long a new run waits for the rescue of a dead one."""
 
     def __init__(self, now: float) -> None:
-        self._notes: object = None
+        self._pulse = b""
         self._changed_at = now
 
-    def goes_on(self, heartbeat: Heartbeat, notes: Mapping[str, object], has_keeper: bool, now: float) -> bool:
+    def goes_on(self, heartbeat: Heartbeat, pulse: bytes, has_keeper: bool, now: float) -> bool:
         """Return whether the rescue of the dead run may still produce a checkpoint.
 
-        `notes` are the progress files that the rescuing hosts have written to the store. `has_keeper` is whether the
-        dead run's keeper on this machine is still alive.
+        `pulse` is what the rescuing hosts keep changing in the store. `has_keeper` is whether the dead run's keeper on
+        this machine is still alive.
         """
-        if notes and notes != self._notes:
-            self._notes, self._changed_at = notes, now
-        if not (notes or has_keeper or heartbeat.has_other_rescuers):
+        if pulse and pulse != self._pulse:
+            self._pulse, self._changed_at = pulse, now
+        if not (pulse or has_keeper or heartbeat.has_other_rescuers):
             return False
         return now - self._changed_at <= silence_limit_s(heartbeat) + RESCUE_S
 

@@ -11,7 +11,7 @@ from taskgraph.core.checkpoints.schedule import CheckpointSchedule
 from taskgraph.core.protocol.checkpoints import MARGIN_S
 from taskgraph.core.protocol.inventory import NO_COMMIT, SnapshotRange
 from taskgraph.core.protocol.requeue import MOST_RESTARTS, EndedBatchJob, shows_cancellation, why_not_requeue
-from taskgraph.core.protocol.rescue import plan_rescue
+from taskgraph.core.protocol.rescue import RescuePlan, plan_rescue
 from taskgraph.core.protocol.resume_after_relaunch import InheritedSnapshots
 from taskgraph.core.protocol.single_run import Heartbeat, RescueWait
 
@@ -41,18 +41,28 @@ def test_the_host_that_knows_of_more_calls_writes_a_task():
     assert plan_rescue(held, 2, 0).writers == ("primary", "primary")
 
 
+@given(st.integers(1, 70).flatmap(lambda hosts: st.permutations([f"n{host}" for host in range(hosts)])))
+def test_only_the_last_writer_of_a_rescue_looks_for_all_files_and_the_others_leave_few_notes(order):
+    plan, notes, at_the_top = RescuePlan(1, 1, (), tuple(sorted(order))), set(), []
+    for host in order:
+        if all(notes.add(own) or other in notes for own, other in plan.meetings(host)):
+            at_the_top.append(host)
+    assert at_the_top == order[-1:]
+    assert len(notes) == 2 * (len(order) - 1)
+
+
 DEAD = Heartbeat(run="0" * 16, host="n1", user="me", since="", machine="", rank=(1, 1))
 
 
 def test_a_new_run_does_not_wait_for_a_rescue_that_nobody_can_make():
-    assert not RescueWait(0.0).goes_on(DEAD, {}, False, 0.0)
+    assert not RescueWait(0.0).goes_on(DEAD, b"", False, 0.0)
 
 
-def test_a_new_run_waits_for_a_rescue_as_long_as_its_notes_change():
+def test_a_new_run_waits_for_a_rescue_as_long_as_its_pulse_changes():
     wait, dead = RescueWait(0.0), replace(DEAD, has_other_rescuers=True)
-    assert wait.goes_on(dead, {}, False, 6.0)
-    assert all(wait.goes_on(dead, {"beat": now}, False, now) for now in range(7, 1000))
-    assert not wait.goes_on(dead, {"beat": 999}, False, 1010.0)
+    assert wait.goes_on(dead, b"", False, 6.0)
+    assert all(wait.goes_on(dead, b"%d" % now, False, now) for now in range(7, 1000))
+    assert not wait.goes_on(dead, b"999", False, 1010.0)
 
 
 LOST = EndedBatchJob(loss="host n2 was lost", restarts=0, is_queued=False, allows_requeue=True, was_cut_off=False)

@@ -38,8 +38,8 @@ class RescueOrder:
         The encoded manifest of a checkpoint without files. Its boundary is the one from which the run has started.
     attempt
         The number of the attempt.
-    host, position, hosts
-        This host, its position among those of the attempt, and their number.
+    host, hosts
+        This host, and the number of hosts in the attempt.
     lookahead
         That of the first generation. No later one has more.
     saves_end
@@ -50,7 +50,6 @@ class RescueOrder:
     manifest: str
     attempt: int
     host: Host
-    position: int
     hosts: int
     lookahead: int
     saves_end: bool = False

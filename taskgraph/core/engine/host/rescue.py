@@ -6,13 +6,16 @@ MPI and no etcd, so the hosts meet in the checkpoint store:
 1. Each host waits until the run is over. Having no ranks does not show that, since the host may only be cut off.
 2. Each host reports its snapshots, in a note in the store.
 3. One host reads the reports, and publishes a plan (`taskgraph.core.protocol.rescue`). The first plan counts.
-4. Each host writes the files that the plan gives it. The one that then finds all files writes the manifest.
+4. Each host writes the files that the plan gives it. The last one to finish writes the manifest.
 
 The heartbeat that the run has left in the store is the permit for all this. It is gone if the job has ended in order,
-if the user has deleted the checkpoints, or if a later run has begun. A later run waits while the notes change
+if the user has deleted the checkpoints, or if a later run has begun. A later run waits while the pulse changes
 (`taskgraph.core.protocol.single_run`), and the rescue ends by removing the heartbeat and the notes.
 
 Any step can be repeated, so one process may continue the rescue of another that was killed.
+
+A thousand hosts may do this at once, and a parallel file system has one server for all their metadata. So what every
+host does must not depend on the number of hosts: only the planner lists or reads the notes of all.
 """
 
 from __future__ import annotations
@@ -47,13 +50,13 @@ from taskgraph.ids import Host
 log = logging.getLogger(__name__)
 
 _POLL_S = 0.1
-_TURN_S = 0.1
-"""The hosts try to make the plan so many seconds apart, so that few of them read all reports."""
+_TURN_S = 3.0
+"""While there is no plan, one more host becomes a planner after so many seconds, in case the earlier ones have died."""
 _LATE_S = 0.7
 """How long a plan waits for further reports if it can do without them, in seconds. A lost host never sends one."""
 _MISSING_S = 10.0
 """How long it waits if it cannot, in seconds."""
-_PLAN, _REPORT, _BEAT = "plan", "report-", "beat-"
+_PLAN, _PLANNER, _REPORT, _DONE = "plan", "planner-", "report-", "done-"
 
 
 class _Revoked(Exception):
@@ -98,15 +101,20 @@ class Rescue:
             Returns True if the caller knows it.
         """
         me, began = first_heartbeat("", alone=True), time.monotonic()
-        last, changed_at = None, began
-        while (heartbeat := self._heartbeat()) is not None and (now := time.monotonic()) < self.deadline:
+        heartbeat, changed_at, read_at = self._heartbeat(), began, -math.inf
+        while heartbeat is not None and (now := time.monotonic()) < self.deadline:
             signs = signs_of(heartbeat, me)
-            if is_over() or signs is ProcessSigns.GONE or self._store.runs.rescue_notes(heartbeat.run):
+            if is_over() or signs is ProcessSigns.GONE:
                 return True
-            if heartbeat != last:
-                last, changed_at = heartbeat, now
+            if now >= read_at + _pause_s(now - began):
+                if self._store.runs.rescue_pulse(heartbeat.run):
+                    return True
+                last, read_at = heartbeat, now
+                if (heartbeat := self._store.runs.heartbeat(last.run) or self._heartbeat()) is None:
+                    break
+                changed_at = changed_at if heartbeat == last else now
             limit_s = silent_s()
-            is_silent = now - changed_at > (limit_s or silence_limit_s(heartbeat))
+            is_silent = read_at - changed_at > (limit_s or silence_limit_s(heartbeat))
             if is_silent and (limit_s or signs is not ProcessSigns.LIVES):
                 return True
             if limit_s is None and (is_silent or changed_at - began > LEAVE_S):
@@ -126,11 +134,11 @@ class Rescue:
             return
         self._run, plan = heartbeat.run, None
         try:
-            self._report()
             with self._beating():
+                self._report()
                 plan = self._agree(hosts or self._order.hosts)
                 is_complete = plan is not None and self._carry_out(plan)
-            if is_complete or self._is_revoked:
+            if is_complete or not self._store.runs.sees_heartbeat(self._run):
                 raise _Revoked
         except _Revoked:
             self._store.runs.remove_heartbeat(
@@ -141,13 +149,13 @@ class Rescue:
 
     def outcome(self) -> Manifest | None:
         """Wait while other hosts write, and return the checkpoint from which the next run resumes, if there is one."""
-        notes, changed_at = None, time.monotonic()
+        pulse, changed_at = b"", (began := time.monotonic())
         while (now := time.monotonic()) < min(changed_at + SILENT_S, self.deadline):
-            if not (newer := self._store.runs.rescue_notes(self._run)):
+            if not (newer := self._store.runs.rescue_pulse(self._run)):
                 break
-            if newer != notes:
-                notes, changed_at = newer, now
-            time.sleep(_POLL_S)
+            if newer != pulse:
+                pulse, changed_at = newer, now
+            time.sleep(_pause_s(now - began))
         return self._newest(self._store.survey().complete)
 
     def has_finished(self) -> bool:
@@ -163,7 +171,10 @@ class Rescue:
 
     def is_end_announced(self) -> bool:
         """Return whether another host has called `announce_end`."""
-        return (heartbeat := self._heartbeat()) is not None and self._store.runs.is_end_announced(heartbeat.run)
+        runs = self._store.runs
+        if not runs.sees_heartbeat(self._run) and (heartbeat := self._heartbeat()) is not None:
+            self._run = heartbeat.run
+        return runs.is_end_announced(self._run)
 
     # ---- the steps ----
 
@@ -176,26 +187,36 @@ class Rescue:
 
     def _agree(self, hosts: int) -> RescuePlan | None:
         """Return the plan, after making it if no other host does. None: there is nothing to write, or no time."""
-        changed_at = time.monotonic()
-        own_turn = changed_at + self._order.position * _TURN_S
+        runs, began = self._store.runs, time.monotonic()
+        changed_at, turn, is_planner = began, -1, False
         while self._goes_on():
-            if content := self._store.runs.rescue_note(self._run, _PLAN):
+            if content := runs.decision(self._run, _PLAN):
                 return typed_json.loads(RescuePlan, content)
-            if (now := time.monotonic()) >= own_turn:
+            now = time.monotonic()
+            if not is_planner and now >= began + (turn + 1) * _TURN_S:
+                turn += 1
+                is_planner = self._is_chosen(f"{_PLANNER}{turn}")
+            if is_planner:
                 if self._read_reports():
-                    changed_at = now
+                    changed_at = time.monotonic()
                 waited_s = math.inf if len(self._reports) >= hosts else now - changed_at
                 if waited_s >= _LATE_S and self._propose(is_last_try=waited_s >= _MISSING_S):
                     continue
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_S if is_planner else _pause_s(now - began))
         return None
+
+    def _is_chosen(self, role: str) -> bool:
+        """Apply for a role that goes to the first host that asks, and return whether this host has it."""
+        runs, own = self._store.runs, self._id.encode()
+        if not (chosen := runs.decision(self._run, role)):
+            runs.propose(self._run, role, own)
+        return (chosen or runs.decision(self._run, role)) == own
 
     def _read_reports(self) -> bool:
         """Read the reports that have arrived. Return whether there were any."""
         known = len(self._reports)
-        for note in self._store.runs.rescue_notes(self._run).keys() - self._reports.keys():
-            is_report = note.startswith(_REPORT) and not note.endswith(".part")
-            if is_report and (content := self._store.runs.rescue_note(self._run, note)):
+        for note in self._store.runs.rescue_notes(self._run) - self._reports.keys():
+            if note.startswith(_REPORT) and (content := self._store.runs.rescue_note(self._run, note)):
                 head, _, rest = content.partition(b"\n")
                 (generation, history), found = json.loads(head), HostInventory.decode(rest)
                 pairs = tuple(map(tuple, history))
@@ -209,11 +230,11 @@ class Rescue:
         order, tasks = self._order, self._template.num_tasks
         plan = plan_rescue(held, tasks, order.lookahead, saves_end=order.saves_end) if held else None
         if plan is not None and self._is_worth(plan):
-            self._store.runs.put_rescue_note(self._run, _PLAN, typed_json.dumps(plan), replaces=False)
+            self._store.runs.propose(self._run, _PLAN, typed_json.dumps(plan))
             return True
         if plan is not None or is_last_try:
             log.info("hosts %s hold nothing that is newer than the last checkpoint", ", ".join(sorted(held)))
-            if not self._store.runs.rescue_note(self._run, _PLAN):
+            if not self._store.runs.decision(self._run, _PLAN):
                 raise _Revoked
         return False
 
@@ -225,12 +246,18 @@ class Rescue:
 
     def _carry_out(self, plan: RescuePlan) -> bool:
         """Write the files of this host. Return whether they were the last, and the checkpoint is complete."""
+        if self._order.host not in plan.writers:
+            return False
         name, tasks = self._name(plan), range(self._template.num_tasks)
         self._store.prepare(name)
         files = TaskFiles(self._store, SlotDir.open(self._directory.slots), len(tasks))
         if not files.write(name, plan.tasks_of(self._order.host), self._goes_on):
             why = "there was no time left" if time.monotonic() >= self.deadline else "they are gone"
             raise CheckpointError(f"the snapshots on {self._order.host} were not written: {why}")
+        for own, other in plan.meetings(self._order.host):
+            self._store.runs.put_rescue_note(self._run, _DONE + own, b"done")
+            if not self._store.runs.rescue_note(self._run, _DONE + other):
+                return False
         sizes = self._store.arrived(name, tasks, has_base=False)
         if len(sizes) < len(tasks):
             return False
@@ -268,15 +295,14 @@ class Rescue:
         over = threading.Event()
 
         def beat() -> None:
-            while not self._is_revoked:
+            while not (self._is_revoked or over.wait(BEAT_S)):
                 with suppress(CheckpointError):  # another host may just have finished, and removed the notes
-                    self._store.runs.put_rescue_note(self._run, _BEAT + self._id, str(time.monotonic()).encode())
+                    self._store.runs.show_rescue(self._run)
                 with suppress(CheckpointError):
                     self._is_revoked = not self._store.runs.sees_heartbeat(self._run)
-                if over.wait(BEAT_S / 2):
-                    return
 
         self._is_revoked = False
+        self._store.runs.show_rescue(self._run)
         thread = threading.Thread(target=beat, name="taskgraph-rescue-beat", daemon=True)
         thread.start()
         try:
@@ -297,6 +323,11 @@ class Rescue:
         """Return the newest checkpoint of this computation."""
         own = [manifest for manifest in manifests if manifest.origin == self._template.origin]
         return next(iter(in_order(own, frozenset())), None)
+
+
+def _pause_s(waited_s: float) -> float:
+    """Return how long a host that has waited so long pauses before it asks the store again."""
+    return min(max(_POLL_S, waited_s / 2), BEAT_S)
 
 
 def _command(manifest: Manifest) -> object:

@@ -42,7 +42,6 @@ def permit_rescue(
             .decode(),
             attempt=0 if site.attempt is None else site.attempt.number,
             host=site.host,
-            position=site.host_index,
             hosts=len(set(site.hosts)),
             lookahead=resume_point.decision.lookahead,
             saves_end=config.needs.returns_from_exit,
