@@ -307,9 +307,17 @@ bool keep_range(File *file, int fd, const char *path, off_t offset, size_t lengt
 
 /* ---- keeping whole files ---- */
 
-static bool link_in_journal(const char *path, const char *name) {
-    if (!link(path, in_journal(name))) return true;
-    return errno == ENOENT && (make_journal(), !link(path, in_journal(name)));
+/* Give a file a second name in the journal. BeeGFS can be set to answer with a symbolic link, which would keep nothing
+ * (sysCreateHardlinksAsSymlinks). That counts as a refusal. */
+static bool link_in_journal(const char *path, const struct stat *status, const char *name) {
+    struct stat made;
+    int failed = link(path, in_journal(name));
+    if (failed && errno == ENOENT) make_journal(), failed = link(path, in_journal(name));
+    if (failed) return false;
+    if (!lstat(in_journal(name), &made) && (!S_ISLNK(made.st_mode) || made.st_ino == status->st_ino)) return true;
+    unlink(in_journal(name));
+    errno = EPERM;
+    return false;
 }
 
 static bool copy_into_journal(const char *path, const struct stat *status, const char *name) {
@@ -352,7 +360,7 @@ bool keep_file(const char *path, const struct stat *status, bool is_unlinked) {
     name_copy(name);
     bool is_needed = makes_copies() && !(file && file->is_new) && may_be_undone(path);
     bool is_kept = is_needed && afford(status->st_size);
-    if (is_kept && !link_in_journal(path, name)) {
+    if (is_kept && !link_in_journal(path, status, name)) {
         if (is_unlinked && must_copy() && errno != EXDEV && move_into_journal(path, status, name)) return true;
         is_kept = copy_into_journal(path, status, name);
     }
@@ -376,7 +384,7 @@ void swap_for_empty(const char *path, struct stat *status) {
         int fd = open_in_journal(twin, O_EXCL);
         bool is_ready = !fchown(fd, -1, status->st_gid) && !fchmod(fd, status->st_mode & 07777);
         close(fd);
-        if (is_ready && link_in_journal(path, name)) {
+        if (is_ready && link_in_journal(path, status, name)) {
             bool is_recorded = record(removal(path, status, name)) && record((Record){"made", path});
             if (!is_recorded || rename(in_journal(twin), path)) unlink(in_journal(name));
         }

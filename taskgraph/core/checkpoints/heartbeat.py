@@ -152,14 +152,28 @@ def refuse_second_run(config: Config) -> None:
 
     The ranks check that too, but by then the script may have emptied the files that the running job writes.
     """
-    assert config.checkpoint is not None
     with suppress(CheckpointError):  # the ranks say what is wrong with the store
-        store = CheckpointStore(config.checkpoint, config.name, patience_s=0)
-        seen = find_live(store, first_heartbeat("", alone=True))
-        if seen.lives is not None:
-            raise _refusal(store, seen.lives)
-        for run in seen.gone:  # or the ranks would wait as long again
-            store.runs.remove_heartbeat(run)
+        _make_way(config)
+
+
+def may_be_running(config: Config) -> bool:
+    """Return whether a run of a job is alive, or its store cannot tell. Call this before starting another run."""
+    try:
+        _make_way(config)
+    except (UsageError, CheckpointError):
+        return True
+    return False
+
+
+def _make_way(config: Config) -> None:
+    """Remove the heartbeats of dead runs, so that the ranks need not wait for them. Raise if a run is alive."""
+    assert config.checkpoint is not None
+    store = CheckpointStore(config.checkpoint, config.name, patience_s=0)
+    seen = find_live(store, first_heartbeat("", alone=True))
+    if seen.lives is not None:
+        raise _refusal(store, seen.lives)
+    for run in seen.gone:
+        store.runs.remove_heartbeat(run)
 
 
 def _refusal(store: CheckpointStore, other: Heartbeat) -> UsageError:

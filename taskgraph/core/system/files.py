@@ -15,6 +15,22 @@ def open_private(path: str, flags: int) -> int:
     return os.open(path, flags | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
 
 
+def link_or_copy(source: str | Path, target: str | Path) -> None:
+    """Give a file a second name that outlives the first. A hard link may fail, and on BeeGFS turn out symbolic."""
+    try:
+        os.link(source, target, follow_symlinks=False)
+        if os.path.samestat(os.lstat(source), os.lstat(target)):
+            return
+        os.unlink(target)
+    except FileExistsError:
+        raise
+    except OSError:
+        pass
+    import shutil  # keepers import this module, and should stay small
+
+    shutil.copy2(source, target, follow_symlinks=False)
+
+
 def write_atomically(path: Path, text: str) -> None:
     """Write a file of mode 0600 that appears only when it is complete."""
     draft = path.with_name(f".{path.name}.{os.getpid()}")

@@ -14,6 +14,7 @@ from collections.abc import Container, Iterator, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
+from taskgraph.core.system.files import link_or_copy
 from taskgraph.loops.outputs.locks import opened
 
 MOST_FILES = 10_000
@@ -147,8 +148,7 @@ def _restore(source: str, target: str, status: tuple[int, int, int], content: by
         return True
     if content is None:
         if not os.path.lexists(target):
-            with suppress(OSError):
-                os.link(source, target, follow_symlinks=False)
+            link_or_copy(source, target)
         if _status(source) != _status(target):
             shutil.copy2(source, target)
         return _status(target) == status

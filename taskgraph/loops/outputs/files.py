@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from taskgraph.config import Config
+from taskgraph.core.checkpoints.heartbeat import may_be_running
 from taskgraph.core.checkpoints.place import locate
 from taskgraph.core.system.child_usage import CHILD_USAGE
 from taskgraph.core.system.invocation import with_moves
@@ -160,10 +161,8 @@ class OutputFiles:
         if self._recorder is not None and config.outputs and will_resume:
             with self._unrecorded():
                 self._configure(config)
-                attempt = SupervisedAttempt.of(config.supervised)
-                has_ended = attempt is not None and attempt.number > 0
                 for journal in map(FileJournal, self._places.journals()):
-                    way_back.roll_back_early(journal, self._places, self._is_named, has_ended=has_ended)
+                    way_back.roll_back_early(journal, self._places, self._is_named, lambda: _may_be_running(config))
 
     def configure(self, config: Config) -> None:
         """Apply the options of the job that is about to start. Stop recording if it will never roll files back."""
@@ -894,3 +893,9 @@ def _start_of_process() -> int:
     """Return when this process began, in nanoseconds since 1970."""
     ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19])
     return time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME) + ticks * 10**9 // os.sysconf("SC_CLK_TCK")
+
+
+def _may_be_running(config: Config) -> bool:
+    """Return whether another launch of a job may be running, judging by the heartbeats beside its checkpoints."""
+    attempt = SupervisedAttempt.of(config.supervised)
+    return config.checkpoint is not None and not (attempt and attempt.number) and may_be_running(config)

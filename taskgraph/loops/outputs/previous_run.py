@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
+from taskgraph.core.system.files import link_or_copy
 from taskgraph.loops.outputs.records import Change
 from taskgraph.loops.outputs.stash import Stash, copy_bytes
 
@@ -68,7 +69,7 @@ class PreviousRun:
         try:
             place.parent.mkdir(parents=True, exist_ok=True)
             if record.kind == "removed":
-                os.link(copy, place, follow_symlinks=False)
+                link_or_copy(copy, place)
             else:
                 with copy.open("rb") as old, place.open("xb") as file:
                     copy_bytes(old, record.at, file, 0, record.size)

@@ -110,7 +110,7 @@ def roll_back(
 
 
 def roll_back_early(
-    journal: FileJournal, places: JournalPlaces, is_named: Callable[[str], bool], *, has_ended: bool
+    journal: FileJournal, places: JournalPlaces, is_named: Callable[[str], bool], is_running: Callable[[], bool]
 ) -> None:
     """Roll the files back to the newest boundary, unless another launch of the job is still running.
 
@@ -118,8 +118,9 @@ def roll_back_early(
 
     Parameters
     ----------
-    has_ended
-        Whether the previous launch is known to have ended. This decides on a file system without locks.
+    is_running
+        Returns whether another launch may be running. A free lock does not prove the opposite: locks may be missing,
+        or hold only within a host, as on BeeGFS and on Lustre with ``localflock``.
     """
     turn = journal.directory / f"early.{places.start.name}"
     try:
@@ -131,7 +132,7 @@ def roll_back_early(
         return
     try:
         with suppress(DamagedJournal, OSError), (journal.directory / "lock").open("ab") as lock:
-            if _lock_unless_running(lock, has_ended=has_ended) and (segment := journal.newest()) is not None:
+            if _may_lock(lock) and not is_running() and (segment := journal.newest()) is not None:
                 plan = journal.roll_back(Destination(segment), places.starts(), is_named, launch=None)
                 say(*describe_undo(plan, journal))
     finally:
@@ -169,8 +170,8 @@ def leave_to_resume(why: str) -> None:
     say(f"{why}, so the output files stay as the setup code left them. The next resume will restore them")
 
 
-def _lock_unless_running(lock: BinaryIO, *, has_ended: bool) -> bool:
-    """Take the locks for an early rollback. Return False if another launch of the job may be running."""
+def _may_lock(lock: BinaryIO) -> bool:
+    """Take the locks for an early rollback, if there are locks. Return False if a running launch holds them."""
     try:
         # Ranks normally elect one of them through a directory named after their launch. Ranks without a common launch
         # id all get here, and this lock makes them take turns.
@@ -178,13 +179,8 @@ def _lock_unless_running(lock: BinaryIO, *, has_ended: bool) -> bool:
         fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, _RUNS)
     except (BlockingIOError, PermissionError):
         return False
-    except OSError as error:
-        if not has_ended:
-            say(
-                "tg.resuming() cannot roll back the files before the loop resumes: this file system does not support "
-                f"locks ({error.strerror}), so another run of the job may still be writing them"
-            )
-        return has_ended
+    except OSError:
+        pass
     return True
 
 

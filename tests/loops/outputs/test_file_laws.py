@@ -479,14 +479,14 @@ def test_a_file_that_the_ranks_make_together_is_their_own_beside_an_older_journa
 
 
 @pytest.mark.soak
-def test_without_locks_a_program_that_asks_whether_it_resumes_is_told_that_its_files_are_not_back(tmp_path):
+def test_without_locks_a_program_that_asks_whether_it_resumes_finds_its_files_rolled_back(tmp_path):
     before = """    import fcntl
     def lockf(*arguments):
         raise OSError(38, "Function not implemented")
     fcntl.lockf = lockf
-    tg.resuming()"""
+    tg.resuming() and say(*open('log').read().split())"""
     done = resumed(failed_in_step_5(tmp_path, "        append('log', step)", before, ranks=None), ranks=None)
-    assert "this file system does not support locks" in done.stderr
+    assert done.stdout == "0 1 2 3 4\n"
     assert (tmp_path / "log").read_text() == lines(*range(8))
 
 
