@@ -30,6 +30,7 @@
 # make cluster-test  test jobs on several hosts: a Slurm cluster on this machine, as root, on Debian or Ubuntu; runs useradd
 # make slurm-test    the tests of plain batch scripts in that cluster, with Debian's newer Slurms and their rate limit
 # make nfs-test      checkpoints and the rescue on NFS 3 and 4, in such a cluster within User-Mode Linux; as root, on x86-64
+# make storage-test  the rescue and output files on a stand-in for Lustre, GPFS and BeeGFS; needs FUSE 3 and its headers
 # make verbs-test    recovery over UCX and Soft-RoCE, on three hosts within User-Mode Linux; as root, on x86-64 Debian
 # make open-mpi-6-test  the same cluster with Debian unstable's Open MPI 6. WHEEL=dist/... tests a wheel, not the source
 # make mpich-cluster-test  the tests of plain batch scripts in that cluster, with conda-forge's MPICH; needs micromamba
@@ -92,7 +93,7 @@ PYTEST := python -m pytest -W error -n $(JOBS) --dist loadfile -p tests.helpers.
 LAB_TESTS := python -m pytest -W error -n $(JOBS)
 
 .PHONY: build help demo test test-rest test-all lint types tests soak-test kills-test branches-test asan-test torch-test libraries-test gpu-test cluster-test scale-test \
-    slurm-test nfs-test verbs-test open-mpi-6-test mpich-cluster-test kubernetes-test pythons-test etcd-test wheels wheel-test browser-test docs pictures constraints clean
+    slurm-test nfs-test storage-test verbs-test open-mpi-6-test mpich-cluster-test kubernetes-test pythons-test etcd-test wheels wheel-test browser-test docs pictures constraints clean
 
 build: $(VENV)/.compiled
 
@@ -248,6 +249,12 @@ nfs-test: build $(VENV)/.extra-test
 	python tests/cluster/lab.py prepare
 	python buildsystem/with_packages.py build/nfs unstable user-mode-linux nfs-kernel-server nfs-common rpcbind kmod -- \
 	    tests/nfs/in_guest.sh build/nfs python -m pytest -W error -p no:cacheprovider tests/nfs
+
+storage-test: build $(VENV)/.extra-test
+	python -c 'from tests.storage import stand_in; stand_in.built()'
+	python -m pytest -W error -m '' -s tests/storage
+	python -m tests.storage.stand_in -W error -n $(JOBS) tests/core/checkpoints/test_checkpoint_store.py \
+	    tests/core/checkpoints/test_checkpoint_runs.py tests/core/checkpoints/test_rescue_by_keepers.py
 
 verbs-test: build $(VENV)/.extra-test
 	python buildsystem/build_verbs_guest.py build/verbs

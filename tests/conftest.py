@@ -73,7 +73,8 @@ def outside_the_checkout(request: pytest.FixtureRequest) -> Iterator[None]:
     if request.path.parent.name in ("cluster", "kubernetes", "nfs", "scale"):  # their hosts do not see our /tmp
         yield
         return
-    with tempfile.TemporaryDirectory(prefix="tests-") as directory, chdir(directory):
+    parent = os.environ.get("TESTS_WORK_IN")  # see tests/storage/stand_in.py
+    with tempfile.TemporaryDirectory(prefix="tests-", dir=parent) as directory, chdir(directory):
         os.chmod(directory, 0o755)  # some tests become another user
         yield
 
