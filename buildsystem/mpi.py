@@ -116,8 +116,9 @@ def _identify(include_dirs: list[str]) -> tuple[str, str]:
     if "OMPI_MAJOR_VERSION" in macro:
         numbers = (macro[f"OMPI_{part}_VERSION"] for part in ("MAJOR", "MINOR", "RELEASE"))
         return "Open MPI", ".".join(numbers)
-    for name, key in (("Intel MPI", "I_MPI_VERSION"), ("MVAPICH", "MVAPICH_VERSION"), ("MPICH", "MPICH_VERSION")):
-        if key in macro:
+    names = {"I_MPI": "Intel MPI", "MVAPICH": "MVAPICH", "MVAPICH2": "MVAPICH", "MPICH": "MPICH"}
+    for prefix, name in names.items():  # the libraries that derive from MPICH also define its macro
+        if (key := f"{prefix}_VERSION") in macro:
             return name, macro[key].strip('"')
     raise NoMpi(f"the mpi.h in {include_dirs} is not from Open MPI, MPICH, MVAPICH or Intel MPI")
 

@@ -138,6 +138,12 @@ def test_the_build_takes_a_compiler_wrapper_that_has_options_and_does_not_know_s
     assert done.stdout == f"MPICH 3.4a2 ['{tmp_path}'] []\n", done.stderr
 
 
+def test_the_build_and_the_check_agree_on_mvapich2(tmp_path):
+    (tmp_path / "mpi.h").write_text('#define MPICH_VERSION "3.2.1"\n#define MVAPICH2_VERSION "2.3.7"\n')
+    done = run_python(f"import mpi; print(*mpi._identify([{str(tmp_path)!r}]))", PYTHONPATH=str(ROOT / "buildsystem"))
+    assert done.stdout.strip() == str(mpi_version.identify("MVAPICH2 Version      :\t2.3.7")), done.stderr
+
+
 @pytest.mark.parametrize(
     ("introduction", "expected"),
     [
