@@ -323,7 +323,7 @@ class Judge:
             busiest=busiest,
             busiest_s=now[busiest],
             mean_s=sum(now.values()) / len(self._ranks),
-            epoch_s=epoch_s,
+            epoch_s=max(epoch_s, now[busiest]),  # the root may report its last epoch long before that has ended
             saved_s=saved_s,
             epochs_left=left,
         )

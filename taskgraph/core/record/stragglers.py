@@ -23,6 +23,8 @@ WAITING = 0.08
 SIGMAS = 3.6
 """The difference is at least so many standard deviations, and more among many ranks: one of them is always the last."""
 FEWEST_SAMPLES = 20
+SAME_PERIOD = 0.85
+"""Ranks are compared over a whole run if the shorter of their times with tasks is at least this share of the longer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +82,9 @@ def find_stragglers(ranks: Sequence[RankRecord], *, recent: bool = False) -> Str
         Whether to judge by the last seconds, and not by the whole run.
     """
     working = {one.rank: one for one in ranks if one.is_live and one.tasks}
+    if working and not recent:  # a spare that took over late has missed the time in which all waited for another rank
+        usual_s = median_low(one.sampled.total_s for one in working.values())
+        working = {rank: one for rank, one in working.items() if _are_close(one.sampled.total_s, usual_s)}
     times = {rank: _without_loss(one.recent if recent else one.sampled) for rank, one in working.items()}
     times = {rank: one for rank, one in times.items() if one.samples >= FEWEST_SAMPLES and one.total_s > 0}
     if len(times) < 2:
@@ -106,6 +111,10 @@ def find_stragglers(ranks: Sequence[RankRecord], *, recent: bool = False) -> Str
         tasks=working[slowest[0]].num_tasks,
         usual_tasks=median_low(working[rank].num_tasks for rank in times),
     )
+
+
+def _are_close(one_s: float, other_s: float) -> bool:
+    return min(one_s, other_s) >= SAME_PERIOD * max(one_s, other_s)
 
 
 def _without_loss(times: Times) -> Times:

@@ -114,6 +114,13 @@ def test_no_task_moves_after_a_loss_unless_it_pays(shape, lost, options):
     assert (expected_relief(job.decision) is None) == (not options)
 
 
+def test_an_epoch_is_never_said_to_be_shorter_than_the_work_of_the_busiest_rank():
+    job = Job(4, 3, 11, balance=False).run(10)
+    job.lose(2)
+    early = job.judge.add(job.work, 0.0, job.epoch + 2, job.now + 1.7 * job.epoch_s)
+    assert early.saved_s / early.epoch_s == pytest.approx(0.5)
+
+
 # ---- slow hosts ----
 
 

@@ -114,6 +114,13 @@ def test_a_host_is_named_if_its_ranks_are_slow():
     assert str(found).startswith("host node002 and rank 7 keep the others waiting: the slowest computes 3")
 
 
+def test_a_spare_that_has_relieved_a_slow_rank_is_not_blamed_for_the_time_before():
+    *others, spare = simulated_record(3, seconds=60).ranks
+    others = [replace(one, sampled=Times(40, 20, samples=1200)) for one in others]
+    assert find_stragglers([*others, replace(spare, sampled=Times(29, 1, samples=600))]) is None
+    assert find_stragglers([*others, replace(spare, sampled=Times(58, 2, samples=1200))]).ranks == (spare.rank,)
+
+
 def test_neither_a_master_that_waits_nor_a_spare_makes_the_others_stragglers():
     ranks, idle = simulated_record(6, seconds=60).ranks, Times(1, 59, samples=1200)
     spares = [replace(one, tasks=(), sampled=idle) for one in ranks[3:]]

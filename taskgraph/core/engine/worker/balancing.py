@@ -166,9 +166,7 @@ class Balancing:
         seconds, boundary, began = report.by_task(self._config.num_tasks), self._runner.number + 1, time.monotonic()
         if slow := self._slowness.add(seconds, boundary, began):
             where = self._where(slow)
-            self._say_once(
-                where, f"{where}: tasks run {max(slow.values()):.1f} times as fast elsewhere, so fewer run there"
-            )
+            self._say_once(where, f"{where} is slow: its tasks run {max(slow.values()):.1f} times as fast elsewhere")
         planning = time.monotonic()
         imbalance = judge.add(seconds, report.setup_s, boundary, began)
         if began >= judge.rests_until:
