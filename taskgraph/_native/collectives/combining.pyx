@@ -23,7 +23,7 @@ from taskgraph.core.tasks.leaves import (
 
 cnp.import_array()
 
-cdef object add = np.add, float64 = np.float64
+cdef object float64 = np.float64
 
 ctypedef fused Item:
     double
@@ -168,7 +168,7 @@ cdef class Combiner:
         """
         if type(left) is ndarray and type(right) is ndarray:
             return self.combined_arrays(<ndarray>left, <ndarray>right, owns_left, owns_right)
-        if self.ufunc is add and is_number(left) and is_number(right):
+        if self.operation == SUM and is_number(left) and is_number(right):
             return left + right
         if is_number(left) and type(left) is type(right) and (type(left) is int or are_ordered(left, right)):
             return max(left, right) if self.operation == MAXIMUM else min(left, right)
@@ -189,17 +189,17 @@ cdef class Combiner:
                 raise Mismatch(described(left), described(right))
             return like(left, [self.combined(leaf, right[key], owns_left, owns_right) for key, leaf in left.items()])
         adapter, result = self.codec.adapter_of(left) or self.codec.adapter_of(right), None
-        if self.ufunc is add and (owns_left or owns_right) and hasattr(adapter, "add_in_place"):
+        if self.operation == SUM and (owns_left or owns_right) and hasattr(adapter, "add_in_place"):
             result = adapter.add_in_place(left, right, left if owns_left else right)
         if result is None:
             result = combined_leaves(self.ufunc, left, right, adapter)
-        if self.ufunc is add and is_boolean(result):
+        if self.operation == SUM and is_boolean(result):
             self.has_added_booleans = True
         return result
 
     cdef object combined_subclasses(self, object left, object right):
         """Combine subclasses of dict. In a sum, those with a default, such as Counter, may have different keys."""
-        may_differ = self.ufunc is add and hasattr(left, "__missing__") and hasattr(right, "__missing__")
+        may_differ = self.operation == SUM and hasattr(left, "__missing__") and hasattr(right, "__missing__")
         if not may_differ and left.keys() != right.keys():
             raise Mismatch(described(left), described(right))
         result = self.codec.copy(left)
@@ -215,7 +215,7 @@ cdef class Combiner:
         cdef ndarray out
         if not cnp.PyArray_SAMESHAPE(left, right):
             raise Mismatch(described(left), described(right))
-        if ufunc is add and cnp.PyArray_ISBOOL(left) and cnp.PyArray_ISBOOL(right):
+        if self.operation == SUM and cnp.PyArray_ISBOOL(left) and cnp.PyArray_ISBOOL(right):
             self.has_added_booleans = True
         if not (cnp.PyArray_ISNUMBER(left) and cnp.PyArray_EquivArrTypes(left, right) and is_dense(left)):
             try:
@@ -237,7 +237,7 @@ cdef class Combiner:
         if type(left) is not type(right):
             return self.combined(left_items, right_items, False, False)
         try:
-            whole = (max if self.ufunc is np.maximum else min)(left.whole, right.whole)
+            whole = (max if self.operation == MAXIMUM else min)(left.whole, right.whole)
         except TypeError as error:
             raise Mismatch(described(left), described(right), "put tuples that Python can compare") from error
         try:
