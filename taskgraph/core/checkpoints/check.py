@@ -69,8 +69,8 @@ class CheckRecorder:
         Called when all tasks have recorded their steps.
     has_ended
         Whether the job has reached its end.
-    is_graph
-        Whether the tasks are those of a graph. A loop may call its steps epochs too.
+    compares_placements
+        Whether runs on several ranks are compared with this one. They need its first epochs and its results too.
     """
 
     def __init__(self, plan: CheckPlan, tasks: int, rank: int = 0) -> None:
@@ -78,7 +78,7 @@ class CheckRecorder:
         self._file = Path(plan.directory, f"{plan.run}.{rank}.json")
         self.is_recording = plan.run > 0
         self.end: Callable[[], object] = self.exit
-        self.has_ended = self.is_graph = False
+        self.has_ended = self.compares_placements = False
         self._early: dict[TaskId, dict[str, Mapping[str, Sample]]] = {}
         self._steps: dict[TaskId, int] = {}
         self._records: dict[TaskId, dict[str, Mapping[str, Sample]]] = {}
@@ -129,7 +129,7 @@ class CheckRecorder:
                 file.write(b".")
         self._steps[task] = steps
         if not self.is_recording:
-            if self.is_graph:  # ranks are compared with these too
+            if self.compares_placements:
                 self._early.setdefault(task, {})[where] = samples()
             return
         if steps <= self._plan.steps + 1:
@@ -138,7 +138,7 @@ class CheckRecorder:
             began = time.monotonic()
             self._sizes[task] = copy(), time.monotonic() - began
         done = sum(one > self._plan.steps for one in self._steps.values())
-        awaits_results = self.has_ended and self.is_graph
+        awaits_results = self.has_ended and self.compares_placements
         if (done == self._tasks and not awaits_results) or steps > _MOST_TIMES * self._plan.steps:
             self.end()
 

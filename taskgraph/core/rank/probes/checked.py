@@ -49,7 +49,7 @@ class CheckedCheckpoints(SingleProcessCheckpoints):
             self._recorder.checkpoint_is_written()
         for replica in replicas.primaries:
             if replica.framework.parts is None:
-                where, self._recorder.is_graph = f"epoch {order.boundary}", True
+                where, self._recorder.compares_placements = f"epoch {order.boundary}", True
                 self._recorder.record(replica.id, where, partial(samples_of, replica), partial(_copy, replica))
 
     def close(self, *, finished: bool) -> None:
