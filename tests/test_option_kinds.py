@@ -76,9 +76,8 @@ def test_a_keyword_changes_the_job_or_is_named(option, kind, caplog):
 @pytest.mark.parametrize("kind", ProgramKind)
 def test_code_that_a_kind_runs_reads_each_of_its_options(kind):
     foreign = set().union(*FOLDERS.values()) - FOLDERS[kind]
-    files = [
-        path for path in PACKAGE.glob("*/**/*.py") if foreign.isdisjoint(map(str, path.relative_to(PACKAGE).parents))
-    ]
+    files = [*PACKAGE.glob("*/**/*.py"), *PACKAGE.glob("*/**/*.pyx")]
+    files = [path for path in files if foreign.isdisjoint(map(str, path.relative_to(PACKAGE).parents))]
     source = "".join(path.read_text(encoding="utf-8") for path in files)
     read = set(re.findall(r'(?:config\.|from_environment\(")(\w+)', source))
     read_by_config = {"array", "etcd_password", "etcd_password_file"}

@@ -15,6 +15,7 @@ from test_checkpoint_single_process import RESULTS, Failed, complete, fail_in, j
 
 import taskgraph as tg
 from taskgraph.cli.main import main
+from taskgraph.core.checkpoints.single_process import SingleProcessCheckpoints
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.errors import CheckpointDamaged, CheckpointError, CheckpointTooNew, CheckpointUnavailable
 from tests.helpers.checkpointed import make
@@ -137,7 +138,8 @@ def test_checkpoints_without_a_manifest_and_damaged_ones_of_a_finished_job_do_no
         assert right == RESULTS
 
 
-def test_a_damaged_checkpoint_is_not_kept_in_place_of_a_good_one(tmp_path):
+def test_a_damaged_checkpoint_is_not_kept_in_place_of_a_good_one(tmp_path, monkeypatch):
+    monkeypatch.setattr(SingleProcessCheckpoints, "save_before_error", lambda self: None)  # its epoch depends on timing
     newest = fail_in(tmp_path, 27)
     good = complete(tmp_path)[-2]
     flip(*tmp_path.glob(f"*/{newest}.*/task-1"))
