@@ -52,9 +52,9 @@ class HostSnapshots:
     slots, commits
         The slots and the commit records of the host.
     index
-        Position of this rank among the ranks of its host.
+        The position of this rank among the ranks of its host.
     checkpoints
-        The tasks' files in checkpoints; None if the job has no checkpoints.
+        Access to the tasks' checkpoint files, or None if the job has no checkpoints.
     room
         See `SnapshotStore`.
     is_on_disk
@@ -86,7 +86,7 @@ class HostSnapshots:
         self._declared: dict[TaskId, list[int]] = {}
         """The tasks that have no memory reserved yet, each with the sizes of its shared arrays."""
         self._found: set[TaskId] = set()
-        """The tasks of which the host had snapshots when a generation began."""
+        """The tasks for which the host already had snapshots when a generation began."""
 
     @property
     def _is_large(self) -> bool:
@@ -101,11 +101,11 @@ class HostSnapshots:
         return [SnapshotId(*snapshot[:3]) for snapshot in self._slots.inventory(task)]
 
     def declare(self, replica: Replica) -> None:
-        """Take note of a task that has been built."""
+        """Register a task that has just been built. Its memory is reserved later, by `reserve`."""
         self.release(replica.id)
         self._declared[replica.id] = []
         form = Form.of({**replica.state, CALLS: replica.calls}, is_open=replica.has_unnamed_parts)
-        if replica.framework.shared:  # the references to its pieces are one more part
+        if replica.framework.shared:  # its snapshots get an extra part, with the references to the shared pieces
             shared = replica.shared_arrays
             form = replace(form, sizes=tuple(size * (at not in shared) for at, size in enumerate(form.sizes)))
             form = replace(form, is_open=True)
@@ -120,7 +120,7 @@ class HostSnapshots:
             self._checkpoints.declare(replica)
 
     def reserve(self, level: Level) -> None:
-        """Reserve memory for the snapshots of the tasks declared since. Raises UsageError if there is too little."""
+        """Reserve snapshot memory for the newly declared tasks. Raises UsageError if there is too little."""
         self._level = level
         if level.slots == ON_DISK:
             trace.took("snapshots on disk")
@@ -139,7 +139,7 @@ class HostSnapshots:
             self._snapshot_writers[task].pool.reserve(count, at_once=at_once)
 
     def describe(self, tasks: Iterable[TaskId]) -> bytes:
-        """Return what a host needs to write the checkpoint files of tasks without building them, if it needs any."""
+        """Encode what another host needs to write the checkpoint files of these tasks without building them."""
         return b"" if self._checkpoints is None else self._checkpoints.describe(tasks)
 
     def keep_descriptions(self, encoded: bytes) -> None:
@@ -147,7 +147,7 @@ class HostSnapshots:
         keep_descriptions(self._slots.path, encoded)
 
     def release(self, task: TaskId) -> None:
-        """Give up the memory for the snapshots of a task. Complete ones stay until a commit frees them."""
+        """Release the snapshot memory of a task. Its complete snapshots remain until a commit frees them."""
         self._declared.pop(task, None)
         before = self._snapshot_writers.pop(task, None)
         if before is not None:
@@ -172,7 +172,7 @@ class HostSnapshots:
 
     def take(self, action: do.TakeSnapshot, replicas: Replicas) -> None:
         """Copy the protected state of tasks into slots. Raises EpochAborted if the generation is over."""
-        stored: dict[int, tuple[Digest, object]] = {}  # by id: tasks have the very same pieces of replicated state
+        stored: dict[int, tuple[Digest, object]] = {}  # by `id`, since tasks share the objects of replicated state
         hashed = replicas.replicated.take_hashed()
         if self._is_large:
             self._drop_orphans()
@@ -192,11 +192,11 @@ class HostSnapshots:
                     parts = without_pieces(parts, {at: stored[key][0] for at, key in shared.items()})
                     noted |= notes.REFERENCES
                 self._write(writer, snapshot, noted, parts)
-                if replica.has_only_arrays and not self._is_large:  # compiled code sends no long copies
+                if replica.has_only_arrays and not self._is_large:  # the fast path cannot send long copies
                     writer.prepare(replica.arrays)
 
     def _free_held_back(self, task: TaskId) -> None:
-        """Free a snapshot that only a checkpoint holds, if the next one would otherwise need a further slot."""
+        """Free a task's oldest snapshot if only a checkpoint still needs it, and the task has used up its slots."""
         held = self._slots.inventory(task)
         if len(held) >= self._level.slots:
             oldest = min(held, key=lambda snapshot: snapshot.boundary)
@@ -204,7 +204,7 @@ class HostSnapshots:
                 self._slots.free(oldest, self._generation)
 
     def _drop_orphans(self) -> None:
-        """Give back the slots that a recovery has left over, once commits have freed them."""
+        """Release the slots of tasks that a recovery has moved away, once commits have freed their snapshots."""
         for task in self._found - (set() if self._level.slots == ON_DISK else {*self._snapshot_writers, SHARED}):
             if not self._slots.inventory(task):
                 self._found.discard(task)
@@ -220,7 +220,7 @@ class HostSnapshots:
             base=self._resumed.pop(task, None) if self._resumed else None,
         )
         if taken is Refusal.HELD and writer.wrote(boundary, generation):
-            return  # the fast path wrote it, and then failed to write that of another task
+            return  # the fast path wrote this snapshot, and then failed on that of another task
         if isinstance(taken, Refusal):
             raise self._refused(taken, f"snapshot {boundary} of task {task} was not saved")
         self._taken[task][boundary, generation] = taken
@@ -231,14 +231,14 @@ class HostSnapshots:
         return committer if transport is None or transport.attach_committer(committer) else None
 
     def writers(self, tasks: Iterable[TaskId]) -> list[SlotWriter] | None:
-        """Return the writers that repeat the snapshots of tasks, or None if one of them has no snapshot to repeat."""
+        """Return the fast path's writers for these tasks, or None if one is not prepared for this generation."""
         writers = [self._snapshot_writers[task].writer for task in tasks]
         return writers if all(writer.generation == self._generation for writer in writers) else None
 
     def copy_writers(self, tasks: Iterable[TaskId]) -> dict[TaskId, SlotWriter]:
-        """Return the writers that store copies of tasks, as long as each copy is a change of the previous one.
+        """Return the writers with which the fast path stores incoming copies that are deltas of the previous copy.
 
-        Those of tasks that are not built are added to the result when their first copy arrives.
+        The returned dict is live: the writer of a task that is not built here is added when its first copy arrives.
         """
         self._copy_writers.update((task, self._snapshot_writers[task].writer) for task in tasks)
         return self._copy_writers
@@ -264,7 +264,7 @@ class HostSnapshots:
         return notes.committed_called_of(found.note)
 
     def _read(self, snapshot: StoredSnapshot, replica: Replica) -> Sequence[Stored] | Refusal:
-        """Fill the arrays of a task, and return its other parts. Large ones are views, to be copied only once."""
+        """Fill the arrays of a task, and return its other parts. Large parts are returned as views, to save a copy."""
         if not notes.has_references(snapshot.note) and (
             not replica.has_unnamed_parts or snapshot.size <= thresholds.LARGE_STATE
         ):
@@ -288,7 +288,7 @@ class HostSnapshots:
         Raises
         ------
         EpochAborted
-            The generation is over, so that this rank may make no further call.
+            The generation is over, so this rank must not make any more calls.
         """
         self._slots.table.note_calls(task, self._generation, calls_done)
         if not self.admits(self._generation):
@@ -305,7 +305,7 @@ class HostSnapshots:
                 del taken[key]
 
     def copy_of(self, action: do.Replicate) -> copies.OutgoingCopy | None:
-        """Return a copy with the blocks that the receiver lacks.
+        """Return a copy of a snapshot that contains only the blocks that the receiver lacks.
 
         Returns None if the snapshot has been freed: the receiver then gets a later one.
         """
@@ -329,7 +329,7 @@ class HostSnapshots:
         return None if found is None else send_held(self._slots, found)
 
     def _repeated(self, snapshot: SnapshotId) -> WrittenSnapshot | None:
-        """Return a snapshot that was just repeated, with its changes; None if it was not repeated."""
+        """Return a snapshot and its changes if it was just written by `SnapshotWriter.repeat`, otherwise None."""
         taken = self._snapshot_writers[snapshot.task].repeated(snapshot.boundary, snapshot.generation)
         if taken is not None:
             self._taken[snapshot.task] = {snapshot[1:3]: taken}
@@ -344,7 +344,7 @@ class HostSnapshots:
         return self._snapshot_writers[head.task]
 
     def begin_copy(self, head: DeltaHead) -> Landing | None:
-        """Begin a slot to receive a copy into. Return None if none is free, or if the copy needs none."""
+        """Claim a slot into which a copy can be received directly. Return None if none is free or needed."""
         return self._writer_of_copy(head).begin_copy(head, self._generation, self._level.slots)
 
     def store(self, copy: copies.ArrivedCopy) -> Refusal | None:
@@ -372,7 +372,7 @@ class HostSnapshots:
         return None
 
     def pieces_at(self, boundary: Epoch) -> Mapping[Digest, StoredPiece]:
-        """Return the pieces of shared state that the host has of a boundary."""
+        """Return the pieces of shared state that the host has for a boundary."""
         return self._packs.index.at(boundary)
 
     def add_pieces(self, boundary: Epoch, pieces: Mapping[Digest, Any]) -> None:
@@ -386,7 +386,7 @@ class HostSnapshots:
         self._line.mark_over(generation, status)
 
     def _refused(self, refusal: Refusal, what: str) -> BaseException:
-        """Return the exception to raise: EpochAborted if the generation is over, as the refusal is then expected."""
+        """Return the exception for a refusal. It is EpochAborted if the generation is over, which explains it."""
         if refusal is Refusal.FENCED or not self._slots.admits(self._generation):
             return EpochAborted()
         if refusal is Refusal.FULL:

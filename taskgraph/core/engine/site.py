@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 ROOT: Rank = 0
-"""The rank that does the steps of the start that only one rank may do."""
+"""The rank that performs the startup steps that only one rank may perform."""
 HERE: Host = "localhost"
 """The host of a job in one process."""
 _NAP_S, _LONGEST_NAP_S = 0.001, 0.004
@@ -52,7 +52,7 @@ def lost_ranks(error: Exception, communicator: Intracomm) -> tuple[Rank, ...]:
             return ()
     elif not isinstance(error, pickle.UnpicklingError | EOFError) or not has_ulfm(os.environ):
         return ()
-    # A call that a rank has left may also succeed, and return garbage. MPI may report the death a moment later.
+    # A collective that has lost a rank may also succeed and return garbage, before MPI reports the death.
     until = time.monotonic() + _REPORT_S
     while not (failed := communicator.Get_failed()).size and time.monotonic() < until:
         with suppress(MPI.Exception):
@@ -62,7 +62,7 @@ def lost_ranks(error: Exception, communicator: Intracomm) -> tuple[Rank, ...]:
 
 
 class StartFailed(TaskgraphError):
-    """A step of the start failed on some rank. All ranks raise this error.
+    """A startup step failed on some rank. All ranks raise this error.
 
     Attributes
     ----------
@@ -136,7 +136,7 @@ class Site:
 
 
 def together(communicator: Intracomm, step: Callable[[], T]) -> T:
-    """Do one step of the start on every rank. If it fails on one of them, raise on all.
+    """Run one startup step on every rank. If it fails on any of them, raise on all.
 
     Raises
     ------
@@ -158,7 +158,10 @@ def together(communicator: Intracomm, step: Callable[[], T]) -> T:
 
 
 def _is_anywhere(communicator: Intracomm, is_here: bool) -> bool:
-    """Wait for all ranks, asleep: MPI's own wait would occupy the cores that keeper and etcd need to start."""
+    """Return whether `is_here` is true on any rank.
+
+    This sleeps while it waits, since MPI's busy wait would occupy the cores that the keeper and etcd need to start.
+    """
     from mpi4py import MPI
 
     flag = array("i", [is_here])
@@ -170,14 +173,14 @@ def _is_anywhere(communicator: Intracomm, is_here: bool) -> bool:
 
 
 def from_all(communicator: Intracomm, value: T) -> list[T]:
-    """Return the value of each rank, like ``allgather``. Equal values of neighbors are sent once, and shared."""
+    """Return the value of each rank, like ``allgather``, but broadcast equal values of consecutive ranks only once."""
     values = communicator.gather(value, root=ROOT)
     counted = [(len(ranks), one) for ranks, one in runs(values or ())]
     return list(spread(communicator.bcast(counted, root=ROOT)))
 
 
 def conclude(communicator: Intracomm | None, value: Any, function: Callable[[list[Any]], T]) -> T:
-    """Return what a function makes of the values of all ranks. Only the root gets these; its error is raised on all."""
+    """Apply a function to the values of all ranks on the root, and return its result or raise its error on all."""
     if communicator is None:  # a job in one process
         return function([value])
     values = communicator.gather(value, root=ROOT)
@@ -197,8 +200,7 @@ def meet(communicator: Intracomm, config: Config, attempt: SupervisedAttempt | N
     Raises
     ------
     StartFailed
-        The options differ: the message names the option and the values. Or the launcher started more ranks than MPI
-        knows of.
+        The options differ, or the launcher started more ranks than MPI knows of.
     """
     _require_everyone(communicator)
     rank = communicator.rank
@@ -232,7 +234,7 @@ def meet(communicator: Intracomm, config: Config, attempt: SupervisedAttempt | N
 
 
 def is_cut_off() -> bool:
-    """Return True if MPI knows of another number of ranks than the launcher has started."""
+    """Return True if the size of ``COMM_WORLD`` differs from the number of ranks that the launcher has started."""
     from mpi4py import MPI
 
     launched = detect(os.environ)
@@ -240,7 +242,7 @@ def is_cut_off() -> bool:
 
 
 def _require_everyone(communicator: Intracomm) -> None:
-    """Raise StartFailed if the launcher belongs to another MPI: each process then believes to be the only rank."""
+    """Raise StartFailed if the launcher belongs to another MPI, so that each process thinks it is the only rank."""
     from mpi4py import MPI
 
     launched, known = detect(os.environ), MPI.COMM_WORLD.size
@@ -253,7 +255,7 @@ def _require_everyone(communicator: Intracomm) -> None:
 
 
 def _options(config: Config) -> dict[str, str]:
-    """Return every option as text, each entry of `inputs` as an option, and a digest in place of a secret."""
+    """Return every option and every entry of `inputs` as text. Secrets are replaced by their digests."""
     values = {field.name: repr(getattr(config, field.name)) for field in fields(config)}
     del values["inputs"], values["node"]
     values |= dict(config.inputs)
@@ -273,7 +275,10 @@ def _compare(root: dict[str, str], other: dict[str, str], rank: Rank) -> None:
 
 
 def _hosts(config: Config, places: Sequence[tuple[str, str | None]]) -> tuple[Host, ...]:
-    """Return the host of each rank, from the name of its machine and its node. The first rank of a host names that."""
+    """Return the host of each rank, given its machine's name and its ``node`` option.
+
+    If the ranks of a host name different nodes, the first rank's counts.
+    """
     size = config.ranks_per_host
     names = [name if size is None else f"{name}.{rank // size}" for rank, (name, _) in enumerate(places)]
     nodes: dict[str, str | None] = {}

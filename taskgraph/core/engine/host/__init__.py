@@ -1,4 +1,4 @@
 """The files that the processes of a host share.
 
-A keeper learns from them what its ranks did, also after their death. Read `keeper_spec.py` first.
+From these files, a keeper learns what its ranks did, even after they have died. Read `keeper_spec.py` first.
 """

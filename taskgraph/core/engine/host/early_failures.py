@@ -1,4 +1,7 @@
-"""What a rank leaves on its host if it fails before the job has started. Until then it has no way to its supervisor."""
+"""Record the failure of a rank that happens before the job has started.
+
+At that point the rank cannot reach its supervisor yet, so it leaves a note on its own machine.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ def leave_failure(supervisor_id: str, failure: HostFailure) -> None:
 
 
 def take_failures(supervisor_id: str) -> list[HostFailure]:
-    """Return the notes of a run on this machine, and remove them."""
+    """Return and remove the notes that the ranks of a supervisor have left on this machine."""
     found = []
     for path in user_files(shared_memory()):
         if path.name.startswith(f"failure.{supervisor_id}."):

@@ -1,4 +1,4 @@
-"""The file of a host that says how to connect to etcd. The keeper and the ranks of the host read it."""
+"""The file that tells the keeper and the ranks of a host how to connect to etcd."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from taskgraph.errors import CoordinatorError, UsageError
 
 
 def share_etcd_access(directory: HostDir, access: EtcdAccess) -> None:
-    """Write how to connect to etcd to a file for the keeper and the ranks of a host.
+    """Tell the keeper and the ranks of a host how to connect to etcd.
 
-    For keepers that do not run etcd.
+    This is needed only on hosts whose keeper does not start etcd itself.
     """
     write_atomically(directory.etcd_access, access.encode())
     directory.ring()
 
 
 def wait_for_etcd(directory: HostDir, timeout_s: float) -> EtcdAccess:
-    """Wait until a file of this host says how to connect to etcd.
+    """Wait for the file that says how to connect to etcd, and return its contents.
 
     Raises
     ------

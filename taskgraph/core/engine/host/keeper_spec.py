@@ -20,8 +20,9 @@ EtcdPart = Literal["none", "serve", "stand by", "elsewhere"]
 
 
 def program_id(job: str, variables: Mapping[str, str]) -> str:
-    """Return a digest that is the same whenever a batch script runs this job with these arguments and variables."""
-    words = [os.environ.get("SLURM_JOB_ID", ""), job, *map(str, sys.argv[1:])]  # programs put paths and numbers there
+    """Return a digest of the Slurm job id, the job's name, the command-line arguments and the given variables."""
+    # The program may have put non-strings into argv.
+    words = [os.environ.get("SLURM_JOB_ID", ""), job, *map(str, sys.argv[1:])]
     words += variables.values()
     return hashlib.sha256(os.fsencode("\0".join(words))).hexdigest()[:16]
 
@@ -37,7 +38,7 @@ class KeeperSpec:
     host
         The host of the keeper.
     ranks
-        The ranks of that host, in the order of their lines in the rank status.
+        The ranks of that host, in the order of their lines in the status table.
     job_ranks
         The number of ranks on all hosts.
     backups, placement, needs
@@ -45,27 +46,27 @@ class KeeperSpec:
     lease_s
         Seconds without a heartbeat after which the host is declared dead.
     abort_grace_s
-        Seconds between a failure of the job and the kill of ranks that have not noticed it.
+        How long ranks get to notice that the job has failed before they are killed, in seconds.
     etcd_lost_after_s
         Seconds without an answer after which the job gives up on etcd, see `taskgraph.core.protocol.outage`.
     launcher
-        The processes of the launcher on this machine. When one of them has ended, the job is over.
+        The launcher's processes on this machine. The job is over as soon as one of them has exited.
     etcd
-        ``"serve"``: start the job's own etcd, and write to the host's directory how to connect to it. ``"stand by"``:
-        take over this etcd if its keeper dies; for other hosts on the same machine. ``"elsewhere"``: it runs on another
-        machine. ``"none"``: the job uses the user's etcd.
+        This keeper's role for etcd. ``"serve"``: start the job's own etcd, and write its address to the host's
+        directory. ``"stand by"``: another host on the same machine runs etcd, and this keeper takes over if that host's
+        keeper dies. ``"elsewhere"``: etcd runs on another machine. ``"none"``: the job uses the user's etcd.
     several_machines
         Whether ranks on other machines have to connect to the job's etcd.
     supervised
         The option of the same name, see `taskgraph.core.system.supervised`.
     supervisor
-        The process that launches the job again if its launcher ends early. None: it does not run on this machine.
+        The process that relaunches the job if its launcher exits early, or None if it does not run on this machine.
     writes_checkpoints
         Whether the job writes checkpoints, so that it can stop early.
     ends_launcher
-        Whether the keeper has to end the launcher if all ranks of this host have died, because it would return 0.
+        Whether the keeper must terminate the launcher if all ranks of this host die. It would otherwise return 0.
     launch_id
-        The id that the jobs of one launch share, or those of one supervisor. Its sweepers know it.
+        An id that all jobs of one launch, or of one supervisor, share. Sweepers use it to find their directories.
     program
         The result of `program_id`.
     """
@@ -93,7 +94,7 @@ class KeeperSpec:
 
     @property
     def attempt(self) -> SupervisedAttempt | None:
-        """The attempt of a supervised run. None: no supervisor launches this job again."""
+        """The attempt that this keeper belongs to, or None if the job has no supervisor."""
         return SupervisedAttempt.of(self.supervised)
 
     def encode(self) -> str:

@@ -1,6 +1,6 @@
-"""Read what a host holds after its ranks are gone: its snapshots, and the order by which they can be rescued.
+"""Read what remains on a host after its ranks are gone: the snapshots, and the instructions for rescuing them.
 
-Keepers and the supervisor read this too, so it imports nothing that needs NumPy.
+Keepers and the supervisor use this module too, so it must not import NumPy.
 """
 
 from __future__ import annotations
@@ -22,28 +22,28 @@ from taskgraph.core.system.rank_status import RankStatusTable
 from taskgraph.ids import Epoch, Host
 
 PREPARE_RESCUE_S = 3.0
-"""When keepers and sweepers import the code of the rescue, in seconds. Until then they would slow the start of the job,
-which has hardly any work to lose."""
+"""The delay before keepers and sweepers import the rescue code, in seconds. Importing it earlier would slow down the
+start of the job, which has hardly any work to lose yet."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RescueOrder:
-    """What a process without the program needs to write the snapshots of a host into a checkpoint.
+    """The instructions for turning a host's snapshots into a checkpoint, without access to the user's program.
 
     Attributes
     ----------
     url
-        The place of the checkpoints, for a process with any working directory.
+        The location of the checkpoints, in a form that does not depend on the working directory.
     manifest
-        The encoded manifest of a checkpoint without files. Its boundary is the one from which the run has started.
+        An encoded checkpoint manifest that lists no files. Its boundary is the one at which the run started.
     attempt
         The number of the attempt.
     host, hosts
         This host, and the number of hosts in the attempt.
     lookahead
-        That of the first generation. No later one has more.
+        The lookahead of the first generation. No later generation has a larger one.
     saves_end
-        Whether the next run can call ``exit`` from the boundary at which the job ends.
+        Whether the final boundary is worth saving, because the next run can call ``exit`` from it.
     """
 
     url: str
@@ -55,12 +55,12 @@ class RescueOrder:
     saves_end: bool = False
 
     def leave_in(self, directory: HostDir) -> None:
-        """Put the order beside the snapshots, so that a relaunch inherits both."""
+        """Store these instructions beside the snapshots, so that a relaunch inherits both."""
         write_atomically(directory.slots / "rescue.json", typed_json.dumps(self).decode())
 
     @classmethod
     def found_in(cls, directory: HostDir) -> RescueOrder | None:
-        """Return the order in a directory. None: the job has no checkpoints, or has not begun."""
+        """Read the instructions of a host. Return None if the job has no checkpoints, or has not begun."""
         with suppress(FileNotFoundError):
             return typed_json.loads(cls, (directory.slots / "rescue.json").read_bytes())
         return None
@@ -81,7 +81,7 @@ def newest_epoch(directory: HostDir) -> Epoch:
 
 
 def read_snapshots(directory: HostDir, attempt: int, commit_point: CommitPoint, entered: Epoch) -> InheritedSnapshots:
-    """Return the snapshots in a directory. No attempt before the given one can add or free any afterwards."""
+    """Return the snapshots in a directory, after fencing it so that attempts before `attempt` cannot change them."""
     if not directory.slots.exists():
         return InheritedSnapshots((), commit_point)
     slots = SlotDir.open(directory.slots)

@@ -1,7 +1,7 @@
-"""The roster: which ranks a host has. Each rank writes one small file, and the keeper reads them.
+"""The roster lists the ranks of a host. Each rank writes one small file, and the keeper reads them.
 
-A rank that leaves the job in order renames its file. From then on the keeper must not kill its process: user code may
-still run in it. A rank whose process ends without this has died.
+A rank that leaves the job cleanly renames its file. From then on the keeper must not kill its process, which may still
+be running user code. A rank whose process exits without renaming the file has died.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class RosterEntry:
     files
         The files that MPI created for it. They must be removed if its launcher dies without doing so.
     left
-        Whether the rank has left the job in order.
+        Whether the rank has left the job cleanly.
     """
 
     index: int
@@ -60,9 +60,9 @@ def add_rank(directory: HostDir, index: int, process: Process, files: Sequence[L
 
 
 def leave(directory: HostDir, index: int) -> None:
-    """Record that a rank leaves the job in order, and notify the keeper.
+    """Record that a rank is leaving the job cleanly, and notify the keeper.
 
-    Idempotent; does nothing without a directory.
+    This does nothing if the rank has already left, or if the directory is gone.
     """
     try:
         os.rename(directory.ranks / str(index), directory.ranks / f"{index}{_LEFT}")
@@ -72,7 +72,7 @@ def leave(directory: HostDir, index: int) -> None:
 
 
 def has_left(directory: HostDir, index: int) -> bool:
-    """Return True if a rank has left in order. This holds for all ranks once the directory has been removed."""
+    """Return True if a rank has left cleanly. Once the roster is closed or removed, all ranks count as having left."""
     return not (directory.ranks / str(index)).exists()
 
 
@@ -82,7 +82,7 @@ def read_roster(directory: HostDir) -> list[RosterEntry]:
 
 
 def close_roster(directory: HostDir) -> list[RosterEntry]:
-    """Make it impossible to add ranks, and return those added until now."""
+    """Prevent any more ranks from being added, and return the final list."""
     closed = directory.ranks.with_name("ranks.closed")
     with contextlib.suppress(FileNotFoundError):  # closed already
         os.rename(directory.ranks, closed)
@@ -95,7 +95,10 @@ def _read(ranks: Path) -> list[RosterEntry]:
 
 
 def _entry(path: Path) -> RosterEntry | None:
-    """Read one file. Return None if it is a draft, or was just renamed: then the bell rings again."""
+    """Read one rank's file. Return None for a temporary file, or for one that has just been renamed.
+
+    Nothing is missed in either case, because the rank notifies the keeper again after the rename.
+    """
     index = path.name.removesuffix(_LEFT)
     if not index.isdigit():
         return None

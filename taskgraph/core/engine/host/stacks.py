@@ -1,7 +1,8 @@
-"""Let the keeper learn where the ranks of its host are, even if they hold the GIL or wait within a library.
+"""Let the keeper collect the stacks of its ranks, even if a library holds their GIL.
 
-A rank writes its stacks itself, when its sidecar has the GIL. Only one whose threads no longer run gets a signal: the
-handler reads the frames of all threads without a lock, and crashes the process if one of them changes meanwhile.
+Normally a rank's sidecar writes the stacks while it holds the GIL. The keeper sends a signal only to a rank whose
+Python threads have stopped running. That is a last resort, because the handler reads the frames of all threads without
+a lock, and can crash the process if one of them changes.
 """
 
 from __future__ import annotations
@@ -27,21 +28,21 @@ from taskgraph.core.system.host_directory import HostDir
 from taskgraph.core.system.processes import Process, kill
 from taskgraph.ids import Rank
 
-_SIGNAL = signal.SIGRTMAX - 4  # beside that of `taskgraph._native.process.exit_guard`
+_SIGNAL = signal.SIGRTMAX - 4  # next to the signal of `taskgraph._native.process.exit_guard`
 _LOOK_S, _WRITE_S = 0.5, 0.5
 _STUCK_S = 2.5
-"""If a rank has written no status for so many seconds, a library holds its GIL."""
+"""If a rank has written no status for this many seconds, we assume that a library holds its GIL."""
 _PATIENCE_S, _ANSWER_S = 4.0, 6.0
 _PACKAGE = f"{Path(__file__).parents[3]}{os.sep}"
 
 
 @contextmanager
 def stacks_on_demand(directory: HostDir, index: int) -> Iterator[None]:
-    """Let this rank answer `read_stacks`."""
+    """Install the signal handler through which `read_stacks` gets the stacks of a rank that is stuck."""
     path = _file(directory, index)
     with open(path.with_suffix(".new"), "ab", opener=open_private) as file:
         faulthandler.register(_SIGNAL, file)
-        path.with_suffix(".new").rename(path)  # without a handler the signal would end the process
+        path.with_suffix(".new").rename(path)  # only now: without a handler, the signal would kill us
         try:
             yield
         finally:
@@ -50,9 +51,9 @@ def stacks_on_demand(directory: HostDir, index: int) -> Iterator[None]:
 
 
 class StacksOnRequest:
-    """The periodic task of a rank's sidecar that writes its stacks when the keeper wants them.
+    """The periodic task of a rank's sidecar that writes the rank's stacks when the keeper asks for them.
 
-    `suspended` returns the frame of the program while the main thread runs the engine in a greenlet.
+    `suspended` returns the program's current frame while the main thread is running the engine in a greenlet.
     """
 
     needs_etcd = False
@@ -64,7 +65,7 @@ class StacksOnRequest:
         self._wanted, self._own = (_file(directory, index).with_suffix(one) for one in (".wanted", ".own"))
 
     def run(self, coordinator: Coordinator, now: float) -> float:
-        """Write the stacks into the file of the request, if there is one. No other thread runs meanwhile."""
+        """Write the stacks into the request file, if there is one. Holding the GIL keeps the frames from changing."""
         if not os.access(self._wanted, os.F_OK):
             return _LOOK_S
         with suppress(OSError), open(os.open(self._wanted, os.O_WRONLY), "wb") as file:
@@ -89,7 +90,7 @@ def read_stacks(directory: HostDir, ranks: Mapping[int, Process]) -> dict[int, s
 
 
 def dump_stacks(directory: HostDir, ranks: Mapping[int, Process], patience_s: float = 1.0) -> dict[int, str]:
-    """Return what `faulthandler` writes in each rank that answers in time, by its index on this host."""
+    """Return the `faulthandler` dump of each rank that answers in time, by its index on this host."""
     files = {index: _file(directory, index) for index in ranks if _file(directory, index).exists()}
     began, dumps, signalled = time.monotonic(), dict[int, str](), dict[int, float]()
     with suppress(OSError):  # the directory is gone
@@ -115,7 +116,10 @@ def _text(path: Path) -> str:
 
 
 def _is_stuck(directory: HostDir, index: int, waited_s: float) -> bool:
-    """Return True if a library seems to hold the GIL of a rank. One that is not watched writes no status."""
+    """Return True if a library seems to hold the GIL of a rank.
+
+    A rank that is not monitored writes no status. It counts as stuck if it has not answered the request in time.
+    """
     try:
         return time.time() - directory.status_of(index).stat().st_mtime > _STUCK_S
     except FileNotFoundError:
@@ -123,7 +127,10 @@ def _is_stuck(directory: HostDir, index: int, waited_s: float) -> bool:
 
 
 def ask_for_stacks(coordinator: Coordinator, hosts: int) -> dict[Rank, str]:
-    """Return where the ranks are, as far as so many keepers answer within a few seconds. Raises CoordinatorError."""
+    """Ask the keepers for the stack of each rank. Raises CoordinatorError.
+
+    This waits a few seconds for `hosts` keepers to answer. The ranks of the others are missing from the result.
+    """
     token, answers = secrets.token_hex(8), list[dict[str, list[Rank]]]()
     coordinator.write(etcd_keys.ask_for(etcd_keys.JobRequest.STACKS, token).entries)
     deadline = time.monotonic() + _ANSWER_S

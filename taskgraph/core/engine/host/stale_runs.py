@@ -1,4 +1,4 @@
-"""Removes directories whose processes are all dead, including the keeper.
+"""Remove the directories of runs whose processes are all dead, including the keeper.
 
 Such directories remain only in three cases: the kernel or a batch system killed all processes at once; one of several
 hosts on a machine was lost as a whole; or a launcher was killed before there was a keeper.
@@ -36,7 +36,7 @@ def remove_stale_runs(base: Path) -> list[Path]:
     Parameters
     ----------
     base
-        The directory that contains the user's directory. Files that another machine made in it are kept.
+        The directory that contains the user's directory. Files that another machine has created there are kept.
     """
     ours, removed = user_files(base), []
     for note, files in stale_notes(ours).items():
@@ -72,7 +72,7 @@ def remove_left_by_launcher(files: Iterable[LeftFile]) -> None:
 def _left_by_launcher(path: Path) -> set[LeftFile]:
     try:
         return {file for entry in close_roster(HostDir(path)) for file in entry.files}  # may have been closed already
-    except (OSError, ValueError):  # it belongs to an etcd, or is damaged
+    except (OSError, ValueError):  # this is the data directory of an etcd, or it is damaged
         return set()
 
 
@@ -89,7 +89,7 @@ def in_use(path: Path) -> bool:
     These processes are its owner, its keeper, its sweeper, its supervisor, and the ranks that have not left.
     """
     owner = path / "owner"
-    if not owner.exists():  # before the processes are read: the owner may write its file at any moment
+    if not owner.exists():  # check this first, because the owner may write its file at any moment
         with contextlib.suppress(OSError):
             if time.time() - path.lstat().st_mtime < _YOUNG_S:
                 return True

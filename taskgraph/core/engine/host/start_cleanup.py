@@ -1,7 +1,7 @@
-"""Clean-up for the time before there is a keeper, in case the launcher is killed while its ranks start.
+"""Clean up after a launcher that is killed while its ranks are starting, before there is a keeper.
 
-The kernel kills the ranks with the launcher. A note lists the files that MPI was creating, so that the next job on this
-machine can remove them.
+The kernel kills the ranks together with the launcher. Each rank leaves a note that lists the files MPI is going to
+create, so that the next job on this machine can remove them.
 """
 
 from __future__ import annotations
@@ -25,20 +25,19 @@ from taskgraph.errors import TaskgraphError, UsageError
 
 _NOTE = re.compile(r"starting\.\d+")
 _START_S = 120.0
-"""For how long after its note a rank may have created files, in seconds."""
+"""Unused segments that were last changed up to this many seconds after a rank wrote its note count as that rank's."""
 
 
 @contextlib.contextmanager
 def starting(environ: Mapping[str, str], base: Path | None = None) -> Iterator[None]:
-    """Guard this process from before the start of MPI until it has a keeper.
+    """Tie this process to its launcher and keep its note, from before MPI starts until the host has a keeper.
 
     Parameters
     ----------
     environ
         Usually ``os.environ``.
     base
-        The directory that contains the user's directory, which gets the note. None: shared memory, or the directory for
-        temporary files.
+        The directory that contains the user's directory, where the note is written. By default, `shared_memory`.
 
     Raises
     ------
@@ -58,14 +57,14 @@ def starting(environ: Mapping[str, str], base: Path | None = None) -> Iterator[N
     try:
         if above and above[0].pid == os.getppid():
             with killed_with_parent():
-                if not alive(above[0]):  # it ended before the kernel knew that it has to kill this process
+                if not alive(above[0]):  # it exited before we asked the kernel to kill us with it
                     raise UsageError(f"the launcher ({above[0]}) is gone: the job ended while this rank was starting")
                 yield
         else:
             yield
     except TaskgraphError:
         raise
-    except Exception:  # MPI may report a lost rank whose launcher, which would remove these files, is lost too
+    except Exception:  # MPI may have lost a rank together with the launcher that would remove these files
         remove_own_segments(environ)
         raise
     finally:
@@ -74,7 +73,7 @@ def starting(environ: Mapping[str, str], base: Path | None = None) -> Iterator[N
 
 
 def killed_ranks(base: Path, launcher: int) -> list[Process]:
-    """Return the ranks on this machine, started by the launcher with this pid, that were killed while they started."""
+    """Return the ranks on this machine that were killed during startup. `launcher` is the pid of their launcher."""
     killed = []
     for path in user_files(base):
         found = _read(path)
@@ -84,12 +83,12 @@ def killed_ranks(base: Path, launcher: int) -> list[Process]:
 
 
 def starting_ranks(base: Path, launcher: Process) -> list[Process]:
-    """Return the processes of a launcher on this machine that have reached the start of their job, and are in it."""
+    """Return the ranks of a launcher on this machine that have a note, because they have begun to start their job."""
     return [found.rank for found in map(_read, user_files(base)) if found is not None and launcher in found.above]
 
 
 def wait_for_orphans(base: Path, limit_s: float) -> None:
-    """Wait until the ranks are gone whose launcher has ended while they started. The kernel is killing them."""
+    """Wait up to `limit_s` seconds for the kernel to kill the starting ranks whose launcher has exited."""
     until = time.monotonic() + limit_s
     while time.monotonic() < until and any(map(_is_of_orphan, user_files(base))):
         time.sleep(0.02)
@@ -104,11 +103,11 @@ def _is_of_orphan(path: Path) -> bool:
 class _Note(NamedTuple):
     rank: Process
     above: list[Process]
-    """Its launcher, and the launcher of that."""
+    """The rank's launcher, followed by the launcher that started it, if any."""
 
 
 def _read(path: Path) -> _Note | None:
-    """Read the note of a rank of this machine. None if the file is no such note."""
+    """Read the note of a rank on this machine. Return None if the file is anything else."""
     if not _NOTE.fullmatch(path.name):
         return None
     try:

@@ -1,4 +1,4 @@
-"""The statuses of the ranks of a host: each writes a file, and whoever wants them merges these."""
+"""The monitoring status of a host. Each rank writes its own file, and readers merge the files."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def write_status(directory: HostDir, index: int, status: Status) -> None:
 
 
 def read_statuses(directory: HostDir) -> Status:
-    """Return the status of all ranks of a host that have written one."""
+    """Return the merged status of all ranks of a host that have written one."""
     found = []
     with suppress(OSError):
         for path in directory.path.glob(directory.status_of("*").name):
@@ -27,10 +27,10 @@ def read_statuses(directory: HostDir) -> Status:
 
 
 def pack(status: Status) -> bytes:
-    """Return a status as a value for etcd."""
+    """Encode a status as a value for etcd."""
     return zlib.compress(dumps(status))
 
 
 def unpack(value: bytes) -> Status:
-    """Read what `pack` has returned."""
+    """Decode the result of `pack`."""
     return loads(Status, zlib.decompress(value))

@@ -1,7 +1,8 @@
 """Start a keeper: ``python -P .../taskgraph/core/engine/keeper/__main__.py DIRECTORY``.
 
-This does not import the package's own ``__init__``. That imports the user API with NumPy, which takes two thirds of the
-start-up time of a keeper, on a core that ranks wait for. An empty module with the same search path replaces it.
+This script avoids the package's ``__init__``, which imports the user API and NumPy. That would take two thirds of a
+keeper's startup time, on a core that the ranks are waiting for. An empty module with the same search path stands in for
+the package.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ def main(arguments: Sequence[str]) -> int:
         from taskgraph.core.engine.keeper.keeper import keep
 
     keep(arguments[0])
-    gc.freeze()  # it has nothing to finalize, so Python's last collections need not look
+    gc.freeze()  # nothing needs finalizing, so skip the garbage collections at exit
     return 0
 
 

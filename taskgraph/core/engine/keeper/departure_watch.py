@@ -1,7 +1,8 @@
-"""Ends a job in which a rank has left a loop over `taskgraph.steps` without the others.
+"""End a job in which one rank has left a loop over `taskgraph.steps` while the others have not.
 
-The keeper does this, since all ranks may wait in a library that holds the GIL. While they make steps it only reads
-their counters. When they stand still, it compares them with the last departure on any host, which it finds in etcd.
+The keeper does this because all ranks may be waiting in a library that holds the GIL. While the ranks make progress, it
+only reads their counters. Once they stand still, it compares the counters with the latest departure from a loop on any
+host, which the keepers share through etcd.
 """
 
 from __future__ import annotations
@@ -25,11 +26,12 @@ from taskgraph.notices import notice
 
 LOOK_S = 1.0
 PATIENCE_S = 4.0
-"""A mistake that has lasted so long ends the job. Until then the ranks may name it at a meeting."""
+"""How long a mismatch must last before it ends the job, in seconds. Until then, the ranks may report it themselves when
+they next synchronize."""
 
 
 class DepartureWatch:
-    """A periodic task of the keeper's sidecar."""
+    """The periodic task of a keeper's sidecar that looks for ranks stranded in a loop."""
 
     needs_etcd = True
 
@@ -40,14 +42,14 @@ class DepartureWatch:
         self._since, self._patience_s = 0.0, PATIENCE_S
 
     def run(self, coordinator: Coordinator, now: float) -> float:
-        """Look at the ranks, and end the job if one of them cannot go on."""
+        """Check the counters of the ranks, and end the job if one of them can never continue."""
         ranks = self._counters()
         has_begun = any(one.meetings for one in ranks.values())
         departure = self._last_departure(coordinator) if ranks == self._ranks and has_begun else None
         if departure is None or departure != self._departure:
             self._ranks, self._departure, self._since, self._patience_s = ranks, departure, now, PATIENCE_S
         elif now - self._since >= self._patience_s + self._spec.lease_s * departure.is_by_exception:
-            self._patience_s *= 2  # a slow rank gets few signals
+            self._patience_s *= 2  # back off, so that a rank that is merely slow gets few signals
             self._judge(coordinator, departure)
         return LOOK_S
 
@@ -73,7 +75,7 @@ class DepartureWatch:
                 return _end_job(coordinator, departure.describe(ranks[index], "has continued the loop"), process)
         in_step = {index: one for index, one in living.items() if departure.is_in_step_of(self._ranks[ranks[index]])}
         dumps = dump_stacks(self._directory, in_step) if in_step else {}
-        if self._counters() != self._ranks:  # a stack may be of a later step
+        if self._counters() != self._ranks:  # the ranks have moved on, so the stacks may be from a later step
             return None
         for index, dump in dumps.items():
             for stack in threads_of(dump):
@@ -84,7 +86,7 @@ class DepartureWatch:
 
 
 def _end_job(coordinator: Coordinator, why: str, waiting: Process) -> None:
-    """End the job, and print why for a rank that may not be able to."""
+    """End the job, and print the reason on behalf of the waiting rank, which may be unable to do so."""
     write = etcd_keys.end_job(Ending(status=1, message=why))
     if coordinator.write({**write.entries, etcd_keys.PRINTED_BY: b""}, absent=write.absent):
         print_for(waiting, notice(why))

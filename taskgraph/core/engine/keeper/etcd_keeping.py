@@ -1,8 +1,8 @@
-"""The part of a keeper that runs the etcd of a job: start, restart, take over, and stop it.
+"""The part of a keeper that starts, restarts, takes over and stops the job's own etcd.
 
-The data of etcd have a directory of their own. The keeper that runs etcd holds a lock on it. If this keeper is killed,
-the kernel kills its etcd and releases the lock. Another keeper of the machine, or the restarted one, then continues
-with the same data at the same endpoint. So etcd never runs without a keeper.
+etcd's data have their own directory, which the keeper that runs etcd keeps locked. If that keeper is killed, the kernel
+kills its etcd and releases the lock. Another keeper on the machine, or the restarted one, then starts etcd again with
+the same data and endpoint. So etcd never runs without a keeper.
 """
 
 from __future__ import annotations
@@ -35,12 +35,13 @@ _PAUSE_S = 1.0
 class EtcdKeeping:
     """The etcd of a job, as seen by one keeper of its machine.
 
-    The thread that calls `begin` and `poll` has to live as long as the process: the kernel kills etcd when it ends.
+    The thread that calls `begin` and `poll` must live as long as the process, because the kernel kills etcd when that
+    thread exits.
 
     Parameters
     ----------
     data
-        The directory of the data.
+        The data directory of etcd.
     """
 
     def __init__(self, data: Path) -> None:
@@ -53,17 +54,17 @@ class EtcdKeeping:
 
     @property
     def holds(self) -> bool:
-        """Whether this keeper holds the lock, so that it runs the etcd."""
+        """Whether this keeper holds the lock, and is therefore the one that runs etcd."""
         return self._lock is not None
 
     def begin(self, addresses: Sequence[str] = (), meanwhile: Callable[[], object] = lambda: None) -> EtcdAccess:
-        """Start etcd, on its data if there are any, and return how to connect to it.
+        """Start etcd, reusing any existing data, and return how to connect to it.
 
         Parameters
         ----------
         addresses
-            The addresses at which other machines connect, with certificates. Empty: only this machine connects,
-            without.
+            The addresses at which other machines connect, using TLS. If there are none, only this machine can connect,
+            and no certificates are needed.
         meanwhile
             Called while a new etcd starts.
 
@@ -143,7 +144,7 @@ class EtcdKeeping:
         except FileNotFoundError:  # the process that held the lock is removing the directory
             os.close(locked)
             return False
-        if os.fstat(locked).st_nlink == 0:  # it has removed the lock, after we opened or made it
+        if os.fstat(locked).st_nlink == 0:  # the previous holder removed the lock file after we opened it
             os.close(locked)
             return False
         self._lock = locked

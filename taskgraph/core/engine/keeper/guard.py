@@ -38,7 +38,7 @@ def start_keeper(directory: HostDir, spec: KeeperSpec) -> None:
 
 
 def find_keepers(directory: HostDir) -> list[Process]:
-    """Return the keepers of a host by their command lines. One that is still starting has not written its id."""
+    """Find the keepers of a host by their command lines, which works even before they have written their pids."""
     words = {os.fsencode(_PROGRAM), os.fsencode(directory.path)}
     found = []
     for process in all_processes():
@@ -49,7 +49,7 @@ def find_keepers(directory: HostDir) -> list[Process]:
 
 
 def wait_while_keeper_starts(directory: HostDir, file: Path) -> None:
-    """Wait for a file that the keeper writes at its start. Return without it if no keeper runs, or if it has failed."""
+    """Wait for a file that the keeper writes at startup. Give up if the keeper is not running or has failed."""
     began = looked_at = time.monotonic()
     while not file.exists() and not directory.problem.exists():
         if (now := time.monotonic()) > looked_at + 1.0:
@@ -67,7 +67,7 @@ class KeeperGuard:
     directory
         The directory of the host.
     attempts
-        How often this rank restarts the keeper, so that one that always dies is not restarted forever.
+        The maximum number of restarts by this rank, so that a keeper that always dies is not restarted forever.
     """
 
     needs_etcd = False
@@ -80,7 +80,7 @@ class KeeperGuard:
         self._left = attempts
         self._starting: tuple[int, float] | None = None
         self._named_by = math.inf
-        self._living: ProcessHandle | None = None  # cheaper to ask than the files
+        self._living: ProcessHandle | None = None  # cheaper to check than the pid file
 
     def run(self, coordinator: Coordinator, now: float) -> float:
         """Check that the keeper is alive."""
@@ -144,7 +144,7 @@ class KeeperGuard:
 
 
 def _spawn(directory: HostDir) -> None:
-    """Start a keeper through a shell that exits at once. So the keeper is not our child, and leaves no zombie.
+    """Start a keeper through a shell that exits at once, so that the keeper is not our child and leaves no zombie.
 
     A thread waits for the shell, which may take seconds on a busy machine.
     """
@@ -164,6 +164,6 @@ def _spawn(directory: HostDir) -> None:
 
 def _environment() -> dict[str, str]:
     environment = {name: value for name, value in os.environ.items() if not name.startswith(LAUNCHERS_OWN)}
-    environment["GRPC_ENABLE_FORK_SUPPORT"] = "0"  # the keeper starts etcd processes while threads of gRPC run
+    environment["GRPC_ENABLE_FORK_SUPPORT"] = "0"  # the keeper forks to start etcd while gRPC's threads are running
     environment["OPENBLAS_NUM_THREADS"] = "1"  # it imports NumPy for a rescue, but never computes
     return environment

@@ -52,7 +52,7 @@ class HostView:
             self._watch.add(process)
 
     def clear_bell(self) -> None:
-        """Read all bytes from the bell, so that it can wake the next `wait`."""
+        """Drain the bell, the pipe through which ranks notify the keeper, so that `wait` blocks again."""
         with contextlib.suppress(BlockingIOError):
             while os.read(self._bell, 4096):
                 pass
@@ -66,7 +66,7 @@ class HostView:
         self._check_ranks()
 
     def wait(self, seconds: float) -> None:
-        """Wait until something happens, at most so many seconds. Check the ranks meanwhile."""
+        """Wait up to `seconds` for something to happen, and keep checking the ranks meanwhile."""
         until = time.monotonic() + seconds
         while (left_s := until - time.monotonic()) > 0:
             self._watch.wait(min(left_s, self._ranks.every_s))
@@ -75,11 +75,11 @@ class HostView:
                 return
 
     def wake(self) -> None:
-        """End `wait`; from any thread."""
+        """Interrupt `wait`. Any thread may call this."""
         self._watch.wake()
 
     def watch(self, process: Process) -> None:
-        """End `wait` also when this process ends."""
+        """Make `wait` return when this process exits."""
         self._watch.add(process)
 
     def close_roster(self) -> None:
@@ -94,7 +94,7 @@ class HostView:
         known = {entry.index for entry in self.roster}
         for entry in (one for one in roster if one.index not in known):
             write_on_death(self._directory.rank_status, entry.index, self._bell)
-            self._watch.add(entry.process)  # once: a rank that has died would end each `wait`
+            self._watch.add(entry.process)  # only once, or a dead rank would make every `wait` return at once
         self.roster = roster
         self._ranks.update(roster)
         self.files.update(file for entry in roster for file in entry.files)
@@ -130,5 +130,5 @@ class HostView:
         return owner is None or not alive(owner)
 
     def all_left(self) -> bool:
-        """Return True if there were ranks, and all of them have left the job in order."""
+        """Return True if there were ranks, and all of them have left the job cleanly."""
         return bool(self.roster) and all(entry.left for entry in self.roster)

@@ -1,13 +1,15 @@
 """The keeper of a host: a separate process that a rank starts, and that outlives all ranks.
 
-No Python thread of a rank runs while user code holds the GIL, and no rank can clean up after its own death. So a small
-process of its own does both. The keeper renews the host's lease and watches the ranks and their launcher. When they are
-gone, or the job is over, it kills the remaining ranks, rescues the snapshots of an unfinished job
-(`taskgraph.core.engine.host.rescue`), and removes all files, its own directory last.
+A rank cannot run any Python thread while user code holds the GIL, and cannot clean up after its own death. The keeper
+is a small process that has neither problem. It renews the host's lease, and watches the ranks and their launcher. When
+they are gone or the job is over, it kills the remaining ranks and rescues the snapshots of an unfinished job
+(`taskgraph.core.engine.host.rescue`). Then it removes all of the job's files, and its own directory last.
 
-It has two threads. The main thread watches processes and never waits for etcd, so no problem with etcd can delay the
-clean-up. The other thread is a `Sidecar`, as in each rank. `core.protocol.keeper_phases` decides what the main
-thread does about each fact that it finds. A third thread, the `StatusRelay`, has no part in any of this.
+Two threads do this work. The main thread watches processes. In each pass it collects facts, such as "the launcher is
+gone", and `core.protocol.keeper_phases` maps each fact to a new phase and to actions. This thread leaves all requests
+to etcd to the second one until the clean-up is done, so an outage cannot block the clean-up. The second thread is a
+`Sidecar`, as in each rank. Other threads only do side jobs: they relay the monitoring status (`StatusRelay`), collect
+stacks, and import the rescue code.
 """
 
 from __future__ import annotations
@@ -114,7 +116,7 @@ class Keeper:
         """Run until the host is no longer needed, then clean up."""
         if self._etcd is not None and self._spec.etcd == "serve":
             self._serve_etcd(self._etcd)
-        # During a relaunch, the directory with the snapshots of the last attempt may look stale for a moment.
+        # Not after a relaunch: the directory with the previous attempt's snapshots may briefly look stale.
         if self._spec.attempt is None or not self._spec.attempt.number:
             with contextlib.suppress(OSError):  # other keepers remove the same files, and may be faster
                 remove_stale_runs(self._directory.base)
@@ -166,7 +168,7 @@ class Keeper:
     def _look(self) -> None:
         self._host.clear_bell()
         if self._sidecar is None and self._phase is not KeeperPhase.HOLDING and self._can_join():
-            self._join()  # takes a while, so it comes before the other checks
+            self._join()  # this is slow, so do it first, to keep the checks below up to date
         if self._phase is KeeperPhase.HOLDING:
             return
         self._host.poll()
@@ -177,7 +179,7 @@ class Keeper:
             self._host.watch(server)
 
     def _can_join(self) -> bool:
-        """Return True if there is an etcd, and the host has its snapshots. Its commit records are made after them."""
+        """Return True if etcd is available and the host's slots exist. The commit records are created last."""
         commits = self._directory.commits
         return self._directory.etcd_access.exists() and commits.exists() and commits.stat().st_size > 0
 
@@ -196,7 +198,7 @@ class Keeper:
             self._last_rank.update(self._host.roster)
 
     def _report_deaths(self) -> None:
-        """Report the deaths to etcd, once there is a sidecar."""
+        """Report the new deaths to etcd. They stay queued until the sidecar has started."""
         while self._deaths and self._sidecar is not None:
             death = self._deaths.pop(0)
             rank = self._spec.ranks[death.index]
@@ -221,7 +223,7 @@ class Keeper:
         return self._ending is None or self._ending.lost
 
     def _needed(self) -> bool:
-        """Return True if other hosts depend on this keeper, or if it has to wait until a process ends."""
+        """Return True if the keeper must stay: for a relaunch, for hosts that use its etcd, or for the launcher."""
         if self._phase is KeeperPhase.HOLDING:
             return self._relaunch_wait.is_expected()
         if self._etcd is not None and self._etcd.holds and self._sidecar is not None:
@@ -252,7 +254,7 @@ class Keeper:
         for action in actions:
             self._execute(action)
         if fact is Fact.LAUNCHER_GONE:
-            self._kill_ranks()  # again: ranks may have been added since
+            self._kill_ranks()  # on every pass, since more ranks may have joined the roster
 
     def _execute(self, action: KeeperAction) -> None:
         match action:
@@ -273,11 +275,11 @@ class Keeper:
             case KeeperAction.CLEAN_UP:
                 self._clean_up()
             case KeeperAction.HAND_BACK:
-                remove_left_by_launcher(self._host.files)  # its daemon may still run, and is killed next
+                remove_left_by_launcher(self._host.files)  # now, because the requeue kills the launcher's daemon
                 self._relaunch_wait.hand_back()
 
     def _grace_s(self) -> float:
-        if self._ending is not None and self._ending.is_asked_for:  # at a pause a rank may still write its snapshots
+        if self._ending is not None and self._ending.is_asked_for:  # a pausing rank may still be saving snapshots
             return self._spec.abort_grace_s if self._ending.epoch is not None else min(self._spec.abort_grace_s, 1.0)
         if self._spec.needs.recovers_in_place or self._ending is None:
             return self._spec.abort_grace_s
@@ -290,8 +292,8 @@ class Keeper:
             self._sidecar.ask_end(Ending(status=1, message=f"the launcher on host {self._spec.host} is gone ({gone})"))
 
     def _end_launcher(self) -> None:
-        """End the launcher if all ranks have died and it would return 0."""
-        self._host.poll()  # to know the last death
+        """Terminate the launcher if all ranks have died in a way that would make it return 0."""
+        self._host.poll()  # pick up the last death
         if self._last_rank is None or not self._died or any(entry.left for entry in self._host.roster):
             return
         if all(counts_as_success(death.ended) for death in self._died):
@@ -301,7 +303,7 @@ class Keeper:
             self._last_rank.end_launcher(why)
 
     def _demand_exit(self) -> None:
-        """Make the ranks exit with the status of the job. ``mpirun --with-ft ulfm`` returns 0 if they are killed."""
+        """Make the ranks exit with the job's status. If we killed them, ``mpirun --with-ft ulfm`` would return 0."""
         assert self._ending is not None
         dead = () if self._sidecar is None else self._sidecar.tombstones
         status = status_for_launcher(self._ending.status, is_supervised=self._spec.supervised is not None)
@@ -322,7 +324,7 @@ class Keeper:
                 kill_group(process)
 
     def _kill_declared_dead(self) -> None:
-        """Kill ranks that are declared dead but still run: the launcher would wait for them forever."""
+        """Kill the ranks that were declared dead but still run. The launcher would wait for them forever."""
         dead = () if self._sidecar is None else self._sidecar.tombstones
         for entry in self._host.roster:
             if not entry.left and self._spec.ranks[entry.index] in dead and kill(entry.process, signal.SIGKILL):
@@ -330,9 +332,9 @@ class Keeper:
                 kill_group(entry.process)
 
     def _serve_etcd(self, etcd: EtcdKeeping) -> None:
-        """Start or continue the job's etcd.
+        """Start the job's etcd, or restart it with its existing data.
 
-        Write how to connect to it, or why it does not start, to the host's directory.
+        The host's directory gets either the connection details or the reason for the failure.
         """
         try:
             access = etcd.begin(own_addresses() if self._spec.several_machines else (), meanwhile=_import_client)
@@ -397,7 +399,8 @@ class Keeper:
         if ending.status == STOPPED_EARLY:
             self._output.hold()
         self._ended_at, self._ending = time.monotonic(), ending
-        if not self._may_be_cut_short():  # now: this host may have no rank to do it, and Slurm kills a keeper soon
+        # Mark the end right away: this host may have no rank left to do it, and Slurm may soon kill the keeper..
+        if not self._may_be_cut_short():
             self._directory.mark_over()
         if self._relay is not None:
             self._relay.finish()
@@ -406,9 +409,10 @@ class Keeper:
         self._host.wake()
 
     def _clean_up(self) -> None:
-        """Save the snapshots of a job that was cut short, and remove all files. A sweeper does both in its place.
+        """Rescue the snapshots of a job that was cut short, and remove all files.
 
-        The host's directory is last: while it exists, an interrupted clean-up can be tried again.
+        If the host has a sweeper, a job that was cut short is left to it. The host's directory is removed last, so that
+        an interrupted clean-up can be retried.
         """
         self._release()
         if not self._may_be_cut_short():
@@ -422,7 +426,8 @@ class Keeper:
                 return
             self._rescue()
         elif self._ending is not None and self._ending.status == STOPPED_EARLY and "SIGTERM" in self._ending.message:
-            # If the signal came through mpirun, that has dropped the rank's message. No process here can tell.
+            # If the signal came through mpirun, mpirun has dropped the rank's own message. We cannot tell whether it
+            # did, so repeat the message.
             self._output.say(self._ending.describe())
         attempt, supervisor = self._spec.attempt, self._spec.supervisor
         if attempt is not None and supervisor is not None and not alive(supervisor):
@@ -431,12 +436,12 @@ class Keeper:
         self._directory.remove()
 
     def _tell(self, text: str) -> None:
-        """Tell the user, if the ranks have died with their launcher. A rank that leaves says by itself how it ends."""
+        """Print a message if the ranks died with their launcher. A rank that leaves cleanly prints its own."""
         if self._host.launcher_gone() and not any(entry.left for entry in self._host.roster):
             self._output.say(text)
 
     def _may_be_cut_short(self) -> bool:
-        """Return False if the job has ended in order, or goes on without this host."""
+        """Return False if the job has ended cleanly, or continues without this host."""
         if self._ending is None:
             decision = None if self._failover is None else self._failover.newest
             return decision is None or self._spec.host in decision.ranks_of or self._host.launcher_gone()
@@ -444,14 +449,14 @@ class Keeper:
         return self._ending.is_cut_short or (not self._ending.message and self._spec.writes_checkpoints)
 
     def _prepare_rescue(self) -> None:
-        """Import all that a rescue needs, because the file system of the installation may be what ends the job."""
+        """Import the rescue code in advance, since a failure of its file system may be what ends the job."""
         order = None
-        with contextlib.suppress(TaskgraphError, OSError):  # the rescue reports it
+        with contextlib.suppress(TaskgraphError, OSError):  # the rescue itself will report the error
             while order is None:
                 time.sleep(PREPARE_RESCUE_S)
                 order = RescueOrder.found_in(self._directory)
             if not self._directory.sweeper.exists():
-                _rescue_of(self._directory, order).has_finished()  # a store imports more at its first request
+                _rescue_of(self._directory, order).has_finished()  # a store imports more modules on its first request
                 log.info("ready for a rescue")
 
     def _rescue(self) -> None:
@@ -470,7 +475,7 @@ class Keeper:
     def _remove_keys(self, access: EtcdAccess) -> None:
         """Remove the keys of the run from the user's etcd, if this is the last host.
 
-        Everything else is removed already.
+        This is the keeper's last step, so waiting for etcd delays nothing else.
         """
         remove_keys(self._coordinator(access), self._spec.lease_s)
 
@@ -478,7 +483,7 @@ class Keeper:
         """Kill the ranks, revoke the lease, stop etcd, but keep the host's directory. Idempotent."""
         launcher_gone = bool(self._spec.launcher) and self._host.launcher_gone()
         self._host.close_roster()
-        self._kill_ranks()  # again: a rank that was added at the last moment has no keeper
+        self._kill_ranks()  # again: a rank that joined at the last moment would be left without a keeper
         if self._relay is not None:
             self._relay.close()
         if self._sidecar is not None:
@@ -492,7 +497,7 @@ class Keeper:
 
 
 def _import_client() -> None:
-    """Import gRPC and protobuf. That takes as long as the start of etcd, so the two overlap."""
+    """Import gRPC and protobuf. This takes about as long as starting etcd, so a keeper does both at the same time."""
     with while_importing():
         import_module("taskgraph.core.etcd.client")
         etcd_bridge.load()

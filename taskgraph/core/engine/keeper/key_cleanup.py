@@ -1,4 +1,4 @@
-"""The last host of a run removes its keys from the user's etcd. An etcd that the job started is removed with its data.
+"""Remove the keys of a finished run from the user's etcd. A job's own etcd is simply deleted with its data.
 
 A host revokes its lease once it has cleaned up. The host that finds no other lease of the run removes all keys, in the
 same transaction as the check. If a host was lost with its keeper, its lease has to expire first.
@@ -28,15 +28,15 @@ def remove_keys(coordinator: Coordinator, lease_s: float) -> bool:
     Parameters
     ----------
     coordinator
-        The connection of that run. It is closed.
+        The connection for that run. This function closes it.
     lease_s
-        The lease time, in seconds: a lost host may hold its lease for so long.
+        The duration of a lease, in seconds, which is how long a lost host may still hold its own.
     """
     until = time.monotonic() + lease_s + SLACK_S
     try:
         while not (removed := coordinator.remove_run()) and time.monotonic() < until:
             time.sleep(AGAIN_S)
-    except TaskgraphError as error:  # etcd is away: do not wait for it
+    except TaskgraphError as error:  # etcd is unavailable, so do not wait for it
         log.warning("keys of this run stay in etcd: %s", error)
         return False
     finally:

@@ -1,7 +1,7 @@
-"""Makes the launcher fail if all ranks have died. ``mpirun --with-ft ulfm`` alone returns 0, as after a success.
+"""Make the launcher fail if all ranks have died. On its own, ``mpirun --with-ft ulfm`` would return 0.
 
-The launcher does not end while a process has the standard error of one of its ranks open. So the keeper opens that of
-the last live rank. This gives it the time to end the launcher if this rank dies too.
+The launcher does not exit while any process has the standard error of one of its ranks open. So the keeper opens the
+standard error of the last live rank. If that rank dies too, the keeper then has time to terminate the launcher.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 
 class LastRank:
-    """Holds the launcher while only one rank is left.
+    """Keeps the launcher from exiting while only one rank is left.
 
     Parameters
     ----------
@@ -36,7 +36,7 @@ class LastRank:
         self._is_ending = False
 
     def update(self, roster: Iterable[RosterEntry]) -> None:
-        """Hold the launcher if one rank is left, and it runs the job."""
+        """Hold the launcher if only one rank is alive and none has left the job cleanly. Otherwise release it."""
         entries = list(roster)
         living = [entry.process for entry in entries if alive(entry.process)]
         if len(living) > 1 or any(entry.left for entry in entries):
@@ -46,14 +46,14 @@ class LastRank:
                 self._held = open_stderr(living[0])
 
     def end_launcher(self, why: str) -> None:
-        """End the launcher, and print the reason on its standard error. Hold it until this process ends."""
+        """Terminate the launcher, and print the reason on its standard error. It stays held until the keeper exits."""
         log.warning("ending the launcher: %s", why)
         self._is_ending = True
         print_for(self._launcher, notice(why))
         kill(self._launcher, signal.SIGTERM)
 
     def release(self) -> None:
-        """Let the launcher end by itself."""
+        """Let the launcher exit normally."""
         if self._held >= 0 and not self._is_ending:
             os.close(self._held)
             self._held = -1
@@ -62,6 +62,7 @@ class LastRank:
 def counts_as_success(death: ProcessExit) -> bool:
     """Return True if ``mpirun --with-ft ulfm`` returns 0 although a rank has died in this way.
 
-    It returns the status of a rank that exits with another one. If a person ends the launcher, it kills the ranks.
+    If a rank exits with a nonzero status, mpirun returns that status. If a rank dies of one of the `ENDING` signals, we
+    assume that someone is terminating the launcher, which passes the signal on to its ranks.
     """
     return death.status in (None, 0) or death.signal not in (None, *ENDING)

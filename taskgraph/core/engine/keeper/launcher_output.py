@@ -1,4 +1,8 @@
-"""Reach the user after the launcher has ended. ``mpirun`` kills its ranks at SIGTERM, and passes on no more output."""
+"""Print messages for the user after the launcher has exited.
+
+On SIGTERM, ``mpirun`` kills its ranks and stops forwarding their output, so the keeper writes directly to the file that
+was the launcher's standard error.
+"""
 
 import os
 from contextlib import suppress
@@ -8,16 +12,16 @@ from taskgraph.notices import notice
 
 
 class LauncherOutput:
-    """The standard error of a launcher. Without one, or if that cannot be opened, nothing is written."""
+    """The standard error of a launcher. Nothing is written if there is no launcher, or the file cannot be opened."""
 
     def __init__(self, launcher: Process | None) -> None:
         self._descriptor = -1
         if launcher is not None:
-            with suppress(OSError):  # with O_PATH, the reader of a pipe does not wait for this process
+            with suppress(OSError):  # with O_PATH, the reader of a pipe does not wait for us to close it
                 self._descriptor = os.open(f"/proc/{launcher.pid}/fd/2", os.O_PATH | os.O_CLOEXEC)
 
     def hold(self) -> None:
-        """Let the reader of a pipe wait until this process ends, since there may be something to say."""
+        """Open the file for writing, so that the reader of a pipe waits for the keeper's last messages."""
         with suppress(OSError), open(open_stderr(Process.current(), self._descriptor), "wb") as held:
             os.dup2(held.fileno(), self._descriptor, inheritable=False)
 

@@ -1,4 +1,4 @@
-"""What a keeper does about the events of its sidecar."""
+"""How a keeper responds to the events that its sidecar receives."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from taskgraph.ids import Rank
 
 
 class KeeperListener:
-    """The `RecoveryListener` of a keeper: it tells the supervisor of deaths, and answers its request for stacks."""
+    """The `RecoveryListener` of a keeper. It tells the supervisor about deaths, and answers requests for stacks."""
 
     def __init__(self, directory: HostDir, spec: KeeperSpec, coordinator: Coordinator, failover: Failover) -> None:
         self._directory, self._spec, self._coordinator, self._failover = directory, spec, coordinator, failover
@@ -38,7 +38,8 @@ class KeeperListener:
 
     def on_request(self, request: JobRequest) -> None:
         """Write the stacks of the ranks to etcd, if somebody asks for them."""
-        if request is JobRequest.STACKS:  # in a thread: this one renews the lease, and a rank may take seconds
+        # In a new thread: a rank may take seconds, and this thread must keep renewing the lease.
+        if request is JobRequest.STACKS:
             threading.Thread(target=self._tell_stacks, name="taskgraph-stacks", daemon=True).start()
 
     def _tell_stacks(self) -> None:

@@ -1,11 +1,11 @@
-"""Detects ranks of a host that have died, or have been stopped for too long. Used by the keeper.
+"""Detect the ranks of a host that have died, or have been stopped for too long. The keeper uses this.
 
-1. A rank that has left the job in order is not reported. This is checked after its process has ended, when it can no
-   longer change.
-2. A keeper that was suspended itself, or whose launcher is, reports no rank as stopped: the whole job was suspended,
-   and resumes together.
-3. If all ranks of the host are stopped, none is reported: Ctrl-Z under ``mpirun`` stops every rank and nothing else.
-   Another host may declare this one silent and go on without it.
+1. A rank that has left the job cleanly is not reported. We check this after its process has exited, when the answer can
+   no longer change.
+2. No rank is reported as stopped if the keeper itself has just been suspended, or if the launcher is stopped. The whole
+   job was then suspended, and will resume together.
+3. If all ranks of the host are stopped, none is reported, because Ctrl-Z under ``mpirun`` stops every rank and nothing
+   else. Another host may declare this one silent and continue without it.
 """
 
 from __future__ import annotations
@@ -21,9 +21,10 @@ from taskgraph.core.system.process_handle import ProcessExit, ProcessHandle, kil
 from taskgraph.core.system.processes import Condition, Process, clock_of_machine, condition
 
 JUMP_S = 1.0
-"""A process that has not checked for this long, in seconds, was suspended."""
+"""If this many seconds pass between two checks, we assume that the keeper itself was suspended."""
 _POLL_S = 0.1
-"""A death wakes the keeper at once. Polls find stopped ranks, and take time from those that compute."""
+"""The shortest interval between two checks, in seconds. A death wakes the keeper at once, so polling is needed only to
+find stopped ranks. It takes CPU time from the ranks that compute."""
 _POLL_PER_RANK_S = 0.001
 
 
@@ -54,11 +55,11 @@ class RankWatch:
     Parameters
     ----------
     has_left
-        Returns True if the rank with this index has left the job in order.
+        Returns True if the rank with this index has left the job cleanly.
     launcher
         While one of these processes is stopped, the job is suspended.
     lease_s
-        For so many seconds after this process was suspended, no rank is reported as stopped.
+        How long no rank is reported as stopped after the keeper itself was suspended, in seconds.
     """
 
     def __init__(
@@ -85,7 +86,7 @@ class RankWatch:
 
     @property
     def every_s(self) -> float:
-        """The seconds between two checks. They grow with the number of ranks, to use little of a core."""
+        """The interval between two checks, in seconds. It grows with the number of ranks, to limit the CPU load."""
         return max(_POLL_S, _POLL_PER_RANK_S * len(self._ranks)) if self._ranks else math.inf
 
     def update(self, roster: Iterable[RosterEntry]) -> None:

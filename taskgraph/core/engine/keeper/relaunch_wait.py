@@ -1,9 +1,10 @@
-"""Decides how long a keeper holds the snapshots of its host for the next attempt of the job.
+"""Decide how long a keeper holds the snapshots of its host for the next attempt of the job.
 
-With ``--no-kill``, Slurm keeps a job running after the loss of its first host, although the launcher and the supervisor
-ran there. Then only the keepers of other hosts can requeue the job.
+With ``--no-kill``, Slurm keeps a job running after the loss of its first host, even though the launcher and the
+supervisor ran there. The keepers of the other hosts then have to requeue the job.
 
-In a pod, the keeper holds them as long as the pod's agent lives: Kubernetes may take minutes to replace pod 0.
+In a pod, the keeper holds the snapshots as long as the pod's agent lives, since Kubernetes may take minutes to replace
+pod 0.
 """
 
 from __future__ import annotations
@@ -27,24 +28,25 @@ from taskgraph.errors import UsageError
 log = logging.getLogger(__name__)
 
 AGENT = "TG_POD_AGENT"
-"""The variable in which the agent of a pod names its process, to all that it starts."""
+"""The environment variable through which a pod's agent identifies its process to everything that it starts."""
 _QUERY_S = 5.0
 _SLURM_HOLD_S = 3600.0
-"""The longest time to hold if Slurm reports the state of the job, in seconds: Slurm may notice a loss
-late."""
+"""The longest time to hold the snapshots in a Slurm job, in seconds. It is long because Slurm may notice a loss late,
+and because we stop earlier if Slurm says that the job is over."""
 
 
 class RelaunchWait:
-    """Answers, while a host is held, whether another attempt may come.
+    """Tells a keeper that is holding snapshots whether another attempt may still come.
 
     Parameters
     ----------
     supervisor
-        The process of the supervisor, if it runs on this machine. Otherwise the agent of the pod stands for it.
+        The supervisor's process, if it runs on this machine. Otherwise the pod's agent, if any, is watched instead.
     attempt
-        The attempt of this keeper. A process of a later one shows that the supervisor lives, wherever that runs.
+        The attempt of this keeper. A process of a later attempt proves that the supervisor is alive somewhere.
     turn, turns
-        The keepers of a job take turns to ask Slurm, so that their requests do not grow with the number of hosts.
+        This keeper asks Slurm in round `turn` out of every `turns` rounds. Keepers take turns so that the rate of
+        requests does not grow with the number of hosts.
     batch_state
         Returns the state of the allocation in which this process was started, given the environment.
     requeue
@@ -69,12 +71,12 @@ class RelaunchWait:
         self._requeue = requeue
         self._clock = clock
         self._queried_at = self._began = -math.inf
-        self._awaited_s = 0.0  # until a later attempt was last seen
+        self._awaited_s = 0.0  # from the first query until a later attempt was last seen
         self._state = BatchState.RUNS
 
     @property
     def limit_s(self) -> float:
-        """The longest time to hold, in seconds."""
+        """The longest time to hold the snapshots, in seconds."""
         if self._supervisor is not None:
             return math.inf
         return self._awaited_s + (_SLURM_HOLD_S if slurm.in_batch_job(os.environ) else HOLD_S)
@@ -93,7 +95,7 @@ class RelaunchWait:
         return self._state is BatchState.RUNS
 
     def hand_back(self) -> None:
-        """Requeue the job in the batch system if it is deserted."""
+        """Requeue the batch job if it has lost the host that ran its script."""
         if self._state is BatchState.DESERTED:
             try:
                 queued = self._requeue(os.environ)
@@ -105,7 +107,7 @@ class RelaunchWait:
 
 
 def _has_successor(attempt: SupervisedAttempt) -> bool:
-    """Return whether a later attempt has a process on this machine, as in the code before its loop."""
+    """Return whether a later attempt has a process on this machine, such as a rank that has not reached its loop."""
     for process in all_processes():
         with suppress(OSError, UsageError):  # it belongs to another user, or has just ended
             other = SupervisedAttempt.of(from_environment("supervised", environment_of(process)))

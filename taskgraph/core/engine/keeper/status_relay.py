@@ -1,4 +1,4 @@
-"""Pass the status of this host on to the recorder of the job, if that is on another host and asks for it."""
+"""Relay the status of this host through etcd, when the job's recorder on another host asks for it."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ _LAST_S = 0.5
 
 
 class StatusRelay:
-    """A thread of the keeper. The sidecar's own must not wait for these calls of etcd: it renews the lease.
+    """A separate thread of the keeper, because the sidecar must not be kept from renewing the lease.
 
-    The request is read, and not watched: a watched key wakes each rank of the job.
+    The request key is polled instead of watched, since a change of a watched key wakes every rank of the job.
 
     Parameters
     ----------
@@ -40,11 +40,11 @@ class StatusRelay:
         self._thread.start()
 
     def finish(self) -> None:
-        """Send the last status unasked, since the job has ended."""
+        """Send the final status without waiting for a request, since the job has ended."""
         self._is_over.set()
 
     def close(self) -> None:
-        """Give the last status a moment to leave, and end the thread."""
+        """Stop the thread, and wait briefly for it to send the final status."""
         self.finish()
         self._thread.join(_LAST_S)
 

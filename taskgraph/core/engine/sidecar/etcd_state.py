@@ -12,9 +12,11 @@ from taskgraph.core.system.rank_status import OVER, RankStatusTable
 log = shared_logger(__name__, among_hosts=False)
 
 OVER_S = 3.0
-"""Seconds for which the other ranks of this host may know that the job is over while this sidecar does not. Until then,
-another sidecar may just have reached etcd first. Less than the grace period after which a rank that has not noticed the
-end is killed."""
+"""How long this sidecar waits for etcd after another one on its host has marked the job as over, in seconds.
+
+The other sidecar may simply have reached etcd first. This must be shorter than the grace period after which a rank that
+has not noticed the end is killed.
+"""
 
 WIPED = "etcd has lost the keys of this run: it was wiped, or restored from an older state"
 
@@ -36,12 +38,12 @@ class Patience:
 
 
 class EtcdState:
-    """Whether etcd answers, takes writes, and still has the keys of this run.
+    """Tracks whether etcd answers, accepts writes, and still has the keys of this run.
 
     Parameters
     ----------
     patience
-        How long to wait for etcd. None: forever.
+        How long to wait for etcd. With None, the sidecar waits forever.
     rank_status
         The status of the ranks of this host. It shows whether they make progress.
     """
@@ -72,14 +74,14 @@ class EtcdState:
         return self._full_since is not None
 
     def set_full(self, why: str, now: float) -> None:
-        """Record why etcd refuses all writes, or an empty string if it takes them; `now` in seconds."""
+        """Record why etcd refuses all writes. An empty `why` means that it accepts them. `now` is in seconds."""
         if bool(why) != self.full:
             self._full_since = now if why else None
             why = f"{why}; no failure is recovered until etcd takes writes" if why else "etcd accepts writes again"
             log.warning("%s", why)
 
     def set_away(self, away: bool, now: float) -> None:
-        """Record that an outage begins or ends; `now` in seconds."""
+        """Record that an outage has begun or ended. `now` is in seconds."""
         if away != self.away:
             self._away_since = now if away else None
 
@@ -95,7 +97,7 @@ class EtcdState:
         Parameters
         ----------
         now
-            In seconds.
+            The current time, in seconds.
         failing
             Whether a failure is known from which the job has not recovered.
         """
@@ -134,7 +136,7 @@ class EtcdState:
     def _ended_by_another(self, now: float) -> bool:
         """Return True if another sidecar of this host ended the job more than `OVER_S` seconds ago.
 
-        It may know of a failure that this one does not.
+        That sidecar may know of a failure that this one has not heard of.
         """
         if self._rank_status is None or len(self._rank_status) == 0 or self._rank_status.abort_word(0) != OVER:
             return False

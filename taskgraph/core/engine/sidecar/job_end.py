@@ -86,14 +86,14 @@ EndEvent: TypeAlias = RunIsOurs | RunIsAbsent | RunIsAnothers | StatusSeen | End
 
 
 class EndAction(Enum):
-    """What a sidecar has to do about an event. The event carries the data."""
+    """What a sidecar has to do in response to an event. Any data that it needs is in the event."""
 
     WRITE_STATUS = auto()
-    """Create the key ``status``, then process the value that it has as `StatusSeen`."""
+    """Create the key ``status`` unless it exists, then process its value as `StatusSeen`."""
     DELIVER = auto()
     """Pass the ending to this process, then set the abort words of the host's ranks."""
     REFUSE = auto()
-    """Answer a request for an end: another ending was first."""
+    """Reject a request to end the job, because another ending came first."""
     LOSE_ETCD = auto()
     """Continue without etcd: a job without failures does not need it."""
 
@@ -133,7 +133,7 @@ def failure(sidecar_id: SidecarId, error: Exception) -> Ending:
 
 
 def decode_event(event: KeyEvent, attempt_id: str) -> Iterator[EndEvent]:
-    """Yield the events that a change in etcd means for a sidecar of `run`. Most keys mean none."""
+    """Translate a change in etcd into events for a sidecar of the attempt `attempt_id`. Most changes yield none."""
     match event:
         case Resync(entries):
             yield _run_event(entries.get(etcd_keys.RUN), attempt_id)
@@ -148,7 +148,7 @@ def decode_event(event: KeyEvent, attempt_id: str) -> Iterator[EndEvent]:
 
 
 def hosts_after(hosts: frozenset[Host] | None, event: KeyEvent) -> frozenset[Host] | None:
-    """Return the hosts that hold their lease after a change in etcd. None: not known yet."""
+    """Return the hosts that hold a lease after a change in etcd, or None if they are not known yet."""
     match event:
         case Resync(entries):
             return frozenset(host for key in entries if (host := etcd_keys.host_of(key)) is not None)
@@ -205,13 +205,16 @@ class _EndRequest:
         self.answer.add_done_callback(answered)
 
     def answer_after(self, delivered: Ending | None) -> None:
-        """Answer after the job has ended. A write without an answer succeeded if its ending is the delivered one."""
+        """Answer the request after the job has ended.
+
+        If etcd never acknowledged our write, but the delivered ending is ours, then the write did succeed.
+        """
         if not self.answer.done():
             self.answer.set_result(self.tried and delivered == self.ending)
 
 
 class JobEnd:
-    """Ends the job once.
+    """Writes this process's requests to end the job, and delivers the first ending exactly once.
 
     Parameters
     ----------
@@ -256,7 +259,7 @@ class JobEnd:
         return bool(self._requests)
 
     def request(self, ending: Ending, absent: Collection[str]) -> Future[bool]:
-        """Queue a request to end the job; from any thread. The future is True if this ending was the first."""
+        """Queue a request to end the job. The future is True if this ending was the first. Thread-safe."""
         request = _EndRequest(ending, absent=tuple(absent))
         self._requests.append(request)
         return request.answer
@@ -306,11 +309,11 @@ class JobEnd:
         self._delivered = ending
         log.info("the job is over: status %d %s", ending.status, ending.describe())
         self._on_end(ending)
-        if self._rank_status is not None:  # last: a rank whose abort word is set must find the ending
+        if self._rank_status is not None:  # last, so that a rank that sees its abort word also finds the ending
             self._rank_status.abort_all(OVER)
 
     def end_without_etcd(self, ending: Ending) -> None:
-        """End the job on this host only. A queued request, which etcd has not taken, supplies the ending."""
+        """End the job on this host only. If a request is still waiting for etcd, its ending replaces `ending`."""
         if self._requests:
             ending, self._requests[0].tried = self._requests[0].ending, True
         self.process(SidecarFailed(ending))
@@ -331,9 +334,9 @@ class JobEnd:
         request.answer_after(self._delivered)
 
     def _own_request(self, error: Exception) -> _EndRequest:
-        """Return a request to end the job by an exception of this thread.
+        """Return a request to end the job because of an exception in this thread.
 
-        If it is the first, `on_failure` is called.
+        `on_failure` is called if this ending turns out to be the first.
         """
         request = _EndRequest(failure(self._sidecar_id, error))
         if self._on_failure is not None:

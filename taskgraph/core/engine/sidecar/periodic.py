@@ -19,7 +19,8 @@ log = logging.getLogger(__name__)
 
 RETRY_S = 0.5
 TICK_S = 0.5
-"""A rank wakes this often for its periodic tasks, in seconds, unless it speaks for the job."""
+"""The interval of the ticks to which a rank aligns its periodic tasks, in seconds. A task with a shorter period, such
+as showing the progress, runs more often."""
 
 
 class Schedule:
@@ -30,10 +31,11 @@ class Schedule:
     periodic
         The tasks. Each is due at once.
     clock
-        Returns seconds; monotonic.
+        A monotonic clock, in seconds.
     time_of_day
-        Returns the seconds since 1970. With it, tasks run early, at its ticks. So a process wakes once for all its
-        tasks, and all ranks wake at once: else each step of the job would wait for another one.
+        Returns the seconds since 1970. If it is given, each task is moved forward to a tick of this clock. A process
+        then wakes once for all its tasks, and all ranks wake at the same time. Otherwise each step of the job would be
+        delayed by a different rank.
     """
 
     def __init__(
@@ -108,7 +110,7 @@ class PeriodicTask(Protocol):
         """
 
     def finish(self, coordinator: Coordinator) -> None:
-        """Do what remains to be done at the end. Not called if the task needs etcd and etcd is away."""
+        """Do any remaining work when the sidecar closes. Not called if the task needs etcd and etcd is unavailable."""
 
 
 class Show:
@@ -117,7 +119,7 @@ class Show:
     Parameters
     ----------
     epoch
-        Returns the current epoch. None: another rank shows the progress.
+        Returns the current epoch, or None if another rank shows the progress.
     """
 
     needs_etcd = False
@@ -141,11 +143,11 @@ class Show:
 
 
 class HostLease:
-    """Keeps the lease of a host: the key ``hosts/<h>`` exists while this process lives, and for `ttl_s` seconds after.
+    """Renews the lease of a host, so that the key ``hosts/<h>`` disappears `ttl_s` seconds after this process does.
 
-    If all ranks of the host have been stopped for a while, the lease holds ``hosts/<h>/stopped`` instead. A host that
-    still runs then reports this one as silent. If no host runs, the whole job was stopped, and all hosts resume
-    together.
+    If all ranks of the host have been stopped for a while, the lease holds ``hosts/<h>/stopped`` instead. Any host that
+    is still running then reports this one as silent. If none is running, the whole job was stopped, and all hosts
+    resume together.
 
     Parameters
     ----------

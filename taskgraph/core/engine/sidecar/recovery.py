@@ -1,4 +1,4 @@
-"""Executes the failover protocol (`taskgraph.core.protocol.failover`) in the thread of a sidecar."""
+"""Carry out the failover protocol (`taskgraph.core.protocol.failover`) in the thread of a sidecar."""
 
 from __future__ import annotations
 
@@ -46,11 +46,11 @@ class RecoveryListener(Protocol):
         """Receive a record about checkpoints."""
 
     def on_request(self, request: etcd_keys.JobRequest) -> None:
-        """Receive a request of the supervisor. etcd may repeat it."""
+        """Receive a request from the supervisor. The same request may be delivered more than once."""
 
 
 class Recovery:
-    """The part of one sidecar in recovery.
+    """Feeds events to one sidecar's failover state machine, and executes its actions.
 
     Parameters
     ----------
@@ -61,7 +61,7 @@ class Recovery:
     listener
         Called in the thread of the sidecar.
     all_stopped
-        In a keeper: returns True if all ranks of its host are stopped.
+        Returns True if all ranks of the host are stopped. Only keepers pass this.
     """
 
     def __init__(
@@ -101,11 +101,11 @@ class Recovery:
         return self._failover.failure_known or bool(self._reported)
 
     def must_write(self, generation: Generation) -> bool:
-        """Return True if no rank may exit before etcd has the end of the job in this generation; from any thread."""
+        """Return True if etcd must record the end of the job in this generation before any rank exits. Thread-safe."""
         return bool(self._reported or self._moves) or self._failover.must_write(generation)
 
     def ask_move(self, generation: Generation, reason: Reason) -> None:
-        """Ask for a move that ends a generation. From any thread. The caller wakes the sidecar."""
+        """Request a move that ends a generation. Any thread may call this, and must then wake the sidecar."""
         self._moves.append((generation, reason))
 
     def report_dead(
@@ -116,9 +116,9 @@ class Recovery:
         died_at: float | None = None,
         working: RunningCode | None = None,
     ) -> None:
-        """Report ranks as dead, seen at `died_at` (seconds since 1970; None: now).
+        """Report ranks as dead. Any thread may call this, and must then wake the sidecar.
 
-        From any thread. The caller wakes the sidecar.
+        `died_at` is when the death was seen, in seconds since 1970. The default is now.
         """
         self.has_reported = True
         self._reported.append((tuple(ranks), evidence, detail, time.time() if died_at is None else died_at, working))
@@ -140,7 +140,7 @@ class Recovery:
             return False
         write = etcd_keys.declare_dead(Tombstone((rank,), Evidence.SELF, reporter, detail, time.time()))
         dead: set[int] = set()
-        while rank not in dead:  # if etcd loses the tombstone now, nobody else may know of it
+        while rank not in dead:  # read it back: if etcd lost the tombstone, nobody else might learn of it
             coordinator.write(write.entries, absent=write.absent)
             dead = {int(key.rpartition("/")[2]) for key in coordinator.read(etcd_keys.DEAD)}
         return not dead.issuperset(newest.live)
@@ -165,7 +165,7 @@ class Recovery:
     def _notify(self, events: Iterable[etcd_keys.JobEvent | None]) -> None:
         for record in events:
             if isinstance(record, etcd_keys.RankDead):
-                # The key of each rank of a lost host has the same tombstone.
+                # All ranks of a lost host share one tombstone, which the listener should get only once.
                 if record.tombstone != self._told and not self._failover.has_tombstone(record.rank):
                     self._told = record.tombstone
                     self._listener.on_tombstone(record.tombstone)
@@ -175,14 +175,14 @@ class Recovery:
                 self._listener.on_request(record)
 
     def run_once(self, coordinator: Coordinator) -> float:
-        """Do what is due in etcd. Return the seconds until the next action is due."""
+        """Do the pending work, including writes to etcd. Return the seconds until the next action is due."""
         if self._failover.decides:
             coordinator.watch_inventories()
         while self._reported:
             self._execute(self._failover.report_dead(*self._reported.popleft()))
         while self._moves:
             self._execute(self._failover.ask_move(*self._moves[0]))
-            self._moves.popleft()  # only now, for `must_write`
+            self._moves.popleft()  # only now, so that `must_write` stays True in between
         self._execute(self._failover.ranks_stopped(self._all_stopped()))
         now = self._clock()
         for due in [timer for timer in self._timers if timer[0] <= now]:

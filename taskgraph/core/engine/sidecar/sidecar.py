@@ -1,7 +1,7 @@
 """The loop that talks to etcd. It runs in a thread beside the main thread of each rank, and in each keeper.
 
-It never touches MPI or user code. `job_end` turns changed keys into events and ends the job, `recovery` handles
-failures, and `periodic` does what is due at intervals. This file calls them. One pass of the loop is a plain method, so
+It never touches MPI or user code. This file calls three others: `job_end` turns changed keys into events and ends the
+job, `recovery` handles failures, and `periodic` runs tasks at intervals. One pass of the loop is a plain method, so
 tests need neither threads nor sleeps.
 """
 
@@ -30,7 +30,7 @@ log = shared_logger(__name__, among_hosts=False)
 POLL_S = 0.5
 """The longest time that the loop waits for events, in seconds. State that sends no event is checked this often."""
 JUMP_S = POLL_S + 1.0
-"""A sidecar that has not run for this long, in seconds, was suspended."""
+"""If the loop has not run for this many seconds, we assume that the process was suspended."""
 
 
 class Sidecar:
@@ -39,8 +39,8 @@ class Sidecar:
     Parameters
     ----------
     coordinator
-        Used by this sidecar only; `close` closes it. Its operations should time out after about 2 s and are tried
-        again.
+        The connection to etcd, which `close` closes. Its operations should time out after about 2 s, and the sidecar
+        retries them.
     sidecar_id
         The identity of this sidecar.
     on_end
@@ -53,16 +53,16 @@ class Sidecar:
     periodic
         The periodic tasks.
     recovery
-        Handles failures. None: failures are not handled.
+        Handles failures. With None, they are ignored.
     on_bug
-        Called in the thread of the sidecar when a bug in taskgraph ends it. This process has to exit, and the job goes
-        on without it. None: such a bug ends the job.
+        Called in the sidecar's thread when a bug in taskgraph ends that thread. It must make this process exit, and the
+        job then continues without it. With None, such a bug ends the job.
     patience
-        When to stop waiting for etcd. None: never.
+        When to stop waiting for etcd. With None, the sidecar waits forever.
     clock
-        Returns seconds; monotonic.
+        A monotonic clock, in seconds.
     time_of_day
-        See `Schedule`. Keepers have none: they would all call etcd at once.
+        See `Schedule`. Keepers do not pass it, because they would then all call etcd at the same moment.
     """
 
     def __init__(
@@ -98,12 +98,12 @@ class Sidecar:
 
     @property
     def hosts(self) -> frozenset[Host] | None:
-        """The hosts that hold their lease, as last read from etcd. None: not read yet."""
+        """The hosts that hold a lease, as last read from etcd, or None before the first read."""
         return self._hosts
 
     @property
     def has_etcd(self) -> bool:
-        """Whether etcd answered last time, still has this run, and takes writes."""
+        """Whether etcd answered the last request, still has this run, and accepts writes."""
         return self._etcd.usable and not self._etcd.full
 
     @property
@@ -134,8 +134,8 @@ class Sidecar:
         Returns
         -------
         Future of bool
-            True if this ending is the first, False if another was. In both cases `on_end` is called with the first. The
-            sidecar tries until `close`; after that the future raises CoordinatorError.
+            True if this ending is the first, False if another one was. Either way, `on_end` is called with the first.
+            The sidecar keeps trying until `close`, after which the future raises CoordinatorError.
         """
         answer = self._end.request(ending, absent)
         if self._finished:  # the thread reads no more requests
@@ -185,7 +185,7 @@ class Sidecar:
                     self._coordinator, self._sidecar_id.rank, str(self._sidecar_id), detail
                 ):
                     return False
-            except Exception as unwritten:  # the exit of the process is noticed too
+            except Exception as unwritten:  # the others will notice the exit of this process anyway
                 log.debug("%s cannot report its own failure: %s", self._sidecar_id, unwritten)
         self._on_bug(error)
         return True
@@ -274,13 +274,13 @@ class Sidecar:
         died_at: float | None = None,
         working: RunningCode | None = None,
     ) -> None:
-        """Report ranks as dead, seen at `died_at` (seconds since 1970; None: now); from any thread."""
+        """Report ranks as dead, as in `Recovery.report_dead`, and wake the sidecar. Thread-safe."""
         if self._recovery is not None:
             self._recovery.report_dead(ranks, evidence, detail, died_at, working)
             self._coordinator.wake()
 
     def ask_move(self, generation: Generation, reason: Reason) -> None:
-        """Ask for a move that ends a generation; from any thread."""
+        """Request a move that ends a generation. Thread-safe."""
         if self._recovery is not None:
             self._recovery.ask_move(generation, reason)
             self._coordinator.wake()

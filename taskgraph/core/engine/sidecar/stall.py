@@ -1,6 +1,6 @@
-"""Reports a rank whose main thread makes no progress.
+"""Warn about a rank whose main thread makes no progress.
 
-Only a person can tell slow from stuck. So the job goes on.
+The job keeps running, because only a person can tell whether it is stuck or just slow.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ class StallWatch:
     Parameters
     ----------
     timeout_s
-        Seconds without progress after which a warning is logged, once. 0: never.
+        The number of seconds without progress after which one warning is logged. 0 turns the warning off.
     thread
-        The identity of the thread to watch. None: the calling thread.
+        The identifier of the thread to watch. The default is the calling thread.
     """
 
     needs_etcd = False
@@ -50,7 +50,7 @@ class StallWatch:
         self._reported = False
 
     def excuse(self) -> None:
-        """Count the time anew: the main thread waits for work that makes progress."""
+        """Restart the timeout, because the main thread is waiting for work that does make progress."""
         self._seen = None
 
     def watch(self, runner: EpochRunner) -> None:

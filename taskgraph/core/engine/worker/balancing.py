@@ -1,6 +1,6 @@
-"""The part of a rank in balancing a graph: it sends the times of its tasks up the tree, and the root acts on them.
+"""Load balancing of a graph: each rank sends the times of its tasks up the tree, and the root acts on them.
 
-A rank passes a report on once it has a new one from itself and from each child.
+A rank sends a report to its parent once it has a new one of its own and one from each child.
 """
 
 from __future__ import annotations
@@ -30,27 +30,28 @@ from taskgraph.ids import Epoch, Rank, TaskId
 
 NEVER: Epoch = sys.maxsize
 _BYTES_PER_S = 100e6
-"""How fast snapshots are taken to travel, for the cost of a move: as over Gigabit Ethernet."""
+"""The assumed transfer rate of snapshots, for estimating the cost of a move. It is that of Gigabit Ethernet."""
 _WORTH_A_WORD_S = 1.0
-"""An imbalance is named if it costs the rest of the job so many seconds."""
+"""The user is told about an imbalance if it would cost the rest of the job at least this many seconds."""
 _REST = 200
-"""After the root has judged a report, it plans nothing for this many times as long as that took."""
+"""After planning, the root does not plan again for this multiple of the time that the planning took."""
 
 
 class Balancing:
-    """Times the tasks of one rank. On the root it also names an imbalance, or asks for a move.
+    """Times the tasks of one rank. On the root, it also reports an imbalance or requests a move.
 
     Parameters
     ----------
     waited_s
-        Returns how long this rank has waited for commits, since it began.
+        Returns the total time that this rank has waited for commits, in seconds.
 
     Attributes
     ----------
     due
         The epoch after which `after_epoch` has to be called.
     moves_after
-        The root asks for its move once a later boundary than this one is safe. None: it has asked, or has no move.
+        The root requests its planned move once a boundary after this one is safe. None if there is no move, or if it
+        has already been requested.
     """
 
     def __init__(
@@ -99,7 +100,7 @@ class Balancing:
         return config.moves_tasks and bool(config.balance or (decision.taken_over and decision.idle))
 
     def restored(self, setup_s: float) -> None:
-        """Begin to time the tasks, which took so many seconds to build and restore."""
+        """Start timing the tasks. `setup_s` is how long they took to build and restore, in seconds."""
         decision, config, now = self._decision, self._config, time.monotonic()
         self._setup_s = max(self._setup_s, setup_s)
         if not (self.may_move or (config.needs.has_movable_tasks and config.watch)):
@@ -116,16 +117,16 @@ class Balancing:
             self._judge = balance.Judge(decision, ranks, config.epochs, self._slowness, self._uneven_moves, now)
 
     def task_seconds(self) -> Mapping[TaskId, float]:
-        """Return the recent time of each task of this rank in an epoch; from any thread."""
+        """Return the recent time per epoch of each task on this rank, in seconds. Thread-safe."""
         timer = self._timer
         return {} if timer is None else timer.recent()
 
     def wants_snapshot(self, boundary: Epoch) -> bool:
-        """Return True if a move needs a snapshot of a boundary: else it would repeat the epochs since the last one."""
+        """Return True if a planned move needs a snapshot at this boundary, so that it does not repeat many epochs."""
         return self.moves_after is not None and self._member.plan.newest(boundary - 1) <= self.moves_after
 
     def after_epoch(self, epoch: Epoch) -> None:
-        """Report at the end of a window, and ask for a move that is ready."""
+        """Send a report if a timing window has ended, and request the planned move if it is ready."""
         timer, now = self._timer, time.monotonic()
         assert timer is not None
         if epoch == timer.due and (seconds := timer.advance(now)) is not None:
@@ -154,7 +155,7 @@ class Balancing:
             self._transport.send_control(self._place.parent, Topic.TIMES, 0, report.encode())
             return
         self._name_lookahead(report)
-        if not report.is_protected and self.moves_after is not None:  # found while a move was being prepared
+        if not report.is_protected and self.moves_after is not None:  # unprotected state turned up, so cancel the move
             self._move, self.moves_after = None, None
         elif self._judge is not None:
             self._weigh(self._judge, report)
@@ -186,7 +187,7 @@ class Balancing:
             self._control.advise(text)
 
     def _where(self, ranks: Mapping[Rank, float]) -> str:
-        """Name some ranks, by their hosts as far as they are all that have tasks there."""
+        """Describe a set of ranks for a message. A host is named instead if the set has all its ranks with tasks."""
         assert self._slowness is not None
         host_of, hosts = self._decision.host_of, sorted(self._slowness.whole_hosts(ranks))
         rest = sorted(rank for rank in ranks if host_of[rank] not in hosts)
@@ -201,7 +202,7 @@ class Balancing:
         return f"the tasks of {self._where(suspects)} take {max(suspects.values()):.1f} times as long as expected"
 
     def _name_lookahead(self, report: balance.Report) -> None:
-        """Say once that the job would gain from a lookahead."""
+        """Tell the user, once, if the job would gain from a lookahead."""
         share = 0.0 if self._waits is None else self._waits.add(report, time.monotonic())
         if share >= balance.WAITS_SHARE and report.is_protected and not self._config.lookahead:
             self._say_once(

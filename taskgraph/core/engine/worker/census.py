@@ -1,10 +1,10 @@
-"""The ranks of a graph agree on the level of their snapshots, before the first one of a generation is taken.
+"""Let the ranks of a graph agree on the level of their snapshots, before a generation takes its first one.
 
-Sizes are known only after ``init``, when a rank may have died already, so no MPI collective can gather them. They go up
-the commit tree instead, and the root sends its choice (`taskgraph.core.protocol.memory`) back down.
+Sizes are known only after ``init``. A rank may have died by then, so an MPI collective cannot gather them. They travel
+up the commit tree instead, and the root sends its choice (`taskgraph.core.protocol.memory`) back down.
 
-The same messages tell how far the `on_commit` calls of a task have come on the rank that it has moved away from. The
-decision may not know: a host publishes its inventory at once, even while one of its ranks is in the middle of a call.
+For a task that has moved, the same messages carry the number of `on_commit` calls that its previous rank has made. The
+decision's count may be too low, because a host publishes its inventory at once, even while a rank is in a call.
 """
 
 from __future__ import annotations
@@ -32,23 +32,24 @@ log = logging.getLogger(__name__)
 
 TOPICS = (Topic.SIZES, Topic.LEVEL)
 _NOTICEABLE = 1 << 20
-"""A rank that has grown by less while it built its tasks has no large objects, and need not save them to find out."""
+"""A rank whose memory grew by fewer bytes than this while it built its tasks has no large objects. It need not save
+them just to measure their size."""
 
 
 class Census:
-    """The part of one rank in the agreement.
+    """One rank's side of the agreement.
 
     Parameters
     ----------
     room
-        The room of its host. None: the sizes of the tasks are not known in advance, and the options decide.
+        The free space of this host. With None, task sizes are not known in advance, and the options decide.
     has_store
         Whether the job can keep its snapshots on disk.
 
     Attributes
     ----------
     level
-        The level of the last generation that has agreed on one.
+        The most recently agreed level.
     calls_done
         Like `Decision.calls_done`, for the tasks that have moved away from a rank that is alive.
     is_waiting
@@ -75,7 +76,7 @@ class Census:
         self._unprotected: dict[TaskId, int] = {}
 
     def adopt(self, decision: Decision, calls_made: Mapping[TaskId, int]) -> None:
-        """Enter a generation, before its tasks are built. `calls_made` is `CallbackProgress.calls` of the last one."""
+        """Enter a generation, before its tasks are built. `calls_made` is the last one's `CallbackProgress.calls`."""
         self._made_here |= calls_made
         self.calls_done = [one for one in self._made_here.items() if decision.layout.primary(one[0]) != self._rank]
         self._decision, self._place = decision, tree_place(decision.live, self._rank)
@@ -120,7 +121,7 @@ class Census:
             self._chosen = self._choose(reports)
         else:
             transport.send_control(parent, Topic.SIZES, 0, json.dumps([reports, self.calls_done]).encode())
-            self.calls_done = []  # they come back with those of all ranks
+            self.calls_done = []  # the parent sends them back, together with those of all other ranks
         while self._chosen is None:
             transport.pump()
 

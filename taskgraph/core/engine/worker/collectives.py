@@ -1,4 +1,4 @@
-"""The collectives that the tasks of a rank take part in. Their plans belong to one layout."""
+"""The collectives that the tasks of a rank take part in. Their plans are valid for one layout."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from taskgraph.core.protocol.decision import Decision
 from taskgraph.ids import CollectiveId, Epoch, Group, Rank, TaskId
 
 _PLANS = 256
-"""So many plans are remembered. Collectives that differ only in their tags share one."""
+"""The number of plans that are cached. Collectives that differ only in their tags share a plan."""
 
 
 @lru_cache(_PLANS)
@@ -26,7 +26,7 @@ def _key_of(collective: CollectiveId) -> int:
 
 
 class Collectives:
-    """Makes the ends of collectives for the tasks of a rank, and connects them in each generation."""
+    """Creates the endpoints of collectives for the tasks of a rank, and connects them in each generation."""
 
     def __init__(self, rank: Rank, runner: GraphRunner, warn: Callable[[str, str], None]) -> None:
         self._rank, self._runner, self._warn = rank, runner, warn
@@ -40,11 +40,11 @@ class Collectives:
         self._routes = lru_cache(_PLANS)(partial(piece_routes, ranks=ranks, host_of=host_of, own=own))
 
     def channel(self, collective: CollectiveId, task: TaskId, delays: object) -> CollectiveChannel:
-        """Return the ends that a task has of a collective. They outlive layouts. `delays` is None without a delay."""
+        """Return a task's endpoints for a collective. They outlive layouts. `delays` is None if it has no delay."""
         return CollectiveChannel(self._runner, collective, _key_of(collective), task, self._find, delays)
 
     def out_key(self, collective: CollectiveId, task: TaskId) -> int:
-        """Return the key of the end into which a task puts its value."""
+        """Return the key of the endpoint into which a task puts its value."""
         return out_key(collective, _key_of(collective), task)
 
     def _find(self, collective: CollectiveId) -> Collective:
@@ -54,7 +54,7 @@ class Collectives:
         return found
 
     def make(self, collective: CollectiveId, due: Epoch = 0) -> Collective:
-        """Return the work of this rank for a collective. With a delay, it is only for the result of the epoch `due`."""
+        """Create this rank's part of a collective. With a delay, it computes only the result for the epoch `due`."""
         key = _key_of(collective)
         if collective.pattern.runs_as == "local":
             collective = collective._replace(group=Group(task for task in self._tasks if task in collective.group))

@@ -1,11 +1,11 @@
-"""The graph of an epoch on one rank: connect its channels, and find out what is wrong with it.
+"""Connect the channels of an epoch's graph on one rank, and diagnose a graph that is invalid.
 
-Nothing is sent about a graph while the job makes progress. The commit shows whether the graph of a finished epoch is
-valid (`core.protocol.commit`). A wrong graph may also block, and so may a valid one if a bug loses a value. The root
-then waits too, and finds out why (`taskgraph.core.protocol.graph_check`).
+Ranks do not exchange their graphs while the job makes progress. The commit shows whether the graph of a finished epoch
+was valid (`core.protocol.commit`). An invalid graph may also block, and so may a valid one if a bug loses a value. The
+root is then blocked too, and asks the other ranks why (`taskgraph.core.protocol.graph_check`).
 
-With a lookahead the ranks are in different epochs, and no longer have the graphs of earlier ones. So the job first
-repeats those epochs in lockstep, where the mistake shows again and can be named.
+With a lookahead, the ranks are in different epochs, and no longer have the graphs of earlier ones. So the job first
+repeats those epochs in lockstep, where the mistake occurs again and can be reported.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ from taskgraph.errors import GraphError
 from taskgraph.ids import ChannelId, CollectiveId, Epoch, Rank, TaskId, delay_of
 
 _REMEMBERED = 1000
-"""How many graphs a single process remembers as valid."""
+"""The number of valid graphs that a single process remembers."""
 _IDLE_CALLS = 4
 """The root sends a probe after this many calls of `Transport.on_idle` without progress."""
 
@@ -81,8 +81,8 @@ class ChannelEnds:
         return end
 
     def collective(self, collective: CollectiveId, task: TaskId) -> CollectiveChannel:
-        """Return the ends that a task has of a collective."""
-        assert self._collectives is not None  # the tasks of loops are ours, and compose none
+        """Return a task's endpoints for a collective."""
+        assert self._collectives is not None  # the built-in tasks of loops compose no collectives
         return self._collectives.channel(collective, task, self._delays if delay_of(collective) else None)
 
     def processor(
@@ -124,7 +124,7 @@ class Composing:
     Parameters
     ----------
     delays
-        None: the tasks are those of a loop program, whose graph is ours and cannot be wrong.
+        None for a loop program, whose graph is built by taskgraph and needs no checking.
 
     Attributes
     ----------
@@ -168,9 +168,9 @@ class Composing:
         self.way = Routes(self._rank, decision.layout, self._transport).to
 
     def check_alone(self, epoch: Epoch, is_changed: bool) -> None:
-        """Check a new graph before it runs, since a single process cannot wait."""
+        """Check a new graph before it runs. A single process has no other rank to wait for, so it must not block."""
         delay = 0 if self._delays is None else self._delays.longest
-        if is_changed:  # the other end of a channel with a delay may miss this change only so much later
+        if is_changed:  # the other end of a delayed channel sees the change up to `delay` epochs later
             self.checks_until = max(self.checks_until, epoch + delay)
         if delay or self._runner.fingerprint not in self._valid:
             check(self._graphs(), epoch)
@@ -179,7 +179,10 @@ class Composing:
             self._valid.add(self._runner.fingerprint)
 
     def explain_mismatch(self, epoch: Epoch) -> None:
-        """Find, at the root, the channel of a finished epoch that has one end only. Raises GraphError, now or later."""
+        """On the root, find the channel that had only one end in a finished epoch.
+
+        This leads to a GraphError, either now or when the other ranks have answered.
+        """
         if self._member.strides.is_lockstep(epoch):
             self._mismatched = epoch
             self._ask_all(Subject.GRAPHS, epoch)
@@ -187,7 +190,7 @@ class Composing:
             self._control.ask_move(self._member.generation, Repeat(self._member.strides.after(epoch)))
 
     def receive(self, source: Rank, topic: Topic, data: bytes) -> None:
-        """Handle a question of the parent in the tree, or the answer of a child."""
+        """Handle a question from the parent in the tree, or an answer from a child."""
         if topic is Topic.ASK:
             self._ask(pickle.loads(data))
         else:
@@ -201,7 +204,7 @@ class Composing:
     # ---- the questions of the root, and the answers ----
 
     def _waited(self) -> None:
-        """Answer a probe, as this rank has had nothing to do for a while. The root also sends the next one."""
+        """Answer the pending probe, now that this rank has been idle for a while. The root also sends the next one."""
         assert self._transport is not None
         if self._parent is None:
             self._transport.on_idle = self._waited

@@ -22,15 +22,16 @@ NAP_S = 0.0002
 class Control:
     """How the worker receives decisions, and reports its progress.
 
-    This class serves ranks that share one process, and so have only one generation. `RankControl` is that of MPI.
+    This base class is for ranks that share one process, and therefore have only one generation. Ranks under MPI use the
+    subclass `RankControl`.
 
     Attributes
     ----------
     discards_epoch
         Whether the current epoch must not be committed, because a signal may have damaged it. The job is stopping.
     gate
-        Says which boundaries a stop or a checkpoint needs. While it is not guarded, `begins` is asked only if the gate
-        holds an epoch back. None: `begins` is asked in each epoch.
+        Tells which boundaries a stop or a checkpoint needs. While the gate is not guarded, `begins` is called only if
+        the gate holds an epoch back. With None, `begins` is called in every epoch.
     """
 
     discards_epoch = False
@@ -61,7 +62,7 @@ class Control:
         raise error
 
     def carry_out(self, verdict: Verdict, generation: Generation) -> None:
-        """Act on the verdict on an error. Returns if the job goes back, or if another failure came first.
+        """Act on the verdict about an error. This returns only if the job rolls back, or another failure came first.
 
         Raises
         ------
@@ -69,7 +70,7 @@ class Control:
         """
 
     def hold_epochs(self, seconds: float) -> None:
-        """Let no epoch begin for some time."""
+        """Keep any epoch from beginning for the given time."""
 
     def conclude(self, generation: Generation, status: int) -> None:
         """Record that the job is over. Called on the root of the tree, before any rank leaves.
@@ -83,7 +84,7 @@ class Control:
     def begins(self, epoch: Epoch, committed: Epoch) -> bool:
         """Return True if an epoch may begin, and note that it does. Otherwise the worker answers messages and retries.
 
-        With a lookahead this is asked only for the first epoch of a stride, and `committed` may be below it.
+        With a lookahead, this is called only for the first epoch of a stride, and `committed` may be lower.
 
         Raises
         ------
@@ -93,7 +94,7 @@ class Control:
         return True
 
     def needs_boundary(self) -> bool:
-        """Return True if the next boundary shall come soon, for a checkpoint or the end of the job."""
+        """Return True if the next boundary is needed soon, for a checkpoint or for the end of the job."""
         return False
 
     def unwritten_checkpoint(self) -> Epoch | None:
@@ -101,18 +102,18 @@ class Control:
         return None
 
     def free_memory(self, *, is_shared: bool) -> int:
-        """Return how many more bytes this rank may use. `is_shared`: all ranks of its machine need as many."""
+        """Return how many more bytes this rank may use. Pass `is_shared` if all ranks of its machine need as much."""
         return available_memory()
 
     def publish(self, footprint: Footprint, generation: Generation) -> None:
-        """Tell those who decide the next generation what fits where."""
+        """Publish the sizes of the tasks and the free memory of the hosts, for placing tasks in the next generation."""
 
     def announce_disk(self, text: str) -> None:
         """Tell the user why the job keeps its snapshots on disk, unless an earlier attempt has."""
 
     def ask_move(self, generation: Generation, reason: Reason) -> None:
-        """Ask for a new generation. This one goes on until the request, or a failure, aborts it."""
-        if isinstance(reason, Disagreement):  # the job cannot go on without going back
+        """Request a new generation. The current one continues until this request or a failure aborts it."""
+        if isinstance(reason, Disagreement):  # the job cannot continue without rolling back
             raise UsageError(reason.why)
 
     def has_asked_move(self, generation: Generation) -> bool:
@@ -120,10 +121,10 @@ class Control:
         return False
 
     def beat(self) -> None:
-        """Note that some rank has finished an epoch, although this one may have run ahead and wait."""
+        """Note that some rank has finished an epoch, so this one is not hanging even if it has run ahead and waits."""
 
     def writing(self) -> None:
-        """Note that this rank waits for a snapshot on disk. That may take long, and has a limit of its own."""
+        """Note that this rank is waiting for a snapshot to reach the disk, which has its own timeout."""
 
     def advise(self, text: str) -> None:
         """Tell the user how the job could be faster."""
@@ -132,7 +133,7 @@ class Control:
         """Note that the last epoch is finished. The worker calls this before ``exit`` of the tasks."""
 
     def fenced(self, by: Rank) -> None:
-        """Handle the refusal of our message by a rank of a newer generation."""
+        """Handle the news that a rank in a newer generation has rejected our message."""
 
     def lost(self, rank: Rank) -> None:
         """Handle the death of a rank, which the transport has detected."""

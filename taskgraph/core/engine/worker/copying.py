@@ -1,4 +1,4 @@
-"""The snapshots of a rank: taking them, sending their copies to backups, and storing the copies of other ranks."""
+"""Take the snapshots of a rank, send copies of them to backups, and store the copies from other ranks."""
 
 from __future__ import annotations
 
@@ -39,9 +39,9 @@ class Copying:
     Attributes
     ----------
     committer
-        Does the same on the fast path. None: there is no fast path.
+        Does the same work on the fast path. None if there is no fast path.
     outbox
-        The copies that consecutive actions send. Those for one rank leave as one message.
+        The copies that consecutive actions have queued, by destination. Those for one rank are sent together.
     shared
         The copies of this generation that wait for pieces of shared state.
     long
@@ -75,14 +75,14 @@ class Copying:
         self.shared = SharedCopies(self._member, self._snapshots, self._transport)
 
     def interrupted(self) -> None:
-        """Drop the copies that have not left, as the generation is over."""
+        """Drop the copies that have not been sent, because the generation is over."""
         self.outbox.clear()
         self._awaits_copies = False
 
     # ---- as a primary ----
 
     def describe_tasks(self, decision: Decision) -> None:
-        """Leave the descriptions of this rank's tasks on each host that will have their snapshots."""
+        """Give the descriptions of this rank's tasks to each host that will hold their snapshots."""
         tasks = [replica.id for replica in self._replicas.primaries]
         if not tasks or not (encoded := self._snapshots.describe(tasks)):
             return
@@ -114,8 +114,8 @@ class Copying:
         self.clock.worker_s += time.monotonic() - began
 
         # With `tg.run`, the progress thread cannot move copies during the steps, because the program's libraries may
-        # call MPI at the same time. So they are sent now, while all ranks wait for the commit. No value then has to
-        # queue after them, and the pacing sees their whole cost.
+        # call MPI at the same time. So the copies are sent now, while all ranks wait for the commit. No value then has
+        # to queue behind them, and the pacing sees their whole cost.
         self._awaits_copies = self._messenger.is_connected and self._member.has_backups
         trace.reached("snapshot.complete")
         return self._member.snapshot_taken()
@@ -129,7 +129,7 @@ class Copying:
 
     @counts_as("saving")
     def replicate(self, action: do.Replicate) -> None:
-        """Put the copy of a snapshot into the outbox. The blocks of a long one leave at once."""
+        """Put the copy of a snapshot into the outbox. The blocks of a long copy are sent at once."""
         trace.reached("replicate.begin")
         began = time.monotonic()
         copy = self._snapshots.copy_of(action)
@@ -168,7 +168,7 @@ class Copying:
     def send_pieces(self, backup: Rank, request: bytes) -> RankActions:
         """Send the pieces of shared state that a backup has asked for."""
         assert self._transport is not None
-        if self._messenger.is_connected:  # no stream: during its steps, a loop polls too rarely to move one
+        if self._messenger.is_connected:  # do not stream: during its steps, a loop polls too rarely
             self._transport.streams_copies = False
         self.shared.send(backup, request)
         return ()
@@ -202,7 +202,7 @@ class Copying:
             copy = _read(decode_copy, frames, source)
             if (long := self.long.arrived(source, copy.head)) is not None:
                 copy = copy._replace(blocks=long[0], landing=long[1])
-            # Queuing the copy would make the committer leave the fast path. One that brings no newer commit changes
+            # Queuing the copy would make the committer leave the fast path. A copy that brings no newer commit changes
             # nothing in the member, so it can be stored during the wait.
             if self._inbox.is_committing and not self._inbox.queue and self._member.takes_at_once(copy.commit_point):
                 self._inbox.execute(self._copy(source, copy))
@@ -210,8 +210,8 @@ class Copying:
                 self._inbox.handle(self._copy, source, copy)
 
     def _copy(self, source: Rank, copy: ArrivedCopy) -> RankActions:
-        # A copy may be acknowledged only once this host has its shared pieces. While one is waiting, those without
-        # pieces pass through the same list, so that the copies of a task keep their order
+        # A copy may be acknowledged only once this host has its shared pieces. While any copy is waiting, those without
+        # pieces go through the same list, so that the copies of a task stay in order
         # (`taskgraph.core.protocol.shared_pieces`).
         if not (copy.pieces or self.shared.waiting.copies):
             return self._accept_copy(source, copy)
@@ -223,7 +223,7 @@ class Copying:
         return ()
 
     def _release_copies(self) -> bool:
-        """Queue the copies that need not wait for pieces any more, before later messages. Return True if any is."""
+        """Move the copies that have all their pieces to the front of the queue. Return True if it is not empty."""
         if self.shared.waiting.copies:
             self._inbox.queue.extendleft((self._accept_copy, ready) for ready in reversed(self.shared.review()))
         return bool(self._inbox.queue)
@@ -242,7 +242,7 @@ class Copying:
     def store(self, action: do.Store) -> None:
         """Store the copy that has just arrived.
 
-        This is an action of its own because a commit that is executed before it may free the slot that it needs.
+        This is a separate action, so that a commit can be executed first and free the slot that the copy needs.
         """
         arrived, self._arrived = self._arrived, None
         assert arrived is not None
@@ -261,7 +261,7 @@ class Copying:
 
 
 def _read(decode: Callable[[Any], _Content], message: object, source: Rank) -> _Content:
-    """Decode a message. One without a readable header cannot be requested again, since it names no snapshot."""
+    """Decode a message. An unreadable header is fatal, since we cannot tell which snapshot to request again."""
     try:
         return decode(message)
     except (ValueError, struct.error) as error:

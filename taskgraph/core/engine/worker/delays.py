@@ -1,11 +1,12 @@
-"""Channels and collectives with ``delay=d``: what is put in epoch e is received in epoch e + d, and travels meanwhile.
+"""Channels and collectives with ``delay=d``, whose values are put in epoch e and received in epoch e + d.
 
-A value is sent at once, stamped with the epoch in which it is due, and waits in the runner of its receiver. A
-collective gets an *instance* for each epoch, which combines and passes on its parts between the processors of the
-following epochs. The sender keeps what it has put until that is due (`taskgraph.core.tasks.in_flight`).
+A value is sent at once, stamped with the epoch in which it is due, and waits in the receiver's runner. A collective
+gets one *instance* per epoch, which combines and forwards its parts between the processors of the following epochs. The
+sender keeps each value until it is due (`taskgraph.core.tasks.in_flight`).
 
-The commit of an epoch checks that each channel has both ends, by a sum of their keys. So the key of an out end counts
-in the epoch in which its value is due, and that of an in end does not count in the first d epochs of the job.
+The commit of an epoch checks that each channel has both ends, by summing their keys. For that sum to be zero, the key
+of a sending end counts in the epoch in which its value is due, and the key of a receiving end does not count in the
+first d epochs of the job.
 """
 
 from __future__ import annotations
@@ -27,12 +28,13 @@ from taskgraph.ids import ChannelId, CollectiveId, Epoch, TaskId, delay_of
 
 
 class Delays:
-    """The work of one rank.
+    """Sends and tracks the delayed values of one rank.
 
     Parameters
     ----------
     epochs
-        The number of epochs of the job, or None. A value that is due later is only kept, for a longer run.
+        The number of epochs of the job, or None. A value that is due after the end is not sent, but it is kept in case
+        the job is extended.
 
     Attributes
     ----------
@@ -55,7 +57,7 @@ class Delays:
         self._correction = 0
 
     def restored(self) -> None:
-        """Send the values again that were on their way at the boundary from which the tasks are restored."""
+        """Resend the values that were in flight at the boundary to which the tasks have been restored."""
         for replica in self.replicas.primaries:
             for sent in replica.in_flight:
                 if isinstance(sent.channel, ChannelId):
@@ -74,7 +76,7 @@ class Delays:
         self._correction += end.key
 
     def expect(self, end: InboundChannel) -> None:
-        """Prepare an in end of a new processor. It gets None in the epochs for which nothing can have been sent."""
+        """Prepare a receiving end of a new processor. It gets None in the first epochs, when nothing is due yet."""
         channel = cast("ChannelId | CollectiveId", end.id)
         self._note_use(channel)
         for epoch in range(self._runner.number, min(delay_of(channel), self._epochs or delay_of(channel))):
@@ -83,17 +85,17 @@ class Delays:
             self._readers.setdefault(channel, WeakSet()).add(end)
 
     def has_read(self, end: InboundChannel) -> None:
-        """Note that the processor of an in end has run."""
+        """Note that the processor of a receiving end has run."""
         if self._runner.number < delay_of(end.id):
             self._correction -= end.key
 
     # ---- called by the worker ----
 
     def composed(self, epoch: Epoch) -> None:
-        """Take part in the collectives that the tasks read, also if none of them puts a value.
+        """Take part in the collectives that the tasks read, even if none of them puts a value.
 
-        The instance of this very epoch is due later. But it is likely to be read too, and a broadcast can pass through
-        this rank only if it exists.
+        This also creates the instance that starts in this epoch and is due later. The tasks will probably read it too,
+        and a broadcast can pass through this rank only if the instance exists.
         """
         self._readers = {collective: ends for collective, ends in self._readers.items() if ends}
         for collective, ends in self._readers.items():
@@ -104,9 +106,9 @@ class Delays:
                 self._instance(collective, epoch + delay)
 
     def finish(self, epoch: Epoch) -> int:
-        """Forget what was due in an epoch. Return what has to be added to its balance."""
+        """Forget the values that were due in an epoch. Return the correction to its sum of channel keys."""
         correction, self._correction = self._correction, 0
-        self._due.pop(epoch - 1, None)  # those of this epoch are named if its commit finds a mismatch
+        self._due.pop(epoch - 1, None)  # keep this epoch's for the error message, in case its commit finds a mismatch
         for task, _, key in self._due.get(epoch, ()):
             self.replicas[task].in_flight.expire(epoch)
             correction -= key
@@ -114,7 +116,7 @@ class Delays:
         return correction % 2**64
 
     def as_checked(self, graphs: dict[TaskId, TaskGraph], epoch: Epoch) -> dict[TaskId, TaskGraph]:
-        """Return the graphs of an epoch with those ends that have to match in it."""
+        """Return the graphs of an epoch, adjusted so that they list the channel ends that must match in it."""
 
         def real(ends: Ends) -> Ends:
             ins = tuple(channel for channel in ends.ins if delay_of(channel) <= epoch)

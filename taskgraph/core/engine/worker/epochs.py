@@ -1,6 +1,6 @@
-"""The epochs of a rank: what the compiled loop needs in each generation, and what it calls when something is due.
+"""The Python side of the compiled epoch loop: its setup for each generation, and the methods that it calls.
 
-`taskgraph._native.epochs.epoch_loop` has the loop with the five steps of an epoch.
+The loop itself, with the five steps of an epoch, is in `taskgraph._native.epochs.epoch_loop`.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class Epochs(EpochLoop):
     Attributes
     ----------
     composing, lookahead, long_strides, balancing
-        The parts that have messages of their own, which the worker passes to them.
+        The helpers that have messages of their own, which the worker passes on to them.
     """
 
     composing: Composing
@@ -100,7 +100,7 @@ class Epochs(EpochLoop):
         if len(decision.layout.primaries_of(self._rank)) > thresholds.MANY_TASKS:
             trace.took("many tasks on a rank")
             self._until_first_commit.enter_context(without_full_collections())
-        self.lookahead.adopt(decision)  # first, as it reads how far the runner got
+        self.lookahead.adopt(decision)  # first, because it reads how far the runner got
 
         # Drop what belongs to the old generation, above all the routes of its channels: they may lead to dead ranks.
         self._runner.close()
@@ -112,7 +112,7 @@ class Epochs(EpochLoop):
         self.balancing.adopt(decision)
 
     def restored(self, setup_s: float, disk: DiskSnapshots | None, slots: int) -> None:
-        """Begin with the tasks of the generation, which took so many seconds to build and restore."""
+        """Get ready to run the generation's tasks, which took `setup_s` seconds to build and restore."""
         self.disk, self.waiting_copies = disk, self._copying.shared.waiting
         self.has_callbacks = any(replica.overrides_committed for replica in self._replicas.primaries)
         self.may_move, self.runs_bytecode = self.balancing.may_move, self._replicas.runs_bytecode
@@ -129,7 +129,7 @@ class Epochs(EpochLoop):
             self._committer.end()
 
     def close(self) -> None:
-        """Let the garbage collector work as usual."""
+        """Resume full garbage collections, if they were suspended."""
         self._until_first_commit.close()
 
     def wait(self) -> None:
@@ -144,7 +144,7 @@ class Epochs(EpochLoop):
         return self._waiting_s + (0 if self._committer is None else self._committer.waiting_ns / 1e9)
 
     def run(self, action: do.RunEpoch) -> RankActions:
-        """Run an epoch or a stride, and further ones until something unusual happens. Return the member's actions."""
+        """Run epochs, starting with the given one, until the member is needed. Return the member's actions."""
         self.choose_fast_path()
         if self.fast is not None or action.epoch > self._decision.boundary:
             self._until_first_commit.close()
@@ -152,7 +152,7 @@ class Epochs(EpochLoop):
         self.has_log_file = self._replicas.log.file is not None
         return self.run_from(action.epoch)
 
-    # ---- for the sampler, which passes the code of the main thread's innermost frame. The loop has none ----
+    # ---- for the sampler. `code` is that of the main thread's innermost frame; the compiled loop has no frame ----
 
     def waits_for_values(self, code: CodeType) -> bool:
         """Return True if an epoch is under way, but no code of a task runs."""
@@ -171,7 +171,7 @@ class Epochs(EpochLoop):
     # ---- for the loop ----
 
     def _let_interpreter_run(self) -> None:
-        """Do nothing. Only while it runs bytecode does CPython give the GIL to a thread that asks, like the sidecar."""
+        """Run some bytecode, because only then does CPython hand the GIL to a waiting thread such as the sidecar."""
 
     def _on_error(self, error: Exception) -> None:
         if not self._control.discards_epoch:

@@ -1,4 +1,4 @@
-"""Warnings that any rank may have a reason for, and that the job logs once."""
+"""Warnings that any rank may raise, but that the job logs only once."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ log = logging.getLogger(__name__)
 
 
 def report_pace(news: str) -> None:
-    """Print what ``max_lost_s`` costs, or warn that it cannot be met. One rank calls this."""
+    """Print what ``max_lost_s`` costs, or warn that it cannot be met. Only one rank calls this."""
     if isinstance(news, LimitMissed):
         log.warning("%s", news)
     else:
@@ -48,7 +48,7 @@ class JobWarnings:
                 self._pass_on(subject, text, decision.boundary)
 
     def warn(self, subject: str, text: str) -> None:
-        """Have a warning logged, unless there was one on this subject."""
+        """Have the root log a warning, unless there has already been one on this subject."""
         if subject not in self._subjects:
             self._subjects.add(subject)
             self._pass_on(subject, text, self._member.strides.after(self._member.committed))
@@ -61,5 +61,5 @@ class JobWarnings:
             self._transport.send_control(self._parent, Topic.WARNING, 0, json.dumps([subject, text]).encode())
 
     def receive(self, data: bytes) -> None:
-        """Handle the warning of a child."""
+        """Handle a warning from a child in the tree."""
         self.warn(*json.loads(data))

@@ -1,7 +1,7 @@
-"""Keep the promises that are made in seconds, although a lookahead counts epochs.
+"""Keep the hang timeout and ``max_lost_s``, which are in seconds, working with a lookahead, which counts epochs.
 
-Ranks report and take snapshots only between strides, and a stride of slow epochs is long. A rank that has run ahead
-would seem to hang meanwhile, and a failure would cost more than ``max_lost_s``.
+Ranks report and take snapshots only between strides, and a stride of slow epochs takes long. Meanwhile a rank that has
+run ahead would seem to hang, and a failure would cost more than ``max_lost_s``.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from taskgraph.core.system.transport import Transport
 from taskgraph.ids import Epoch, Rank
 
 _BEAT_S = 0.25
-"""A rank tells its neighbors of progress within a stride at most this often, in seconds."""
+"""The shortest interval at which a rank tells its neighbors about progress within a stride, in seconds."""
 _STRIDES_PER_SNAPSHOT = 4
-"""A snapshot may come one stride late, so several have to fit between two."""
+"""The number of strides that must fit between two snapshots, since a snapshot may come one stride late."""
 
 
 class LongStrides:
@@ -32,7 +32,7 @@ class LongStrides:
     Attributes
     ----------
     first_look_s
-        `took_long` has to be called after the first epoch that ends so long after the beginning of its stride.
+        `took_long` must be called after the first epoch that ends at least this many seconds into its stride.
     """
 
     def __init__(
@@ -58,8 +58,8 @@ class LongStrides:
     def took_long(self, start: Epoch, began_s: float, boundary: Epoch) -> float:
         """Tell the other ranks that this one has reached a boundary, and shorten the strides if they are too long.
 
-        The stride has begun with the epoch `start`, at the time `began_s` of the monotonic clock. Returns the time
-        after which the next call in this stride is due.
+        The stride began with the epoch `start`, at `began_s` on the monotonic clock. Returns the time at which the next
+        call in this stride is due.
         """
         if start != self._start:
             self._start, self._since_s, self._since, self._fitted = start, began_s, start, 0
@@ -67,13 +67,13 @@ class LongStrides:
         self.beat(None)
         if now - self._since_s >= self._longest_s:
             fitted = boundary - self._since
-            if self._fitted:  # the first time may have been a single slow epoch
+            if self._fitted:  # act only the second time: the first may have been due to one slow epoch
                 self._shorten(max(fitted, self._fitted) - 1)
             self._since_s, self._since, self._fitted = now, boundary, fitted
         return min(now + _BEAT_S, self._since_s + self._longest_s)
 
     def beat(self, source: Rank | None) -> None:
-        """Note that some rank has made progress, and pass that on to all neighbors but the one that has told of it."""
+        """Note that some rank has made progress, and tell all neighbors except `source`."""
         assert self._transport is not None
         self._control.beat()
         if (now := monotonic()) - self._beaten_at >= _BEAT_S:

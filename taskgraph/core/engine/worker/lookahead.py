@@ -1,6 +1,6 @@
-"""What a rank does, with the option ``lookahead``, about epochs that have run ahead and may have to be undone.
+"""Handle the epochs that a rank has run ahead under the option ``lookahead``, which may have to be undone.
 
-`taskgraph.core.protocol.strides` and `taskgraph.core.protocol.halting` have the rules.
+The rules are in `taskgraph.core.protocol.strides` and `taskgraph.core.protocol.halting`.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ from taskgraph.ids import Epoch, Rank, TaskId
 
 
 class Lookahead:
-    """The part of one rank.
+    """Stops one rank at the epoch in which the job ends, and raises the errors that were postponed.
 
     Attributes
     ----------
     reached
         The boundary that the tasks of this rank have reached. The loop sets it after each epoch.
     needs_each_epoch
-        Whether the loop has to call `before_epoch` and `after_epoch` although no task has asked for the end. If not,
-        `may_finish` is true.
+        Whether the loop must call `before_epoch` and `after_epoch` even though no local task has asked for the end.
+        While this is false, `may_finish` is true.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class Lookahead:
         return RankProgress(self.reached, self._runner.entered)
 
     def before_epoch(self, epoch: Epoch) -> bool:
-        """Return True if an epoch may begin, and False if the job ends before it. Raise an error that counts now."""
+        """Return False if the job ends before this epoch. Raise a postponed error if it is due now."""
         self._rollbacks.before_epoch(epoch)
         return epoch < self.halting.limit
 
@@ -76,13 +76,13 @@ class Lookahead:
         repeat = self._decision.repeat
         if self._at_end and repeat is not None and self.reached == repeat.until:
             self._compare_end()
-        # In lockstep nobody can be further, so the commit of the epoch carries the request.
+        # In lockstep no rank can be ahead, so the request simply travels with the commit of the epoch.
         is_lockstep = self._member.strides.is_lockstep(self.reached - 1)
         self._execute(self.halting.advanced(self._progress, NO_END if is_lockstep else self._replicas.shutdowns.asked))
 
     @property
     def may_finish(self) -> bool:
-        """Whether this rank may report its stride: it has not stopped for an end that is still open."""
+        """Whether this rank may report its stride. It may not while it has stopped for an unconfirmed end."""
         return self.reached < self.halting.limit or self.halting.is_confirmed
 
     def receive(self, source: Rank, topic: Topic, data: bytes) -> None:
@@ -99,7 +99,7 @@ class Lookahead:
         self.needs_each_epoch |= self.halting.is_active
 
     def _compare_end(self) -> None:
-        """Compare the tasks with their state at the same boundary before the job went back."""
+        """Compare the tasks with their state at the same boundary before the job rolled back."""
         at_end, self._at_end = self._at_end, {}
         for replica in self._replicas.primaries:
             before, now = at_end.get(replica.id), samples_of(replica)

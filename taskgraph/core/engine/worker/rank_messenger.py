@@ -1,4 +1,4 @@
-"""The `TaskMessenger` of a rank: what the compiled `MessageRouter` does, and the routes of the current generation."""
+"""The `TaskMessenger` of a rank, which adds the routes of the current generation to the compiled `MessageRouter`."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ class RankMessenger(MessageRouter):
     Attributes
     ----------
     needs_boundary
-        Returns True if the next boundary shall come soon.
+        Returns True if the next boundary is needed soon.
     is_behind
         Returns True if a backup has not acknowledged the newest snapshot of this rank.
     is_connected
-        Whether the tasks send values by this messenger, as those of `tg.run` do.
+        Whether the tasks send values through this messenger, as those of `tg.run` do.
     first_tasks
         The first task of each rank that has tasks, ascending.
     last_tasks
         The last task of each of these ranks.
     ranks, hosts
-        The rank that runs each task, and the number of its host.
+        For each task, the rank that runs it, and the index of that rank's host.
     """
 
     def __init__(
@@ -72,7 +72,7 @@ class RankMessenger(MessageRouter):
         self.redirect(len(self.ranks), route)
 
     def connect(self) -> None:
-        """Receive from all ranks that have tasks."""
+        """Start receiving from all ranks that have tasks."""
         self.is_connected = True
         if len(self.first_tasks) <= thresholds.ALL_OPEN:
             for task in self.first_tasks:
@@ -82,16 +82,16 @@ class RankMessenger(MessageRouter):
             self._transport.listen([self.ranks[task] for task in self.first_tasks if self.ranks[task] != self._rank])
 
     def runs(self, task: TaskId | None) -> None:
-        """Note whose code runs from now on."""
+        """Record which task's code is running from now on."""
         self._runner.caller = task
 
     def shared(self, make: Callable[[TaskMessenger], T]) -> T:
-        """Return an object that all tasks of this rank share. The first call makes it by `make`."""
+        """Return an object that all tasks of this rank share. The first call in a generation creates it with `make`."""
         if make not in self._shared:
             self._shared[make] = make(self)
         return self._shared[make]  # type: ignore[no-any-return]
 
     def when_idle(self, call: Callable[[], None]) -> None:
-        """Call a function once, when a wait has lasted for some 20 ms."""
+        """Call a function once, as soon as a wait has lasted about 20 ms."""
         if self._transport is not None:
             self._transport.on_idle = call

@@ -1,14 +1,14 @@
-"""Bring what the tasks of a graph return from ``exit`` to the ranks that shall have it.
+"""Deliver the return values of a graph's ``exit`` methods to the ranks that need them.
 
-By default that is every rank, and the results go up the commit tree and down again. With ``results="main"`` it is the
-rank of task 0, which asks the others for theirs.
+By default every rank needs them, and the results go up the commit tree and down again. With ``results="main"``, only
+the rank of task 0 does, and it asks the others for theirs.
 
-Rule: a rank that shall have the results reports that its tasks have exited only once it has all. So no rank can find
-the job over while such a rank lacks one, whoever dies. A rank keeps the results through a failure, since it does not
-call ``exit`` again.
+Rule: a rank that needs the results reports that its tasks have exited only once it has all of them. So whoever dies,
+the job cannot end while such a rank lacks a result. A rank keeps its results through a failure, since it does not call
+``exit`` again.
 
-Large results may not fit. So they are neither copied nor sent at first: their sizes go up instead, with the memory that
-is left. The rank at the top then lets them come, or refuses them. The job finishes either way.
+Large results may not fit into memory, so at first they are neither copied nor sent. Their sizes go up instead, together
+with the amount of free memory. The rank at the top then accepts or refuses them. The job finishes either way.
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ _NO_RESULT = (
 
 
 class ResultExchange:
-    """The results that one rank has.
+    """Collects and forwards results on one rank.
 
     Attributes
     ----------
     known
-        By task. The frames of this rank's own tasks may still refer to their memory.
+        The encoded results that this rank has, by task. Those of its own tasks may still share memory with the tasks.
     refusal
         Why the results are not gathered. Usually empty.
     """
@@ -66,7 +66,7 @@ class ResultExchange:
 
     @property
     def has_enough(self) -> bool:
-        """Whether this rank has all results that it shall have."""
+        """Whether this rank has all the results that it needs."""
         return self._has_all or bool(self.refusal) or (self._only_main and self._main != self._rank)
 
     @property
@@ -86,7 +86,7 @@ class ResultExchange:
             self._transport.peer(self._main)
 
     def add(self, results: Mapping[TaskId, object]) -> None:
-        """Take what tasks of this rank have returned."""
+        """Add the return values of this rank's own tasks."""
         for task, result in results.items():
             try:
                 self.known[task] = [] if result is None else self._codec.encode_result(result)
@@ -106,7 +106,7 @@ class ResultExchange:
             self.known[task][1:] = map(bytearray, self.known[task][1:])
 
     def receive(self, source: Rank, frames: list[Any] | bytes) -> None:
-        """Take the results that another rank has sent, or their sizes, or the main rank's request, or the verdict."""
+        """Handle a message: results, their sizes, the main rank's request for them, or the verdict on their size."""
         if isinstance(frames, bytes):
             match json.loads(frames or "null"):
                 case None:
@@ -122,7 +122,7 @@ class ResultExchange:
             self.known.setdefault(task, [long[frame] if isinstance(frame, int) else frame for frame in of_task])
 
     def pass_on(self) -> None:
-        """Send the results that another rank waits for, once they are here."""
+        """Send the results that another rank is waiting for, if they have all arrived here."""
         if not (self.known or self._sizes):
             return
         layout, place = self._decision.layout, tree_place(self._decision.live, self._rank)
@@ -141,14 +141,14 @@ class ResultExchange:
                 self._send(child, self.known.keys() - set(self._tasks_below(child)))
 
     def _sizes_of(self, tasks: Collection[TaskId]) -> dict[TaskId, int] | None:
-        """Return the sizes of some results, or None if one has not been heard of."""
+        """Return the sizes of some results, or None if any is still unknown."""
         if not all(task in self.known or task in self._sizes for task in tasks):
             return None
         return {task: sum(map(len, self.known[task])) if task in self.known else self._sizes[task] for task in tasks}
 
     def _limit(self) -> int:
-        """Return the size up to which all results fit on this rank, and on those below it that shall have them."""
-        if self.refusal:  # of an earlier generation, in which ranks may have stopped waiting
+        """Return the largest total size of results that fits on this rank, and on those below it that need them."""
+        if self.refusal:  # an earlier generation refused them, and ranks may have stopped waiting
             return 0
         held = sum(len(frame) for task in self.known.keys() - self._borrowed for frame in self.known[task])
         if not self._only_main:
@@ -156,7 +156,7 @@ class ResultExchange:
         return held + self._control.free_memory(is_shared=False)
 
     def _decide(self) -> None:
-        """At the top, once all sizes are known: let the results come, or refuse them."""
+        """On the top rank, accept or refuse the results once all their sizes are known."""
         sizes = None if self._is_decided else self._sizes_of(range(len(self._decision.layout.replicas)))
         if sizes is None:
             return
@@ -181,7 +181,7 @@ class ResultExchange:
     def _refusal(self, total: int, limit: int) -> str:
         config = self._config
         where = "the main rank, which has" if self._only_main else "every rank, and one has"
-        # The main rank alone would have the room of the other ranks of its host too, but no more.
+        # As the only receiver, the main rank could also use the memory of the other ranks on its host, but no more.
         fits_main = not self._only_main and total <= limit * max(map(len, self._decision.ranks_of.values()))
         remedies = "Write them to files in exit" + ", or pass results='main'" * fits_main
         saved = ". tg.load_checkpoint reads the final state" * (config.checkpoint is not None)
@@ -191,7 +191,7 @@ class ResultExchange:
         )
 
     def finish(self) -> None:
-        """Wait for results that the news of the end has overtaken, as it may on a rank without tasks."""
+        """Wait for results that the end of the job has overtaken, which can happen on a rank without tasks."""
         while self._transport is not None and self._transport.is_receiving and not self.has_enough:
             self._transport.pump()
         self.pass_on()
@@ -206,7 +206,7 @@ class ResultExchange:
         return [task for below in subtree(self._decision.live, rank) for task in layout.primaries_of(below)]
 
     def _send_up(self, rank: Rank, tasks: Collection[TaskId]) -> None:
-        """Send some results if they are small or have been let through, and else their sizes."""
+        """Send some results if they are small or have been accepted. Otherwise send their sizes."""
         assert self._transport is not None
         if self._has_sent_up or (sizes := self._sizes_of(tasks)) is None:
             return
@@ -218,12 +218,12 @@ class ResultExchange:
                 )
         elif self._knows(tasks) and not self.refusal:
             self._has_sent_up = True
-            if not self._only_main:  # else nobody reads them here
+            if not self._only_main:  # otherwise this rank's driver does not read them
                 self._copy_borrowed()
             self._send(rank, tasks)
 
     def _send(self, rank: Rank, tasks: Iterable[TaskId]) -> None:
-        """Send some results. The first frame of a message has their short frames, and the numbers of the long ones."""
+        """Send some results. A message's first frame holds their short frames, and the indexes of the long ones."""
         assert self._transport is not None
         head: dict[TaskId, list[bytearray | int]] = {}
         long: list[Any] = []

@@ -1,6 +1,6 @@
-"""The copies of snapshots that wait on a backup for their pieces of shared state, and the messages with such pieces.
+"""Hold snapshot copies on a backup until their pieces of shared state are there, and exchange these pieces.
 
-`taskgraph.core.protocol.shared_pieces` has the rules.
+The rules are in `taskgraph.core.protocol.shared_pieces`.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from taskgraph.ids import Rank
 
 
 class SharedCopies:
-    """The part of one rank, as a backup and as a primary, in one generation.
+    """Requests pieces as a backup, and sends them as a primary, for one rank in one generation.
 
     Attributes
     ----------
     waiting
-        The copies that wait.
+        The copies that are waiting for pieces.
     """
 
     def __init__(self, member: Member, snapshots: SnapshotStore, transport: Transport | None) -> None:
@@ -32,7 +32,7 @@ class SharedCopies:
         self.waiting: WaitingCopies[ArrivedCopy] = WaitingCopies(ArrivedCopy.discard)
 
     def review(self) -> list[tuple[Rank, ArrivedCopy]]:
-        """Ask for the pieces that will not come otherwise. Return the copies to store now, each with its source."""
+        """Request the pieces that will not arrive otherwise. Return the copies that are ready, with their sources."""
         assert self._transport is not None
         ready, requests = self.waiting.review(self._member.saved, self._member.safe, self._snapshots.pieces_at)
         for source, wanted in requests:
@@ -41,7 +41,7 @@ class SharedCopies:
 
     @counts_as("saving")
     def send(self, backup: Rank, request: bytes) -> None:
-        """Send the pieces that a backup has asked for. It does not need those that have been freed."""
+        """Send the pieces that a backup has asked for. Those that have been freed are no longer needed."""
         assert self._transport is not None
         trace.took("pieces on request")
         wanted = PieceList.decode(request)

@@ -1,4 +1,4 @@
-"""Describe the exceptions of a rank to `taskgraph.core.protocol.rollback`, and have its verdicts carried out."""
+"""Pass the exceptions of a rank to `taskgraph.core.protocol.rollback`, and carry out its verdicts."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ class TaskErrors:
         self._runner, self._control = runner, control
 
     def restoring(self) -> None:
-        """Begin the pause of a new retry. Raises FailureDue if this rank refuses the retry."""
+        """Start the pause that precedes a retry. Raises FailureDue if this rank refuses the retry."""
         if pause_s := self.rollbacks.restoring(is_protected=not self._replicas.why_unprotected):
             self._control.hold_epochs(pause_s)
 
     def handle(self, error: BaseException, task: TaskId | None, epoch: Epoch | None, *, is_computing: bool) -> None:
-        """Have the job go back or end, given where an error was raised. Raises JobEnded like `Control.carry_out`."""
+        """Roll back or end the job after an error in `task` and `epoch`. Raises JobEnded like `Control.carry_out`."""
         if isinstance(error, RecordingOver):
             self._control.carry_out(self.rollbacks.recorded(str(error)), self._member.generation)
         elif isinstance(error, FailureDue):
@@ -40,7 +40,7 @@ class TaskErrors:
                 self._judge(Failure(ending, task))
 
     def _processor(self, error: BaseException) -> int | None:
-        """Return the processor that has raised an error in an epoch, or None if repeating it cannot help."""
+        """Return the index of the processor that raised an error, or None if repeating the epoch cannot help."""
         if isinstance(error, SystemExit | TaskgraphError) or self._replicas.shutdowns.callback is not None:
             return None
         running = self._runner.running
@@ -53,7 +53,10 @@ class TaskErrors:
         control.carry_out(self.rollbacks.failed(failure, situation), member.generation)
 
     def run_other_tasks(self, error: Exception) -> None:
-        """Raise the error of a processor, unless the job records another task, which may need values from this rank."""
+        """Re-raise the error of a processor, but first run the other tasks if a replay is being recorded.
+
+        The task that is being recorded may need their values.
+        """
         runner, failed = self._runner, None
         while (running := runner.running) and running is not failed:
             if not is_bystander(self.rollbacks.recording, running.task, runner.number):

@@ -1,4 +1,4 @@
-"""Time the processors of each task of a rank, window by window."""
+"""Measure the time that each task of a rank spends in its processors, in successive windows."""
 
 from __future__ import annotations
 
@@ -8,17 +8,19 @@ from taskgraph._native.channels.channel import EpochRunner
 from taskgraph.ids import Epoch, TaskId
 
 FIRST_WINDOW_S, WINDOW_S = 0.125, 0.5
-"""The shortest length of a generation's first window, and of the later ones. It doubles from one to the other."""
+"""The minimum length of a generation's first window, and the length up to which later ones double, in seconds."""
 _LOOKS = 4
-"""How often the clock is read in a window. Epochs may become slower at any time, so they cannot be counted ahead."""
+"""How often the clock is read per window. Epochs may slow down at any time, so counting them is not enough."""
 _LONG_S = 100e-6
-"""Tasks of this mean length are timed in all epochs. For shorter ones that would cost more than a thousandth."""
+"""Tasks that take longer than this on average are timed in every epoch. For shorter ones, that would cost over 0.1
+%."""
 _FEW = 16
-"""Shorter tasks are timed in this many epochs at the end of each window, unless the clock is read in each anyway."""
+"""Shorter tasks are timed in this many epochs at the end of each window, unless the clock is read in every epoch
+anyway."""
 
 
 class TaskTimer:
-    """Turns the clock of the runner on and off, from the `boundary` and the time `now` at which a generation begins.
+    """Turns the runner's timing on and off during a generation, which begins at `boundary` and at the time `now`.
 
     Each rank follows its own clock. The ranks go through the epochs together, so their windows nearly coincide.
 
@@ -38,7 +40,7 @@ class TaskTimer:
         runner.spent_ns = {}
 
     def advance(self, now: float) -> Mapping[TaskId, float] | None:
-        """Go on after the epoch that was due. At the end of a window, return the mean time of each task in an epoch."""
+        """Continue after the epoch that was due. At the end of a window, return each task's mean time per epoch."""
         runner, boundary = self._runner, self.due + 1
         (first, then), self._looked = self._looked, (boundary, now)
         epoch_s, is_over = max(now - then, 1e-9) / (boundary - first), now - self._began >= self._window_s
@@ -56,7 +58,7 @@ class TaskTimer:
         return seconds
 
     def recent(self) -> Mapping[TaskId, float]:
-        """Return the newest mean time of each task in an epoch; from any thread."""
+        """Return the latest mean time per epoch of each task. Thread-safe."""
         spent_ns, epochs = self._runner.spent_ns, self._runner.entered - self._since
         return self._seconds if self._seconds or epochs < 1 else _means(dict(spent_ns or {}), epochs)
 

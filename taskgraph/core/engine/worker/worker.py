@@ -1,6 +1,6 @@
 """The loop of a rank's main thread: it executes the actions that `taskgraph.core.protocol.member` returns.
 
-Before each action the worker checks the floor of its host: if its generation is over, it drops the remaining actions
+Before each action, the worker checks the floor of its host. If its generation is over, it drops the remaining actions
 and waits for the next decision. `epochs` runs the epochs, `copying` deals with snapshots, and `Inbox` decides when a
 message is handled.
 """
@@ -64,7 +64,7 @@ Connect = Callable[[EpochRunner, Codec, Handlers], Transport]
 """Opens the transport of this rank."""
 
 _TOPICS = {int(topic): topic for topic in Topic}
-"""Looked up for every message: calling the enumeration takes 0.4 us more."""
+"""A table for the lookup in every message, since calling the enumeration takes 0.4 us longer."""
 
 _COMMITTING = (Topic.CONTRIBUTION, Topic.COMMIT, Topic.WATERMARKS_UP, Topic.WATERMARKS_DOWN)
 _ENDING = (Topic.OVER, Topic.OVER_ACK, Topic.LEAVE)
@@ -248,8 +248,8 @@ class Worker:
             except EpochAborted:
                 pass
             except BaseException as error:
-                # This returns if the error does not count. A rank that was cut off may have computed with invalid
-                # memory, and a real error will occur again in the next generation.
+                # This returns if the job rolls back, or if the error does not count. A rank that was cut off may have
+                # computed with invalid memory, and a real error will occur again in the next generation.
                 self._fail(self._replicas.explained(error))
 
             self._member.interrupted()
@@ -267,9 +267,9 @@ class Worker:
             trace.reached("recovery.decided")
 
     def _settle_calls(self, committed: Epoch) -> None:
-        """Make or name the `on_commit` calls of committed epochs that still wait when an error has ended the job."""
+        """After an error has ended the job, make or report the pending `on_commit` calls of committed epochs."""
         waiting = [replica.id for replica in self.primaries if replica.calls.is_due(committed - 1)]
-        if not waiting or self._replicas.shutdowns.callback is not None:  # the error of a call names it
+        if not waiting or self._replicas.shutdowns.callback is not None:  # a callback raised the error, which says so
             return
         calls = f"the pending on_commit calls of {tasks_as_text(waiting)}, up to epoch {committed - 1},"
         if self._definition.config.checkpoint is not None:  # a resume repeats their epochs, and would make them twice
@@ -283,23 +283,23 @@ class Worker:
 
     @property
     def ran_out(self) -> bool:
-        """Whether this rank knows that no task has asked for the end of the job, which has finished."""
+        """Whether the job is known to have run all its epochs, without any task asking for the end."""
         return self._member.ran_out
 
     @property
     def has_results(self) -> bool:
-        """Whether this rank could be the main one of a job that has finished."""
+        """Whether this rank can serve as the main rank of the finished job."""
         if self._definition.user_tasks is None:
             return self._decision.layout.primary(0) == self._rank
         return self._results.is_complete or bool(self._results.refusal)
 
     @property
     def has_values(self) -> bool:
-        """Whether the ``exit`` of some task has returned more than None."""
+        """Whether the ``exit`` of any task has returned something other than None."""
         return any(self._results.known.values())
 
     def hand_results_over(self, *, is_main: bool) -> None:
-        """Give the results of a graph that has finished to its driver. The main rank completes the log file."""
+        """Give the results of a finished graph to its driver. The main rank also completes the log file."""
         if is_main:
             self.log.finish()
         if (tasks := self._definition.user_tasks) is None:
@@ -312,7 +312,7 @@ class Worker:
             tasks.take_results(self._results.known, is_main=is_main)
 
     def _fail(self, error: BaseException) -> None:
-        """End the job because of an error, unless a failure came first or the job goes back."""
+        """End the job because of an error, unless a failure came first or the job rolls back."""
         try:
             self._errors.handle(error, *self.where(), is_computing=self._inbox.is_computing)
         except JobEnded as ended:
@@ -326,7 +326,7 @@ class Worker:
                 self._send(action)
 
     def rehearse(self, boundary: Epoch) -> None:
-        """Between two epochs, build each task anew from its protected state. Only for a job of one rank."""
+        """Rebuild each task from its protected state, between two epochs. This works only in a job of one rank."""
         self._runner.close()
         self._replicas.rehearse(boundary, self._snapshots)
         if self._delays is not None:
@@ -346,7 +346,7 @@ class Worker:
         """Return the task and the epoch whose user code is running or has just raised an error."""
         running, caller = self._runner.running, self._runner.caller
         entered = self._runner.entered
-        if running is not None and caller is not None:  # a loop program, whose users know steps and not epochs
+        if running is not None and caller is not None:  # a loop program, whose users think in steps, not epochs
             return caller, None
         task = caller if running is None else running.task
         return task, (entered if entered >= 0 else None)
@@ -359,7 +359,7 @@ class Worker:
     # ---- for other threads ----
 
     def plan(self) -> SnapshotPlan:
-        """Return the boundaries with a snapshot."""
+        """Return the plan that says which boundaries have a snapshot."""
         return self._member.plan
 
     @property
@@ -369,7 +369,7 @@ class Worker:
 
     @property
     def callbacks(self) -> CallbackProgress:
-        """How far the callbacks of these tasks have come."""
+        """The progress of these tasks' callbacks."""
         return self._replicas.callbacks
 
     @property
@@ -379,7 +379,7 @@ class Worker:
 
     @property
     def why_unprotected(self) -> tuple[str, ...]:
-        """The state that the tasks of a graph need on this rank, and do not protect."""
+        """Descriptions of the state that this rank's tasks need but do not protect."""
         return self._replicas.why_unprotected
 
     @property
@@ -388,11 +388,11 @@ class Worker:
         return self._replicas.doubts
 
     def task_seconds(self) -> Mapping[TaskId, float]:
-        """Return the recent time of each task of a graph in an epoch."""
+        """Return the recent time per epoch of each task of a graph, in seconds."""
         return self._epochs.balancing.task_seconds()
 
     def doing(self, frame: FrameType, *, was_held: bool, in_detail: bool) -> Doing:
-        """Return what the main thread does, given its innermost frame. Compiled code has none of its own.
+        """Return what the main thread is doing, given its innermost Python frame. Compiled code has no frames.
 
         Parameters
         ----------
@@ -434,8 +434,8 @@ class Worker:
         if self._results.known:
             self._inbox.queue.append((self._pass_results_on, ()))
 
-        # Faster ranks have already sent messages of this generation. They are delivered last, when all their recipients
-        # have adopted it, and those for the member wait in the queue until the restore is done.
+        # Faster ranks may already have sent messages of this generation. Deliver them last, when all their recipients
+        # have adopted it. Those for the member wait in the queue until the restore is done.
         actions = self._member.adopt(decision, history, self._snapshots.held())
         self._listen()
         if self._transport is not None:
@@ -466,8 +466,8 @@ class Worker:
             if not ends and not admits(generation):  # `protocol.messages.may_act`
                 raise EpochAborted
 
-            # Copies are bundled only while they follow each other. They leave before any other action, because that may
-            # run a whole epoch, during which the boundary could not become safe.
+            # Only consecutive copies are bundled. They are sent before any other action, because that action may run a
+            # whole epoch, during which the boundary could not become safe.
             if self._copying.outbox and type(action) is not do.Replicate:
                 self._copying.empty_outbox()
             answer = self._executors[type(action)](action) or ()
@@ -476,9 +476,10 @@ class Worker:
         return answer
 
     def _serve(self) -> bool:
-        """Between generations: receive a message, and return True if there was one.
+        """Receive a message between two generations, and return True if there was one.
 
-        The transport delivers only those that end the job (`taskgraph.core.protocol.messages.ALWAYS`).
+        At this point, the transport delivers only messages that end the job
+        (`taskgraph.core.protocol.messages.ALWAYS`).
         """
         came = self._transport is not None and self._transport.serve()
         while self._inbox.queue:
@@ -589,7 +590,7 @@ class Worker:
         return self._pass_results_on()
 
     def _pass_results_on(self) -> RankActions:
-        """Send results on, and tell the member that the tasks have exited once this rank has all that it needs."""
+        """Forward results, and tell the member that the tasks have exited once this rank has all that it needs."""
         self._results.pass_on()
         if not (self._awaits_results and self._results.has_enough):
             return ()
@@ -619,7 +620,7 @@ class Worker:
             return
         if kind is Topic.RESULTS:
             self._results.receive(source, data)
-            # Always queued: passing them on may wait, and this is called within a wait.
+            # Always queue this, because forwarding may have to wait, and we are already inside a wait.
             self._inbox.queue.append((self._pass_results_on, ()))
             return
         if kind in census.TOPICS:
@@ -659,7 +660,7 @@ class Worker:
         self._copying.receive(source, frames)
 
     def _on_stray(self, source: Rank, generation: Generation) -> None:
-        """Tell a rank that still sends in an old generation that the job has gone on without it, if that is so."""
+        """If a message from an old generation comes from a rank that the job has dropped, tell that rank."""
         listed = source in self._decision.host_of
         if is_cut_off(self._member.generation, generation, listed) and self._transport is not None:
             self._transport.send_control(source, Topic.FENCED, 0, b"")
