@@ -1,4 +1,4 @@
 """The snapshots of tasks in shared memory, and their copies on backups.
 
-They outlive a rank, so a failure needs no disk. It may import `etcd`, and all layers below. Read `slots.py` first.
+They outlive their rank, so a recovery needs no disk. It may import `etcd`, and all layers below. Read `slots.py` first.
 """

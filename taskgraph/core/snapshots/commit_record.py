@@ -1,4 +1,4 @@
-"""The commits that the ranks of a host know of, and the end of the job: one file with a line for each rank."""
+"""A host's record of commits and of the end of the job. It is one shared file, with a line for each rank."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""The message that carries a copy of a snapshot to a backup: the newest commit, the header, the data.
+"""Encode and decode the message that carries a copy of a snapshot to a backup.
 
-A copy leaves out the pieces of shared state, and has their digests in a last frame. Pieces that a backup asks for
-travel in messages of their own: a list of them, and then one frame for each.
+The message has the newest commit, a header, and the data. It leaves out the pieces of shared state, and lists their
+digests in a last frame. Pieces that a backup asks for travel in separate messages, which have a list of the pieces and
+then one frame for each.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from taskgraph.ids import Epoch
 
 _COMMIT_POINT = struct.Struct("<5q")
 _PIECES = b"tgpieces"
-"""A copy begins with a generation, and none is so high."""
+"""The prefix of a message with pieces. A copy begins with a generation instead, which is never this large."""
 
 
 class ArrivedCopy(NamedTuple):
@@ -39,7 +40,7 @@ class ArrivedCopy(NamedTuple):
     pieces
         The pieces of shared state that the snapshot refers to.
     landing
-        The slot in which the blocks lie already, or None.
+        The slot into which the blocks were received directly, or None.
     """
 
     snapshot: SnapshotId
@@ -51,7 +52,7 @@ class ArrivedCopy(NamedTuple):
     landing: Landing | None = None
 
     def discard(self) -> None:
-        """Give back the slot of this copy, unless it has been stored there."""
+        """Release the slot of this copy, unless the copy has been stored in it."""
         if self.landing is not None:
             self.landing.give_up()
 
@@ -64,7 +65,7 @@ class OutgoingCopy(NamedTuple):
     pieces: Sequence[bytes]
 
     def frames(self) -> list[Any]:
-        """Return the frames of one message with all of it."""
+        """Return the frames for sending the whole copy as one message."""
         if len(self.blocks) <= thresholds.RUNS:
             return [self.lead, *self.blocks, *self.pieces]
         trace.took("joined runs")
@@ -78,13 +79,13 @@ def encode_copy(delta: Delta, commit_point: CommitPoint, pieces: tuple[Digest, .
 
 
 def decode_lead(lead: bytes) -> tuple[CommitPoint, DeltaHead]:
-    """Read the first frame of a copy. Raises ValueError if it is something else."""
+    """Decode the first frame of a copy. Raises ValueError if it is something else."""
     head = DeltaHead.decode(lead[_COMMIT_POINT.size :])
     return CommitPoint(*_COMMIT_POINT.unpack_from(lead)), head
 
 
 def decode_copy(frames: Sequence[Any]) -> ArrivedCopy:
-    """Read the frames of a message.
+    """Decode the frames of a message with one copy.
 
     Raises
     ------
@@ -112,7 +113,7 @@ def encode_pieces(boundary: Epoch, pieces: Mapping[Digest, memoryview]) -> Itera
 
 
 def are_pieces(frames: Sequence[Any]) -> bool:
-    """Return True if a message has pieces, and no copy."""
+    """Return True if a message carries pieces instead of a copy."""
     return bool(frames) and bytes(frames[0][: len(_PIECES)]) == _PIECES
 
 

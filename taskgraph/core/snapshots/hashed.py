@@ -1,7 +1,7 @@
 """Let the comparison of replicas reuse the digests of a snapshot's pieces, so that large arrays are read only once.
 
-For more than 240 bytes, XXH3 of 64 bits is the lower half of XXH3 of 128 bits. A checksum is therefore the same whether
-or not its array is a piece.
+For more than 240 bytes, the 64-bit XXH3 is the lower half of the 128-bit XXH3. An array therefore has the same checksum
+whether or not it is a piece.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class Hashed(NamedTuple):
 
 @contextmanager
 def reusing(hashed: Iterable[Hashed]) -> Iterator[None]:
-    """Let `hash_of` skip the memory of these arrays. The caller keeps them alive and unchanged meanwhile."""
+    """Let `hash_of` reuse the digests of these arrays. The caller must keep them alive and unchanged meanwhile."""
     token = _known.set({(array.ctypes.data, array.nbytes): digest for array, digest in hashed})
     try:
         yield
@@ -38,7 +38,7 @@ def reusing(hashed: Iterable[Hashed]) -> Iterator[None]:
 
 
 def hash_of(data: NDArray[np.uint8]) -> int:
-    """Return XXH3 of 64 bits of contiguous bytes."""
+    """Return the 64-bit XXH3 of contiguous bytes."""
     known = _known.get(None)
     if known and (digest := known.get((data.ctypes.data, data.nbytes))):
         return int.from_bytes(digest[8:], "big")

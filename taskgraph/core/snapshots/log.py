@@ -31,11 +31,11 @@ from taskgraph.ids import Epoch, TaskId, tasks_as_text
 log = shared_logger(__name__)
 
 WRITE_S, LONGEST_WRITE_S = 1.0, 60.0
-"""The bounds of the time between two writes, which depends on their cost."""
+"""The shortest and longest interval between two writes, in seconds. Slow writes lengthen the interval."""
 RANK_ROWS, TASK_ROWS = 16_384, 1024
-"""A rank writes earlier once it has so many new rows, plus so many for each of its tasks."""
+"""A rank writes early once its new rows reach `RANK_ROWS`, plus `TASK_ROWS` for each of its tasks."""
 MOST_UNWRITTEN_BYTES = 64 << 20
-"""While the file system fails, a rank keeps so much before it drops rows."""
+"""While writes fail, a rank buffers up to this many bytes before it drops rows."""
 
 
 class RankLog(RankLogBase):
@@ -44,9 +44,9 @@ class RankLog(RankLogBase):
     Attributes
     ----------
     file
-        None: the job keeps only curves.
+        The job's CSV file, or None if it keeps only curves.
     series
-        Those that have received a value in this generation, by name.
+        The series that have received a value in this generation, by name.
     room, write_at
         The number of rows that may be added before a write is due, and the time at which it is due anyway.
     sorts_names
@@ -115,7 +115,7 @@ class RankLog(RankLogBase):
         self.room = RANK_ROWS + TASK_ROWS * len(self._tasks)
 
     def abandon(self) -> None:
-        """Write the rows that are left if the job has ended early, as far as that is possible."""
+        """After the job has ended early, write as many of the remaining rows as possible."""
         with suppress(OSError):
             for task in self._tasks:
                 task.write()
@@ -133,7 +133,8 @@ class RankLog(RankLogBase):
         if self.file is None:
             return
         path = self.file.path
-        if str(path) in FILE_USE.forgone:  # this job only returns, and a later one has replaced its log
+        # This job only returned its stored results, and a later job has replaced its log.
+        if str(path) in FILE_USE.forgone:
             return
         try:
             merged = self.file.finish(self._num_tasks)
@@ -174,12 +175,12 @@ class RankLog(RankLogBase):
 
 
 class TaskLog(TaskLogBase):
-    """The rows of one task. It is true if it has anything for a snapshot.
+    """The logged rows of one task. The object is truthy if it has anything to save in a snapshot.
 
     Parameters
     ----------
     calls
-        Those of the same task, which know whether an epoch is running.
+        The task's `on_commit` calls. They are used only to find out whether an epoch is running.
     """
 
     rank: RankLog
@@ -215,7 +216,7 @@ class TaskLog(TaskLogBase):
         file.write_index(self._task, replace(self._written, is_final=is_final))
 
     def drop(self) -> None:
-        """Give up the rows that are encoded but not written. The checksum will show that they are missing."""
+        """Discard the rows that are encoded but not written. The checksum will show that they are missing."""
         self._written = replace(self._written, checksum=zlib.crc32(self._unwritten, self._written.checksum))
         self._unwritten.clear()
 
@@ -225,11 +226,12 @@ class TaskLog(TaskLogBase):
             return b""
         unwritten = self.encode()
         if self.rank is not None:  # a restored task is saved to measure it, before its rank has adopted the log
-            self.rank.room -= unwritten >> 10  # or frequent snapshots would copy the same rows over and over
+            # Write sooner, or frequent snapshots would copy the same rows again and again.
+            self.rank.room -= unwritten >> 10
         return pickle.dumps((self._written.segments, self._written.checksum, self._unwritten), protocol=5)
 
     def load(self, saved: bytes) -> None:
-        """Go back to the rows of a snapshot."""
+        """Roll back to the rows of a snapshot."""
         segments, checksum, unwritten = pickle.loads(saved) if saved else ({}, 0, b"")
         self._unwritten = bytearray(unwritten)
         self.rows, self._written, self._segment = [], Written(segments, checksum), None

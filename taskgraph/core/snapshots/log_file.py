@@ -1,13 +1,14 @@
 """The CSV file of a job's log, and the parts that tasks write until the job has finished.
 
-A task appends its rows to a *segment* in the directory ``FILE.parts``, without waiting for a commit. Its snapshots say
-how many bytes of which segments are valid, and after a restore it begins a new one. So a rollback changes no file, and
-a process that was wrongly declared dead cannot overwrite the rows of its successor. An index for each task tells
-readers the same as its snapshots.
+A task appends its rows to a *segment* in the directory ``FILE.parts``, without waiting for a commit. Its snapshots
+record how many bytes of each segment are valid, and after a restore it begins a new segment. So a rollback changes no
+file, and a process that was wrongly declared dead cannot overwrite the rows of its successor. Each task also writes an
+index, which gives readers the valid lengths.
 
-The finished job merges the segments into the file, and removes them. If it is later continued from a checkpoint, the
-file takes the place of the missing segments. Checksums show whether that has given exactly the rows that the tasks
-wrote. If not, as after a spreadsheet has saved the file, its rows are selected by epoch, and a copy of it is kept.
+When the job finishes, it merges the segments into the file and removes them. If it is later continued from a
+checkpoint, the file stands in for the missing segments. Checksums show whether this yields exactly the rows that the
+tasks wrote. If it does not, for example because a spreadsheet has saved the file, the file's rows are selected by
+epoch, and a copy of it is kept.
 """
 
 from __future__ import annotations
@@ -75,7 +76,7 @@ class MergedLog(NamedTuple):
 
 
 class CsvLog:
-    """The file at a path, with its parts. All methods may raise `OSError`, and those that read `UnreadableLog`."""
+    """A log file and its parts. All methods may raise `OSError`, and those that read may raise `UnreadableLog`."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -102,7 +103,7 @@ class CsvLog:
         """Add rows to the newest segment of a task, or to a new one. They are on disk when this returns."""
         size = written.segments.get(segment, 0)
         with (self.parts / segment).open("r+b" if size else "wb") as file:
-            file.seek(size)  # a write that has failed may have left more
+            file.seek(size)  # a failed write may have left extra bytes
             file.write(rows)
             file.flush()
             os.fsync(file.fileno())
@@ -115,13 +116,13 @@ class CsvLog:
         draft.replace(self.parts / f"{task}.json")
 
     def rows(self, task: TaskId | None = None) -> Iterator[bytes]:
-        """Return the rows of an unfinished job as far as they are written, or else those of the finished one."""
+        """Return the rows that an unfinished job has written so far, or all rows of a finished one."""
         indexes = self._indexes(int(path.stem) for path in self.parts.glob("*.json") if path.stem.isdecimal())
         rows = self._merged(indexes, self._earlier_by_epoch(indexes)) if self.parts.exists() else self._table()
         return (row for _, owner, row in rows if task in (None, owner))
 
     def finish(self, num_tasks: int) -> MergedLog:
-        """Write the file, and remove the parts unless rows are lost. After an exception, both are as they were."""
+        """Write the file, and remove the parts unless rows are missing. An exception leaves both unchanged."""
         indexes = self._indexes(range(num_tasks))
         draft, missing = self.parts / unique_name("merged"), self._missing_bytes(indexes)
         try:
@@ -165,7 +166,7 @@ class CsvLog:
         return missing
 
     def _earlier_by_size(self, sizes: Counter[TaskId]) -> Iterator[Row]:
-        """Yield the first so many bytes of each task from the finished file."""
+        """Yield the first `sizes[task]` bytes of each task's rows from the finished file. This consumes `sizes`."""
         if sizes and self.has_content:
             with self.path.open("rb") as file:
                 for epoch, task, row in _parsed(file):
@@ -174,7 +175,7 @@ class CsvLog:
                         yield epoch, task, row
 
     def _earlier_by_epoch(self, indexes: Mapping[TaskId, Written]) -> Iterator[Row]:
-        """Yield the rows of the finished file that precede the segments of each task that misses some."""
+        """For each task with missing segments, yield the finished file's rows that precede its remaining segments."""
         stops = {
             task: next((epoch for epoch, _, _ in self._merged({task: indexes[task]})), math.inf)
             for task in self._missing_bytes(indexes)
@@ -187,7 +188,7 @@ class CsvLog:
 
 
 def reserve_log(config: Config) -> None:
-    """Keep later jobs of this program from replacing the file of a job that has ended, if they log to a directory."""
+    """Keep later jobs of this program that log to the same directory from replacing the file of this job."""
     if (log := CsvLog.of_job(config)) is not None:
         _taken[log.path] = config.checkpoint, config.name
 

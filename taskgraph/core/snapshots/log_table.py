@@ -1,4 +1,4 @@
-"""The text of a log: how names are written, and how to read a file that a spreadsheet may have saved."""
+"""The text format of a log: how names are escaped, and how to read a file that a spreadsheet may have saved."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class LogTable:
     Attributes
     ----------
     has_additions
-        Whether it has a title or more columns, which a job would not write again.
+        Whether the file has a title or extra columns, which would be lost if a job rewrote it.
     """
 
     def __init__(self, path: Path) -> None:
@@ -121,7 +121,7 @@ def _whole(column: str, cell: str) -> int:
 def _name(cell: str) -> str:
     try:
         cell.encode()
-    except UnicodeEncodeError:  # nothing tells which code page it is
+    except UnicodeEncodeError:  # we cannot tell which code page it is in
         raise ValueError("the name is not in UTF-8: save the file as 'CSV UTF-8'") from None
     if not (cell and cell.isprintable()):
         raise ValueError(f"the name {cell!r:.60} is empty or not printable")

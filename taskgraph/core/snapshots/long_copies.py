@@ -1,8 +1,9 @@
-"""Copies of a large state, which a backup receives straight into a slot.
+"""Copies of large state, which a backup receives directly into a slot.
 
 An ordinary copy lands in private memory, since its header arrives together with its blocks. A long copy travels in
 three parts instead: the header (`Topic.COPY_AHEAD`), the blocks (`Transport.send_blocks`), and an ordinary copy without
-blocks. The transport delivers the last part once the blocks are in place, and all rules treat it as the copy.
+blocks. The transport delivers the last part once the blocks are in place, and the protocol treats that part as the
+copy.
 """
 
 from __future__ import annotations
@@ -24,14 +25,14 @@ _Frame = TypeVar("_Frame")
 
 
 def in_messages(frames: Sequence[_Frame]) -> list[list[_Frame]]:
-    """Divide the frames of a long copy among messages. Both sides do this alike."""
+    """Divide the frames of a long copy among messages. Sender and receiver both use this, so they agree."""
     most = thresholds.FRAMES
     return [list(frames[first : first + most]) for first in range(0, len(frames), most)]
 
 
 @dataclass(slots=True)
 class _Announced:
-    """A long copy on its way. `messages` has the memory for those of its blocks that have not begun to arrive."""
+    """A long copy in transit. `messages` holds the receive buffers for its messages that have not arrived yet."""
 
     head: DeltaHead
     landing: Landing | None = None
@@ -45,7 +46,7 @@ class LongCopies:
     Parameters
     ----------
     begin
-        Begins the slot for a copy, or returns None if none is free.
+        Claims the slot for a copy, or returns None if none is free.
     """
 
     def __init__(self, begin: Callable[[DeltaHead], Landing | None]) -> None:
@@ -58,7 +59,7 @@ class LongCopies:
         self._coming.setdefault(source, deque()).append(_Announced(head))
 
     def next_blocks(self, source: Rank) -> list[Any] | None:
-        """Return the memory for the next message with blocks, or None if its copy has been given up."""
+        """Return the buffers for the next message with blocks, or None if its copy has been abandoned."""
         if not self._coming.get(source):
             return None
         copy = self._coming[source][-1]
@@ -74,12 +75,12 @@ class LongCopies:
         return copy.messages.popleft()
 
     def arrived(self, source: Rank, head: DeltaHead) -> tuple[Sequence[Any], Landing | None] | None:
-        """Return the blocks of a copy whose last part has arrived, and their slot. None: it is no long copy.
+        """Return the blocks and the slot of a copy whose last part has arrived, or None if it is not a long copy.
 
         Raises
         ------
         ProtocolFault
-            The copy has overtaken one that was announced earlier. That one would hold its slot forever.
+            The copy has overtaken one that was announced earlier, which would then hold its slot forever.
         """
         coming = self._coming.get(source)
         if not coming or all(copy.head != head for copy in coming):
@@ -92,7 +93,7 @@ class LongCopies:
         return copy.frames, copy.landing
 
     def give_up(self) -> None:
-        """Give back the slots of all copies that have not been stored, as their generation is over."""
+        """Release the slots of all copies that have not been stored, because their generation is over."""
         for landing in self._landings:
             landing.give_up()
         self._coming, self._landings = {}, []

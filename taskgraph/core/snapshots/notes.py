@@ -1,6 +1,6 @@
-"""The note that a slot keeps with each snapshot, and the inventory of a host that is read from these notes.
+"""The *note*, a word of metadata that is stored with each snapshot, and the host inventory that is built from it.
 
-Keepers and the supervisor read them too, so this imports nothing that needs tasks or NumPy.
+Keepers and the supervisor use this module too, so it must not import tasks or NumPy.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ END_BITS = 10
 """The lowest bits of a snapshot's note hold the requested exit status plus 1, or 0 if no task requested the end."""
 
 REFERENCES = 1 << END_BITS - 1
-"""No status needs the highest of these bits. It says that the snapshot refers to pieces of shared state."""
+"""The highest of these bits, which no status needs. It is set if the snapshot refers to pieces of shared state."""
 
 
 def note(committed_called: Epoch, exit_status: int) -> int:

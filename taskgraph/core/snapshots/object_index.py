@@ -1,4 +1,4 @@
-"""The part of a snapshot that stands for a graph's protected objects, and says in which further parts they lie."""
+"""The snapshot part that represents a graph's protected objects, by pointing to the further parts that hold them."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ _OFFSET = struct.Struct("<Q")
 
 
 class ObjectIndex(NamedTuple):
-    """The objects are in the unnamed parts from `start` to below `stop`. `numbers` are those of `ObjectParts`."""
+    """The objects are in ``unnamed[start:stop]``. `numbers` is `ObjectParts.numbers`."""
 
     start: int
     stop: int
     numbers: Sequence[int]
 
     def encode(self) -> bytes:
-        """Return the part."""
+        """Encode the index as a part of a snapshot."""
         return MARK + json.dumps(self).encode()
 
     @classmethod
@@ -38,8 +38,8 @@ def parts_of_objects(part: Stored, unnamed: Sequence[Stored]) -> Sequence[Stored
         index = ObjectIndex.decode(part)
         return unnamed[index.start : index.stop]
 
-    # Checkpoints without an index have all in this one part: the large values, the pickle, a table of their lengths,
-    # and the offset of that table.
+    # Older checkpoints have no index. This one part then holds everything: the large values, the pickle, a table of
+    # their lengths, and the offset of that table.
     joined = memoryview(part)
     (table,) = _OFFSET.unpack(joined[-_OFFSET.size :])
     ends = accumulate(pickle.loads(joined[table : -_OFFSET.size]), initial=0)

@@ -1,17 +1,18 @@
-"""Write the pieces of shared state into packs, so that a host has each of them once for each boundary.
+"""Write the pieces of shared state into packs, so that a host stores each piece once per boundary.
 
-The first rank that comes to a boundary writes all of its pieces into a pack. The others compute their digests
-meanwhile, and add a pack only with those that differ. `taskgraph.core.snapshots.pieces` describes a pack.
+The first rank to reach a boundary writes all its pieces into a pack. Meanwhile the others compute their digests, and
+add a pack only for pieces that differ. `taskgraph.core.snapshots.pieces` describes the layout of a pack.
 
-Rule 1: a rank looks for missing pieces and writes them under a lock, which the kernel releases if it dies. Each
+Rule 1: a rank looks for missing pieces and writes them under a lock, which the kernel releases if the rank dies. Each
 generation has its own lock, so a stopped rank delays nobody once it has been declared dead. The lock only saves memory
-and work: the table of slots alone keeps two processes from writing into one pack.
-Rule 2: the holder of the lock waits for no other rank. So a rank may wait for it without answering messages.
-Rule 3: a slot for packs has an owner only while it is made or written. Any rank frees it, and any writes it next.
-Rule 4: a digest is computed from the stored bytes, so it fits them even if another thread changes the source.
-Rule 5: no slot is written while a process keeps arrays in it, as a shared lock on the file of that slot shows.
-Rule 6: a piece is not copied to a place that still holds it from the slot's previous pack. The *seal* at the end of the
-slot proves that this pack was written completely, and that no process has taken the slot since.
+and work. The slot table alone is enough to keep two processes from writing into one pack.
+Rule 2: the holder of the lock waits for no other rank. So a rank may wait for the lock without answering messages.
+Rule 3: a pack's slot has an owner only while it is being allocated or written. Any rank may free it or reuse it.
+Rule 4: a digest is computed from the stored bytes, so it matches them even if another thread changes the source.
+Rule 5: a slot is not written while a process keeps arrays in it. That process holds a shared lock on the slot's lock
+file.
+Rule 6: a piece is not copied if it is still in the same place from the slot's previous pack. The *seal* at the end of
+the slot proves that this pack was written completely, and that no process has taken the slot since.
 """
 
 from __future__ import annotations
@@ -46,14 +47,14 @@ from taskgraph.ids import Epoch, Generation
 Piece: TypeAlias = "NDArray[np.uint8] | DeviceMemory"
 
 _CHUNK = 256 << 10
-"""So many bytes are hashed while their copy is still in the cache."""
+"""The number of bytes that are copied and then hashed at a time, while they are still in the CPU cache."""
 _PAGE = 4096
 _CYCLES_PER_PACK = 2
 """The cycle of a slot advances when it is taken, and when writing begins."""
 _REFRESH = 64
 """A slot is rewritten completely once in this many packs, so that a flipped bit does not spoil all later snapshots."""
 _NAPS_S = 0.00005, 0.002
-"""The first pause of a rank that waits for the lock, and the longest."""
+"""The first and the longest sleep of a rank that is waiting for the lock, in seconds."""
 
 
 def as_piece(value: NDArray[Any] | bytes | bytearray | memoryview | DeviceMemory) -> Piece:
@@ -64,17 +65,17 @@ def as_piece(value: NDArray[Any] | bytes | bytearray | memoryview | DeviceMemory
 
 
 def digest_of(piece: Piece | memoryview) -> Digest:
-    """Return the digest of a piece: XXH3 of 128 bits, as in checkpoints."""
+    """Return the digest of a piece, which is the 128-bit XXH3, as in checkpoints."""
     hasher = xxhash.xxh3_128()
     hasher.update(piece.copy() if isinstance(piece, DeviceMemory) else piece)  # type: ignore[arg-type]
     return hasher.digest()
 
 
 def may_equal(piece: Piece, copy: NDArray[np.uint8]) -> bool:
-    """Return True if a sample of a piece matches a copy, so that hashing it will probably save copying it."""
+    """Return True if a sample of a piece matches a copy, so that hashing the piece will probably spare us the copy."""
     if isinstance(piece, DeviceMemory) or len(piece) != len(copy):
         return False
-    stride = len(copy) // 64 | 1  # odd, to sample each byte of a number
+    stride = len(copy) // 64 | 1  # odd, so that all byte positions within a number are sampled
     return piece[::stride].tobytes() == copy[::stride].tobytes()
 
 
@@ -98,7 +99,7 @@ def _seal(index: bytes, slot: int, cycle: int) -> Digest:
 
 
 def _left_in(memory: NDArray[np.uint8], count: int, slot: int, cycle: int) -> dict[int, Digest]:
-    """Return the pieces of a slot's previous pack by their offsets, if it is intact and had `count` pieces (rule 6)."""
+    """Return the digests of a slot's previous pack by offset, if it is intact and had `count` pieces (rule 6)."""
     index = memory[: INDEX_ENTRY.size * count].tobytes()
     is_sealed = memory[-DIGEST_BYTES:].tobytes() == _seal(index, slot, cycle - _CYCLES_PER_PACK)
     if not (index and is_sealed) or cycle // _CYCLES_PER_PACK % _REFRESH == 0:
@@ -108,14 +109,14 @@ def _left_in(memory: NDArray[np.uint8], count: int, slot: int, cycle: int) -> di
 
 
 def _put(piece: Piece, digest: Digest | None, place: NDArray[np.uint8], left: Digest | None) -> Digest:
-    """Copy a piece, unless it equals the one that is `left` in its place. Return its digest."""
+    """Copy a piece, unless `place` still holds it. `left` is the digest of what is there. Return the piece's digest."""
     if left is not None and may_equal(piece, place) and (digest or digest_of(piece)) == left:
         return left
     return _copy(piece, place)
 
 
 class Packs:
-    """The packs of a host, as one of its ranks writes them. For use by one thread.
+    """One rank's access to the packs of its host. Only one thread may use it.
 
     Methods raise `EpochAborted` if their generation is over, and `UsageError` if the host has too little memory.
 
@@ -127,7 +128,7 @@ class Packs:
 
     def __init__(self, slots: SlotDir) -> None:
         self.host = slots
-        self._slots = SlotDir(slots.path, slots.table)  # with its own file, in which a thread may allocate
+        self._slots = SlotDir(slots.path, slots.table)  # separate, so that a thread can allocate in its file
         self._table = slots.table
         self.index = PieceIndex(self._slots)
         self._mapped: set[SlotMemory] = set()
@@ -139,7 +140,7 @@ class Packs:
     def add(
         self, boundary: Epoch, generation: Generation, pieces: Sequence[Piece], known: Sequence[Digest | None] = ()
     ) -> list[Digest]:
-        """Make sure that the host has these pieces of a boundary. Return their digests, some of which may be known."""
+        """Store those pieces of a boundary that the host lacks. Return all digests, using any that are `known`."""
         known = known or [None] * len(pieces)
         self._table.frees_shared = True
         if not self.index.at(boundary):
@@ -218,7 +219,7 @@ class Packs:
         return sorted((self._memory(slot).size, slot, cycle) for slot, cycle in left if not self._is_read(slot))
 
     def _take_free(self, size: int) -> int | None:
-        """Return a slot in state MAKING whose memory suits a pack of this size, or None."""
+        """Take a free slot that suits a pack of this size, and return it in state MAKING. Return None if none does."""
         for room, slot, cycle in self._free():
             if _suits(room, size) and self._table.take(slot, cycle, self._slots.owner):
                 return slot
@@ -258,7 +259,7 @@ class Packs:
     # ---- memory in advance ----
 
     def reserve(self, lengths: Sequence[int], generation: Generation, count: int) -> None:
-        """Make sure that the host has so many slots for packs with pieces of these lengths."""
+        """Make sure that the host has `count` slots for packs with pieces of these lengths."""
         self._table.frees_shared = True
         size = _size_of_pack(lengths)
         if size not in self._reserved:
@@ -270,11 +271,11 @@ class Packs:
 
     @property
     def is_coming(self) -> bool:
-        """Whether the memory that `is_ready` has asked for is still on its way."""
+        """Whether the memory that `is_ready` has requested is still being allocated."""
         return self._warming is not None and self._warming.is_alive()
 
     def is_ready(self, nbytes: int, generation: Generation) -> bool:
-        """Return True if a pack with so many bytes would find its memory. If not, begin to get that in a thread."""
+        """Return True if there is memory for a pack of `nbytes` bytes. If not, start allocating it in a thread."""
         if self.is_coming:
             return False
         has_tried, self._warming = self._warming is not None, None
@@ -289,7 +290,7 @@ class Packs:
         return any(_suits(room, size) for room, _, _ in self._free())
 
     def _warm(self, size: int, generation: Generation) -> None:
-        # The snapshot that needs the memory meets the same error, in the main thread.
+        # Errors can be ignored, since the snapshot that needs the memory will get the same one in the main thread.
         with suppress(EpochAborted, UsageError, OSError), self._lock(generation):
             if not self._has_free(size):
                 self._add_free(size)
@@ -299,7 +300,7 @@ class Packs:
     def keep(
         self, boundary: Epoch, generation: Generation, arrays: Sequence[NDArray[Any] | DeviceMemory]
     ) -> list[NDArray[Any]] | None:
-        """Add contiguous arrays, and return their copies, which stay as they are while they live (rule 5).
+        """Store contiguous arrays, and return views of the stored copies, which stay unchanged while in use (rule 5).
 
         Returns None if the packs of the boundary have been freed meanwhile.
         """
@@ -337,7 +338,7 @@ class _Reader:
 
 
 def _suits(room: int, size: int) -> bool:
-    """Return True if a pack should go into a slot. A few pieces that differ must not take the slot of a model."""
+    """Return True if a slot suits a pack. The upper limit keeps a few odd pieces from taking a whole model's slot."""
     return size <= room <= 2 * size + _PAGE
 
 
@@ -350,5 +351,5 @@ def _try_lock(descriptor: int, kind: int) -> bool:
 
 
 def _unlock(descriptor: int) -> None:
-    fcntl.flock(descriptor, fcntl.LOCK_UN)  # to close it is not enough if the process has forked meanwhile
+    fcntl.flock(descriptor, fcntl.LOCK_UN)  # closing is not enough if the process has forked meanwhile
     os.close(descriptor)

@@ -1,6 +1,7 @@
-"""Get the pages of a slot, and give them back.
+"""Allocate and release the memory pages of a slot.
 
-The kernel has to clear and map each page. For small pages that takes as long as seven copies, for huge ones as two.
+The kernel has to clear and map each page. With small pages, that takes as long as copying the data seven times, and
+with huge pages as long as copying it twice.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ from taskgraph._native.memory.mapped_file import HUGE_PAGE, MappedFile
 _MADV_POPULATE_WRITE = 23
 _MADV_COLLAPSE = 25
 _PIECE = 16 << 20
-"""While the kernel maps a piece, no other thread can allocate a large array. After each, this one waits for the GIL."""
+"""The number of bytes that are mapped at a time. Larger chunks would block other threads that allocate a large array.
+Smaller ones would make this thread wait for the GIL more often."""
 
 
 def whole_pages(size: int) -> int:
@@ -26,21 +28,21 @@ def whole_pages(size: int) -> int:
 
 
 def populate(mapped: MappedFile, start: int, size: int) -> None:
-    """Map the pages of a range that the file has. Linux before 5.14 maps them one by one, when they are written."""
+    """Map the pages of a range of the file in advance. Before Linux 5.14, each is mapped when it is first written."""
     first = start // mmap.PAGESIZE * mmap.PAGESIZE
     mapped.advise(_MADV_POPULATE_WRITE, first, start + size - first)
 
 
 def remove(mapped: MappedFile, start: int, size: int) -> None:
-    """Give back the pages that lie wholly within a range. If the filesystem cannot do this, they stay allocated."""
-    # The kernel would round the size up, and so zero the start of a neighbor.
+    """Release the pages that lie wholly within a range. If the filesystem cannot do this, they stay allocated."""
+    # The kernel would round the size up, and so zero the start of the neighboring slot.
     first, end = whole_pages(start), (start + size) // mmap.PAGESIZE * mmap.PAGESIZE
     if first < end:
         mapped.advise(mmap.MADV_REMOVE, first, end - first)
 
 
 def provide(descriptor: int, mapped: MappedFile, start: int, size: int, cancel: threading.Event | None = None) -> None:
-    """Allocate and map whole pages of a file. If there is no room for all, give them back and raise OSError."""
+    """Allocate and map whole pages of a file. If they do not all fit, release them and raise OSError."""
     at, may_be_huge = start, has_huge_pages()
     while at < start + size and not (cancel and cancel.is_set()):
         end = min((at // _PIECE + 1) * _PIECE, start + size)
@@ -65,9 +67,9 @@ def has_huge_pages(settings: Path = Path("/sys/kernel/mm/transparent_hugepage"))
 
 
 def _make_huge(mapped: MappedFile, start: int, end: int) -> bool:
-    """Give a range the huge pages that fit into it. Return False if the kernel has none, or is older than 6.1."""
+    """Back a range with huge pages where they fit. Return False if the kernel has none, or is older than 6.1."""
     pages = range(-(-start // HUGE_PAGE) * HUGE_PAGE, end // HUGE_PAGE * HUGE_PAGE, HUGE_PAGE)
-    # The kernel makes a huge page only where there is a small one.
+    # The kernel creates a huge page only where at least one small page exists.
     if not all(mapped.advise(_MADV_POPULATE_WRITE, page, mmap.PAGESIZE) for page in pages):
         return False
     return not pages or mapped.advise(_MADV_COLLAPSE, pages.start, len(pages) * HUGE_PAGE)

@@ -1,12 +1,12 @@
 """Find the pieces of shared state that a snapshot refers to (`taskgraph.core.protocol.shared_pieces`).
 
-The pieces of a boundary lie in *packs*, which are slots of no task (`core.snapshots.packs`). A pack begins with
-an index, which has the digest and the length of each piece. The pieces follow, each at a multiple of 64.
+The pieces of a boundary are stored in *packs*, which are slots that belong to no task (`core.snapshots.packs`). A pack
+begins with an index of each piece's digest and length. The pieces follow, aligned to 64 bytes.
 
-A snapshot with pieces says so in its note. Their parts are left empty, and a further, last part refers to each
-(`PieceReference`). So the snapshot is the same on each host, wherever the pieces lie there.
+A snapshot with pieces has a flag in its note. The parts that are pieces are left empty, and an extra last part has a
+`PieceReference` for each. So the snapshot is the same on every host, wherever that host stores the pieces.
 
-Keepers use this too, so it imports nothing that needs tasks or NumPy.
+Keepers use this module too, so it must not import tasks or NumPy.
 """
 
 from __future__ import annotations
@@ -38,24 +38,24 @@ class PieceReference(NamedTuple):
 
 
 def encode_references(references: Iterable[PieceReference]) -> bytes:
-    """Return the last part of a snapshot."""
+    """Encode references as the last part of a snapshot."""
     return b"".join([_REFERENCE.pack(*one) for one in references])
 
 
 def decode_references(part: bytes | bytearray | memoryview) -> list[PieceReference]:
-    """Read the last part of a snapshot."""
+    """Decode the last part of a snapshot."""
     return list(map(PieceReference._make, _REFERENCE.iter_unpack(part)))
 
 
 def references_of(slots: SlotDir, snapshot: StoredSnapshot) -> list[PieceReference] | None:
-    """Return the references of a snapshot that has pieces. None if it has been freed."""
+    """Return the references of a snapshot that has pieces, or None if the snapshot has been freed."""
     blocks = slots.map(snapshot)
     part = None if blocks is None else bytes(blocks.contents()[-1])
     return decode_references(part) if part is not None and slots.table.is_whole(*snapshot[6:8]) else None
 
 
 def offsets_in_pack(lengths: Sequence[int]) -> list[int]:
-    """Return where pieces of these lengths begin in a pack, and last the size of the pack."""
+    """Return the offsets of pieces of these lengths in a pack, followed by the offset of their end."""
     return list(accumulate(-(-length // _LINE) * _LINE for length in (INDEX_ENTRY.size * len(lengths), *lengths)))
 
 
@@ -104,7 +104,8 @@ def free_unrestorable(slots: SlotDir) -> None:
     """Free the snapshots whose pieces are gone. Call this between raising the floor and reading the inventory."""
     if not slots.table.has_slots(SHARED):
         return
-    # Pieces are complete before their snapshot is. So if a newer generation is running, this order misses none.
+    # Pieces are completed before their snapshot. Listing the snapshots first therefore misses no piece, even if a newer
+    # generation is already writing.
     snapshots = [snapshot for snapshot in slots.inventory() if has_references(snapshot.note)]
     index = PieceIndex(slots)
     held = {boundary: index.at(boundary) for boundary in {snapshot.boundary for snapshot in snapshots}}

@@ -1,12 +1,12 @@
-"""The names by which a task refers to its protected arrays: found when `init` returns, and checked after every epoch.
+"""Track the names by which a task refers to its protected arrays, and check them after every epoch.
 
-``self.w = self.w + x`` assigns a new array to the name, and snapshots do not contain it: the result is right until a
-rank dies. So a name that refers to a protected array when `init` returns must refer to it at every boundary.
+``self.w = self.w + x`` binds the name to a new array, which snapshots do not contain. The result is then right only
+until a rank dies. So a name that refers to a protected array when `init` returns must refer to it at every boundary.
 
-An array may have a second name: ``self.current`` may be one protected array in this epoch and another in the next. That
-is right if each epoch sets the name before it reads it, because a failure resets the name to what `init` assigned. The
-framework cannot see in which order an epoch does this. So it deletes, at the boundary, a second name that was assigned
-another object. A task that relies on the old value then fails at once, and not only after a failure.
+An array may also have a second name, such as ``self.current``, which refers to one protected array in this epoch and to
+another in the next. That is safe only if each epoch sets the name before it reads it, because a failure resets the name
+to what `init` assigned. We cannot see that order. So if a second name was assigned another object, we delete it at the
+boundary. A task that relies on the old value then fails at once, instead of only after a failure.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, TaskId
 
 _MOST = 10_000
-"""How many objects of a task are searched. Arrays that the search does not find are checked by reference count."""
+"""The most objects of a task that are searched. Arrays that the search misses are checked by reference count."""
 
 _WIDEST = 1_000
 """Length of the longest list or dict that is searched."""
@@ -101,18 +101,19 @@ class ProtectedNames:
     Parameters
     ----------
     state
-        The protected state. It contains a view of each array. Nothing else in the framework may refer to the array
-        itself.
+        The protected state, which has a view of each array. Nothing else in the framework may refer to the array
+        itself, since its reference count shows whether the task still does.
     given
         The arrays that `protect` was called with, by name.
     saved
-        The task's protected objects, and those within them. What they refer to is restored, so they hold no names.
+        The task's protected objects, and the objects within them. They are not searched, because a restore resets their
+        references anyway.
 
     Attributes
     ----------
     bindings
-        Compared after every epoch. If they have changed, which they always have after the first epoch, `settle` must be
-        called.
+        The references that compiled code compares after every epoch. `settle` must be called if they have changed,
+        which is always the case after the first epoch.
 
     Raises
     ------
@@ -216,7 +217,7 @@ class ProtectedNames:
                 step.set(owner, value)
 
     def explain(self, attribute: str, since: Epoch) -> str | None:
-        """Return why an attribute is missing, if a failure is the reason or would have the same effect; else None.
+        """Return an explanation for a missing attribute if we deleted it or a recovery lost it, otherwise None.
 
         Parameters
         ----------
@@ -243,11 +244,11 @@ class ProtectedNames:
         return [name for name in self._names if name.state in self._lists and not self._views[name.state].size]
 
     def of_numbers(self) -> list[ProtectedName]:
-        """Return a name of each array that `protect` has made of a number."""
+        """Return one name for each array that `protect` has made from a number."""
         return [name for state, name in self._first.items() if state in self._numbers and not name.is_view]
 
     def explain_array(self, array: object, attribute: str) -> str | None:
-        """Return why a protected array lacks a method of the list or deque that it was made of, or else None."""
+        """Explain why a protected array lacks a method of the list or deque that it was made from, or return None."""
         state = self._protected(array) or ""
         if (cls := self._lists.get(state)) is None or not hasattr(cls, attribute):
             return None
@@ -258,7 +259,7 @@ class ProtectedNames:
         )
 
     def _set_aside(self, name: ProtectedName, now: Any) -> bool:
-        """Delete a changed name if its array may lose it. Return False if the change is an error."""
+        """Delete a changed name if it is only a second name. Return False if the change is an error."""
         if now is _NOTHING:
             return True
         attribute = name.path[0]
@@ -278,7 +279,7 @@ class ProtectedNames:
         return f"{'a view of ' if name.is_view else ''}the protected array {name.state!r}"
 
     def _current_links(self) -> list[tuple[Any, Any, Any]]:
-        """Return all references on the paths to the arrays, the nearest to the task first (`Bindings.links`)."""
+        """Return all references on the paths to the arrays, starting with those nearest the task (`Bindings.links`)."""
         links = {}
         for name in self._names:
             owner = self._task
@@ -327,7 +328,7 @@ def _written(name: ProtectedName) -> str:
 
 
 def _is_same(now: Any, array: NDArray[Any]) -> bool:
-    """Return True if `now` is an array, or a view of the same memory with the same layout."""
+    """Return True if `now` is `array` itself, or a view of the same memory with the same layout."""
     return now is array or (
         isinstance(now, np.ndarray)
         and (now.ctypes.data, now.shape, now.strides, now.dtype)
@@ -336,7 +337,7 @@ def _is_same(now: Any, array: NDArray[Any]) -> bool:
 
 
 def _owner_of(array: NDArray[Any]) -> NDArray[Any]:
-    """Return the array that owns the memory of a view, or the array itself if it is no view."""
+    """Return the array that owns the memory of a view, or the array itself if it is not a view."""
     while isinstance(array.base, np.ndarray):
         array = array.base
     return array

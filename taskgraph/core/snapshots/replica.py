@@ -33,27 +33,27 @@ class Replica:
     objects
         The objects that the task has protected, if there are any. They come last in `state`.
     arrays, saved
-        The arrays of the protected state, and what the task's own functions save.
+        The arrays of the protected state, and the values that are saved by the task's own functions.
     saved_bytes
-        The size of each of the latter when it was last saved, by name.
+        The size of each value of `saved` when it was last saved, by name.
     shared_parts
-        The positions of the pieces of shared state in what `parts` has returned last.
+        The positions of the pieces of shared state in the latest result of `parts`.
     names
         The names by which the task refers to the arrays.
     check_first_epoch
-        Set by the `Audit`, and called after the first epoch that this rank has run of the task. None from then on.
+        Set by the `Audit`. It is called after this rank's first epoch of the task, and then reset to None.
     overrides_committed
         True if the task overrides `committed`.
     context
         The context for composing epochs; None if this rank does not run the task.
     calls
-        The `on_commit` calls that wait for a commit. They are the last part of the task's snapshots.
+        The `on_commit` calls that are waiting for a commit. Snapshots store them in the part that `pending` returns.
     in_flight
-        The values that it has put into channels with a delay, and that are not due yet. They share that part.
+        The values that the task has put into delayed channels, and that are not due yet. They are in the same part.
     log
-        The rows that it has logged for the job's file. They share that part too.
+        The rows that the task has logged for the job's file. They are in the same part too.
     since
-        The first epoch of the task that this rank has run. Of earlier epochs it has only the protected state.
+        The first epoch of the task that this rank has run. From earlier epochs, it has only the protected state.
     began
         A checksum of each attribute after `init`, for checkpoints.
     read_checkpoint
@@ -88,7 +88,7 @@ class Replica:
 
     @property
     def has_unnamed_parts(self) -> bool:
-        """Whether a snapshot has any number of parts after the waiting calls."""
+        """Whether a snapshot has a variable number of further parts after the one that `pending` returns."""
         return len(self.arrays) + len(self.saved) < len(self.state) or self.framework.parts is not None
 
     @property
@@ -97,7 +97,7 @@ class Replica:
         return sum(self.sizes().values())
 
     def measure(self) -> tuple[int, int, int]:
-        """Return the bytes of the state that only this task has, that is declared as shared, and that is replicated.
+        """Return the sizes in bytes of the task's private state, its shared state, and its replicated state.
 
         This may call user code, because the size of an object is known only once it has been saved.
         """

@@ -18,12 +18,12 @@ from taskgraph.ids import ReplicatedId, TaskId
 
 
 class ReplicatedTable:
-    """The objects by their ids. Only tasks that the user has written ask for any.
+    """The replicated objects of a rank, by id. Only the tasks of a graph have any.
 
     Attributes
     ----------
     in_use
-        The objects of the tasks that this rank runs. It may have others for its backups, which no update changes.
+        The objects of the tasks that this rank runs. The table may have others for backups, which get no updates.
     """
 
     def __init__(self, user_tasks: UserTasks | None) -> None:
@@ -55,7 +55,7 @@ class ReplicatedTable:
             return state.digests()
 
     def take_hashed(self) -> dict[int, Hashed]:
-        """Return the arrays that `digests` has hashed, by id, and forget them: they hold for one boundary only."""
+        """Return and forget the arrays that `digests` has hashed, by id. They are valid for one boundary only."""
         hashed, self._hashed = self._hashed, {}
         return {id(one.array): one for of_object in hashed.values() for one in of_object}
 
@@ -64,7 +64,7 @@ class ReplicatedTable:
         self._states.clear()
 
     def adopt(self, restore: Restore, kept: Mapping[TaskId, Replica]) -> dict[TaskId, Replica]:
-        """Drop the objects that a generation cannot use. Return those of the kept tasks that refer to none of them."""
+        """Drop the objects that a new generation cannot use. Return the kept tasks that refer to none of those."""
         self._hashed.clear()
         restored = [snapshot.task for snapshot in restore.snapshots]
         from_scratch = restore.rebuild if restore.checkpoint is None else ()

@@ -1,4 +1,4 @@
-"""What a run records of the state of a task, so that ``taskgraph check`` and ``chaos`` can compare it with another."""
+"""Samples of a task's state, which ``taskgraph check`` and ``chaos`` compare between runs."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Sample(NamedTuple):
     Attributes
     ----------
     digest
-        Equal values have the same one. None: the value was read from a clock, or its content cannot be read.
+        A digest that is the same for equal values. None if the value came from a clock, or cannot be read.
     text
         The value itself, if it is short.
     is_opaque
@@ -69,7 +69,7 @@ def _content(name: str, value: NDArray[Any] | Saved | SavedObjects) -> ProvenCon
 
 
 def samples_of(replica: Replica) -> dict[str, Sample]:
-    """Return a sample of each part of that state, by path."""
+    """Return a sample of each part of a task's protected state, by path."""
     samples: dict[str, Sample] = {}
     for name, value in replica.state.items():
         if isinstance(value, SavedObjects):

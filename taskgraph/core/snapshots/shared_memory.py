@@ -1,4 +1,4 @@
-"""What a loop asks about the memory for its shared state (`taskgraph.core.tasks.framework.SharedSnapshotMemory`)."""
+"""The memory for a loop's shared state (`taskgraph.core.tasks.framework.SharedSnapshotMemory`)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from taskgraph.ids import Generation, TaskId
 
 
 class PackMemory:
-    """The packs of a host, for the task of a rank of `taskgraph.steps`, which has one generation in each attempt."""
+    """Gives the task of a `taskgraph.steps` rank access to the host's packs. Its generation never changes."""
 
     def __init__(self, packs: Packs, task: TaskId, generation: Generation) -> None:
         self._packs, self._task, self._generation = packs, task, generation
@@ -24,26 +24,26 @@ class PackMemory:
 
     @property
     def is_coming(self) -> bool:
-        """Whether the memory that `is_ready` has asked for is still on its way."""
+        """Whether the memory that `is_ready` has requested is still being allocated."""
         return self._packs.is_coming
 
     def claim(self, nbytes: int, copies: int) -> None:
-        """Raise `UsageError` unless the host has room for so many copies of this size, beside its snapshots."""
+        """Raise `UsageError` unless the host has room for `copies` copies of `nbytes` bytes, besides its snapshots."""
         claim_shared_space(self._directory, nbytes, copies)
 
     def claim_to_resume(self, nbytes: int) -> None:
-        """Raise `UsageError` unless the host has room to resume from so many bytes of shared state."""
+        """Raise `UsageError` unless the host has room to resume with `nbytes` bytes of shared state."""
         if nbytes > thresholds.LARGE_STATE:
             claim_shared_space_to_resume(self._directory, self._task, nbytes)
 
     def is_ready(self, nbytes: int) -> bool:
-        """Return True if shared state of this size would find its memory. If not, begin to get that."""
+        """Return True if there is memory for shared state of this size. If not, start allocating it."""
         return self._packs.is_ready(nbytes, self._generation)
 
     def copy(self, arrays: Sequence[NDArray[Any] | DeviceMemory], *, is_saved: bool) -> list[NDArray[Any]] | None:
         """Return copies of contiguous arrays that all ranks of the host have in common, or None."""
         newest = max((snapshot.boundary for snapshot in self._packs.host.inventory(self._task)), default=0)
-        try:  # what the last snapshot lacks is likely to be in the next
+        try:  # arrays that are not in the last snapshot will probably be in the next
             return self._packs.keep(newest + (not is_saved), self._generation, arrays)
         except EpochAborted:
             return None

@@ -20,19 +20,22 @@ from taskgraph.core.snapshots.slots import Refusal, SlotDir
 
 
 def without_pieces(parts: Sequence[Any], shared: Mapping[int, Digest]) -> list[Any]:
-    """Return the parts to store, given the digests of those that are pieces: the others, and then the references."""
+    """Return the parts to store, with the pieces emptied and their references appended.
+
+    `shared` maps the position of each piece to its digest.
+    """
     references = encode_references(map(PieceReference._make, shared.items()))
     return [*(b"" if at in shared else part for at, part in enumerate(parts)), references]
 
 
 class Contents(NamedTuple):
-    """The parts of a snapshot as its task has saved them, and the slots in which they lie."""
+    """The parts of a snapshot as its task saved them, and the slots that hold them."""
 
     parts: list[memoryview]
     slots: Collection[StoredSnapshot]
 
     def are_valid(self, host: SlotDir) -> bool:
-        """Return True if none of the slots has been freed, so that what was read of the parts until now is right."""
+        """Return True if none of the slots has been freed, so that everything read from the parts so far is valid."""
         return all(host.table.is_whole(one.slot, one.cycle) for one in self.slots)
 
     def copies(self, host: SlotDir) -> list[bytearray] | Refusal:
@@ -44,9 +47,9 @@ class Contents(NamedTuple):
 def contents_of(
     host: SlotDir, snapshot: StoredSnapshot, checked: dict[Digest, StoredPiece] | None = None
 ) -> Contents | Refusal:
-    """Check a snapshot and its pieces, and return its parts; or GONE, DAMAGED.
+    """Verify a snapshot and its pieces. Return its parts, or the refusal GONE or DAMAGED.
 
-    `checked` collects the intact pieces of one boundary, so that those of several tasks are read once.
+    `checked` collects the verified pieces of one boundary, so that a piece of several tasks is hashed only once.
     """
     checked = {} if checked is None else checked
     stored = host.view(snapshot)

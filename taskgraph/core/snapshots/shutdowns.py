@@ -1,8 +1,8 @@
-"""The requests of a rank's tasks to end the job, and how those from callbacks survive a recovery.
+"""Track the requests of a rank's tasks to end the job, and make those from callbacks survive a recovery.
 
-An epoch that calls ``shutdown`` does so again when it is repeated. A function of ``on_commit`` is not repeated, and its
-request reaches a snapshot only after the next epoch. So until the end is safe, the host's record does not count that
-call as made, and an heir makes it again. A rank that survives remembers the request instead.
+An epoch that calls ``shutdown`` calls it again when it is repeated. An ``on_commit`` call is not repeated, and its
+request reaches a snapshot only after the next epoch. So until the end is safe, the host does not record that call as
+made, and a rank that takes the task over makes it again. A rank that survives simply remembers the request.
 """
 
 from __future__ import annotations
@@ -17,7 +17,10 @@ from taskgraph.ids import Epoch, TaskId
 
 @dataclass(slots=True)
 class LateShutdown:
-    """A request from a callback, which ran when `boundary` was safe. `calls_done` is what the record leaves out."""
+    """A request from a callback that ran when `boundary` was safe.
+
+    `calls_done` is the task's true count of calls, which is withheld from the host's record.
+    """
 
     boundary: Epoch
     status: int
@@ -34,7 +37,7 @@ class Shutdowns:
     decided
         The status of the job once its last epoch has ended, or `NO_END`.
     callback
-        The task whose callbacks are running, and the boundary that is safe. None: none is.
+        While callbacks are running, their task and the safe boundary. Otherwise None.
     late
         The requests from callbacks, by task.
     """

@@ -37,7 +37,7 @@ class DeltaHead(NamedTuple):
     block: int
     lengths: tuple[int, ...]
     base: Base | None
-    """None: the message contains the complete snapshot."""
+    """The snapshot that the changes apply to, or None if the message contains the complete snapshot."""
     runs: tuple[Run, ...]
     nbytes: int
     """Total size of all frames."""
@@ -104,6 +104,6 @@ class WrittenSnapshot(NamedTuple):
 
 
 def send_held(slots: SlotDir, held: StoredSnapshot) -> Delta | None:
-    """Return the message that sends a complete snapshot of this host, of any writer. None if it has been freed."""
+    """Return the message that sends a whole snapshot, whoever wrote it, or None if it has been freed."""
     blocks = slots.map(held)
     return None if blocks is None else delta(blocks, held, blocks.everything(), None)

@@ -1,8 +1,8 @@
 """The memory of slots: one file for each process that writes snapshots.
 
-A file never shrinks, so whoever has mapped it may read it at any time. When it has grown beyond a mapping, it is mapped
-again as a whole; the earlier mapping remains as long as a slot refers to it. The size doubles each time, without memory
-behind it. So a process has few mappings, however many tasks there are.
+A file never shrinks, so any process that has mapped it may read it at any time. Once it has outgrown a mapping, it is
+mapped again as a whole, and the earlier mapping remains as long as a slot refers to it. The file is sparse, and doubles
+in size each time it grows. So a process has few mappings, however many tasks there are.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ _FIRST_SIZE = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class Form:
-    """The form of the protected state of a task: arrays of fixed sizes, then byte strings of any size.
+    """The layout of a task's protected state: arrays of fixed sizes, followed by byte strings of any size.
 
-    An open form has any number of further byte strings. Their number may differ from one snapshot to the next.
+    An *open* form may have further byte strings, whose number can change from one snapshot to the next.
     """
 
     sizes: tuple[int, ...]
@@ -64,7 +64,7 @@ class Form:
 
     @classmethod
     def opaque(cls, digest: int) -> Form:
-        """Return the form of a task that this process has not built. It knows only the digest, from a copy."""
+        """Return the form of a task that this process has not built, and whose digest it knows only from a copy."""
         return cls((), 0, digest, is_open=True)
 
     def accepts(self, lengths: Sequence[int]) -> bool:
@@ -89,11 +89,11 @@ class SlotMemory(NamedTuple):
     """The number of the file."""
     start: int
     size: int
-    """In bytes; 0: none."""
+    """The size in bytes, or 0 if the slot has no memory."""
 
 
 class StoredSnapshot(NamedTuple):
-    """A complete snapshot and its location: the content of an entry of the table."""
+    """A complete snapshot and its location, as recorded in the slot table."""
 
     task: TaskId
     boundary: Epoch
@@ -105,7 +105,7 @@ class StoredSnapshot(NamedTuple):
     checksum: int
     slot: int
     cycle: int
-    """Identifies this content among all that the slot has had."""
+    """A counter that distinguishes this content from everything else that the slot has held."""
     file: int
     start: int
     size: int
@@ -116,7 +116,7 @@ class StoredSnapshot(NamedTuple):
 
 
 class SlotFiles:
-    """The files of one directory, one of which belongs to this object.
+    """Maps the slot files of a directory, and allocates memory in the one file that this object owns.
 
     Only one thread at a time may call `allocate`, `set_aside` and `release`.
     """
@@ -136,7 +136,7 @@ class SlotFiles:
         OSError
             The file does not exist.
         ValueError
-            It is shorter.
+            The file is too short.
         """
         end = memory.start + memory.size
         mapped = self._mapped.get(memory.file)
@@ -149,17 +149,17 @@ class SlotFiles:
         return mapped
 
     def map_pages(self, memory: SlotMemory) -> None:
-        """Map each page of some memory now. One by one, at the first write, this is slower."""
+        """Map all pages of some memory now, which is faster than faulting them in one by one."""
         if memory.size >= thresholds.PAGED_SLOT_BYTES:
             populate(self.map(memory), memory.start, memory.size)
 
     def warm(self, memory: SlotMemory) -> Warming:
-        """Begin to allocate and to map each page of some memory."""
+        """Start allocating and mapping the pages of some memory in a thread."""
         mapped = self.map(memory)
         return Warming(_open(self._path(memory.file)), mapped, memory.start, memory.size)
 
     def set_aside(self, size: int) -> SlotMemory:
-        """Return memory that no slot refers to, and that has no pages before `warm`. Its size is whole pages."""
+        """Return unused memory whose pages are left for `warm` to allocate. `size` must be a number of whole pages."""
         if self._own < 0:
             self._own = self._create()
         start = self._allocated
@@ -169,7 +169,7 @@ class SlotFiles:
         return SlotMemory(self._own, start, size)
 
     def allocate(self, size: int) -> SlotMemory:
-        """Return memory that no slot refers to.
+        """Return unused memory whose pages are allocated.
 
         Parameters
         ----------
@@ -193,7 +193,7 @@ class SlotFiles:
         return SlotMemory(self._own, start, size)
 
     def _extend(self, end: int) -> None:
-        """Reserve memory of the own file up to this offset. If there is none, fail here, and not with SIGBUS later."""
+        """Allocate our own file up to `end`, so that a lack of space is an error now instead of a SIGBUS later."""
         end = -(-end // _STEP) * _STEP
         added = SlotMemory(self._own, self._allocated, end - self._allocated)
         with _opened(self._path(self._own)) as descriptor:
@@ -221,13 +221,14 @@ class SlotFiles:
         ----------
         views
             Arrays in that memory to which MPI may still write. The transport keeps them alive until it has finished.
-            Only then may another slot get the memory, and the pages that MPI has touched are given back then too.
+            Only then may another slot get the memory. Any pages that MPI has touched in the meantime are released then
+            too.
         """
         first = -(-memory.start // _PAGE) * _PAGE
         pages = (memory.start + memory.size) // _PAGE * _PAGE - first
         if views:
             _after_the_last(views, partial(self.release, memory))
-        if pages >= thresholds.HUGE_SLOT_BYTES:  # no slot gets this range again
+        if pages >= thresholds.HUGE_SLOT_BYTES:  # this range is never reused, so its pages can go at any time
             in_background(partial(remove, self.map(memory), first, pages))
         elif pages >= thresholds.PAGED_SLOT_BYTES:
             remove(self.map(memory), first, pages)
@@ -246,7 +247,7 @@ class SlotFiles:
 
 
 def _after_the_last(arrays: Sequence[NDArray[Any]], call: Callable[[], None]) -> None:
-    """Call a function once none of some arrays is alive any more."""
+    """Call a function once all the given arrays have been garbage collected."""
     token = partial(call)  # an object that only the finalizers of the arrays refer to
     weakref.finalize(token, call).atexit = False
     for array in arrays:
@@ -273,7 +274,7 @@ def free_bytes(directory: Path) -> int:
 
 
 def no_room(directory: Path, nbytes: int, why: str) -> UsageError:
-    """Return the error for slots of `nbytes` bytes in all that do not fit."""
+    """Return the error for a lack of space, where `nbytes` more bytes of slots were needed."""
     return UsageError(
         f"no room for a snapshot of protected state: {spelling.size(nbytes)} more are needed ({why}), but {directory} "
         f"has only {spelling.size(free_bytes(directory))} left. Enlarge it (mount -o remount,size=, docker "

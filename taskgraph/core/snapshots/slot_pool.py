@@ -1,11 +1,13 @@
 """The slots in which one process writes the snapshots of one task.
 
-Slots are allocated at the start of the job, so that a lack of memory is an error there. After a failure they are
-allocated when they are first written. Only one process writes to a slot. When that process is dead and the slot is
-free, another one may take it over.
+Slots are allocated at the start of the job, so that a lack of memory is reported early. After a failure, they are
+allocated when they are first written. Only one process writes to a slot. If that process dies, another one may take the
+slot over once it is free.
 
-The state of a loop has no fixed size. A large one announces each snapshot (`SlotPool.is_ready`), and gets only the
-slots that it really needs, in the background.
+The state of a loop has no fixed size. A loop with large state announces each snapshot (`SlotPool.is_ready`), and only
+the slots that it really needs are allocated, in the background.
+
+Within a slot, the space that is set aside for one part of a snapshot is called its *room*.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 
 _PAGE = 4096
-"""Rooms grow in such steps on any machine."""
+"""The step by which rooms grow, whatever the page size of the machine."""
 _LINE = 64
 
 
@@ -42,9 +44,9 @@ class OwnSlot:
     Attributes
     ----------
     warm
-        So many of its bytes are mapped. A slot that comes from a dead process may have more.
+        The number of its bytes that are mapped. A slot that was taken over from a dead process may be larger.
     readers
-        Arrays that lie in it. No snapshot is written to it while one of them lives.
+        The arrays that are views of the slot. No snapshot is written to it while any of them is alive.
     """
 
     blocks: Blocks
@@ -54,18 +56,18 @@ class OwnSlot:
 
     @property
     def is_read(self) -> bool:
-        """Whether one of its `readers` lives."""
+        """Whether any of its `readers` is alive."""
         return any(reader() is not None for reader in self.readers)
 
     def show(self, arrays: Sequence[NDArray[Any] | DeviceMemory], memories: Iterable[memoryview]) -> list[NDArray[Any]]:
-        """Return arrays of the same forms as some contiguous ones, each at the start of a piece of this slot."""
+        """Return views of this slot that are shaped like `arrays`, one in each of `memories`, and make them readers."""
         shown = [shaped_like(array, memory) for array, memory in zip(arrays, memories, strict=True)]
         self.readers = list(map(weakref.ref, shown))
         return shown
 
 
 def shaped_like(array: NDArray[Any] | DeviceMemory, memory: memoryview) -> NDArray[Any]:
-    """Return an array of the same form as a contiguous one, at the start of some memory."""
+    """Return a view of the start of `memory` with the shape, dtype and order of a contiguous array."""
     if isinstance(array, DeviceMemory):
         return np.ndarray(array.nbytes, np.uint8, memory)
     return np.ndarray(array.shape, array.dtype, memory, order="C" if array.flags.c_contiguous else "F")
@@ -94,14 +96,14 @@ class SlotPool:
         self._had_surplus = False
 
     def reserve(self, count: int, *, at_once: bool = True) -> None:
-        """Make sure that the host has so many slots of the task or, without `at_once`, room for them.
+        """Make sure that the host has `count` slots for the task. Without `at_once`, only check that they would fit.
 
         Complete snapshots of dead processes count, because their slots can be taken over once they are free.
 
         Raises
         ------
         UsageError
-            The host's shared memory has no room for them. Then none remains allocated.
+            The host's shared memory has no room for them. The pool is then closed.
         """
         try:
             self._reserve(count, at_once)
@@ -121,7 +123,7 @@ class SlotPool:
                 self._add()
 
     def _adopt(self) -> None:
-        """Take over free slots of this task whose writers are dead, as many as are missing."""
+        """Take over this task's free slots whose writers are dead, until the pool is full."""
         for index, cycle, owner in self._table.others(self._task):
             if len(self.own) >= self._slots.room:
                 return
@@ -145,7 +147,7 @@ class SlotPool:
         return index
 
     def _make(self, index: int, warm: int = 0) -> None:
-        """Give a slot in state MAKING enough memory. Memory that it has is used again if it suffices."""
+        """Give a slot in state MAKING enough memory. Its existing memory is reused if that is large enough."""
         size = Blocks.size(self._block, self._rooms)
         try:
             memory = self._memory(index)
@@ -179,7 +181,7 @@ class SlotPool:
         return self.own.pop(index)
 
     def _free(self) -> list[int]:
-        """Return the free slots, the one with most memory last."""
+        """Return the free slots, in ascending order of size."""
         free = (index for index, own in self.own.items() if self._table.is_free(index) and not own.is_read)
         return sorted(free, key=lambda index: (self._memory(index).size, self.own[index].warm))
 
@@ -205,20 +207,20 @@ class SlotPool:
         return index
 
     def _most_promising(self) -> tuple[int, int]:
-        """Return a slot in state MAKING that has as much memory as possible, and how much of that is mapped."""
+        """Return the largest free slot or a new one, in state MAKING, and the number of its bytes that are mapped."""
         self._adopt()
         free = self._free()
         return (free[-1], self._take(free[-1]).warm) if free else (self._new(), 0)
 
     def abandon(self, index: int, views: Sequence[NDArray[Any]]) -> None:
-        """Give back a slot that was begun and not completed. Its memory is not used again while `views` of it live."""
+        """Release a slot that was begun but not completed. Its memory is not reused while any of `views` is alive."""
         if self.own.pop(index, None) is not None:
             self._slots.drop(index, views)
 
     # ---- for a large state ----
 
     def claim(self, nbytes: int, copies: int, *, is_certain: bool) -> None:
-        """Raise `UsageError` unless the host has room for so many snapshots of this size, beside those of others."""
+        """Raise `UsageError` unless the host has room for `copies` snapshots of this size, besides other tasks'."""
         claim_space(self._slots.path, self._task, nbytes, copies, is_certain=is_certain)
 
     def claim_to_resume(self, nbytes: int, *, has_variables: bool) -> None:
@@ -228,18 +230,18 @@ class SlotPool:
 
     @property
     def is_coming(self) -> bool:
-        """Whether the memory that `is_ready` has asked for is still on its way."""
+        """Whether the memory that `is_ready` has requested is still being allocated."""
         return self._coming is not None and not self._coming.warming.is_done
 
     def is_ready(self, nbytes: int) -> bool:
-        """Return True if a snapshot of this size would find its memory. If not, begin to get that."""
+        """Return True if there is memory for a snapshot of this size. If not, start allocating it."""
         needed = nbytes + nbytes // 512 + (1 << 20)  # with hashes, and with the rest of the task's state
         if self.is_coming:
             return False
         if self._coming is not None:
             self._finish(self._coming)
         fitting = [index for index in self._free() if self.own[index].warm >= needed]
-        if len(fitting) > 1 and self._had_surplus:  # it has served while a checkpoint was written
+        if len(fitting) > 1 and self._had_surplus:  # a spare slot, left over from the writing of a checkpoint
             self._take(fitting[0])
             self._slots.drop(fitting[0])
         self._had_surplus = len(fitting) > 1
@@ -272,20 +274,23 @@ class SlotPool:
         self._settle(coming.slot, coming.size)
 
     def _settle(self, index: int, warm: int) -> None:
-        """Make a slot free that has no room for any parts yet."""
+        """Mark a slot as free, with its memory not yet divided into rooms."""
         memory = self._memory(index)
         self.own[index] = OwnSlot(Blocks(self._slots.files.map(memory), *memory[1:], self._block, ()), warm)
         self._table.settle(index)
 
     def copy(self, arrays: Sequence[NDArray[Any] | DeviceMemory]) -> list[NDArray[Any]] | None:
-        """Return copies of contiguous arrays in a slot that is free now, or None. It is free again when they end."""
+        """Copy contiguous arrays into a free slot, which stays in use while the copies are alive.
+
+        Returns None if no free slot is large enough.
+        """
         if self._coming is not None:
             self._finish(self._coming)
         starts = [0, *itertools.accumulate(-(-array.nbytes // _LINE) * _LINE for array in arrays)]
         index = next((index for index in self._free() if self.own[index].warm >= starts[-1]), None)
         if index is None:
             return None
-        self._settle(index, self._take(index).warm)  # it forgets which blocks it has
+        self._settle(index, self._take(index).warm)  # so that it forgets which blocks it holds
         memory = self._memory(index)
         mapped = memoryview(self._slots.files.map(memory))[memory.start :]
         copies = self.own[index].show(arrays, (mapped[start:] for start in starts[:-1]))
@@ -301,7 +306,7 @@ class SlotPool:
         self._newest = index, {id(part): at for at, part in enumerate(parts)}
 
     def saved(self, arrays: Sequence[NDArray[Any]]) -> list[NDArray[Any]] | None:
-        """Return the copies that the last snapshot has made of these very arrays, or None. They stay as they are."""
+        """Return the last snapshot's copies of these same array objects, or None. They stay unchanged while alive."""
         index, places = self._newest
         if index not in self.own or any(id(array) not in places for array in arrays):
             return None
@@ -315,7 +320,7 @@ class SlotPool:
             self._slots.drop(self._coming.slot)
             self._coming = None
         for index, own in self.own.items():
-            if own.is_read:  # it ends with the process
+            if own.is_read:  # still in use, so leave it until the process exits
                 continue
             if self._table.look(index)[0] == native.WHOLE:
                 self._table.disown(index)
@@ -325,7 +330,7 @@ class SlotPool:
 
 
 def _rooms_for(lengths: Sequence[int], before: Sequence[int], block: int, warm: int) -> tuple[int, ...]:
-    """Return rooms for parts of these lengths, with more for those that have grown, unless that costs much memory."""
+    """Return rooms for parts of these lengths. Parts that have grown get extra space, unless that costs too much."""
     before = (*before, *[0] * (len(lengths) - len(before)))
     generous = tuple(_room(length, room) for length, room in zip(lengths, before, strict=False))
     size, least = Blocks.size(block, generous), Blocks.size(block, lengths)

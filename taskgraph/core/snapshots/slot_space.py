@@ -1,4 +1,4 @@
-"""Refuse a large state whose snapshots would not fit into a host. The kernel would kill a rank for them instead."""
+"""Refuse large state whose snapshots would not fit on a host, before the kernel kills a rank for lack of memory."""
 
 from __future__ import annotations
 
@@ -22,13 +22,14 @@ _ELSE = (
 )
 
 _PER_RANK, _USABLE = 24 << 20, 0.97
-"""What a rank allocates for itself once it runs, in bytes, and the share of the memory that the kernel leaves."""
+"""The bytes that a rank allocates for itself once it runs, and the fraction of free memory that we count on."""
 
 
 def room_of_host(directory: Path, ranks: int, ranks_of_machine: int) -> Room:
-    """Return the room that a host with so many ranks has for its tasks. Call this before any of them is built.
+    """Return the space that a host with `ranks` ranks has for its tasks. Call this before any task is built.
 
-    Slots that an earlier attempt has left count as room. Hosts on one machine get shares by their numbers of ranks.
+    Slots that an earlier attempt has left count as free. Hosts on one machine share its space in proportion to their
+    ranks.
     """
     used, shares_memory, share = _used(directory), _is_in_memory(directory), ranks / ranks_of_machine
     memory = int(_USABLE * share * available_memory()) + used * shares_memory - ranks * _PER_RANK
@@ -36,9 +37,9 @@ def room_of_host(directory: Path, ranks: int, ranks_of_machine: int) -> Room:
 
 
 def claim_space(directory: Path, task: TaskId, nbytes: int, copies: int, *, is_certain: bool = True) -> None:
-    """Note what a task will need in the directory of the slots. Raises UsageError if all together do not fit.
+    """Claim slot space for `copies` snapshots of a task. Raises UsageError if all claims together do not fit.
 
-    Claims that are not certain have a sum of their own, so that they take no room from the certain ones.
+    Uncertain claims are added up separately, so that they take no space from the certain ones.
     """
     used = _used(directory)
     claims = _share(directory, "claim" if is_certain else "guess", task, nbytes * copies)
@@ -47,9 +48,9 @@ def claim_space(directory: Path, task: TaskId, nbytes: int, copies: int, *, is_c
 
 
 def claim_space_to_resume(directory: Path, task: TaskId, nbytes: int, unmade: int) -> None:
-    """Do the same for two snapshots, before a checkpoint is read. The variables will need `unmade` more bytes.
+    """Claim space for two snapshots before a checkpoint is read. The variables will need `unmade` more bytes.
 
-    Other tasks may be reading theirs already, so the most memory that any of them has found counts.
+    Other tasks may already be reading their checkpoints, so use the most free memory that any of them has seen.
     """
     used = _used(directory)
     memory = _memory_to_resume(directory, task, used, unmade)
@@ -64,13 +65,13 @@ def _memory_to_resume(directory: Path, who: TaskId | str, used: int, unmade: int
 
 
 def claim_shared_space(directory: Path, nbytes: int, copies: int) -> None:
-    """Do the same as `claim_space` for the state that all tasks share. It counts once."""
+    """Like `claim_space`, for the state that all tasks share, which is counted only once."""
     used = _used(directory)
     _claim_shared(directory, nbytes, copies, used, used + available_memory())
 
 
 def claim_shared_space_to_resume(directory: Path, task: TaskId, nbytes: int) -> None:
-    """Do the same as `claim_space_to_resume` for shared state. Each task reads it into its own memory first."""
+    """Like `claim_space_to_resume`, for shared state. Each task first reads that into its own memory."""
     used = _used(directory)
     _claim_shared(directory, nbytes, 2, used, _memory_to_resume(directory, f"shared-{task}", used, nbytes))
 
@@ -88,7 +89,8 @@ def _claim_shared(directory: Path, nbytes: int, copies: int, used: int, memory: 
 class MemoryBesideDisk(NoSnapshotMemory):
     """The `SnapshotMemory` of a loop whose snapshots are on disk.
 
-    It has no slots, but it copies its state once at a restore and at its end, which may be days after its start.
+    Such a loop has no slots, but it copies its state once at a restore and at its end. The end may be days away, so
+    check at the start that the copy will fit.
     """
 
     def __init__(self, directory: Path, task: TaskId) -> None:
@@ -97,12 +99,12 @@ class MemoryBesideDisk(NoSnapshotMemory):
 
     def claim(self, nbytes: int, copies: int, *, is_certain: bool) -> None:
         """Raise `UsageError` unless the host has room for one copy, beside those of its other tasks."""
-        # A task that has made its copy already would count twice, so the most memory that this task has found counts.
+        # Use the most free memory that this task has seen, or a task that already has its copy would count twice.
         self._most_free = max(self._most_free, available_memory())
         self._claim("claim" if is_certain else "guess", nbytes, self._most_free)
 
     def claim_to_resume(self, nbytes: int, *, has_variables: bool) -> None:
-        """Do the same before a checkpoint is read."""
+        """Like `claim`, before a checkpoint is read."""
         if nbytes > thresholds.LARGE_STATE:
             self._most_free = _memory_to_resume(self._directory, self._task, 0, 0 if has_variables else nbytes)
             self._claim("claim", nbytes, self._most_free)
@@ -123,7 +125,7 @@ def check_shared_space(directory: Path, nbytes: int) -> None:
 
 
 def check_space(directory: Path, task: TaskId, nbytes: int, used: int) -> None:
-    """Raise `UsageError` unless a slot fits. `used` of its bytes are there already."""
+    """Raise `UsageError` unless a slot of `nbytes` bytes fits. `used` of these bytes are already allocated."""
     if lack := _lack(directory, nbytes, used, used + available_memory()):
         raise UsageError(f"each of the two or three snapshots of task {task} needs {size(nbytes)}, but {lack}")
 
@@ -137,7 +139,7 @@ def _refusal(task: TaskId, nbytes: int, copies: int, claims: list[int], lack: st
 
 
 def _share(directory: Path, name: str, task: TaskId | str, number: int) -> list[int]:
-    """Give the other tasks of the host a number. Return those of all that have done so."""
+    """Publish a number to the other tasks of the host. Return the numbers that all tasks have published so far."""
     write_atomically(directory / f"{name}-{task}", str(number))
     return [int(path.read_text(encoding="utf-8")) for path in directory.glob(f"{name}-*")]
 
@@ -147,7 +149,7 @@ def _used(directory: Path) -> int:
 
 
 def _lack(directory: Path, nbytes: int, used: int, memory: int) -> str:
-    """Say what is too small, and what to do. Empty: it fits. `memory` includes the `used` bytes."""
+    """Return what is too small and what to do, or an empty string if `nbytes` fit. `memory` includes `used`."""
     if nbytes > (room := used + free_bytes(directory)):
         total = shutil.disk_usage(directory).total
         return (

@@ -1,7 +1,7 @@
 """The snapshots of one host, in a directory in shared memory that every rank of the host and its keeper open.
 
-A table (`taskgraph._native.snapshots.slots`) holds the state of each slot and the host's floor. The content of the
-slots of a process lies in one file (`core.snapshots.slot_file`). A snapshot outlives the process that wrote it. Every
+A table (`taskgraph._native.snapshots.slots`) holds the state of each slot and the host's floor. Each process keeps the
+contents of its slots in one file (`core.snapshots.slot_file`). A snapshot outlives the process that wrote it. Every
 process of the host can list, read, send and free it.
 """
 
@@ -56,7 +56,7 @@ class SlotDir:
     def __init__(self, path: Path, table: SlotTable) -> None:
         self.path = path
         self.room = SLOTS
-        """Number of slots of a task. One more if boundaries are held back, so that no commit has to wait for them."""
+        """The number of slots per task. It is one higher if boundaries are held back, so that commits need not wait."""
         self.table = table
         self.admits = table.admits
         """Returns True while a generation has not ended here. Call it before an acknowledgement, a contribution to a
@@ -141,11 +141,11 @@ class SlotDir:
 
     @property
     def held_back(self) -> Epoch:
-        """The boundary whose snapshots no commit frees, because they go into a checkpoint; -1: none."""
+        """The boundary whose snapshots commits do not free, because a checkpoint needs them, or -1."""
         return self.table.held_back
 
     def hold_back(self, boundary: Epoch) -> None:
-        """Hold back a boundary instead of the previous one. It may be in the future. Freed snapshots do not return."""
+        """Hold back a boundary, which may be a future one, instead of the previous one. Freed snapshots stay freed."""
         self.table.held_back = boundary
 
     # ---- finding snapshots ----
@@ -155,7 +155,7 @@ class SlotDir:
         return [StoredSnapshot(*entry) for entry in self.table.whole(task)]
 
     def find(self, task: TaskId, boundary: Epoch, generation: Generation | None = None) -> StoredSnapshot | None:
-        """Return the snapshot of a boundary, of this generation or else of the newest. None if there is none."""
+        """Return a task's snapshot of a boundary, or None. By default, take that of the newest generation."""
         found = [held for held in self.inventory(task) if held.boundary == boundary]
         fitting = [held for held in found if generation in (None, held.generation)]
         return max(fitting, key=lambda held: held.generation, default=None)
@@ -195,7 +195,7 @@ class SlotDir:
         return self.verify(snapshot) or (self._why_not(snapshot) if blocks is None else blocks.contents())
 
     def verify(self, snapshot: StoredSnapshot) -> Refusal | None:
-        """Check the content of a snapshot. None if it is intact."""
+        """Verify the checksum of a snapshot. Return None if it is intact, otherwise DAMAGED or GONE."""
         blocks = self._blocks(snapshot)
         good = blocks is not None and blocks.read(snapshot.form) == snapshot.checksum
         return None if good and self.table.is_whole(snapshot.slot, snapshot.cycle) else self._why_not(snapshot)
@@ -229,13 +229,13 @@ class SlotDir:
     def free_below(self, boundary: Epoch, generation: Generation) -> Refusal | None:
         """Free the snapshots below the safe boundary of a commit. Returns None or FENCED.
 
-        They are those that this object's slots contain, and those that others had left when the generation began.
+        This covers the snapshots in this object's own slots, and those that others had left when the generation began.
         """
         return Refusal.FENCED if self.table.free_below(boundary, generation) == native.FENCED else None
 
     def is_gone(self, owner: int) -> bool:
         """Return True if the owner of a slot will never write to it again: it is dead, or has given the slot up."""
-        if owner in self._gone:  # a process may leave thousands of slots
+        if owner in self._gone:  # cached, since a process may leave thousands of slots
             return True
         if owner == self.owner or alive(Process(owner >> _START_BITS, owner & (1 << _START_BITS) - 1)):
             return False
@@ -243,7 +243,7 @@ class SlotDir:
         return True
 
     def drop(self, index: int, views: Sequence[NDArray[Any]] = ()) -> None:
-        """Give back a slot of this process that holds no complete snapshot, and its memory (`SlotFiles.release`)."""
+        """Release a slot of this process that holds no complete snapshot, and its memory (`SlotFiles.release`)."""
         memory = SlotMemory(*self.table.memory(index))
         self.table.place(index, 0, 0, 0)
         if memory.size:
@@ -251,7 +251,7 @@ class SlotDir:
         self.table.give_back(index, self.table.look(index)[2])
 
     def drop_orphans(self, task: TaskId) -> None:
-        """Give back the memory of a task's free slots that no process writes to any more."""
+        """Release the memory of a task's free slots whose owners are gone."""
         for index, cycle, owner in self.table.others(task):
             if self.is_gone(owner) and self.table.take(index, cycle, self.owner):
                 self.drop(index)

@@ -31,7 +31,7 @@ class SnapshotStore(Protocol):
     Attributes
     ----------
     room
-        The room of the host. None: it is not known, or snapshots take none.
+        The free space of the host, or None if it is unknown or snapshots need none.
     """
 
     room: Room | None
@@ -46,31 +46,31 @@ class SnapshotStore(Protocol):
         """Return the complete snapshots of a task on this host, without requested exit statuses."""
 
     def declare(self, replica: Replica) -> None:
-        """Take note of a task that has been built."""
+        """Register a task that has just been built. Its memory is reserved later, by `reserve`."""
 
     def reserve(self, level: Level) -> None:
-        """Reserve memory for the snapshots of the tasks declared since. Raises UsageError if there is too little."""
+        """Reserve snapshot memory for the newly declared tasks. Raises UsageError if there is too little."""
 
     def describe(self, tasks: Iterable[TaskId]) -> bytes:
-        """Return what a host needs to write the checkpoint files of tasks without building them, if it needs any."""
+        """Encode what another host needs to write the checkpoint files of these tasks without building them."""
 
     def keep_descriptions(self, encoded: bytes) -> None:
         """Keep the result of `describe` beside the snapshots."""
 
     def release(self, task: TaskId) -> None:
-        """Give up the memory for the snapshots of a task."""
+        """Release the snapshot memory of a task."""
 
     def take(self, action: do.TakeSnapshot, replicas: Replicas) -> None:
         """Copy the protected state of tasks into slots. Raises EpochAborted if the generation is over."""
 
     def committer(self, transport: Transport | None, queue: Sized) -> Committer | None:
-        """Return the object that commits epochs on the fast path; None: the member commits every epoch."""
+        """Return the object that commits epochs on the fast path, or None if the member commits every epoch."""
 
     def writers(self, tasks: Iterable[TaskId]) -> list[SlotWriter] | None:
-        """Return the writers that repeat the snapshots of tasks, or None if one of them has no snapshot to repeat."""
+        """Return the fast path's writers for these tasks, or None if one is not prepared for this generation."""
 
     def copy_writers(self, tasks: Iterable[TaskId]) -> dict[TaskId, SlotWriter]:
-        """Return the writers that store copies of tasks, as long as each copy is a change of the previous one."""
+        """Return the writers with which the fast path stores incoming copies that are deltas of the previous copy."""
 
     def restore(self, snapshot: SnapshotId, replica: Replica) -> Epoch:
         """Restore a task from a slot. Return the epoch up to which ``committed`` had been called.
@@ -98,7 +98,7 @@ class SnapshotStore(Protocol):
         Raises
         ------
         EpochAborted
-            The generation is over, so that this rank may make no further call.
+            The generation is over, so this rank must not make any more calls.
         """
 
     def adopt(self, generation: Generation, history: History) -> None:
@@ -108,16 +108,16 @@ class SnapshotStore(Protocol):
         """Record a commit, and free the snapshots below its safe boundary."""
 
     def copy_of(self, action: do.Replicate) -> OutgoingCopy | None:
-        """Return a copy with the blocks that the receiver lacks. None: the snapshot was freed."""
+        """Return a copy with only the blocks that the receiver lacks, or None if the snapshot has been freed."""
 
     def begin_copy(self, head: DeltaHead) -> Landing | None:
-        """Begin a slot to receive a copy into. Return None if none is free, or if the copy needs none."""
+        """Claim a slot into which a copy can be received directly. Return None if none is free or needed."""
 
     def store(self, copy: ArrivedCopy) -> Refusal | None:
         """Write a copy that has arrived into a slot of this rank. Return the reason if it has to be sent again."""
 
     def pieces_at(self, boundary: Epoch) -> Mapping[Digest, StoredPiece]:
-        """Return the pieces of shared state that the host has of a boundary."""
+        """Return the pieces of shared state that the host has for a boundary."""
 
     def add_pieces(self, boundary: Epoch, pieces: Mapping[Digest, Any]) -> None:
         """Store the pieces that have arrived intact. Raises EpochAborted if the generation is over."""

@@ -1,4 +1,4 @@
-"""Write the snapshots of one task: a primary from arrays, a backup from the copies that it receives."""
+"""Write the snapshots of one task, either from its arrays on a primary, or from received copies on a backup."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Landing:
         self.is_open = True
 
     def give_up(self) -> None:
-        """Give the slot back, unless it is complete. MPI may go on writing to `frames` for as long as they live."""
+        """Release the slot, unless it is complete. MPI may keep writing to `frames` for as long as they are alive."""
         if self.is_open:
             self.is_open = False
             self._pool.abandon(self.index, self.frames)
@@ -72,9 +72,9 @@ class SnapshotWriter:
     form
         The form of its protected state.
     block
-        Bytes of a block: a multiple of 1024, and the same on all hosts. None: `thresholds.BLOCK_BYTES`.
+        The block size in bytes, a multiple of 1024 that is the same on all hosts. By default, `thresholds.BLOCK_BYTES`.
     reserves
-        Allocate all slots now. Otherwise `SlotPool.reserve` does, or they are allocated when they are first written.
+        Whether to allocate all slots now. Otherwise `SlotPool.reserve` or the first write allocates them.
 
     Raises
     ------
@@ -120,8 +120,8 @@ class SnapshotWriter:
         note
             64 bits that are stored with the snapshot.
         base
-            The snapshot to compare with, by any writer on this host. After a generation change it is the one that the
-            task resumed from. None: the newest that this object has completed, if it has not been freed.
+            The snapshot to compare with, by any writer on this host. In a new generation, pass the one that the task
+            resumed from. The default is the newest one that this object has completed, if it has not been freed.
 
         Returns
         -------
@@ -155,7 +155,7 @@ class SnapshotWriter:
         return done
 
     def prepare(self, arrays: Sequence[NDArray[Any]] | None) -> None:
-        """Prepare `repeat` for snapshots like the one that was just written, of these arrays and empty byte strings.
+        """Prepare `repeat` to write more snapshots like the last one, from these arrays and empty byte strings.
 
         With None, prepare `writer` to store the copies that follow the one that was just applied.
         """
@@ -163,7 +163,7 @@ class SnapshotWriter:
         if last is None:
             return
         lengths = self.pool.own[last.slot].blocks.lengths
-        is_opaque = self.form.is_open and not self.form.variable  # then only the last part is known to be no array
+        is_opaque = self.form.is_open and not self.form.variable  # then any part but the last may be an array
         if any(lengths[-1 if is_opaque else len(self.form.sizes) :]):
             return
         slots = [(index, own.blocks) for index, own in self.pool.own.items() if own.blocks.fits(lengths)]
@@ -181,7 +181,7 @@ class SnapshotWriter:
         return self.writer.write(boundary, generation, note)
 
     def repeated(self, boundary: Epoch, generation: Generation) -> WrittenSnapshot | None:
-        """Return the snapshot that `repeat` wrote last, to send a copy. None if it is another one."""
+        """Return the given snapshot for sending, if it is the last one that `repeat` wrote. Otherwise return None."""
         self._catch_up()
         if self._newest is None or self._before is None or self._newest[1:3] != (boundary, generation):
             return None
@@ -216,7 +216,7 @@ class SnapshotWriter:
         return head.form == self.form.digest and self.form.accepts(head.lengths) and head.block == self._block
 
     def begin_copy(self, head: DeltaHead, generation: Generation, slots: int) -> Landing | None:
-        """Begin a slot to receive a copy into. Return None if the host has it already, or has `slots` snapshots."""
+        """Claim a slot to receive a copy into. Return None if the host has the copy, or already `slots` snapshots."""
         if not self._accepts(head) or self._table.refuses(self.task, head.boundary, head.generation, slots, generation):
             return None
         self._catch_up()
@@ -238,7 +238,7 @@ class SnapshotWriter:
         head, frames
             The message as it was sent. The frames may be split at any byte.
         generation
-            The current generation. Snapshots that refill a new backup may be of older ones.
+            The current generation. The snapshots that are sent to a new backup may be from older ones.
         landing
             The result of `begin_copy`, if the frames were received into it. After a refusal, give it up.
 
@@ -357,7 +357,7 @@ class SnapshotWriter:
 
 
 def _fetched(parts: Sequence[Any], blocks: Blocks, lengths: Sequence[int]) -> Sequence[Part]:
-    """Copy the parts that lie on devices straight to their places in a slot. Return the parts with these places."""
+    """Copy the parts that are on devices directly into a slot. Return `parts` with these replaced by the copies."""
     if not any(isinstance(part, DeviceMemory) for part in parts):
         return parts
     places = blocks.places(lengths)

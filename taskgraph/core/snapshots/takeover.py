@@ -1,4 +1,4 @@
-"""Which backups have to be built before they take over, and how long an heir tries to build its task."""
+"""Decide which backups must be built in advance, and retry the `init` of a task that is being taken over."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ log = shared_logger(__name__)
 _Built = TypeVar("_Built")
 
 RETRY_S = 20.0
-"""How long after its first ``OSError`` an `init` is called again, in seconds."""
+"""For how long `init` is retried after its first ``OSError``, in seconds."""
 _FIRST_PAUSE_S, _POLL_S = 0.25, 0.05
 
 
@@ -27,12 +27,12 @@ def overrides_became_backup(task: object) -> bool:
 
 
 def any_overrides_became_backup(base: type = Task) -> bool:
-    """Return whether any class of tasks that this process has defined does."""
+    """Return whether any task class that this process has defined overrides ``became_backup``."""
     return overrides_became_backup(base) or any(map(any_overrides_became_backup, type.__subclasses__(base)))
 
 
 def build_patiently(task: TaskId, build: Callable[[], _Built], is_current: Callable[[], bool]) -> _Built:
-    """Build a task that another rank has built before, and outwait a filesystem that fails for a moment.
+    """Build a task that another rank has built before, and retry if the filesystem fails temporarily.
 
     Raises
     ------
