@@ -1,4 +1,4 @@
-"""Look for state that the tasks of a graph need, and do not protect.
+"""Look for state that the tasks of a graph need but do not protect.
 
 Read `audit.py` first.
 """

@@ -1,4 +1,4 @@
-"""Write the lines that protect or exempt an attribute of a task, so that they work when they are pasted into `init`."""
+"""Suggest code that protects or exempts an attribute of a task, and that works when it is pasted into `init`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Advice(NamedTuple):
     is_from_init
         Whether `init` has set the attribute.
     is_replaced
-        Whether it has referred to another object since.
+        Whether the attribute has been assigned another object since then.
     """
 
     name: str
@@ -65,7 +65,7 @@ class Advice(NamedTuple):
         )
 
     def _refused_part(self) -> str:
-        """Return the path of a part for which a snapshot would fail, or an empty text."""
+        """Return the path of a part that would make a snapshot fail, or an empty string."""
         roots = {f"self.{self.name}": self.value}
         for innermost, *_ in unsaveable(roots, pack, _is_of_job):
             return innermost.path
@@ -77,7 +77,7 @@ class Advice(NamedTuple):
 
     @property
     def _is_lasting(self) -> bool:
-        """Whether the attribute stays one mutable object. Otherwise only a dictionary around it can be declared."""
+        """Whether the attribute always is the same mutable object. If not, it must be wrapped in a dictionary."""
         return not (self.is_replaced or isinstance(self.value, (*ATOMS, tuple, frozenset)))
 
     @property

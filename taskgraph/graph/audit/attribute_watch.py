@@ -1,8 +1,8 @@
-"""Report each access to some attributes of an object, for a while.
+"""Temporarily report every access to some attributes of an object.
 
-A descriptor in the class stands in for each watched name, and leaves the values where they are, in the object's
+Each watched name is replaced by a descriptor in the class, which leaves the values where they are, in the object's
 `__dict__` or slots. So the object keeps its type, other attributes cost nothing, and nothing remains afterwards. A
-trace function would slow down all code, and displace a debugger.
+trace function would slow down all code, and would displace a debugger.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from types import FrameType, MemberDescriptorType
 from typing import Any
 
 OnAccess = Callable[[str, "FrameType | None"], None]
-"""Gets the name of an attribute, and the frame that reads it. None: the attribute is assigned or deleted."""
+"""A callback that gets the name of an attribute, and the frame that reads it, or None for an assignment or deletion."""
 
 _MISSING = object()
 
@@ -27,7 +27,7 @@ _overlooked: set[tuple[int, str]] = set()
 
 
 class _Spy:
-    """Stands in for an attribute. `default` is what the class itself had under that name."""
+    """The descriptor that replaces a watched attribute. `default` is what the class had under that name."""
 
     def __init__(self, cls: type, name: str) -> None:
         self._cls, self._name = cls, name
@@ -73,7 +73,7 @@ class _Spy:
 
 
 def overlook_assignment(owner: object, name: str) -> None:
-    """Do not report the next assignment to a watched attribute, since that gives it the value which it has."""
+    """Do not report the next assignment to a watched attribute, because it only assigns the current value."""
     _overlooked.add((id(owner), name))
 
 
@@ -89,7 +89,7 @@ def _of_class(cls: type, name: str) -> Any:
 
 
 def attributes_of_task(task: object) -> dict[str, Any]:
-    """Return the attributes of an object, those in slots too. A watch does not notice it."""
+    """Return the attributes of an object, including those in slots, without triggering a watch."""
     attributes = dict(vars(task))
     for cls in type(task).__mro__:
         for name in vars(cls) if vars(cls).get("__slots__") else ():

@@ -1,8 +1,9 @@
-"""Tell before any failure that a graph is ``NOT PROTECTED``: choose when and where to look, and log the findings.
+"""Warn that a graph is ``NOT PROTECTED`` before any failure happens: schedule the checks, and log their findings.
 
-Each rank looks at its own tasks, and waits for no other. A *scan* finds the changed attributes of one task, which are
-then watched until their first use. All tasks take turns, as often as the time allows. What the tasks share is compared
-around single epochs, which become rarer.
+Each rank checks its own tasks, and waits for no other rank. A *look* is one call of the audit between two epochs. A
+*scan* finds the attributes of one task that have changed, which are then watched until their first use. The tasks take
+turns to be scanned, as often as the time budget allows. The variables that tasks share are compared before and after a
+*watched epoch*, and such epochs become rarer over time.
 """
 
 from __future__ import annotations
@@ -53,21 +54,22 @@ from taskgraph.state.gaps import Gap, GapReporter
 log = shared_logger(__name__)
 
 FIRST_EPOCHS = 3
-"""The number of epochs after the first one that are watched, whatever that costs."""
+"""The number of epochs after the first one that are watched regardless of the cost."""
 FIRST_TASKS = 16
 """The number of tasks of each class that are scanned before each watched epoch."""
 TIME_SHARE, SCAN_SHARE = 0.002, 0.007
-"""The shares of the time for later watched epochs, and for scans. The rest of 1 % is for the first epochs."""
+"""The fractions of the run time that later watched epochs and scans may take. The rest of 1 % is for the first
+epochs."""
 SHORT_EPOCH_S, SCAN_EVERY_S = 0.001, 0.2
-"""With shorter epochs than the former, rounds of scans are at least the latter apart."""
+"""If epochs are shorter than `SHORT_EPOCH_S`, rounds of scans are at least `SCAN_EVERY_S` apart."""
 MAX_EPOCHS_UNSEEN = 20_000
-"""The clock is read at least this often, since epochs may become slower."""
+"""The largest number of epochs between two looks. There is a limit because epochs may become slower."""
 
 
 def next_look(epochs: int, running_s: float, cost_s: float) -> int:
-    """Return after how many epochs to look again, given how many have run in what time, and what a look has cost.
+    """Return the epoch count at which to look again, given that `epochs` took `running_s` and a look took `cost_s`.
 
-    The intervals grow by half. If they doubled, they would miss what a task does only in every other epoch.
+    The count grows by at least half each time. Doubling it would miss what a task does only in every other epoch.
     """
     affordable = cost_s / TIME_SHARE * epochs / max(running_s, 1e-9)
     return epochs + max(epochs // 2, math.ceil(affordable), 1)
@@ -89,7 +91,7 @@ class GraphAudit:
     variables
         The global variables of the program.
     code
-        What leads to the tasks' code.
+        The objects from which the tasks' code can be reached.
     """
 
     def __init__(
@@ -131,7 +133,7 @@ class GraphAudit:
                 self._driver_data = DriverData(code, str(variables.get("__name__")), board)
 
     def build(self, make: Callable[[], Replica]) -> Replica:
-        """Build a task, and digest its data. If it draws random numbers, find out what depends on them."""
+        """Build a task and compute digests of its data. If `init` draws random numbers, find what depends on them."""
         self._builds += 1
         self._mpi_calls.watch()
         generators, unseeded = None, seeds.unseeded_generators()
@@ -142,7 +144,7 @@ class GraphAudit:
         may_continue = self._has_begun or config.checkpoint is not None or config.supervised is not None
         since = time.monotonic()
         with FILE_USE.versions_read() as files, building(keeps=may_continue):
-            replica = call_with_zeros(make)  # or what `np.empty` returns would differ between copies of the task
+            replica = call_with_zeros(make)  # otherwise `np.empty` would differ between copies of the task
         replica.check_first_epoch = FirstEpochCheck(replica)
         with self._harmless():
             self._digest(replica, files, since)
@@ -160,7 +162,7 @@ class GraphAudit:
         return replica
 
     def begin(self, primaries: Sequence[Replica], boundary: Epoch) -> Epoch:
-        """Take note of the tasks before their first epoch in a generation. Return the epoch of the first look."""
+        """Record the tasks' state before their first epoch in a generation. Return the epoch of the first look."""
         self.close()
         self._read_by_builds = Cache()
         self._replicated = list(dict.fromkeys(one for task in primaries for one in replicated_of(task.framework)))
@@ -176,7 +178,7 @@ class GraphAudit:
             self._watch_hazards()
             self._files.begin(boundary)
             self._mpi_calls.watch()
-        # A rehearsal is the check that such attributes lack.
+        # The warning about unreadable attributes is not needed in a rehearsal, which does check them.
         self._names_unchecked = (self._has_begun or boundary > 0) and not self._definition.config.rehearse
         self._has_begun = True
         self._began = self._looked_at = time.perf_counter()
@@ -184,7 +186,7 @@ class GraphAudit:
         return boundary
 
     def before_look(self) -> None:
-        """Take note of what the tasks share, before an epoch that is watched."""
+        """Record the variables that the tasks share, if the next epoch is a watched one."""
         if self._is_watching:
             began = time.perf_counter()
             with self._harmless():
@@ -199,7 +201,8 @@ class GraphAudit:
         Raises
         ------
         UsageError
-            A task has replaced a protected object, or composed a generator; or the job is not protected, and strict.
+            A task has replaced a protected object, or has composed a generator function. Or the job is strict and not
+            protected.
         """
         now, began = time.perf_counter(), time.thread_time()
         epoch_s = (now - self._looked_at) / max(epoch + 1 - self._looked_at_boundary, 1)
@@ -218,13 +221,13 @@ class GraphAudit:
         self._report()
         if self._is_broken:
             return sys.maxsize
-        if self._with_news and epoch_s >= SHORT_EPOCH_S:  # report a change, or post it, before this rank can die
+        if self._with_news and epoch_s >= SHORT_EPOCH_S:  # report or post a change soon, before this rank can die
             return epoch + 1
         pause_s = max(-self._credit_s / SCAN_SHARE, SCAN_EVERY_S if epoch_s < SHORT_EPOCH_S else epoch_s)
         return min(self._next_watched, epoch + min(math.ceil(pause_s / max(epoch_s, 1e-9)), MAX_EPOCHS_UNSEEN))
 
     def last_look(self) -> None:
-        """Look at the tasks after the last epoch, and go on watching them during ``exit``."""
+        """Look at the tasks after the last epoch, and keep watching them during ``exit``."""
         if not self._is_broken:
             with self._harmless():
                 self._look_at_protected()
@@ -265,10 +268,10 @@ class GraphAudit:
     # ---- new tasks ----
 
     def _digest(self, replica: Replica, files: Mapping[str, int], since: float) -> None:
-        """Compute the complete digests of a task, if a later copy of it may be compared with them."""
+        """Compute the complete digests of a task, if they may be compared with a later copy of it."""
         config, cache = self._definition.config, self._read_by_builds
         load_adapters()
-        # Under a supervisor, the beginning tells this job from the other jobs of its program after a relaunch.
+        # Under a supervisor, `began` distinguishes this job from the program's other jobs after a relaunch.
         if config.checkpoint is not None or config.supervised is not None:
             replica.began = beginning_of(self._definition, replica.framework, replica.task, files, cache, since)
         if self._inits is not None:
@@ -279,9 +282,9 @@ class GraphAudit:
         return SharedGenerators(self._variables, with_libraries=not self._definition.config.random_streams)
 
     def _build_again(self, replica: Replica, generators: SharedGenerators) -> dict[str, set[str]]:
-        """Return the paths within each attribute that differ in a second copy of a task.
+        """Build a second copy of a task, and return the paths within each attribute that differ in it.
 
-        A draw alone proves nothing: `init` may have seeded the generator first, or protect what it has drawn.
+        A random draw alone proves nothing, since `init` may have seeded the generator, or may protect what it drew.
         """
         own = digests_of(replica, of_init=True)
         first, of_driver = own.of_all(), self._driver.digests()
@@ -292,7 +295,7 @@ class GraphAudit:
             gap = changed_by_init(changes, "because it draws random numbers")
             if own_changes:
                 self._note(gap.subject, gap)
-            else:  # it may be a mere counter, or a list of the tasks
+            else:  # the driver's variable may be just a counter, or a list of the tasks
                 log.warning("%s", gap)
         return {name: paths for name in first if (paths := set(differing(first[name], second.get(name, {}))))}
 
@@ -318,7 +321,7 @@ class GraphAudit:
         ).of_all()
 
     def _adopt(self, primaries: Sequence[Replica]) -> set[TaskId]:
-        """Scan the tasks that have survived, and take note of the others. Return the latter."""
+        """Scan the tasks that have survived on this rank, and start tracking the new ones. Return the new ones."""
         known, self._tasks, self._first_tasks = self._tasks, {}, []
         new, counts, cache = set(), Counter[type](), Cache()
         for replica in primaries:
@@ -340,7 +343,7 @@ class GraphAudit:
         return new
 
     def _compare_with_earlier_ranks(self, tasks: set[TaskId]) -> None:
-        """Exchange the notes on new tasks before their first epoch, which may read a difference, or crash."""
+        """Compare new tasks with other ranks' notes now, since their first epoch may read a difference or crash."""
         if self._inits is None or self._board is None:
             return
         if not self._has_begun:
@@ -361,10 +364,10 @@ class GraphAudit:
                 different[task].add_difference(name, paths, cause)
         self._scan(different.values())
 
-    # ---- what only warns ----
+    # ---- hazards, which get only a warning ----
 
     def _watch_hazards(self) -> None:
-        """Watch the first tasks of each class. A task that has survived keeps what was noted of it."""
+        """Watch the first tasks of each class for hazards. A task that has survived keeps its existing watchers."""
         known, self._hazards = self._hazards, {}
         for carried in self._first_tasks:
             replica = carried.replica
@@ -373,7 +376,7 @@ class GraphAudit:
             self._hazards[replica.id] = known[replica.id]
 
     def _name_unchecked(self) -> None:
-        """Once after a recovery or a resume: name the attributes of which no scan can tell whether they were lost."""
+        """Once after a recovery or a resume, warn about attributes that may have been lost without a scan noticing."""
         if self._names_unchecked:
             self._names_unchecked = False
             for carried in self._tasks.values():
@@ -398,7 +401,7 @@ class GraphAudit:
             carried.watch(self._looked_at_boundary, cache)
 
     def _scan_in_turns(self, began: float) -> None:
-        """Scan each task at most once, until the CPU time since `began` has used up the credit."""
+        """Scan tasks in turn, each at most once, until the CPU time since `began` has used up the budget."""
         cache = Cache()
         for _ in range(len(self._turns)):
             if self._credit_s <= 0:
@@ -417,7 +420,7 @@ class GraphAudit:
         self._credit_s -= cost_s
 
     def _collect_findings(self) -> list[CarriedValues]:
-        """Note the findings of the tasks that have news, and return these."""
+        """Record the findings of the tasks that have news, and return those tasks."""
         news, self._with_news = self._with_news, set()
         tasks = [self._tasks[task] for task in sorted(news) if task in self._tasks]
         for carried in tasks:
@@ -436,7 +439,7 @@ class GraphAudit:
     # ---- watched epochs ----
 
     def _look_at_epoch(self, epoch: Epoch) -> Epoch:
-        """Look at the tasks before or after a watched epoch. Return the epoch after which to do so again."""
+        """Look at the tasks before or after a watched epoch. Return the epoch after which this is next due."""
         began, epochs = time.perf_counter(), epoch + 1 - self._boundary
         tasks = self._tasks.values() if epochs == 1 else self._first_tasks
         for replica in (carried.replica for carried in self._first_tasks):
@@ -481,7 +484,8 @@ class GraphAudit:
             else:
                 remedy = "Draw from ctx.rng"
             why = "a random number generator that all tasks of a process share, and an epoch has drawn from it: "
-            # A state does not show whether a seed came before the draws. Nor does any code, if that is compiled.
+            # A generator's state does not show whether it was seeded before the draws, and compiled code may seed it
+            # without our seeing the call.
             if may_be_seeded := name in random_state.of_thread() or self._shared.may_seed():
                 why += "taskgraph cannot know whether each function of each task seeds it before it draws"
                 remedy = f"If so, nothing is lost. To be sure, {remedy[0].lower()}{remedy[1:]}"
@@ -492,7 +496,7 @@ class GraphAudit:
     # ---- findings ----
 
     def _note(self, key: object, finding: Gap | Question, *, is_certain: bool = True) -> None:
-        """Keep a gap for `_report`, because `_harmless` would swallow the error of a strict job."""
+        """Record a finding. Gaps wait for `_report`, because `_harmless` would swallow the error of a strict job."""
         if not isinstance(finding, Gap):
             self._reporter.ask(str(finding), key)
         elif is_certain:
@@ -509,7 +513,10 @@ class GraphAudit:
 
     @contextmanager
     def _harmless(self) -> Iterator[None]:
-        """Let no error of a look end the job. It reads objects of any library, which the job itself may never save."""
+        """Turn any error in a look into a warning, and stop auditing.
+
+        The audit reads objects of arbitrary libraries, which the job itself may never need to save.
+        """
         try:
             yield
         except Exception as error:

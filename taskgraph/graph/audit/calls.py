@@ -1,4 +1,4 @@
-"""Follow a value into the functions of the program that are about to get it, by reading their code."""
+"""Follow a value into the program's functions that are about to receive it, by reading their bytecode."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from taskgraph.core.system.origin import is_of_program
 from taskgraph.state.cpython.attribute_use import AttributeUse, uses_of_parameter
 
 DEPTH = 3
-"""How many calls within each other are followed."""
+"""The maximum depth of nested calls that are followed."""
 
 
 def followed(use: AttributeUse, value: object, frame: FrameType) -> Iterator[AttributeUse]:
-    """Yield the uses that a frame is about to make of a value: `use` itself, or those of the function that it calls."""
-    # Only if needed: before Python 3.13, `f_locals` keeps the values of the variables alive.
+    """Yield the uses that a frame is about to make of a value: `use` itself, or the uses in the function it calls."""
+    # Read `f_locals` only if needed, because before Python 3.13 it keeps the values of the variables alive.
     is_local = use.call is not None and not _locals_of(frame.f_code).isdisjoint(use.call.function[:1])
     return _followed(use, value, frame.f_locals if is_local else frame.f_globals, DEPTH)
 
@@ -39,9 +39,10 @@ def _followed(use: AttributeUse, value: object, variables: Mapping[str, object],
 def _callee(
     use: AttributeUse, value: object, variables: Mapping[str, object]
 ) -> tuple[FunctionType, str, tuple[str, ...], dict[str, object]] | None:
-    """Return the function of the program that gets a part of a value, or None.
+    """Find the function of the program to which a use passes part of a value, or return None.
 
-    It comes with the parameter for that part, the labels of the part, and ``self`` by its name if it is a method.
+    Returns the function, the name of the parameter that receives the part, the labels of the part, and for a method a
+    dict that maps the name of ``self`` to its object.
     """
     if use.call is None:
         return None
@@ -76,7 +77,7 @@ def _callee(
 
 
 def _reached(owner: object, names: list[str] | tuple[str, ...]) -> object:
-    """Return what some attributes lead to, or None. No property or other code of the program runs."""
+    """Follow a chain of attributes without running properties or other user code. Return None if it breaks off."""
     for name in names:
         found = inspect.getattr_static(owner, name, None)
         is_method = isinstance(found, FunctionType) and found is inspect.getattr_static(type(owner), name, None)

@@ -1,8 +1,9 @@
-"""Find the unprotected attributes by which a task carries a value from one epoch into a later one.
+"""Find the unprotected attributes through which a task carries a value from one epoch into a later one.
 
-A failure gives each attribute the value that it had after `init`. That matters only if epochs have changed the
-attribute, and a later epoch reads it before it overwrites it. Checksums show the first, and watching the attribute
-until its first use shows the second. A first use that would make the same value again if it were missing is no read.
+A failure resets each attribute to the value that it had after `init`. That matters only if epochs have changed the
+attribute, and a later epoch reads it before overwriting it. Checksums detect the change, and watching the attribute
+until its first use detects the read. A use does not count as a read if its code would recreate the same value when the
+attribute is missing, as a lazily computed constant does.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ from taskgraph.state.guards import source_of
 from taskgraph.state.recipes import FirstUseRecipe, recipe_at
 
 Unused = Mapping[str, tuple[Epoch, list[str]]]
-"""Changed attributes that await their first use, each with the last boundary without the change, and the paths."""
+"""The changed attributes that have not been used yet, each with the last boundary before the change and its paths."""
 
 _Load = tuple[str, CodeType, int]
 """An attribute, and the code and offset of an instruction that loads it."""
@@ -46,7 +47,7 @@ _MAX_UNUSED_PATHS = 100
 
 
 class LossCause(NamedTuple):
-    """Why an attribute has another value after a failure, and what to do about it, as in a `Gap`."""
+    """Why an attribute has a different value after a failure, and what to do about it, as in a `Gap`."""
 
     why: str
     remedy: str
@@ -56,7 +57,7 @@ CARRIED = LossCause("carried from one epoch into a later one, and a failure woul
 
 
 class Doubt(NamedTuple):
-    """An attribute of a task that epochs change, and whose code does not show whether they overwrite it first."""
+    """An attribute that epochs change, where the code does not show whether they overwrite it before reading it."""
 
     name: str
     task: TaskId
@@ -106,17 +107,17 @@ Question = Doubt | InternalDifference | InternalChange
 
 
 class CarriedValues:
-    """Looks at one task. Created before the first epoch that this rank runs of it.
+    """Looks for carried values in one task. It is created before this rank's first epoch of the task.
 
     Parameters
     ----------
     on_news
-        Called with the task's id and the seconds that watching has just taken. There may be `findings` then.
+        Called when there may be new `findings`, with the task's id and the seconds that watching has just taken.
 
     Attributes
     ----------
     digests
-        Knows what is protected.
+        Computes the task's checksums, and knows which objects are protected.
     """
 
     def __init__(
@@ -125,11 +126,11 @@ class CarriedValues:
         self.replica, self.digests = replica, digests_of(replica)
         self._id, self._task, self._on_news = replica.id, replica.task, on_news
         self._saved = replica.saved
-        if self._saved:  # what a closure or a method of a model refers to
+        if self._saved:  # whatever a `save` function refers to counts as protected
             self.digests.add_protected(saved.save for saved in self._saved)
         self._first = self._at_boundary = self.digests.of_all(cache)
         self._boundary = boundary
-        # What these functions name, they may compute anew from the protected state.
+        # These functions may recompute the attributes that they mention from the protected state.
         self._ignored = _names_in((self._task.became_primary, *(saved.load for saved in self._saved)), type(self._task))
         self._differences: dict[str, tuple[set[str], LossCause]] = {}
         self._caches: dict[tuple[str, str], int] = {}
@@ -145,19 +146,19 @@ class CarriedValues:
         self._in_helpers = HelperWatch(self._on_load_in_helper)
         self._on_disk = DiskArrays(self.digests.disk_arrays)
         self._origins = Origins(self._task, self.digests, self._has_changed)
-        self._made: set[tuple[str, str]] = set()  # the attributes and paths that are made on first use
-        # The attributes that still refer to the object which `init` has given them.
+        self._made: set[tuple[str, str]] = set()  # the attributes and paths that are created on first use
+        # The attributes that still refer to the object that `init` assigned to them.
         self._identities = {name: id(value) for name, value in attributes_of_task(self._task).items()}
 
     def add_difference(self, name: str, paths: set[str], cause: LossCause) -> None:
-        """Note paths within an attribute that have other values in another copy of the task. Call `watch` next."""
+        """Record paths within an attribute whose values differ in another copy of the task. Call `watch` next."""
         known, earlier_cause = self._differences.get(name, (set(), cause))
         self._differences[name] = known | paths, cause if are_internal(known) else earlier_cause
 
     def unused(self) -> Unused:
-        """Return the changes that have outlasted an epoch without a use. Call it at least an epoch after `watch`.
+        """Return the changes that have gone a whole epoch without a use. Call this at least one epoch after `watch`.
 
-        Each attribute enters at most once, and leaves if it returns to its first value, so the result rarely changes.
+        An attribute is added at most once, and removed if it returns to its first value, so the result rarely changes.
         """
         stale = self._with_helpers()
         for name in (stale.keys() & self._unchanged_at.keys()) - self._ignored - self._ever_unused:
@@ -167,7 +168,7 @@ class CarriedValues:
         return dict(self._unused)
 
     def watch(self, boundary: Epoch, cache: Cache) -> None:
-        """Between two epochs: find what a failure would change now, and watch it until its first use."""
+        """Find what a failure would change at this boundary, and watch it until its first use."""
         self.stop_watching()
         self._at_boundary = self.digests.of_all(cache)
         changed = differing(self._first, self._at_boundary)
@@ -198,7 +199,7 @@ class CarriedValues:
             self._in_helpers.close()
 
     def _with_helpers(self) -> dict[str, set[str]]:
-        """Return the paths that await their first use, including those that wait within helpers."""
+        """Return the paths that await their first use, including those that are being watched within helpers."""
         stale = {name: paths for name, paths in self._stale.items() if paths}
         for name, paths in self._in_helpers:
             if paths:
@@ -206,7 +207,7 @@ class CarriedValues:
         return stale
 
     def unchecked(self) -> Iterator[tuple[str, str]]:
-        """Between two epochs: yield each attribute whose changes no scan would show, with a warning."""
+        """Yield each attribute whose changes no scan can detect, with a warning. Call this between two epochs."""
         for name, cls in self.digests.unreadable.items():
             if name not in self._ignored and not (self._saved and self._is_saved(name)):
                 warning = (
@@ -217,7 +218,7 @@ class CarriedValues:
                 yield name, warning
 
     def findings(self) -> Iterator[tuple[str, Gap | Question]]:
-        """Between two epochs: yield each attribute that was read in a state which a failure would destroy."""
+        """Yield each attribute that was read in a state that a failure would destroy. Call this between two epochs."""
         certain, questions = self._read, self._questions
         self._read, self._questions = {}, {}
         read = certain.keys() | questions.keys()
@@ -225,7 +226,8 @@ class CarriedValues:
             self.stop_watching()
             saved = [name for name in self._at_boundary if self._lost_paths(name) and self._is_saved(name)]
             self._ignored.update(saved)
-            # Another attribute may have changed only in what it shares with these, as an optimizer does with a model.
+            # Another attribute may have changed only in objects that it shares with these, as an optimizer does with
+            # its model.
             self.digests.add_protected(attributes_of_task(self._task)[name] for name in saved)
             read = {name for name in read if self._lost_paths(name)}
             self._stale = {name: lost for name, old in self._stale.items() if (lost := old & self._lost_paths(name))}
@@ -242,7 +244,8 @@ class CarriedValues:
     def _changed_paths(self, name: str) -> set[str]:
         """Return the paths within an attribute that epochs have changed.
 
-        A library's private attribute that has appeared, and has kept its value since, is probably a cache.
+        A library's private attribute that appeared later and has not changed since is probably a cache. Its path is
+        marked as internal.
         """
         if name not in self._at_boundary:
             return set()
@@ -260,7 +263,7 @@ class CarriedValues:
         return (changed - cached) | {path + INTERNAL for path in cached}
 
     def _lost_paths(self, name: str) -> set[str]:
-        """Return the paths within an attribute that would have other values after a failure."""
+        """Return the paths within an attribute whose values would be different after a failure."""
         if name in self._ignored or isinstance(getattr(type(self._task), name, None), cached_property):
             return set()
         paths = self._changed_paths(name) | self._differences.get(name, (set(), CARRIED))[0]
@@ -279,7 +282,7 @@ class CarriedValues:
                 began = time.thread_time()
                 self._on_load(AttributePlace(name, None, self._task, name), frame, self._stale.get(name, set()))
                 self._on_news(self._id, time.thread_time() - began)
-        elif self.replica.calls.is_open:  # the code repeats itself, so it has shown how it uses its arrays on disk
+        elif self.replica.calls.is_open:  # the same load again, so we have seen how the code uses its arrays on disk
             self._on_disk.watched.pop(name, None)
         if not self._is_watched(name) and self._watch is not None:
             self._stale.pop(name, None)
@@ -297,7 +300,7 @@ class CarriedValues:
             self._on_news(self._id, time.thread_time() - began)
 
     def _on_load(self, place: AttributePlace, frame: FrameType, stale: set[str]) -> None:
-        """Follow the load of an attribute. Remove from `stale` the paths that it overwrites or reads."""
+        """Analyze the load of an attribute, and remove from `stale` the paths that the code overwrites or reads."""
         name, use = place.name, use_of(frame.f_code, frame.f_lasti, place.attribute)
         if use is None or (stale and not use.overwrites and self._is_made_again(place, frame, use)):
             return
@@ -305,14 +308,14 @@ class CarriedValues:
             is_undecided = inner.is_doubtful
             if stale:
                 is_undecided &= not self._on_use(place, inner, (name + place.path, frame.f_code, frame.f_lasti), stale)
-            # Only epochs are rolled back.
+            # Only uses within an epoch count, since only epochs are repeated.
             if place.start is None and name in self._on_disk.watched and self.replica.calls.is_open:
                 self._on_disk.on_use(name, inner)
-            if is_undecided:  # the call has not run yet, so checksums cannot tell what its later reads find
+            if is_undecided:  # the call has not run yet, so checksums cannot tell what its later reads will see
                 break
 
     def _on_use(self, place: AttributePlace, use: AttributeUse, load: _Load, stale: set[str]) -> bool:
-        """Decide on the paths that a use concerns. Return True if all of them wait for an access within a helper."""
+        """Judge the stale paths that a use touches. Return True if all of them now wait for an access in a helper."""
         name, whole = place.name, place.path + "".join(use.labels)
         part = self._known_part(name, (place.path, *use.labels))
         if use.overwrites and "." in whole[len(part) :]:  # a new attribute, which replaces nothing
@@ -323,13 +326,13 @@ class CarriedValues:
             stale -= waiting
             if not (used := used - waiting):
                 return True
-        if use.is_doubtful:  # a later read of the same values still decides
+        if use.is_doubtful:  # keep watching, since a later read may settle the question
             if used:
                 self._note_read(name, used, is_certain=False)
             return False
         stale -= used
         if used and not use.overwrites:
-            # The epoch may have overwritten it under another name, such as that of a view.
+            # The epoch may already have overwritten the value through another name, such as a view.
             overwritten = set(differing(self._at_boundary.get(name, {}), self.digests.of_attribute(name)))
             written = self._written_before.setdefault(load, set())  # a later epoch may write the same values again
             written.update(path for path in used if path.removesuffix(INTERNAL) in overwritten)
@@ -340,12 +343,12 @@ class CarriedValues:
         return False
 
     def _known_part(self, name: str, labels: Sequence[str]) -> str:
-        """Return the path that some labels lead to, without a method or an element of an array at its end."""
+        """Return the path that `labels` lead to, leaving out a final method or array element."""
         known, paths = self._at_boundary.get(name, {}), accumulate(labels, initial="")
         return max((path for path in paths if path in known), key=len, default="")
 
     def _wait_in_helpers(self, place: AttributePlace, paths: set[str], used: str, use: AttributeUse | None) -> set[str]:
-        """Let the paths that lie within helpers below an attribute wait for an access there, and return them."""
+        """Hand the paths that lie within helpers of an attribute over to the `HelperWatch`, and return them."""
         if not any("." in path[len(place.path) :] for path in paths):
             return set()
         helpers = {path: one for path, one in self.digests.helpers(place.name).items() if is_within(path, place.path)}
@@ -356,7 +359,7 @@ class CarriedValues:
         return {path for path, inner in places.items() if inner is not None}
 
     def _is_made_again(self, place: AttributePlace, frame: FrameType, use: AttributeUse) -> bool:
-        """Return whether a load is harmless, because its code makes the attribute anew if a failure has reset it."""
+        """Return whether a load is harmless, because its code recreates the attribute if a failure has reset it."""
         if not frame.f_code.co_name.startswith("<") and source_of(frame.f_code) is None:
             return self._may_be_made_again(place, use)
         if (recipe := recipe_at(frame, place.owner, place.attribute)) is None or recipe.guard is None:
@@ -370,7 +373,8 @@ class CarriedValues:
             if not recipe.is_memo:  # other code may read a memo as a whole
                 for within, stale in [*self._stale.items(), *self._in_helpers]:
                     stale -= paths if within == name else set()
-        # A test reads no content, so the next use decides. But a block of several statements may do anything once.
+        # The guard's test reads no content, so the next use decides. That does not hold for a block of several
+        # statements, which may have any one-time effect.
         is_pure = origin is Origin.CONSTANTS or [type(one) for one in recipe.guard.block] == [ast.Assign]
         is_test = is_pure and frame.f_lineno in recipe.guard.test_lines
         if is_test and isinstance(recipe.guard.statement, ast.Assign) and not recipe.is_memo:
@@ -378,7 +382,10 @@ class CarriedValues:
         return place.attribute in made or is_test
 
     def _may_be_made_again(self, place: AttributePlace, use: AttributeUse) -> bool:
-        """Without the source, ask about an attribute that was missing after `init`, and has kept its first value."""
+        """Guess at `_is_made_again` for code without source, and record a doubt if the answer is yes.
+
+        It is yes for an attribute that was missing or blank after `init`, and has kept the first value that it got.
+        """
         first = {path: one for path, one in self._first.get(place.name, {}).items() if is_within(path, place.path)}
         now = self._at_boundary.get(place.name, {})
         if use.updates or place.name in self._differences or not only_fills(first, now, None, False, {}):
@@ -389,7 +396,7 @@ class CarriedValues:
         return is_doubtful
 
     def _unchanged_since_made(self, recipe: FirstUseRecipe, place: AttributePlace) -> dict[str, tuple[str, set[str]]]:
-        """Return the attributes that only a recipe has written, each with the task's attribute and the lost paths."""
+        """Return the attributes that only a recipe has written, each with its task attribute and its lost paths."""
         found = {}
         for one in map(place.beside, recipe.final):
             now = self._at_boundary.get(one.name, {})
@@ -401,7 +408,7 @@ class CarriedValues:
         return found
 
     def _has_changed(self, name: str, labels: Sequence[str]) -> bool:
-        """Return whether a failure would change a part of an attribute for good."""
+        """Return whether a failure would change a part of an attribute, and no first use would recreate it."""
         part, made = self._known_part(name, labels), [path for within, path in self._made if within == name]
         lost = (path for path in self._lost_paths(name) if is_within(path, part) and not path.endswith(INTERNAL))
         return any(not any(is_within(path, outer) for outer in made) for path in lost)
@@ -421,7 +428,7 @@ class CarriedValues:
             self._questions[name] = Doubt(name, self._id, exemption)
 
     def _is_saved(self, name: str) -> bool:
-        """Return whether the result of a ``save`` function depends on an attribute, however it gets at that."""
+        """Return whether the result of a ``save`` function depends on an attribute, by substituting a placeholder."""
         attributes = attributes_of_task(self._task)
         if name not in attributes:
             return False
@@ -435,7 +442,7 @@ class CarriedValues:
             self._put(name, value)
 
     def _put(self, name: str, value: object) -> None:
-        """Set an attribute without any code of the task."""
+        """Set an attribute without running any of the task's code."""
         if name in vars(self._task):
             vars(self._task)[name] = value
         else:
@@ -463,14 +470,14 @@ class CarriedValues:
 
 
 class _Unusable:
-    """Takes the place of a value. Whatever is done with it fails, or has another result."""
+    """A placeholder for a value. Any use of it either fails or gives a different result."""
 
     def __bool__(self) -> bool:
         raise TypeError("this placeholder has no value")
 
 
 def _names_in(functions: Iterable[object], cls: type) -> set[str]:
-    """Return the names that functions use, and those that are assigned by the methods of a class that they call."""
+    """Return the names that some functions use, and the attributes that the methods of `cls` that they call assign."""
     codes = [code for function in functions if (code := getattr(function, "__code__", None)) is not None]
     names = {name for code in codes for name in code.co_names}
     if not names:

@@ -1,8 +1,9 @@
-"""Notice that the driver or `init`, which run again after a failure, have emptied a file that ``on_commit`` writes.
+"""Detect that the driver or `init` has emptied a file that ``on_commit`` writes, when they ran again.
 
-An emptied file is a suspect if the job continues from a later boundary than 0. It has lost results once a call of
-``on_commit`` appends to it, or if such a call has written it and none writes it again. The call may run on another
-rank, so the ranks post the files that their calls write, and a rank with suspects reads these notes.
+An emptied file is a *suspect* if the job continues from a boundary after 0. We know that it has lost results once an
+``on_commit`` call appends to it, or if such a call wrote it and none has rewritten it by the end. The call may run on
+another rank. So each rank posts the files that its calls write on the board, and a rank with suspects reads these
+notes.
 """
 
 from __future__ import annotations
@@ -22,19 +23,19 @@ _SUBJECT = "files"
 
 
 class CommittedFiles:
-    """The files that the calls of ``on_commit`` write, as far as one rank knows."""
+    """Tracks the files that ``on_commit`` calls write, as far as one rank knows them."""
 
     def __init__(self, board: Board | None, *, is_strict: bool) -> None:
         self._board, self._is_strict = board, is_strict
         self._own: dict[str, bool] = {}
         self._of_others: dict[str, bool] = {}
-        """For each path, as in `_own`, whether the calls add to its content."""
+        """For each path that other ranks write, whether their calls append to it. `_own` is the same for this rank."""
         self._suspects: dict[str, OldContent] = {}
         self._lost: dict[str, str | None] = {}
         self._num_posted = self._looks = 0
 
     def begin(self, boundary: Epoch) -> None:
-        """Judge the files that were emptied on the way to a generation."""
+        """Check the files that were emptied before this generation began."""
         watch_commits(self._on_commit)
         emptied = take_emptied()
         if not boundary:  # all calls are still to come
@@ -49,7 +50,7 @@ class CommittedFiles:
         self._ask(waits=True)
 
     def look(self) -> None:
-        """Exchange notes, at doubling intervals: a job may write a file in each epoch, and a suspect may stay."""
+        """Exchange notes. The intervals double, since a job may write a new file in each epoch, or keep a suspect."""
         if len(self._own) >= 2 * self._num_posted:
             self._post()
         self._looks += 1
@@ -65,7 +66,7 @@ class CommittedFiles:
         self._suspects.clear()
 
     def close(self) -> None:
-        """Stop watching, and tell the other ranks everything before they build tasks."""
+        """Stop watching, and post the complete list before the other ranks build their tasks."""
         watch_commits(None)
         self._post()
 
@@ -73,7 +74,8 @@ class CommittedFiles:
         """Return a gap for the files that have turned out to be lost since the last call, if there are any."""
         if not self._lost:
             return []
-        for path in list(self._suspects) if self._is_strict else ():  # the job ends, and their copies would be gone
+        # The job is about to end, and their old content would be lost.
+        for path in list(self._suspects) if self._is_strict else ():
             self._convict(path)
         lost, self._lost = self._lost, {}
         why = (

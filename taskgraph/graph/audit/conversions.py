@@ -1,7 +1,7 @@
-"""Find code that takes an array for the list or the number of which `protect` has made it.
+"""Find code that still treats a value as a list or a number, although `protect` has turned it into an array.
 
-``self.losses += [loss]`` adds to no element of an empty array, and ``self.times.append(self.time)`` stores the array
-itself, which goes on changing.
+For example, ``self.losses += [loss]`` does nothing to an empty array. ``self.times.append(self.time)`` stores the array
+itself, which keeps changing.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _EAGER_SEARCHES = 8
 
 
 def extended_empty_arrays(replica: Replica) -> Iterator[str]:
-    """Yield a warning for each such attribute in the methods of a task."""
+    """Yield a warning for each ``+=`` in a task's methods whose target is an empty list that became an array."""
     for name in replica.names.of_empty_lists():
         classes = (cls for cls in type(replica.task).__mro__ if is_of_program(cls.__module__))
         methods = (one.__code__ for cls in classes for one in vars(cls).values() if type(one) is FunctionType)
@@ -38,10 +38,10 @@ def extended_empty_arrays(replica: Replica) -> Iterator[str]:
 
 
 class HeldNumbers:
-    """Finds the protected numbers of one task that a protected object holds, or that any list holds more than once.
+    """Finds the protected numbers of one task that are held by a protected object, or more than once by any list.
 
-    A search of the task's state takes time. So it waits until such an array has changed, and is repeated only when its
-    reference count has. After the first few searches, the count has to double.
+    Searching the task's state takes time. So the search waits until such a number has changed, and is repeated only
+    when the reference count of its array has changed. After the first few searches, the count has to double.
     """
 
     def __init__(self, replica: Replica) -> None:
@@ -50,7 +50,7 @@ class HeldNumbers:
         self._first = {name.state: name.array.tobytes() for name, _ in self._watched}
 
     def findings(self) -> Iterator[tuple[object, str]]:
-        """Yield the new warnings, each after a key that is the same for other tasks."""
+        """Yield ``(key, warning)`` for each new finding. The key is the same for all tasks of a class."""
         watched, self._watched = self._watched, []
         holders: dict[int, str] | None = None
         for name, before in watched:
@@ -73,7 +73,7 @@ class HeldNumbers:
         self._searches += holders is not None
 
     def _holders(self, arrays: set[int]) -> dict[int, str]:
-        """Return a path by which the task holds each of some arrays by mistake. The arrays are given by id."""
+        """Return, for each array that the task holds by mistake, a path to it. `arrays` and the keys are ids."""
         task, objects = self._replica.task, self._replica.objects
         attributes = {f"self.{name}": value for name, value in attributes_of_task(task).items()}
         found: dict[int, str] = {}
@@ -90,5 +90,5 @@ class HeldNumbers:
 
 
 def _row(item: object) -> Iterable[object]:
-    """Return the values in an item of a list if that is a row, and else the item."""
+    """Return the values in a list item that is itself a container, or else just the item."""
     return item.values() if isinstance(item, dict) else item if isinstance(item, list | tuple) else [item]

@@ -1,8 +1,8 @@
-"""Find the arrays on disk that a task accumulates into. They are not rolled back, so repeated epochs add twice.
+"""Find arrays on disk that a task accumulates into. They are not rolled back, so repeated epochs count twice.
 
-Unlike memory, a file outlives its process. An epoch may therefore overwrite its part, or read what earlier epochs have
-written elsewhere in it. The first use after a boundary decides: it must not be an update such as ``+=``, or a read of
-an array whose same elements keep changing.
+Unlike memory, a file outlives its process. An epoch may therefore safely overwrite its own part, or read what earlier
+epochs have written elsewhere. The first use after a boundary decides. It is a mistake if it is an update such as
+``+=``, or a read of an array in which the same elements change repeatedly.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ from taskgraph.state.gaps import Gap
 
 _SAMPLE = 4096
 _MOST_SAMPLES = 8
-"""How often one array is read. The budget of the checks counts CPU time, and not the wait for a disk."""
+"""The most times that one array is sampled. The audit's budget counts only CPU time, so it would miss the disk
+waits."""
 _FLUSHES = ".flush", ".sync"
 
 
@@ -34,12 +35,13 @@ class _History(NamedTuple):
 
 
 class DiskArrays:
-    """Judges how the epochs of one task use the writable arrays on disk that its attributes lead to.
+    """Judges how one task's epochs use the writable arrays on disk that are reachable from its attributes.
 
     Parameters
     ----------
     find
-        Returns those within an attribute, by path. They are not kept, since dropping one may close its file.
+        Returns such arrays within an attribute, by path. We keep no reference to them, since the program may rely on
+        dropping one to close its file.
 
     Attributes
     ----------
@@ -88,7 +90,7 @@ class DiskArrays:
         last = self._histories.get((name, path))
         if last is not None and last.count_ >= _MOST_SAMPLES:
             return False
-        with suppress(Exception):  # a library may raise anything, and a group of arrays has no elements
+        with suppress(Exception):  # a library may raise anything, and an HDF5 group has no elements
             sample = _sample_of(self._find(name)[path])
             count = 1 if last is None else last.count_ + 1
             earlier = changed = np.zeros(len(sample), bool)
@@ -100,7 +102,7 @@ class DiskArrays:
 
 
 def _sample_of(array: Any) -> NDArray[np.uint8]:
-    """Return the bytes of some elements, one in each row. Of a library's array, only a corner is read: a few chunks."""
+    """Return the bytes of some elements, one per row. Of a library's array, read a corner, to touch few chunks."""
     if isinstance(array, np.ndarray):
         elements = some_of(array, _SAMPLE)
     else:

@@ -1,7 +1,8 @@
-"""Find data of the driver that differs between ranks, such as a split of the rows that was drawn without a seed.
+"""Find driver data that differs between ranks, such as a random split of the rows that was drawn without a seed.
 
-Every rank runs the driver, and a task reads the variables of whichever rank runs it. So the result would depend on the
-placement, and change with a failure. The rank of task 0 posts its digests on the board, and the others compare theirs.
+Every rank runs the driver, and a task reads the variables of whichever rank runs it. With such data, the result would
+depend on the placement, and change after a failure. The rank of task 0 posts its digests on the board, and the other
+ranks compare theirs with them.
 """
 
 from __future__ import annotations
@@ -35,14 +36,15 @@ _OWN_RANK = re.compile(r"Get_rank|get_rank|COMM_WORLD|[A-Z_]*(RANK|PROCID|LOCALI
 """A program that uses such a name or text may give each rank its own data on purpose."""
 _TEXTS = str, PurePath
 _ITEM = re.compile(r"\[[\d#(]")
-"""Finds in a path the item of a sequence, or of a dictionary whose keys are no names."""
+"""Matches, within a path, an item of a sequence or of a dictionary whose keys are not names."""
 
 _compared: dict[str, int] = {}
-"""The id of each variable's value that an earlier job has compared. Its tasks may have changed it since, as a cache."""
+"""The id of each variable's value when an earlier job compared it. It is not compared again, because that job's tasks
+may have changed it, for example as a cache."""
 
 
 class DriverData:
-    """Compares the variables that the tasks' code reaches. Created before any task, since `init` may change them."""
+    """Compares the variables that the tasks' code uses. Create it before any task, since `init` may change them."""
 
     def __init__(self, code: UserCode, home: str, board: Board) -> None:
         reached = Globals(home, ~Way.TEXTS)
@@ -55,23 +57,23 @@ class DriverData:
 
     @property
     def awaits_answer(self) -> bool:
-        """Whether `findings` has more to do."""
+        """Whether a comparison is still outstanding."""
         return bool(self._digests)
 
     def post(self) -> None:
-        """Begin to write the digests that the other ranks compare theirs with."""
+        """Start posting the digests with which the other ranks compare theirs."""
         if self._digests:
             self._board.post({_SUBJECT: json.dumps(self._digests).encode()})
         self._digests = {}
 
     def ask(self) -> None:
-        """Begin to read those digests. They are there once an epoch has been committed."""
+        """Start fetching the posted digests. They are available once an epoch has been committed."""
         if self._digests and not self._is_asked:
             self._board.fetch([_SUBJECT])
             self._is_asked = True
 
     def findings(self) -> Iterator[tuple[object, str]]:
-        """Yield a warning for each variable that differs, after its key, if the answer has come."""
+        """Yield ``(key, warning)`` for each variable that differs, once the digests have arrived."""
         if not self._digests or not self._is_asked or (answers := self._board.answers(_SUBJECT)) is None:
             return
         self._is_asked = False
@@ -101,13 +103,16 @@ def _asks_for_rank(reached: Globals) -> bool:
 
 
 def _digests_of(values: Mapping[str, object]) -> dict[str, int]:
-    """Return a digest of each variable, without its parts that belong to one process by their nature."""
+    """Return a digest of each variable, leaving out the parts that naturally differ between processes."""
     digests = TaskDigests(SimpleNamespace(**values), (), (), marks_internals=True)
     return {name: _digest_of(name, parts) for name, parts in digests.with_values(Cache())}
 
 
 def _digest_of(name: str, parts: Iterable[Part]) -> int:
-    """Return a digest of a variable. A single text or path may name something of one process, but several are data."""
+    """Return a digest of a variable. A lone string or path is left out, since it may be specific to one process.
+
+    Several strings in a sequence count as data.
+    """
     digests, texts, read = list[int](), list[str](), set[str]()
     for path, value, digest in parts:
         if _is_of_process(name + path, value) or path.rpartition("[")[0] in read:
@@ -123,7 +128,7 @@ def _digest_of(name: str, parts: Iterable[Part]) -> int:
 
 
 def _texts_in(value: object) -> list[str]:
-    """Return the items of a sequence if all of them are texts or paths."""
+    """Return the items of a sequence if all of them are strings or paths."""
     if type(value) is np.ndarray and value.dtype.kind in "OU" and value.ndim == 1:
         value = value.tolist()
     is_of_texts = isinstance(value, list | tuple) and all(isinstance(item, _TEXTS) for item in value)
@@ -131,7 +136,7 @@ def _texts_in(value: object) -> list[str]:
 
 
 def _without_own_directory(texts: list[str]) -> list[str]:
-    """Return paths without the directory that they share, or their temporary one. Each process may have its own."""
+    """Strip the common directory and any temporary directory from paths, since each process may have its own."""
     temporary = re.compile(rf"^{re.escape(tempfile.gettempdir())}/tmp\w{{8}}")
     texts = [temporary.sub("", text) for text in texts]
     start = os.path.commonprefix(texts).rfind("/") + 1  # noqa: RUF071  # cut at a separator
@@ -139,8 +144,8 @@ def _without_own_directory(texts: list[str]) -> list[str]:
 
 
 def _is_of_process(path: str, value: object) -> bool:
-    """Return True for clocks, names of hosts, process ids, and the internals of libraries."""
+    """Return True for clock readings, host names, process ids, and the internals of libraries."""
     if path.endswith(INTERNAL) or (type(value) is float and is_name_of_time(path)):
         return True
-    items = value if isinstance(value, list | tuple) and len(value) <= _FEW else [value]  # these have no paths
+    items = value if isinstance(value, list | tuple) and len(value) <= _FEW else [value]  # such items have no paths
     return any(is_reading(one) or (type(one) in (int, str) and one in (os.getpid(), _HOST)) for one in items)

@@ -1,8 +1,9 @@
-"""The part of the audit that every task gets, after its first epoch: the mistakes that are certain, and so are errors.
+"""Check every task after its first epoch for mistakes that are certain, and therefore raise errors.
 
-A task must not draw from a generator that `init` has made, since a failure would reset it. And `exit`, `committed` and
-the calls of `on_commit` must not read results that epochs have left in attributes, since they may run on a rank that
-has run no epoch of the task. `taskgraph.graph.audit.carried` finds more, and only warns.
+A task must not draw from an unprotected generator that `init` has created, since a failure would reset it. And `exit`,
+`committed` and `on_commit` calls must not read results that epochs have left in unprotected attributes, since they may
+run on a rank that has run no epoch of the task. `taskgraph.graph.audit.carried` finds more mistakes, but only warns
+about them unless the job is strict.
 """
 
 from __future__ import annotations
@@ -87,7 +88,7 @@ class FirstEpochCheck:
         return self._digests(name) not in (None, self._after_init[name])
 
     def _digests(self, name: str) -> Digests | None:
-        """Return the checksums of a generator or a result. None: it is something else, very large, or protected."""
+        """Return the checksums of a generator or a result, or None if it is something else, huge, or protected."""
         value = vars(self._task)[name]
         if isinstance(value, np.ndarray):
             is_protected = any(np.may_share_memory(value, array) for array in self._arrays)

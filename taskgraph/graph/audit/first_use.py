@@ -1,4 +1,4 @@
-"""Decide whether an attribute that a task makes on its first use would be the same if it were made again now."""
+"""Decide whether an attribute that a task creates on first use would have the same value if it were created now."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ _OF_TASK = (".task_id", ".num_tasks")
 _OF_EPOCH = ("ins", "outs", "epoch", "ctx")
 
 _read_by_class: WeakKeyDictionary[type, set[tuple[str, ...]]] = WeakKeyDictionary()
-"""For each class of tasks, the labels of what its own recipes read of the task."""
+"""For each task class, the labels of the task's own attributes that its recipes read."""
 
 
 class Origin(IntEnum):
-    """What a value is made from. The largest origin among its inputs counts."""
+    """What a value is computed from. A value gets the highest origin among its inputs."""
 
     CONSTANTS = 0
     UNKNOWN = 1
@@ -31,14 +31,14 @@ class Origin(IntEnum):
 
 
 class Origins:
-    """Judges the recipes of one task. Created before the first epoch that this rank runs of it.
+    """Finds the origins of one task's recipes. It is created before this rank's first epoch of the task.
 
     Parameters
     ----------
     digests
-        Knows what is protected.
+        Knows which objects are protected.
     has_changed
-        Gets an unprotected attribute and labels within it. Returns whether a failure would change that part.
+        Takes an unprotected attribute and labels within it, and returns whether a failure would change that part.
     """
 
     def __init__(self, task: object, digests: TaskDigests, has_changed: Callable[[str, Sequence[str]], bool]) -> None:
@@ -47,7 +47,8 @@ class Origins:
             inputs = (one for recipe in recipes_of(task).values() if recipe.guard for one in recipe.inputs)
             _read_by_class[type(task)] = {one.labels for one in inputs if one.objects[0] is task}
         self._protected: dict[tuple[str, ...], tuple[int, Epoch | None]] = {}
-        """The digest of each protected input, with the boundary at which it was first read, if epochs had run."""
+        """The digest of each protected input, and the boundary at which it was first read, or None if no epoch had
+        run."""
         for labels in _read_by_class[type(task)]:
             if (digest := self._digest(task, labels)) is not None:
                 self._protected[labels] = digest, None
@@ -58,7 +59,8 @@ class Origins:
         origin = max([Origin.UNKNOWN if recipe.has_unknown_inputs else Origin.CONSTANTS, *origins])
         if recipe.guard is None or recipe.guard.is_exact:
             return origin
-        # ``if loss < self.best`` is such a guard too. So it is in doubt only if it reads nothing that may change.
+        # An inexact guard could also be ``if loss < self.best``, which carries state. So it gets the benefit of the
+        # doubt only if it reads nothing that may change.
         reads_state = any(self._digest(one.objects[0], one.labels) is not None for one in recipe.inputs)
         return Origin.EPOCHS if origin or reads_state else Origin.UNKNOWN
 
@@ -71,7 +73,8 @@ class Origins:
             first, since = self._protected.setdefault(key, (digest, boundary))
             if digest != first:
                 return Origin.EPOCHS
-            # Its value at the time of the first use is not known. If it changes, the next epoch is likely to show that.
+            # We do not know its value at the time of the first use. If it changes, the next epoch will probably show
+            # that.
             return Origin.CONSTANTS if since in (None, boundary) else Origin.UNKNOWN
         if root is self._task and labels:
             has_changed = self._has_changed(labels[0][1:], labels[1:])
@@ -82,7 +85,7 @@ class Origins:
         return Origin.EPOCHS if has_changed else Origin.CONSTANTS
 
     def _digest(self, root: object, labels: Sequence[str]) -> int | None:
-        """Return a digest of the value that some labels lead to. None: it is not protected."""
+        """Return a digest of the value that `labels` lead to, or None if it is not protected."""
         objects = data_at(root, labels)
         if not any(map(self._digests.is_protected, objects)):
             return None

@@ -1,7 +1,8 @@
-"""Watch the attributes of a task's helpers: the objects of the program's own classes within its attributes.
+"""Watch the attributes of a task's *helpers*: instances of the program's own classes within its attributes.
 
-The code that loads ``self.stages`` rarely shows what will become of ``self.stages[1].buffer``: the helper may be called
-in a loop, through a wrapper, or by a library. So the decision waits for the first access to the helper's own attribute.
+The code that loads ``self.stages`` rarely shows what will happen to ``self.stages[1].buffer``, because the helper may
+be called in a loop, through a wrapper, or by a library. So we postpone the decision until the helper's own attribute is
+first accessed.
 """
 
 from __future__ import annotations
@@ -33,9 +34,9 @@ class AttributePlace(NamedTuple):
     Attributes
     ----------
     name
-        The attribute of the task that it is, or lies within.
+        The task's attribute that is, or contains, this attribute.
     start
-        The path of its `owner` within that, or None if the owner is the task.
+        The path of `owner` within the task's attribute, or None if the owner is the task itself.
     """
 
     name: str
@@ -45,7 +46,7 @@ class AttributePlace(NamedTuple):
 
     @property
     def path(self) -> str:
-        """Its path within the attribute of the task."""
+        """The path of this attribute within the task's attribute."""
         return "" if self.start is None else f"{self.start}.{self.attribute}"
 
     def beside(self, attribute: str) -> AttributePlace:
@@ -55,7 +56,7 @@ class AttributePlace(NamedTuple):
 
 @PerType
 def _names_in_methods(cls: type) -> frozenset[str] | None:
-    """Return the names that the methods of a helper's class use after its creation. None: it is no such class."""
+    """Return the names that a class's methods other than ``__init__`` use, or None if it cannot be a helper."""
     is_ours = is_of_program(cls.__module__) and all(is_of_program(b.__module__) or is_standard(b) for b in cls.__mro__)
     if not is_ours or issubclass(cls, Task) or builtin_type(cls) is not object or not cls.__dictoffset__:
         return None
@@ -74,18 +75,18 @@ def is_helper(value: object) -> bool:
 def place_of(
     name: str, path: str, helpers: Mapping[str, object], used: str, use: AttributeUse | None
 ) -> AttributePlace | None:
-    """Return the innermost attribute of a helper that a path lies within, if a read of the path has to load that.
+    """Return the innermost helper attribute that contains a path, if any read of the path must load that attribute.
 
     Parameters
     ----------
     helpers
         The helpers within the attribute `name`, by path.
     used
-        The part that code is about to use.
+        The path of the part that the code is about to use.
     use
-        What the code does with that part as a whole. None: it loads a method of it.
+        What the code does with that part as a whole, or None if it loads one of the part's methods.
     """
-    # A helper that goes anywhere else may be pickled, which loads no attribute.
+    # A helper that is used in any other way may be pickled, which would read its attributes without a watch noticing.
     is_entered = use is None or use.is_entered or (use.call is not None and not use.call.function)
     is_argument = use is not None and use.call is not None and _COPYING.isdisjoint(use.call.function)
     for found in reversed(list(_ATTRIBUTE.finditer(path))):
@@ -101,12 +102,12 @@ def place_of(
 
 
 class HelperWatch:
-    """Holds the paths that await an access to an attribute of a helper.
+    """Holds the stale paths that are waiting for an access to a helper's attribute.
 
     Parameters
     ----------
     on_load
-        Gets the attribute, the frame that loads it, and its paths. It removes those that it has decided on.
+        Called with the attribute, the frame that loads it, and its paths. It removes the paths that it has judged.
     """
 
     def __init__(self, on_load: Callable[[AttributePlace, FrameType, set[str]], None]) -> None:
@@ -115,11 +116,11 @@ class HelperWatch:
         self._watches: dict[int, AttributeWatch] = {}
 
     def __iter__(self) -> Iterator[tuple[str, set[str]]]:
-        """Yield each set of waiting paths, after the attribute of the task."""
+        """Yield ``(task attribute, paths)`` for each set of waiting paths."""
         return ((place.name, paths) for places in self._waiting.values() for place, paths in places.values())
 
     def add(self, place: AttributePlace, path: str) -> None:
-        """Let a path wait."""
+        """Watch a helper's attribute on behalf of a path."""
         owner = id(place.owner)
         if owner not in self._watches:
             self._watches[owner] = AttributeWatch(place.owner, (), partial(self._on_access, owner))

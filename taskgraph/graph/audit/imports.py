@@ -1,7 +1,7 @@
-"""Let a caller run code around each import of a new module, for a while.
+"""Temporarily run each import of a new module within a context manager.
 
-A finder or an audit hook sees only when an import begins. So this wraps the function of `importlib` that the statement
-``import`` and `importlib.import_module` both call.
+A finder or an audit hook sees only the beginning of an import. So this module wraps the internal function of
+`importlib` that both the ``import`` statement and `importlib.import_module` call.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ _bootstrap: Any = importlib.import_module("importlib._bootstrap")
 _find_and_load = _bootstrap._find_and_load
 _lock = threading.Lock()
 _of_thread: dict[int, Around | None] = {}
-"""`taskgraph.testing.run` runs ranks as threads. None: that thread is within an import."""
+"""By thread, since `taskgraph.testing.run` runs ranks as threads. The value is None while a thread is importing."""
 
 
 def around_imports(around: Around | None) -> None:
-    """Let each outermost import of the calling thread run within a context. None ends that."""
+    """Run each outermost import of the calling thread within the context ``around()``. Pass None to stop."""
     with _lock:
         if around is None:
             _of_thread.pop(threading.get_ident(), None)

@@ -1,7 +1,7 @@
-"""Tell the heir of a task in which unprotected attributes it differs from the task's earlier ranks.
+"""Find the unprotected attributes in which a task that was taken over differs from its copies on earlier ranks.
 
-Each rank leaves notes on the board: the complete digests of its tasks after `init`, and the attributes that epochs have
-changed but not used yet. Whether a difference matters is up to `taskgraph.graph.audit.carried`.
+Each rank posts notes on the board: the complete digests of its tasks after `init`, and the attributes that epochs have
+changed but not used yet. `taskgraph.graph.audit.carried` decides whether a difference matters.
 """
 
 from __future__ import annotations
@@ -24,11 +24,12 @@ from taskgraph.state.digest import checksum
 TASKS_PER_NOTE = 32
 _RETRIES = 3
 MAX_PATHS = 100
-"""An attribute with more values is compared in two halves: the internals of libraries, and the rest."""
+"""An attribute with more paths than this gets only two digests: one for the internals of libraries, one for the
+rest."""
 
 
 class AttributeDifference(NamedTuple):
-    """The paths within an attribute that had other values on another rank."""
+    """The paths within an attribute that had different values on another rank."""
 
     task: TaskId
     name: str
@@ -55,7 +56,7 @@ class InitComparison:
         self._retries = 0
 
     def built(self, task: TaskId, digests: Mapping[str, Digests], files: Mapping[str, int], cache: Cache) -> None:
-        """Take note of a task whose `init` has just returned, and of the versions of the files that it has read."""
+        """Record a task whose `init` has just returned, and the versions of the files that it read."""
         notes = self._notes[_subject(task)]
         if task in notes:
             self._replaced[task] = notes[task]
@@ -65,19 +66,19 @@ class InitComparison:
             self._unposted.add(_subject(task))
 
     def note_unused(self, task: TaskId, unused: Unused) -> None:
-        """Take note of the attributes of a task that have changed, and whose first use is still to come."""
+        """Record the attributes of a task that have changed but have not been used yet."""
         notes = self._notes[_subject(task)]
         if notes[task].unused.keys() != unused.keys():
             notes[task] = notes[task]._replace(unused=unused)
             self._unposted.add(_subject(task))
 
     def post(self) -> None:
-        """Begin to write the notes that have changed."""
+        """Start posting the notes that have changed."""
         subjects, self._unposted = self._unposted, set()
         self._board.post({one: zlib.compress(json.dumps(self._notes[one]).encode(), 1) for one in subjects})
 
     def ask(self, tasks: Iterable[TaskId], boundary: Epoch) -> None:
-        """Begin to read the notes on tasks that this rank runs from a boundary on."""
+        """Start fetching the notes on the tasks that this rank runs from `boundary` on."""
         self._awaited.clear()
         for task in tasks:
             self._awaited[_subject(task)][task] = boundary
@@ -85,7 +86,7 @@ class InitComparison:
         self._board.fetch(list(self._awaited))
 
     def ask_again(self) -> None:
-        """Begin to read the notes that are still missing: etcd may have failed, or a backup may have been slower."""
+        """Fetch the missing notes again, since etcd may have failed, or a backup may have been slower."""
         if self._retries:
             self._retries -= 1
             self._board.fetch(list(self._awaited))

@@ -1,7 +1,6 @@
 """Warn if a program communicates through mpi4py in its task builder, in `init` or in an epoch.
 
-A program that was ported from MPI may do so, and so may a library that finds itself running under MPI.
-The warning comes before the call, which may never return: the ranks run different numbers of tasks.
+The warning is printed before the call, which may never return because the ranks run different numbers of tasks.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ class MpiCalls:
         self._has_warned = False
 
     def watch(self) -> None:
-        """Begin to watch, if the program has imported mpi4py by now."""
+        """Start watching, if the program has imported mpi4py by now."""
         if "mpi4py.MPI" in sys.modules and not (patches.is_applied(When.GRAPH, _WHEN_WATCHING) or self._has_warned):
             with _lock:
                 for cls in _CLASSES:
@@ -50,7 +49,7 @@ class MpiCalls:
                         patches.wrap(When.GRAPH, f"mpi4py.MPI.{cls}", partial(self._watched, name), name)
 
     def close(self) -> None:
-        """Give the communicators their own methods back."""
+        """Restore the original methods of the communicators."""
         with _lock:
             patches.undo(When.GRAPH)
 

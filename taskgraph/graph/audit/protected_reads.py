@@ -1,8 +1,8 @@
 """Find code that reads changing protected state at a time that depends on failures or on the pace of snapshots.
 
-A ``cached_property`` is computed again after a failure, from the state of that time. A call of ``on_commit`` may run
-several epochs after its own. Both are right as long as what they read stays the same, so the bytecode first shows what
-that is, and digests then show whether it changes. None of the user's code is called.
+A ``cached_property`` is computed again after a failure, from the state at that time. An ``on_commit`` call may run
+several epochs after it was requested. Both are correct as long as what they read does not change. So we find out from
+the bytecode what they read, and use digests to see whether it changes. None of the user's code is called.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from taskgraph.state.cpython.attribute_use import AttributeUse, uses_of_variable
 from taskgraph.state.recipes import OF_FORM
 
 _Labels = tuple[str, ...]
-"""The way from a task to a value, as in `AttributeUse`."""
+"""The attributes and items that lead from a task to a value, as in `AttributeUse`."""
 
 
 class ProtectedReads:
@@ -37,7 +37,7 @@ class ProtectedReads:
     Parameters
     ----------
     digests
-        Knows what is protected.
+        Knows which objects are protected.
     """
 
     def __init__(self, replica: Replica, digests: TaskDigests) -> None:
@@ -55,7 +55,7 @@ class ProtectedReads:
         replica.calls.on_new_function, replica.calls.before_call = self._on_new_function, self._before_call
 
     def findings(self) -> list[tuple[object, str]]:
-        """Between two epochs: return the new warnings, each after a key that is the same for other tasks."""
+        """Return ``(key, warning)`` for each new finding. The key is the same for all tasks of a class."""
         has = attributes_of_task(self._task)
         for name in [name for name in self._cached if name in has]:
             if self._digests.is_protected(has[name]) or id(has[name]) in SCRATCH_OBJECTS:  # such as a view
@@ -78,7 +78,7 @@ class ProtectedReads:
             self._calls[key] = describe(function), watched
 
     def _before_call(self, key: object, epoch: Epoch) -> None:
-        """Look at what a call is about to read, if the task has run a later epoch. That becomes ever rarer."""
+        """Check what a call is about to read, if the task has since run another epoch. The intervals double."""
         context = self._replica.context
         if key not in self._calls or context is None or context.epoch <= epoch:
             return
@@ -96,7 +96,7 @@ class ProtectedReads:
     # ---- what a function reads ----
 
     def _reads(self, function: Any, arguments: Sequence[object], depth: int = 3) -> Iterator[_Labels]:
-        """Yield what a function of the program reads of the task, which it gets as an argument or has captured."""
+        """Yield what a function reads from the task, which it gets as an argument or has captured in a closure."""
         if isinstance(function, partial):
             yield from self._reads(function.func, (*function.args, *arguments), depth)
         elif isinstance(function, MethodType):
@@ -119,16 +119,16 @@ class ProtectedReads:
             yield use.labels
 
     def _watch(self, reads: Iterator[_Labels]) -> dict[_Labels, int]:
-        """Return the digests of the protected ones among some values."""
+        """Return the digests of those values that are protected."""
         return {labels: digest for labels in reads if (digest := self._digest(labels)) is not None}
 
     def _changed(self, watched: dict[_Labels, int]) -> str:
-        """Return the name of a watched value that has changed, or an empty text."""
+        """Return the name of a watched value that has changed, or an empty string."""
         changed = (labels for labels, digest in watched.items() if self._digest(labels) != digest)
         return next((f"self{labels[0]}" for labels in changed), "")
 
     def _digest(self, labels: _Labels) -> int | None:
-        """Return a digest of the value that some labels lead to, as far as they do. None: it is not protected."""
+        """Follow `labels` as far as possible, and return a digest of that value, or None if it is not protected."""
         value: object = self._task
         is_protected = False
         for label in labels:

@@ -1,7 +1,7 @@
 """Find objects that several tasks protect and that epochs change, such as one model that the builder gives to all.
 
 Tasks in one process then change each other's state. Tasks in different processes have their own copies of the driver's
-objects, but only until a takeover brings them together. Their ranks find each other on the board, by the object's path.
+objects, but only until a takeover brings them together. To detect that case, ranks post the object's path on the board.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class _ProtectedObject(NamedTuple):
 
 
 class ProtectedTwice:
-    """Watches the protected objects of a rank. Created before any task, since `init` may add to the driver's."""
+    """Watches the protected objects of a rank. Create it before any task, since `init` may add to the driver's."""
 
     def __init__(self, driver: DriverVariables, board: Board | None) -> None:
         self._board = board
@@ -43,7 +43,7 @@ class ProtectedTwice:
         return bool(self._posted)
 
     def begin(self, primaries: Sequence[Replica]) -> None:
-        """Take note of the objects that several tasks protect, or that the driver reaches."""
+        """Record the objects that several tasks protect, or that are reachable from the driver's variables."""
         found: dict[int, _ProtectedObject] = {}
         for replica in primaries:
             if isinstance(replica.objects, ProtectedObjects):
@@ -53,7 +53,7 @@ class ProtectedTwice:
         self._suspects = [(one, _digest(one.value)) for one in suspects]
 
     def findings(self) -> Iterator[Gap]:
-        """Yield the objects that have changed. One for each task is enough."""
+        """Yield a gap for the objects that have changed, at most one per task."""
         changed: dict[TaskId, _ProtectedObject] = {}
         for one, digest in self._suspects:
             if one.tasks[0] not in changed and _digest(one.value) != digest:

@@ -1,4 +1,4 @@
-"""Notice draws from the generators of random numbers that all tasks of a process share."""
+"""Detect draws from the random number generators that all tasks of a process share."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class SharedGenerators:
 
     @contextmanager
     def overlooked(self) -> Iterator[None]:
-        """Let `drawn_from` leave out the draws that are made in this context."""
+        """Hide the draws that are made in this context from `drawn_from`."""
         self._drawn = self.drawn_from()
         try:
             yield

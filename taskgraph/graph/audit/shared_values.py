@@ -1,8 +1,9 @@
-"""Notice that epochs change variables outside of the tasks, which all tasks of a process share.
+"""Detect that epochs change variables outside the tasks, which all tasks of a process share.
 
-A change is a gap if the code of the tasks leads to the variable by bare names alone. Behind modules, closures, default
-arguments and wrappers it is only a question, because the timers and memos of decorators look the same there. So is a
-variable that looks like a memo or a work buffer: only the program knows whether other code reads what they hold.
+A change is a gap if the tasks' code reaches the variable through bare names alone. If the route passes through a
+module, a closure, a default argument or a wrapper, we only ask the user, because the timers and memos of decorators
+look the same. The same goes for a variable that looks like a memo or a work buffer, since only the user knows whether
+other code reads what it holds.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ _WHY = "shared by all tasks of a process, and an epoch has changed it"
 
 
 class SharedValues:
-    """Compares the shared values before and after an epoch. So calls between epochs may change them.
+    """Compares the shared values before and after one epoch, so that changes between epochs do not count.
 
     Parameters
     ----------
@@ -63,12 +64,12 @@ class SharedValues:
         self._lengths: dict[str, int] = {}
 
     def widen(self) -> None:
-        """Follow all ways from the next `before_epoch` on."""
+        """Follow all kinds of reference, starting with the next `before_epoch`."""
         if self._only_names:
             self._only_names, self._digests = False, None
 
     def before_epoch(self) -> None:
-        """Take note of the values."""
+        """Record the current values."""
         if self._digests is None:
             self._digests = self._begin()
         self._before = self._checksums(self._digests)
@@ -87,7 +88,7 @@ class SharedValues:
                 name, owner, value = path.removeprefix("global "), path.rpartition(".")[0], now.get(path)
                 is_named = (owner if owner in self._classes else path) in self._certain
                 if id(value) != self._identities.get(path) or isinstance(value, _IMMUTABLE):
-                    exempt = "keep it in a dict, and pass that to tg.scratch"  # that needs an object which stays
+                    exempt = "keep it in a dict, and pass that to tg.scratch"  # which needs an object that lasts
                 else:
                     exempt = f"write tg.scratch({name})" if is_named else "pass it to tg.scratch where it is made"
                 # A long dictionary has one digest.
@@ -108,11 +109,11 @@ class SharedValues:
         return any(use.call is not None and not (use.call.function or use.labels) for use in uses)
 
     def _may_be_buffer(self, name: str, value: object) -> bool:
-        """Return whether some function may overwrite a variable before any read, and none reads it and then writes."""
+        """Return whether some function may overwrite a variable before reading it, and none reads it before writing."""
         found = False
         for code in self._code_of_epochs:
             uses = [use for use in uses_of_name(code, name) if not (use.call and use.call.function == ("len",))]
-            if any(use.is_test for use in uses):  # the assignments make it on its first use
+            if any(use.is_test for use in uses):  # then the assignments only create it on first use
                 uses = [use for use in uses if not use.is_test and use is not ASSIGNMENT]
             if uses and not uses[0].overwrites and any(use.overwrites or use.updates for use in uses):
                 return False
@@ -122,7 +123,7 @@ class SharedValues:
 
     @cached_property
     def _code_of_epochs(self) -> list[CodeType]:
-        """The functions that the tasks lead to in any way, apart from those that build them."""
+        """The functions that are reachable from the tasks in any way, except for ``init`` and ``__init__``."""
         reached = Globals(self._home, ~Way(0))
         for task in self._tasks:
             members = (vars(cls).items() for cls in type(task).__mro__ if is_of_program(cls.__module__))
@@ -147,7 +148,7 @@ class SharedValues:
             values = (value for task in self._tasks for value in attributes_of_task(task).values())
             reached.add(*map(type, self._tasks), *values)
         saved = Globals(self._home, ~_BY_NAME)
-        # The task protects by its own functions what these use.
+        # Variables that the task's own `save` and `load` functions use count as protected.
         savers = (f for replica in self._primaries for one in replica.saved for f in (one.save, one.load))
         saved.add(*{getattr(function, "__code__", None): function for function in savers}.values())
         self._variables = {
@@ -177,11 +178,11 @@ class SharedValues:
         try:
             return digests.of_all()
         finally:
-            vars(self._values).clear()  # so that a value lives no longer than without us
+            vars(self._values).clear()  # so that we do not keep the values alive
 
 
 def _content(value: object) -> object:
-    """Return what a variable stands for: the content of a cell, the generator of a method, or else its value."""
+    """Unwrap a variable: return the content of a cell, the generator of a bound method, or else the value itself."""
     if type(value) is CellType:
         value = value.cell_contents if value != CellType() else None
     if isinstance(value, BuiltinMethodType | MethodType) and type(value.__self__) in GENERATORS:

@@ -45,11 +45,11 @@ class TaskDigests:
     Parameters
     ----------
     arrays, objects
-        Its protected arrays, and its other protected objects.
+        The task's protected arrays, and its other protected objects.
     replicated
-        Its replicated objects.
+        The task's replicated objects.
     complete
-        Whether to read every element of large objects, and not a sample. Only complete digests can be compared with
+        Whether to read every element of large objects instead of a sample. Only complete digests can be compared with
         those of another copy of the task.
     version, marks_internals, skips_noise
         See `ContentReader`.
@@ -57,10 +57,10 @@ class TaskDigests:
     Attributes
     ----------
     with_disk_arrays
-        The attributes in which `of_all` has met a writable array on disk. Checksums do not show its elements.
+        The attributes in which `of_all` has found a writable array on disk. Checksums do not cover its elements.
     unreadable
-        The attributes in which the last `of_all` has met an object whose changes checksums do not show, each with the
-        class of one. Of the tasks that share a cache and such an object, only the first may list it.
+        The attributes in which the last `of_all` found an object whose changes checksums cannot detect, each with the
+        class of one such object. If several tasks share a cache and such an object, possibly only the first lists it.
     """
 
     def __init__(
@@ -77,13 +77,13 @@ class TaskDigests:
     ) -> None:
         self._version, self._marks_internals, self._skips_noise = version, marks_internals, skips_noise
         self._task, self._is_complete = task, complete
-        # The views keep their arrays alive. A further reference would hide that the task has dropped one.
+        # The views keep their arrays alive, so ids suffice. Another reference would hide that the task has dropped one.
         self._views, self._arrays = arrays, {id(array.base) for array in arrays if array.base is not None}
         self._memory = [byte_bounds(array) for array in arrays]
         self._protected: dict[int, tuple[int, object]] = {}  # keeps the objects alive, so that no id is used twice
         self._starts: list[int] = []
         self._ends: list[int] = []
-        """For each start, the highest end of the memory that starts there or below."""
+        """For each entry of `_starts`, the highest end of any protected range that starts there or below."""
         self._replicated = replicated
         self.with_disk_arrays: set[str] = set()
         self.unreadable: dict[str, type] = {}
@@ -91,7 +91,7 @@ class TaskDigests:
         self.add_protected([*objects, *(one.value for one in replicated)])
 
     def add_protected(self, objects: Iterable[object]) -> None:
-        """Leave out some objects from now on, and all that they lead to."""
+        """Exclude some objects from now on, and everything that is reachable from them."""
         roots = {str(index): value for index, value in enumerate(objects)}
         for _, value, _ in walk(roots, Rules(refuses=False), (type(self._task),)) if roots else ():
             self._protected.setdefault(id(value), (len(self._protected), value))
@@ -102,7 +102,7 @@ class TaskDigests:
         self._ends = list(accumulate((end for _, end in self._memory), max))
 
     def is_protected(self, value: object) -> bool:
-        """Return whether an object is protected, or shows memory that is."""
+        """Return whether an object is protected, or is a view of protected memory."""
         if id(value) in self._protected or id(value) in self._arrays or self._is_replicated(value):
             return True
         array = numbers_of(value) if self._memory else None
@@ -113,16 +113,16 @@ class TaskDigests:
         return below > 0 and high <= self._ends[below - 1]
 
     def _is_replicated(self, value: object) -> bool:
-        """Return whether a value is a replicated object now. An update may have replaced the first one."""
+        """Return whether a value is currently a replicated object. An update may have replaced the original one."""
         return bool(self._replicated) and any(one.has(value) for one in self._replicated)
 
     def of_attribute(self, name: str) -> Digests:
-        """Return the checksums of an attribute. They are empty if it is missing, or if it is ours, as a context is."""
+        """Return the checksums of an attribute. They are empty if it is missing, or is taskgraph's, like a context."""
         attributes = attributes_of_task(self._task)
         return self._of_value(attributes[name], Cache()) if name in attributes else {}
 
     def exempt_paths(self, name: str, *, with_protected: bool) -> list[str]:
-        """Return the paths within an attribute that lead to scratch objects, and perhaps those to protected ones."""
+        """Return the paths within an attribute that lead to scratch objects, and optionally to protected ones."""
         return [
             path
             for path, value, _ in self._parts(name)
@@ -176,7 +176,7 @@ class TaskDigests:
             yield name, self._read(value, cache)
 
     def parts_of(self, name: str, cache: Cache | None = None) -> Iterable[tuple[str, object, int]]:
-        """Return the same for one attribute, or nothing if it is missing."""
+        """Return the path, the value and the checksum of each part of one attribute, or nothing if it is missing."""
         attributes = attributes_of_task(self._task)
         return self._read(attributes[name], cache or Cache()) if name in attributes else ()
 
@@ -195,7 +195,7 @@ class TaskDigests:
     def _by_path(self, parts: Iterable[Part]) -> Digests:
         digests: Digests = {}
         for path, _, digest in parts:
-            # A cell of a closure and its content have one path. Scans leave the content out, because watching cannot
+            # A closure's cell and its content have the same path. Scans leave the content out, because watching cannot
             # tell whether the function overwrites it before reading it.
             if self._is_complete or path not in digests:
                 digests[path] = digest
@@ -220,33 +220,33 @@ class TaskDigests:
         )
 
     def _summary(self, value: Any) -> int | None:
-        """Return a checksum of a value that is not to be read as a whole, or None."""
+        """Return a stand-in checksum for a value whose content must not be read, or None for any other value."""
         if id(value) in self._protected:
-            # The position shows a scan that a name has switched between two objects. In another copy of the task it
-            # may be different, since updates can add parts to a replicated object.
+            # The position lets a scan see that a name has switched between two protected objects. It may differ in
+            # another copy of the task, since updates can add parts to a replicated object.
             return 0 if self._is_complete and self._version > 1 else self._protected[id(value)][0]
         if id(value) in SCRATCH_OBJECTS:
             return 0
         if is_output(value):
             return checksum(value.tell())
         self._meets_disk_array = self._meets_disk_array or (not self._is_complete and is_on_disk(value))
-        # A task is looked at itself, and a future could take any time.
+        # Each task is audited separately, and reading a future could block.
         return 0 if isinstance(value, Task | Future) or self.is_protected(value) else None
 
 
 def protected_objects(replica: Replica) -> Iterable[object]:
-    """Return the protected objects of a task that are no arrays."""
+    """Return the protected objects of a task, other than its arrays."""
     return replica.objects.roots if isinstance(replica.objects, ProtectedObjects) else ()
 
 
 def only_fills(before: Digests, after: Digests, *blanks: object) -> bool:
-    """Return whether each part that has changed was missing, or was one of some `blanks`."""
+    """Return whether each part that has changed was previously missing, or was one of `blanks`."""
     digests = [TaskDigests(SimpleNamespace(blank=one), (), ()).of_attribute("blank")[""] for one in blanks]
     return all(before[path] in digests for path in differing(before, after, only_common=True))
 
 
 def digests_of(replica: Replica, *, of_init: bool = False) -> TaskDigests:
-    """Return what computes the checksums of a task: for scans, or to compare two runs of its `init`."""
+    """Return the `TaskDigests` of a task, for scans or, with `of_init`, for comparing two runs of its `init`."""
     objects, replicated = protected_objects(replica), replicated_of(replica.framework)
     return TaskDigests(replica.task, replica.arrays, objects, replicated, complete=of_init, marks_internals=of_init)
 
@@ -267,7 +267,7 @@ def numbers_of(value: object) -> NDArray[Any] | None:
 
 
 def sampled_digests(task: Task) -> dict[str, Digests]:
-    """Return the checksums of each attribute as the earliest checkpoints have them."""
+    """Return the checksums of each attribute in the form that the earliest checkpoints store."""
     shortcuts, digests = Shortcuts(_sampled_summary, lasting_attributes, 10_000), {}
     for name, value in attributes_of_task(task).items():
         entries = entries_of([Slot("", value)], {}, shortcuts=shortcuts)
