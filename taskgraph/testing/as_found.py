@@ -1,4 +1,4 @@
-"""Let programs run in the user's directory, and leave its files as they were."""
+"""Run programs in the user's directory, and then restore its files to the state in which they were found."""
 
 from __future__ import annotations
 
@@ -23,15 +23,16 @@ log = logging.getLogger(__name__)
 
 @contextmanager
 def files_as_found(environ: Mapping[str, str], shared: Path | None = None) -> Iterator[dict[str, str]]:
-    """Yield an environment for programs, and then undo all that these have done to files.
+    """Yield an environment for running programs. Afterwards, undo all changes that they have made to files.
 
-    The programs load two copies of the library: one for the journal of their job, and one behind it for ours.
+    The programs preload two copies of the library that records file changes: one for their own job's journal, and one
+    behind it for ours.
 
     Parameters
     ----------
     shared
-        A directory that all hosts reach, if the programs run on several. It gets the copies of the library, and their
-        settings, which otherwise stay in the memory of this process.
+        A directory that all hosts can reach, if the programs run on several. It receives the two copies of the library,
+        and their settings, which otherwise stay in the memory of this process.
     """
     root = os.getcwd()
     try:

@@ -33,7 +33,7 @@ SETTLE_S = 15.0
 """Seconds that processes and files may take to disappear after the launcher has ended."""
 
 _SHOWN = 30
-"""Lines of standard error to show of a driver that fails. The longest messages of mpirun fit."""
+"""The number of lines of standard error that are shown for a failing driver. The longest messages of mpirun fit."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,7 +43,7 @@ class Trial:
     Attributes
     ----------
     faults
-        The faults to inject, as ``TASKGRAPH_FAULTS`` takes them.
+        The faults to inject, in the syntax of ``TASKGRAPH_FAULTS``.
     why
         What was wrong; empty if the verdict is `Comparison.RIGHT`.
     remarks
@@ -82,7 +82,7 @@ class Run:
     keepers
         The logs of the keepers.
     written
-        The files that the driver wrote: their original name, and where they are now.
+        The files that the driver wrote, as a map from their original names to where they are now.
     remarks
         What is worth knowing but not wrong, one line each.
     """
@@ -99,7 +99,7 @@ class Run:
     remarks: tuple[str, ...]
 
     def hides(self, message: str) -> bool:
-        """Return True if a rank has ended with this message, and none has printed it."""
+        """Return True if a rank ended with this message, but no rank printed it."""
         known = self.proof is not None and any(message == known for _, known in self.proof.ends.values())
         return known and " ".join(message.split()) not in " ".join(self.errors.split())
 
@@ -150,7 +150,7 @@ class Driver:
     timeout_s
         Seconds after which a run counts as hung.
     keep
-        Directory for the output and the proof of each run that is not right. None: do not keep them.
+        A directory for the output and the proof of each run that went wrong. With None, they are not kept.
     environ
         The environment of the launcher.
     outputs
@@ -228,7 +228,7 @@ class Driver:
         assert run.proof is not None
         one = reference.run
         printed = one.printed
-        if reference.proof.generations:  # after a move, lines repeat in the reference too
+        if reference.proof.generations:  # after a move, even the reference repeats lines
             printed = "\n".join(dict.fromkeys(printed.split("\n")))
         found = in_states(reference.proof, run.proof) | in_printed(printed, run.printed, self.ignore)
         for name in {**one.written, **run.written}:

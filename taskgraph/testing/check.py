@@ -1,4 +1,4 @@
-"""Find state that a checkpoint misses: run a program past one, resume it in fresh processes, and compare."""
+"""Find state that a checkpoint misses: run a program past a checkpoint, resume it in new processes, and compare."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from taskgraph.testing.results import in_files, in_lines, lines_of, written_sinc
 
 _SHOWN_BYTES = 4000
 _END_S = 25.0
-"""How long a run may take to end. Its supervisor waits for the ranks on other hosts."""
+"""How long a run may take to shut down, in seconds. Its supervisor has to wait for the ranks on other hosts."""
 _LOOK_S = 0.1
 
 
@@ -44,7 +44,7 @@ class ResumeFailed(TaskgraphError):
 
 
 class NoSuchJob(TaskgraphError):
-    """The program ends, with `status`, before it starts the job."""
+    """The program exits with `status` before it starts the job."""
 
     def __init__(self, message: str, status: int) -> None:
         super().__init__(message)
@@ -52,7 +52,7 @@ class NoSuchJob(TaskgraphError):
 
 
 class NoState(TaskgraphError):
-    """The job ends before its first snapshot. `record` is that of the run."""
+    """The job ends before its first snapshot. `record` is the record of that run."""
 
     def __init__(self, record: CheckRecord) -> None:
         hint = "" if record.unit == "epoch" else ". A loop over range is not protected"
@@ -62,7 +62,7 @@ class NoState(TaskgraphError):
 
 
 class _TooManySteps(Exception):
-    """The first run is too slow for its plan, and `steps` would fit."""
+    """The first run is too slow for its plan. `steps` is the number of steps that would fit."""
 
     def __init__(self, steps: int) -> None:
         self.steps = steps
@@ -80,20 +80,21 @@ class CheckRecord(NamedTuple):
     uses_steps, gaps
         Whether the program uses `taskgraph.steps`, and why it is not protected.
     printed, files
-        For such a program: the lines that each rank has printed after the checkpoint, and the files of the run.
+        For a `taskgraph.steps` program: the lines that each rank printed after the checkpoint, and the files of the
+        run.
     facts
-        For such a program: what its verdict depends on.
+        For a `taskgraph.steps` program: the facts that its verdict depends on.
     own_options, modules
-        As in `CheckPlan`, and the top-level modules that the program has imported.
+        The options as in `CheckPlan`, and the top-level modules that the program has imported.
     unseen, internals
-        The saved objects that cannot be read, and for each rank the last digests of what lies within objects that say
-        themselves how to save them.
+        The saved objects that cannot be read. And for each rank, the last digests of the contents of objects that
+        define how they are saved.
     early
         For a graph, the `states` before the checkpoint.
     is_complete
         Whether the job has ended within this run.
     results
-        For such a graph, the samples of what ``exit`` of each task has returned.
+        For a graph that has ended, the samples of what each task's ``exit`` returned.
     """
 
     has_checkpoint: bool
@@ -116,7 +117,7 @@ class CheckRecord(NamedTuple):
 
     @classmethod
     def of(cls, files: Sequence[Mapping[str, Any]]) -> CheckRecord:
-        """Join what several processes have written."""
+        """Combine the records that several processes have written."""
         states, early = (
             {
                 int(task): {at: {path: Sample(*one) for path, one in state.items()} for at, state in steps.items()}
@@ -142,7 +143,7 @@ class CheckRecord(NamedTuple):
         )
 
     def all_states(self) -> dict[int, dict[str, Mapping[str, Sample]]]:
-        """Return the states before and after the checkpoint. The last one of a task includes its result."""
+        """Return the states before and after the checkpoint. The last state of each task includes its result."""
         tasks = {**self.early, **self.states}
         found = {task: {**self.early.get(task, {}), **self.states.get(task, {})} for task in tasks}
         for task in found.keys() & self.results.keys():
@@ -166,17 +167,17 @@ class CheckRecord(NamedTuple):
 
 
 def _is_counter(samples: Sequence[Sample]) -> bool:
-    """Return whether a value is a number that moves by a fixed amount, as the variable of a loop or a time does."""
+    """Return whether a value is a number that changes by a fixed amount, like a loop variable or a simulated time."""
     try:
         increments = [float(new.text) - float(old.text) for old, new in itertools.pairwise(samples)]
     except ValueError:
         return False
     signs = [amount[0] for amount in {f"{increment:+.6g}" for increment in increments if increment}]
-    return len(set(signs)) == len(signs)  # that of an inner loop also jumps back
+    return len(set(signs)) == len(signs)  # one increment per sign, since an inner loop's counter also jumps back
 
 
 class Difference(NamedTuple):
-    """The first step at which a path of a task differs between two runs, and its samples. None: it is missing."""
+    """The first step at which a path of a task differs between two runs. A sample is None if the path is missing."""
 
     number: int
     where: str
@@ -187,7 +188,7 @@ class Difference(NamedTuple):
 
     @property
     def is_opaque(self) -> bool:
-        """Whether the values may be equal all the same (`Sample.is_opaque`)."""
+        """Whether the values may be equal even though their digests differ (`Sample.is_opaque`)."""
         return all(one is not None and one.is_opaque for one in (self.first, self.second))
 
 
@@ -212,9 +213,9 @@ class Placements(NamedTuple):
     Attributes
     ----------
     placed, failed
-        What differs from the single process without a failure, and what differs only after one.
+        The differences from the single process that occur without a failure, and those that occur only after one.
     error
-        How the program has failed on the ranks.
+        How the program failed on the ranks, or an empty string.
     is_compared, has_killed
         Whether the ranks were compared with the single process, and whether one was killed.
     opaque
@@ -241,13 +242,13 @@ class Findings:
     first
         The record of the run without a resume.
     lost
-        What differs after each resume in the same way.
+        The values that both resumes agree on, but that differ from the first run.
     unrepeatable
-        What differs between two resumes too.
+        The values that differ even between two resumes.
     at_once
-        What differs right after the resume. That does no harm by itself, and may be the cause of the others.
+        The values that differ right after the resume. That does no harm by itself, but may cause the other differences.
     results
-        What a resume changes of what the steps print and write.
+        How a resume changes what the steps print and write.
     reservation
         Why the program is not verified although all saved values agree.
     steps
@@ -255,7 +256,7 @@ class Findings:
     job_ends
         Whether the job ends within the steps that the check was asked for.
     placements
-        What several ranks change.
+        The outcome of the comparison on several ranks.
     """
 
     first: CheckRecord
@@ -291,17 +292,17 @@ class Check:
     Attributes
     ----------
     command
-        Starts the program.
+        The command that starts the program.
     plan
-        That of the first run. Its directory is empty.
+        The plan of the first run. Its directory must be empty.
     timeout_s, deadline
-        The time for each run, and when the whole check has to be over, by `time.monotonic`.
+        The time limit of each run, and the `time.monotonic` by which the whole check must be over.
     ignore
         Paths that may differ, or patterns of them.
     ranks
         The number of processes that the command starts.
     reset_files
-        Undoes what the runs so far have done to files. A program with restart code of its own would find them.
+        Undoes the file changes of the runs so far, which a program with its own restart code would otherwise pick up.
     """
 
     command: Sequence[str]
@@ -314,7 +315,7 @@ class Check:
     reset_files: Callable[[], object] = lambda: None
 
     def run(self) -> Findings:
-        """Run the program two to four times. If it is too short or too slow for the plan, begin again with fewer steps.
+        """Run the program two to four times. If it is too short or too slow for the plan, restart with fewer steps.
 
         Raises
         ------
@@ -357,12 +358,12 @@ class Check:
         return Findings(first, lost, unrepeatable, at_once, self._results(runs), reservation)
 
     def in_new_directory(self, steps: int = 0) -> Check:
-        """Return a check without the checkpoint and the records of this one, perhaps with another number of steps."""
+        """Return a copy of this check without its checkpoint and records, optionally with another number of steps."""
         directory = tempfile.mkdtemp(dir=self.plan.directory)
         return replace(self, plan=self.plan._replace(steps=steps or self.plan.steps, directory=directory))
 
     def _results(self, runs: Sequence[CheckRecord]) -> list[str]:
-        """Describe what a resume changes for the user, given the runs so far."""
+        """Describe how a resume changes the printed lines and the files, given the runs so far."""
         found, pairs = [], list(zip((runs[1], runs[0]), runs[2:], strict=False))
         for rank, (first, resumed) in enumerate(zip(runs[0].printed, runs[1].printed, strict=False)):
             if how := in_lines(first, resumed, [(one.printed[rank], other.printed[rank]) for one, other in pairs]):
@@ -371,7 +372,7 @@ class Check:
         return found[:1] + [f"{name}: {how}" for name, how in files if not matches(name, self.ignore)]
 
     def record(self, run: int, *, is_paced: bool = True) -> CheckRecord:
-        """Make one run of the plan, and return its record. If it `is_paced`, a slow first run is given up early."""
+        """Make one run of the plan, and return its record. With `is_paced`, a slow first run is abandoned early."""
         directory = Path(self.plan.directory)
         plan, output = self.plan._replace(run=run), directory / f"{run}.output"
         if plan.writes:
@@ -403,9 +404,9 @@ class Check:
     def execute(
         self, plan: CheckPlan, output: Path, is_done: Callable[[], bool] = bool, *, is_paced: bool = False
     ) -> int | None:
-        """Run the program until it ends or `is_done`, and end all that it has started.
+        """Run the program until it exits or `is_done` returns True, and then kill everything that it has started.
 
-        Return its status, or None if it takes too long.
+        Returns its exit status, 0 if `is_done` ended the run, or None if it timed out.
         """
         environ = {**self.environ, "TASKGRAPH_CHECK": plan.encode()}
         program = shutil.which(self.command[0], path=environ.get("PATH"))
@@ -449,13 +450,13 @@ class Check:
 
 
 def printed_by(outputs: Iterable[Path]) -> str:
-    """Return the end of a run's output as the last sentence of a message, or an empty text."""
+    """Return the end of a run's output as the last sentence of a message, or an empty string."""
     text = b"".join(path.read_bytes() for path in outputs)[-_SHOWN_BYTES:].decode(errors="replace").rstrip()
     return f". It printed:\n{text}" if text else ""
 
 
 def _other_steps(first: CheckRecord, resumed: CheckRecord) -> list[Difference]:
-    """Return a difference for each task whose loop ends elsewhere after the resume."""
+    """Return a difference for each task whose loop ends at a different step after the resume."""
     ends = {task: (list(steps)[-1], list(resumed.states.get(task, [""]))[-1]) for task, steps in first.states.items()}
     return [
         Difference(len(first.states[task]), "the end", task, "the last step", Sample(0, one), Sample(1, other))

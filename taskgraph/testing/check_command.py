@@ -1,4 +1,4 @@
-"""Check the program of a command: choose how to launch it, keep its files, and turn the findings into a verdict."""
+"""Check a program: choose how to launch it, preserve the user's files, and turn the findings into a verdict."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ class CommandCheck:
     program
         The command of each rank.
     ranks
-        The number of ranks for `taskgraph.steps`. The other kinds of program are checked in one process, and this is
-        their number of tasks unless they set one. None: one rank, and the program's own number of tasks.
+        The number of ranks for `taskgraph.steps`. Other programs are checked in one process, and this is their number
+        of tasks unless they set one. None means one rank, and the program's own number of tasks.
     options
         Further options of ``taskgraph run`` for the ranks.
     has_hosts
@@ -66,7 +66,7 @@ class CommandCheck:
     _began: float = field(default_factory=time.monotonic)
 
     def run(self) -> Findings:
-        """Run the check. Raises what `Check.run` does."""
+        """Run the check. Raises the same errors as `Check.run`."""
         needs_ranks = (self.ranks or 1) > 1 or bool(self.options)
         is_launched = "--torch" in self.options or (needs_ranks and shows_steps(self.program))
         with self._prepared(self.steps, is_launched=is_launched) as check:
@@ -125,14 +125,14 @@ class CommandCheck:
     # ---- the verdict ----
 
     def result_of(self, found: Findings) -> CheckResult:
-        """Return what is remembered of some findings."""
+        """Return the result that is stored for some findings."""
         first = found.first
-        # Where both know a fact the ranks take precedence: they have seen a file as it was when the check began.
+        # If both know a fact, the ranks take precedence, since they saw each file as it was when the check began.
         known = {**self.facts(first.facts), **_installed(_distributions_of(first.modules)), **first.facts}
         return CheckResult(_verdict_of(found), known, tuple(self.ignore), first.timers())
 
     def facts(self, earlier: Facts) -> Facts:
-        """Return the facts that are known without running the program, including the current state of earlier ones."""
+        """Return the facts that are known without running the program, and the current values of `earlier` ones."""
         words = (word.rpartition("=")[2] for word in arguments_of(self.program))
         named = [os.path.abspath(word) for word in words if word.endswith(".py")]
         source = [*map(os.path.abspath, source_of(self.program)), *named]
@@ -180,7 +180,7 @@ def _distributions_of(modules: Iterable[str]) -> set[str]:
 
 
 def _installed(distributions: Iterable[str]) -> Facts:
-    """Return the versions of some packages. Unlike a rank, this process must not import them."""
+    """Return the installed versions of some packages, without importing them."""
     found = {}
     for name in sorted(distributions):
         found[_INSTALLED + name] = ""

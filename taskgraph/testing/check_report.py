@@ -1,4 +1,4 @@
-"""Word the findings of a check for the user."""
+"""Format the findings of a check for the user."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ _SHOWN = 3
 
 
 class Differences(NamedTuple):
-    """The differences between two runs, as lines for people.
+    """The differences between two runs, as human-readable lines.
 
     Attributes
     ----------
@@ -45,7 +45,7 @@ def in_values(expected: Iterable[tuple[str, Leaf]], found: Iterable[tuple[str, L
     paths = differing(one, other, lambda first, second: encoded(first) == encoded(second))
     if not paths:
         return None
-    # The difference of a value says more than that of its type.
+    # Prefer a difference in a value to one in its type, since it tells the user more.
     path = min(paths, key=lambda path: isinstance(one.get(path, other.get(path)), ValueKind))
     if path not in other:
         return f"{path} is {_shown(one[path])} without failures, and missing with them"
@@ -70,7 +70,7 @@ def _in_leaf(path: str, expected: Leaf, found: Leaf) -> str:
 
 
 def _rounding(expected: NDArray[np.generic], found: NDArray[np.generic]) -> str:
-    """Say so if two arrays differ only within the precision of their type."""
+    """Return a remark if two arrays differ only by rounding errors, or else an empty string."""
     first, second = (excerpts_of({"": array}).get("") for array in (expected, found))
     error = first and second and rounding_error(first, second)
     return f"; its samples differ by {error:.0e} of their size, which suggests rounding" if error else ""

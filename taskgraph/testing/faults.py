@@ -27,7 +27,8 @@ def kill_at(
     ----------
     rank
         The rank to kill.
-    epoch
+    The epoch in which to kill it, in a graph program. For the phase ``recovery``, the fault fires in the first recovery
+    in this epoch or a later one.
         The epoch to kill it in, in a graph program. For phase ``recovery``: the first recovery in this epoch or a later
         one.
     phase

@@ -30,7 +30,7 @@ _DRIVER = """
 def run_function(
     function: Callable[..., Any], args: tuple[Any, ...], ranks: int, timeout_s: float, options: Mapping[str, Any]
 ) -> Any:
-    """Run a function by `taskgraph.run` in several processes. Return the result of task 0.
+    """Run a function with `taskgraph.run` in several processes. Return the result of task 0.
 
     Raises
     ------

@@ -1,9 +1,9 @@
-"""Find the processes and files that a job has left behind. Nothing is found by the name of a program.
+"""Find the processes and files that a job has left behind, without relying on program names.
 
 Every process of a job inherits the environment variable `MARKER`, whose value is unique to the job. A process that has
-dropped the variable is found by its session or its parents. Files in ``/dev/shm`` have no such marker. A file there
-counts only if it appeared after the job began, and was seen to belong to the job: a process of the job had it open or
-was its owner. What else appears there may belong to another job, which may need it although nobody has it open.
+dropped the variable is found by its session or its ancestors. Files in ``/dev/shm`` have no such marker. A file there
+counts only if it appeared after the job began, and a process of the job was seen to have it open or to own it. Any
+other file may belong to another job, which may need it even though nobody has it open.
 """
 
 from __future__ import annotations
@@ -115,7 +115,7 @@ def leftovers(
 def shared_files() -> frozenset[str]:
     """Return the names in ``/dev/shm``, and ``"."``, so that the result is never empty.
 
-    All jobs of a user share one directory there. The names in this directory are returned, not the directory itself.
+    All jobs of a user share one directory there. Its entries are returned instead of the directory itself.
     """
     names = {"."}
     for name in os.listdir(SHARED):
@@ -148,7 +148,7 @@ def abandoned(marker: str, before: frozenset[str], known: Collection[str] = ()) 
     ours = {one.pid for one in processes(marker)}
     # A job opens the directories of other jobs for a moment, to see whether they are stale.
     new = [name for name in new if _owner(name) in {None, *ours}]
-    ours.add(os.getpid())  # this process opens such files only to look into them
+    ours.add(os.getpid())  # this process opens such files only to inspect them
     others = [one for one in _everyone() if one.pid not in ours]
     used = {path for one in others for path in _open_files(one.pid)}
     commands = [one.command for one in others]
@@ -179,7 +179,7 @@ def end_all(marker: str, session: int | None = None, limit_s: float = 10.0) -> N
 
 
 def _owner(name: str) -> int | None:
-    """Return the pid of the live process that a directory of taskgraph, or the note of a starting rank, names."""
+    """Return the pid that a taskgraph directory or a starting rank's note records, if that process is alive."""
     if "/" not in name:
         return None
     path = SHARED / name

@@ -95,7 +95,7 @@ class LoopbackTransport(Pump):
         return False
 
     def finish_sends(self) -> None:
-        """Return the arrays that were put with ``copy=False``. Every send was complete when it was made."""
+        """Hand back the arrays that were put with ``copy=False``. Every send is complete as soon as it is made."""
         self._runner.give_back()
 
     def release_backlog(self) -> None:

@@ -18,7 +18,7 @@ _FOREIGN = (*LAUNCHERS_OWN, "OPAL_", "MPIEXEC_", "SLURM_", "TASKGRAPH_")
 
 @lru_cache
 def launcher() -> Launcher:
-    """Return the launcher that ``taskgraph run`` takes.
+    """Return the launcher that ``taskgraph run`` would use.
 
     Raises
     ------
@@ -63,10 +63,10 @@ def command(ranks: int, program: Sequence[str], *, ulfm: bool = False, flags: Se
 def environment(environ: Mapping[str, str], tmp: Path) -> dict[str, str]:
     """Return `environ` without the variables that an enclosing job or shell has set for MPI or taskgraph.
 
-    ``PYTHONUNBUFFERED`` is removed too. With it Python writes a line in several pieces, and the pieces of several ranks
-    mix. Open MPI gives its ranks a terminal, so a line is written in one piece as soon as it is printed. Under other
-    launchers the program has to flush. ``TASKGRAPH_PROGRESS`` is ``off``: whether a job shows its progress and where
-    its time went would depend on how fast the machine is.
+    ``PYTHONUNBUFFERED`` is removed too, because it makes Python write a line in several pieces, which then mix with
+    those of other ranks. Open MPI gives its ranks a terminal, so each line is still written as soon as it is printed.
+    Under other launchers, the program has to flush. ``TASKGRAPH_PROGRESS`` is set to ``off``, since otherwise the
+    output would depend on how fast the machine is.
 
     Parameters
     ----------

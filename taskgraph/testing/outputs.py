@@ -1,4 +1,4 @@
-"""The files that a driver writes. They are moved away after each run, so that the next run starts without them."""
+"""Collect the files that a driver writes under ``taskgraph chaos``, so that each run starts without them."""
 
 from __future__ import annotations
 
@@ -20,30 +20,32 @@ from typing import Any, Self
 from taskgraph.errors import UsageError
 
 ASIDE = ".before-chaos"
-"""Suffix for the files that existed before the first run."""
+"""The suffix with which output files that existed before the first run are renamed, until the last run is over."""
 MOST_DIRECTORIES = 10_000
-"""In further directories below the working directory, each file counts as one that was there before."""
+"""The most directories below the working directory whose contents are listed before the first run. Files in any further
+ones count as existing before, so they are never deleted."""
 
 
 class Outputs:
-    """The output files of a driver. The context manager renames existing files, and restores them at the end.
+    """The output files of a driver. The context manager moves existing ones aside, and restores them at the end.
 
-    A job with `taskgraph.steps` lists its outputs itself. These are added; one that was there before is only copied.
+    Besides the files that match `patterns`, a job with `taskgraph.steps` reports its own outputs. After each run these
+    are copied, and then deleted unless they existed before the first run.
 
     Parameters
     ----------
     patterns
-        Files, directories of files, or patterns for `glob`.
+        Files, directories, or `glob` patterns.
 
     Attributes
     ----------
     exact
-        The names of the files in which no line may repeat, since they go back with the variables.
+        The names of the files in which no line may be repeated, because they are rolled back with the job's state.
 
     Raises
     ------
     UsageError
-        One of them is the directory that the driver runs in, or contains it.
+        A pattern names the driver's working directory, or a directory that contains it.
     """
 
     def __init__(self, patterns: Sequence[str]) -> None:
@@ -79,7 +81,10 @@ class Outputs:
         self._put_back()
 
     def take(self, place: Path, proofs: Path | None = None) -> dict[str, Path]:
-        """Move the files that a run has written to `place`. Return for each name where the file is now."""
+        """Move the files that a run has written into `place`, and return the new path for each original name.
+
+        `proofs` is the directory in which the job has listed its own outputs.
+        """
         taken = {}
         for number, path in enumerate(self._files()):
             taken[str(path)] = place / str(number)
@@ -121,7 +126,10 @@ class Outputs:
 
 
 def content_of(path: Path) -> bytes:
-    """Return what is compared of a file. Of HDF5 and SQLite these are the values: the layout depends on the flushes."""
+    """Return the bytes by which a file is compared.
+
+    For HDF5 and SQLite these encode only the values, because the file's layout depends on when it was flushed.
+    """
     data = path.read_bytes()
     if data.startswith(b"SQLite format 3\0"):
         with suppress(sqlite3.Error), closing(sqlite3.connect(path)) as database:

@@ -50,7 +50,7 @@ States = dict[int, dict[str, Mapping[str, Sample]]]
 
 
 class _Launch(NamedTuple):
-    """What the ranks have recorded before the kill and after the recovery, and why they did not finish, if so."""
+    """What the ranks recorded before the kill and after the recovery. `error` says why they did not finish."""
 
     before: States
     after: States
@@ -75,7 +75,7 @@ def compare_placements(check: Check, first: CheckRecord, sources: Iterable[str])
 
 
 def _asks_for_rank(check: Check, first: CheckRecord, sources: Iterable[str]) -> bool:
-    """Return whether the program reads its rank in one more launch. Tracing would slow down those that are compared."""
+    """Launch the program once more to see whether it reads its rank. Tracing would slow down the other launches."""
     paths = [os.path.realpath(one) for one in sources if re.search(b"(?i)rank|procid|localid", Path(one).read_bytes())]
     if not paths:
         return False
@@ -90,7 +90,7 @@ def _asks_for_rank(check: Check, first: CheckRecord, sources: Iterable[str]) -> 
 
 @dataclass(frozen=True, slots=True)
 class _Comparison:
-    """Compares ranks with `single`, a run of `check`. With `resumes`, they begin at the checkpoint of that run."""
+    """Compares several ranks with `single`, a run of `check`. With `resumes`, they start from its checkpoint."""
 
     check: Check
     single: CheckRecord
@@ -101,7 +101,7 @@ class _Comparison:
             launch = self.launch(kills=True)
             if launch.error and not launch.before and (why := self._why_no_ranks()):
                 return Placements(unchecked=f"several ranks and a failure, since MPI cannot start a job here:\n{why}")
-            # After the kill, all tasks exit in one process.
+            # After the kill, all tasks exit in one process, so comparing their results needs a launch without a kill.
             calm = self.launch(kills=False) if self.single.results and not launch.error else None
         except OutOfTime:
             return Placements(unchecked="several ranks and a failure, for lack of time")
@@ -162,7 +162,7 @@ class _Comparison:
         return _Launch(before, after, (directory / KILLED).exists(), error)
 
     def _why_no_ranks(self) -> str:
-        """Return the output of a launch that fails even for an empty job, or an empty text if that job runs."""
+        """Launch an empty job. Return the launcher's output if even that fails, or else an empty string."""
         check = replace(self.check.in_new_directory(), command=[*_LAUNCH, "--", sys.executable, "-c", _EMPTY_JOB])
         plan, directory = check.plan._replace(run=1, job=1, ranks=(-1, 1)), Path(check.plan.directory)
         check.execute(plan, directory / "output", (directory / DONE).exists)
@@ -172,7 +172,7 @@ class _Comparison:
 
 
 def _from_checkpoint(check: Check, single: CheckRecord, drawn: Sequence[Difference]) -> Placements:
-    """Compare from the checkpoint of a run on, because even two single processes differ in the `drawn` values."""
+    """Compare only from a run's checkpoint on, because even two single processes differ in the `drawn` values."""
     why = f"since the values of {listed(outermost(one.path for one in drawn))} differ in each run"
     if not single.has_checkpoint:
         return Placements(unchecked=f"several ranks and a failure, {why}")
@@ -185,13 +185,14 @@ def _read(files: Iterable[Path], end: str | None) -> tuple[States, States]:
     before: States = {}
     after: States = {}
     for file in files:
-        *lines, _ = file.read_text(encoding="utf-8").split("\n")  # the end of the launch may have cut the last one
+        # The last line may have been cut off by the end of the launch.
+        *lines, _ = file.read_text(encoding="utf-8").split("\n")
         for line in lines:
             is_after, task, where, samples = json.loads(line)
             if where := end if where == END else where:
                 states = (after if is_after else before).setdefault(task, {})
                 states[where] = {**states.get(where, {}), **{path: Sample(*one) for path, one in samples.items()}}
-    for states in after.values():  # as after a resume, what differs only right after the restore does no harm
+    for states in after.values():  # as after a resume, a difference only right after the restore does no harm
         if len(states) > 1:
             del states[min(states, key=_epoch_of)]
     return before, after

@@ -1,6 +1,7 @@
 """Read the proof that a run has left, and compare it with the proof of a run without failures.
 
-The ranks write a proof if ``TASKGRAPH_PROOF`` is set: their faults, recoveries, final states and exit status.
+A *proof* is the record that the ranks write if ``TASKGRAPH_PROOF`` is set. It has their faults, recoveries, final
+states and exit statuses.
 """
 
 from __future__ import annotations
@@ -75,17 +76,17 @@ class Proof:
     ends
         The status and the message that each rank ended with.
     hits
-        The faults that hit, each with the point where it did. Those of earlier jobs are included.
+        The faults that fired, each with the point at which it did. Those of earlier jobs are included.
     generations
-        For each generation, how many milliseconds its recovery kept a rank out of its epochs: the longest of all ranks.
+        For each generation, the longest time for which its recovery kept any rank from computing, in milliseconds.
     epochs
-        Number of epochs of the longest job; in a loop program, of the steps of all loops.
+        The number of epochs of the longest job. In a loop program, the number of steps of all loops.
     has_steps
         Whether the program is a loop program.
     has_main_rank
-        Whether the program goes on after its job, on one rank with the results.
+        Whether the program continues after its job, on one rank that has the results.
     result_died_with
-        The rank that died with the result of a loop program when all tasks had ended.
+        The rank that held the result of a loop program, if it died after all tasks had ended.
     """
 
     hosts: tuple[str, ...]
@@ -167,7 +168,7 @@ _EVENTS = ("start", "generation", "state", "fault", "end")
 
 
 def judge_end(reference: Proof, proof: Proof | None) -> tuple[Comparison, str]:
-    """Compare how a run with failures ended with how one without did. Return the verdict and what is wrong."""
+    """Compare the end of a run with failures with that of the reference. Return the verdict and the reason."""
     if proof is None:
         return Comparison.WRONG, "the job did not start"
     if not proof.ends:

@@ -1,6 +1,6 @@
-"""Compare what the user gets from two runs of a check: what the steps print, and the files that they write.
+"""Compare the visible results of a check's runs: what the steps print, and the files that they write.
 
-What two undisturbed runs do not agree on, such as a measured time, is left out.
+Anything that differs even between two undisturbed runs, such as a measured time, is ignored.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ MOST_FILES, MOST_BYTES = 20_000, 64 << 20
 _NUMBER = re.compile(r"0x[0-9a-f]+|[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?|\bnan\b|\binf\b")
 _TIME = re.compile(r"\d+:\d\d(:\d\d)?([.,]\d+)?|[\d.]+(e-?\d+)? ?([mµun]?s|sec(ond)?s?|min|\w+/s|s/\w+)\b")
 _NO_RESULT = re.compile(r"^(.*Warning: .*(\n  .*)?|.*\d%\|.*)$", re.MULTILINE)
-"""Warnings that each process gives once, with their source, and progress bars."""
+"""Matches progress bars, and Python's warnings with their source lines, which each process prints once."""
 
 Column = tuple[str, int]
-"""A line without its numbers, and which of these numbers is meant."""
+"""The shape of a line, which is its text without its numbers, and the index of one of these numbers."""
 
 
 def lines_of(text: str) -> list[str]:
-    """Return the lines that may be results, without their times."""
+    """Return the lines that may be results, with times and rates masked."""
     lines = (line.rpartition("\r")[2] for line in _NO_RESULT.sub("", of_program(text)).split("\n"))
     return [_TIME.sub("<time>", line).strip() for line in lines if line.strip()]
 
@@ -43,7 +43,10 @@ def _by_shape(lines: Iterable[str]) -> dict[str, list[str]]:
 
 
 def apart(one: Sequence[str], other: Sequence[str]) -> dict[Column, tuple[str, str]]:
-    """Return where two lists of lines differ, each time with the first two lines. Column -1: their number does."""
+    """Return the columns in which two lists of lines differ, each with the first pair of lines that shows it.
+
+    The index -1 means that the lists have different numbers of lines with that shape.
+    """
     found: dict[Column, tuple[str, str]] = {}
     ours, theirs = _by_shape(one), _by_shape(other)
     for shape in ours:
@@ -72,7 +75,7 @@ def in_lines(
 
 
 def written_since(directory: Path, time_ns: int) -> dict[str, bytes]:
-    """Return the content of the files below a directory that have changed since some time, by their relative names."""
+    """Return the contents of the files below a directory that changed at or after `time_ns`, by relative path."""
     found = {}
     for path in itertools.islice(_files_in(directory), MOST_FILES):
         status = path.stat()
@@ -93,7 +96,7 @@ def in_files(runs: Sequence[Mapping[str, bytes]]) -> Iterator[tuple[str, str]]:
     Parameters
     ----------
     runs
-        The files of the first run and of a resume; then perhaps of another resume, and of another undisturbed run.
+        The files of the first run and of a resume, optionally followed by another resume and another undisturbed run.
     """
     first, resumed, *more = runs
     pairs = list(zip((resumed, first), more, strict=False))

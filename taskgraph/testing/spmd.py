@@ -1,8 +1,8 @@
 """Run real MPI jobs from a test, and leave nothing behind.
 
 A job gets an environment without the variables of other jobs, its own session and temporary directory, and a marker
-that all its processes inherit (`taskgraph.testing.leftovers`). All its processes and files are removed afterwards,
-however it ends. It is an error if the job did not do so itself.
+that all its processes inherit (`taskgraph.testing.leftovers`). However the job ends, all its processes and files are
+removed afterwards. It is an error if the job has not cleaned up after itself.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class LeftBehind(TaskgraphError):
 
 
 class RunningJob:
-    """A job that runs under ``mpirun``. The context manager ends what is left of it.
+    """A job that runs under ``mpirun``. The context manager kills and removes whatever is left of it.
 
     Attributes
     ----------
@@ -267,7 +267,7 @@ def start(
     flags
         More flags for ``mpirun``.
     cwd
-        Directory to run in. None: the current directory.
+        The directory to run in. The default is the current directory.
     """
     home = Path(tempfile.mkdtemp(prefix="spmd-"))
     try:
@@ -309,7 +309,7 @@ def run(
 
 
 def _quoted(stdout: str, stderr: str) -> str:
-    """Return the last part of both streams, because a hung job may have printed very much."""
+    """Return only the last part of both streams, because a hung job may have printed a lot."""
     return f"--- stdout\n{stdout[-_SHOWN:]}\n--- stderr\n{stderr[-_SHOWN:]}"
 
 
