@@ -29,6 +29,7 @@ SCONTROL = """\
 #!/bin/sh
 cd {directory}
 case "$*" in
+    "requeue Incomplete "*) grep -q RUNNING state && echo "$3" >> requeued; true;;
     requeue*) echo "$2" >> requeued;;
     *hostnames*) echo {host};;
     *"show node"*) echo NodeName={host} NodeAddr=127.0.0.1;;

@@ -319,15 +319,17 @@ def _idempotent(words: Sequence[str], config: Config | None) -> IdempotentComman
 
 def _requeue(job: str, broken_hosts: Sequence[str]) -> None:
     # Slurm is asked only now: the job may have been cancelled while it wrote its checkpoint.
+    cancelled = f"job {job} was cancelled, so it was not requeued: submit it again to resume"
     match slurm.fate(os.environ):
         case slurm.BatchFate.CANCELLED:
-            say(f"job {job} was cancelled, so it was not requeued: submit it again to resume")
+            say(cancelled)
         case slurm.BatchFate.QUEUED:
             say(f"Slurm has already requeued job {job}: it will resume unless it is cancelled")
             slurm.exclude(job, os.environ, broken_hosts)
         case slurm.BatchFate.TO_BE_QUEUED:
             say(f"requeuing Slurm job {job} to run the same command again")
-            slurm.requeue(job, os.environ, broken_hosts)
+            if not slurm.requeue(job, os.environ, broken_hosts):
+                say(cancelled)
 
 
 def _described(launch: Launch) -> Iterator[str]:

@@ -289,7 +289,7 @@ def test_slurm_is_asked_about_one_task_of_an_array_and_queues_only_that_again(tm
     assert slurm.allocation(environ).job == job
     assert slurm.requeue_deserted(environ)
     asked = {line for line in (tmp_path / "asked").read_text().splitlines() if "hostnames" not in line}
-    assert asked == {f"-o show job {job}", f"requeue {job}"}
+    assert asked == {f"-o show job {job}", f"requeue Incomplete {job}"}
 
 
 @pytest.mark.parametrize(

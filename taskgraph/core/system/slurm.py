@@ -380,7 +380,8 @@ def seconds_left(environ: Mapping[str, str], known_s: float = math.inf) -> float
 def requeue_deserted(environ: Mapping[str, str]) -> bool:
     """Requeue the batch job if it is deserted, and return True if this was done.
 
-    It is not done if the user did not submit the job with ``--requeue``, or if another process has already done it.
+    It is not done if the user did not submit the job with ``--requeue`` or has cancelled it, or if another process has
+    already done it.
 
     Raises
     ------
@@ -389,8 +390,7 @@ def requeue_deserted(environ: Mapping[str, str]) -> bool:
     """
     if batch_state(environ) is not BatchState.DESERTED or _fields(environ).get("Requeue") != "1":
         return False
-    requeue(job_id(environ), environ)
-    return True
+    return requeue(job_id(environ), environ)
 
 
 def _fields(environ: Mapping[str, str]) -> dict[str, str]:
@@ -413,8 +413,10 @@ def parse_job(line: str) -> dict[str, str]:
     return dict(word.partition("=")[::2] for word in reversed(words))
 
 
-def requeue(job: str, environ: Mapping[str, str], without: Sequence[str] = ()) -> None:
+def requeue(job: str, environ: Mapping[str, str], without: Sequence[str] = ()) -> bool:
     """Let Slurm stop this job and queue it again, for other hosts than those in `without`.
+
+    Return False if the job has been cancelled, in which case it is left alone.
 
     Raises
     ------
@@ -422,8 +424,23 @@ def requeue(job: str, environ: Mapping[str, str], without: Sequence[str] = ()) -
         Slurm refuses, or does not answer.
     """
     with blocked(signal.SIGTERM):  # only a job that waits can be changed, and Slurm ends this script meanwhile
-        _ask(["scontrol", "requeue", job], environ)
+        # A plain requeue would undo a recent `scancel`. With "Incomplete", Slurm silently skips a job that is ending,
+        # so we have to ask what has happened. It also skips one that is ending at its time limit.
+        _ask(["scontrol", "requeue", "Incomplete", job], environ)
+        fields = _fields({**environ, "SLURM_TIME_FORMAT": "%s"})
+        found = shown_fate(fields, str(restarts(environ)))
+        if found is BatchFate.CANCELLED:
+            return False
+        if found is BatchFate.TO_BE_QUEUED and fields["JobState"] not in _LIVES:
+            requeue_ended(job, environ)
         exclude(job, environ, without)
+    return True
+
+
+def requeue_ended(job: str, environ: Mapping[str, str]) -> None:
+    """Queue a job again whatever has ended it, even ``scancel``. Raises UsageError if Slurm refuses or is silent."""
+    with blocked(signal.SIGTERM):
+        _ask(["scontrol", "requeue", job], environ)
 
 
 def exclude(job: str, environ: Mapping[str, str], hosts: Sequence[str]) -> None:

@@ -5,6 +5,7 @@ import os
 
 import pytest
 
+from taskgraph.core.rank.sweeper.missing_result import MissingResult
 from taskgraph.core.rank.sweeper.step import SweeperSpec, run_step
 from taskgraph.core.system import slurm
 from taskgraph.core.system.mpi_version import Mpi
@@ -62,3 +63,41 @@ def test_the_ranks_are_connected_though_an_interactive_step_has_turned_that_off(
     (tmp_path / "scontrol").write_text(f"#!/bin/sh\necho 'MpiDefault = {default}'\n")
     (tmp_path / "scontrol").chmod(0o755)
     assert slurm.mpi_option(Mpi("MPICH", "4.2"), {"PATH": str(tmp_path), "SLURM_MPI_TYPE": "none"}) == [option]
+
+
+def test_the_deputy_is_on_the_second_host_however_slurm_numbers_the_sweepers():
+    spec = SweeperSpec(launch_id="launch", hosts=("n1", "n2", "n3"), starter=Process.current())
+    sweepers = [
+        MissingResult(spec, {"ENVIRONMENT": "BATCH", "SLURMD_NODENAME": host, "SLURM_PROCID": task})
+        for host, task in zip(spec.hosts, "120", strict=True)
+    ]
+    assert [(one.is_leader, one.is_deputy) for one in sweepers] == [(True, False), (True, True), (False, False)]
+
+
+REQUEUING = """#!/bin/sh
+cd "$(dirname "$0")"
+requeue() { echo JobState=COMPLETING Reason=BeginTime Restarts=1 > state; echo "$1" >> requeued; }
+case "$*" in
+    "requeue Incomplete "*) if grep -q RUNNING state; then requeue "$3"; fi;;
+    requeue*) requeue "$2";;
+    *) cat state;;
+esac
+"""
+
+
+@pytest.mark.parametrize(
+    ("state", "is_queued", "requeued"),
+    [
+        pytest.param("RUNNING Reason=None Restarts=0", True, ["42"], id="running"),
+        pytest.param("COMPLETING Reason=None Restarts=0", False, [], id="cancelled"),
+        pytest.param("COMPLETING Reason=TimeLimit Restarts=0", True, ["42"], id="at its time limit"),
+        pytest.param("COMPLETING Reason=BeginTime Restarts=1", True, [], id="requeued by Slurm"),
+    ],
+)
+def test_a_requeue_does_not_undo_a_scancel_that_has_come_just_before_it(tmp_path, state, is_queued, requeued):
+    (tmp_path / "scontrol").write_text(REQUEUING)
+    (tmp_path / "scontrol").chmod(0o755)
+    (tmp_path / "state").write_text(f"JobState={state}\n")
+    (tmp_path / "requeued").touch()
+    assert slurm.requeue("42", JOB | {"PATH": f"{tmp_path}:{os.defpath}"}) is is_queued
+    assert (tmp_path / "requeued").read_text().split() == requeued

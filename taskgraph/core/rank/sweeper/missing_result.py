@@ -78,7 +78,9 @@ class MissingResult:
 
     def __init__(self, spec: SweeperSpec, environ: Mapping[str, str]) -> None:
         self._spec, self._environ = spec, environ
-        self._position = int(environ.get("SLURM_PROCID", "0"))
+        # Slurm 26.05 may number the tasks by the network's topology, but still runs the script on the first host.
+        host = environ.get("SLURMD_NODENAME", "")
+        self._position = spec.hosts.index(host) if host in spec.hosts else int(environ.get("SLURM_PROCID", "0"))
         self._outputs: list[_Output] = []
         self._is_batch_job = bool(spec.script_output) or environ.get("ENVIRONMENT") == "BATCH"
         self._lost: Future[list[str]] | None = None
@@ -168,7 +170,7 @@ class MissingResult:
             was_cut_off=was_cut_off,
         )
         if (why_not := requeue.why_not_requeue(job)) is None:
-            slurm.requeue(number, self._environ)
+            slurm.requeue_ended(number, self._environ)
             for url in {one.url for one in (self._spec.series, rescue) if one is not None}:
                 note_requeue(url, loss)
         if why_not is None or state.is_queued:
