@@ -64,8 +64,8 @@ def run_job(start: RankStart) -> int:
     # The background threads keep running until `_leave` has returned, because choosing the main rank relies on the
     # sidecar's knowledge of deaths and leases.
     background = BackgroundThreads(start, shared, gate, checkpointing)
-    if checkpointing is not None and start.site.attempt is not None:
-        checkpointing.amend_stops(partial(_unless_torn_down, background))
+    if checkpointing is not None:
+        checkpointing.amend_stops(partial(_unless_torn_down, background, start.site.attempt is not None))
     with background, closing(start.board):
         worker, control = _worker(start, background, shared, files, gate)
         gate.plan = worker.plan
@@ -82,14 +82,15 @@ def run_job(start: RankStart) -> int:
         return _leave(start, ending, worker, background)
 
 
-def _unless_torn_down(background: BackgroundThreads, ending: Ending, boundary: Epoch) -> Ending:
-    """Have the supervisor relaunch a job that its own launcher has stopped.
+def _unless_torn_down(background: BackgroundThreads, is_supervised: bool, ending: Ending, boundary: Epoch) -> Ending:
+    """Turn a stop into a failure if the job's own launcher has caused it. A supervisor then relaunches the job.
 
-    A launcher that does not tolerate a death sends SIGTERM to the other ranks about a second later. By then they may
-    have recovered, and take that signal for a request to stop. If the user has asked for a stop too, the supervisor has
+    A launcher that does not tolerate a death sends SIGTERM to the other ranks. Slurm 26.05 does so after ``MPI_Abort``
+    too, and lets them run for ``KillWait``. They may recover, and take that signal for a request to stop, after which
+    a batch script would requeue a failing program forever. If the user has asked for a stop too, a supervisor has
     received that signal itself.
     """
-    if not background.has_lost or waiter.outlives_ranks():
+    if not background.has_lost or waiter.outlives_ranks() or not (is_supervised or "SIGTERM" in ending.message):
         return ending
     return replace(ending, status=1, message="the launcher has ended the other ranks after a death", lost=True)
 

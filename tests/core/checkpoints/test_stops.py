@@ -209,3 +209,35 @@ def test_ctrl_c_is_raised_in_each_task_and_the_job_can_resume(tmp_path, how, sta
     assert 0 < step_named(done) <= 30
     with started("python", tmp_path / "saved", "", program=program) as job:
         assert "goes on from checkpoint" in job.finish(LIMIT_S).stderr
+
+
+ABORTED = """
+    import os, signal, sys, time
+    from mpi4py import MPI
+    import taskgraph as tg
+    from taskgraph.core.system.waiter import fork
+
+    fork.outlives_ranks = lambda: False  # as under srun
+    pids = MPI.COMM_WORLD.allgather(os.getpid())
+
+    class Waits(tg.Task):
+        def set_epoch(self, ctx, epoch):
+            ctx.compose(self.step)
+
+        def step(self, ins, outs):
+            time.sleep(0.05)
+            if self.ctx.epoch == 5 and os.getpid() == pids[1]:
+                os.kill(pids[0], signal.SIGTERM)
+                os.kill(pids[1], signal.SIGKILL)
+
+    job = tg.Job("aborted", num_tasks=2, epochs=10_000, checkpoint=sys.argv[1], protect_every=1)
+    job.set_task_builder(lambda task_id: Waits())
+    print("status", job.start(), flush=True)
+"""
+
+
+@pytest.mark.soak
+def test_the_sigterm_that_follows_an_abort_under_slurm_26_05_is_no_request_to_stop(mpirun, tmp_path):
+    """Slurm sends SIGTERM to the other ranks as the aborting one exits, and SIGKILL only after ``KillWait``."""
+    done = mpirun.start(ABORTED, ranks=2, args=[tmp_path], ulfm=True).finish(LIMIT_S)
+    assert "status 1" in done.stdout and "the launcher has ended the other ranks after a death" in done.stderr, done
