@@ -82,6 +82,18 @@ except MpiMismatch as error:
     assert done.stdout == f"{name} {version} True True\n", done.stderr
 
 
+def test_the_standard_abi_is_refused_although_its_library_has_the_right_name_and_version():
+    done = run_python("""
+import mpi4py
+mpi4py.rc.initialize = False
+from mpi4py import MPI
+from taskgraph.core.system import mpi_version
+MPI.Get_abi_version = lambda: (1, 0)
+mpi_version.check()
+""")
+    assert "UsageError: mpi4py has loaded" in done.stderr and "with the standard ABI of MPI 5" in done.stderr
+
+
 def test_without_a_record_the_error_says_how_to_compile(tmp_path):
     with pytest.raises(UsageError, match=r"taskgraph is not compiled.*pip install"):
         mpi_version.built_with(tmp_path / "built_with.json")

@@ -154,16 +154,28 @@ def check(record: Path = RECORD) -> None:
     MpiMismatch
         The extension was compiled for a different MPI than the one that mpi4py has loaded.
     UsageError
-        The modules are not compiled, or there is no MPI library.
+        The modules are not compiled, there is no MPI library, or it has the standard ABI.
     """
     built = _read(record)
     found = loaded()
+    if _has_standard_abi():
+        raise UsageError(
+            f"mpi4py has loaded {found} with the standard ABI of MPI 5 (libmpi_abi), which taskgraph does not support; "
+            "unset MPI4PY_MPIABI and MPI4PY_LIBMPI, or build mpi4py with the ordinary mpicc of that MPI"
+        )
     if not isinstance(built, Mpi):
         _choose(built, found, record.parent)
     elif not built.fits(found):
         raise MpiMismatch(str(built), str(found))
     # The modules may name no library, since each vendor has another name for it. They take the symbols of mpi4py's.
     ctypes.CDLL(sys.modules["mpi4py.MPI"].__file__, os.RTLD_NOLOAD | os.RTLD_GLOBAL)
+
+
+def _has_standard_abi() -> bool:
+    """Return whether mpi4py uses ``libmpi_abi``. It has the name and version of its vendor, but other handles."""
+    from mpi4py import MPI
+
+    return hasattr(MPI, "Get_abi_version") and MPI.Get_abi_version()[0] > 0  # mpi4py has that function from 4.1 on
 
 
 def _choose(abis: list[str], found: Mpi, folder: Path) -> None:
