@@ -48,7 +48,7 @@ def open_heartbeat(
     Parameters
     ----------
     run, attempt, alone
-        As in `card_of`.
+        As in `first_heartbeat`.
 
     Raises
     ------

@@ -67,8 +67,8 @@ class _Temporary:
         Identifies the temporary across launches: the line of setup code that created it, and the number of temporaries
         that this line had created before. None if a step created it.
     is_direct
-        Whether the program itself called `tempfile`. A library's temporary is saved only if its name occurs in the
-        saved state.
+        Whether the program itself called `tempfile`. A library's temporary is saved only if the steps have changed it,
+        and if its name occurs in the saved state or it was restored from an earlier launch.
     earlier
         Its paths in earlier launches.
     first

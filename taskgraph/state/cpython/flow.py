@@ -437,16 +437,10 @@ def variables_of_loops(code: CodeType, offset: int) -> tuple[str, ...]:
         if one.opname == "FOR_ITER" and one.offset < offset < one.argval:
             for target in instructions[at + 1 :]:
                 if target.opname.startswith("STORE_"):
-                    names += _stored_by(target)
+                    names.append(target.argval)
                 elif not target.opname.startswith(("UNPACK_", "EXTENDED_ARG")):
                     break
     return tuple(names)
-
-
-def _stored_by(store: dis.Instruction) -> tuple[str, ...]:
-    """Return the variables that a store instruction assigns. Since Python 3.13, one instruction may name two."""
-    variables = store.argval if isinstance(store.argval, tuple) else (store.argval,)
-    return variables[: store.opname.count("STORE_")]
 
 
 @lru_cache(256)
@@ -464,7 +458,7 @@ def targets_of_loop(code: CodeType, head: int) -> tuple[str, ...]:
         if one.opname == "UNPACK_SEQUENCE":
             wanted += one.argval - 1
         elif one.opname.startswith("STORE_"):
-            names += _stored_by(one)
+            names.append(one.argval)
         else:
             return ()
         if len(names) >= wanted:

@@ -197,7 +197,10 @@ def _question(what: str, answers: Recording, frame: types.FrameType) -> str:
 
 
 def has_repeated_time() -> bool:
-    """Return whether this thread's task has read a recorded clock, which on a restart shows the first run's time."""
+    """Return whether this thread's task has called `time.time`, `datetime.now` or `utcnow` outside its loops.
+
+    On a restart, these return the first run's time.
+    """
     answers = _of_threads.get(threading.get_ident())
     return answers is not None and answers.has_asked(("time in ", "now in ", "utcnow in "))
 
