@@ -23,6 +23,7 @@ from typing import NamedTuple
 
 import xxhash
 
+from taskgraph.core.system.file_clock import latest
 from taskgraph.core.system.invocation import temporary_directories, without_scratch
 from taskgraph.core.system.origin import source_files
 from taskgraph.core.system.processes import Process
@@ -79,7 +80,7 @@ class ImportWatch:
     def _digest(self, name: str, file: str, imported_after: float) -> str:
         with suppress(OSError):
             content = Path(file).read_bytes()
-            if os.stat(file).st_mtime <= imported_after:
+            if latest(os.stat(file).st_mtime_ns) / 1e9 <= imported_after:
                 return _digest_of(content, None if name in self._before_call else self._environ)
         return UNKNOWN
 

@@ -176,6 +176,7 @@ static off_t older_size(const File *earlier, const char *path, const struct stat
     bool is_same = earlier->inode == status->st_ino && earlier->device == status->st_dev;
     if (is_same && earlier->older_size && status->st_size >= earlier->older_size) return earlier->older_size;
     int64_t changed = status->st_ctim.tv_sec * 1000000000LL + status->st_ctim.tv_nsec;
+    if (!status->st_ctim.tv_nsec) changed += 1000000000LL; /* the file system may round down to whole seconds */
     return changed + TICK_NS + lag_ns(path, status->st_dev) < settings->born_ns ? status->st_size : 0;
 }
 

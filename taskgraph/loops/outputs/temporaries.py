@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from taskgraph.core.protocol.paths import listed
+from taskgraph.core.system.file_clock import wait_until_distinct
 from taskgraph.core.system.origin import frame_of_program
 from taskgraph.loops.outputs import reasons
 from taskgraph.loops.outputs.file_tree import FileTree, Listing, remove, scan
@@ -131,6 +132,7 @@ class Temporaries:
         for path, one in list(self._made.items()):
             if one.origin is not None and one.first == {}:
                 one.first = scan(path, self._made)
+                wait_until_distinct(stamp for _, size, stamp in (one.first or {}).values() if size)
 
     def take(self, is_in_state: Callable[[str], bool], mapped: Collection[str]) -> tuple[tuple[Any, ...], ...]:
         """Return the temporaries for a snapshot, each a `SavedTemporary` as a plain tuple.

@@ -12,6 +12,7 @@ import struct
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
+from taskgraph.core.system.file_clock import latest
 from taskgraph.loops.outputs.locks import opened
 
 MOST_ENTRIES = 20_000
@@ -33,10 +34,8 @@ def changed_since(root: str, time_ns: int, follows: Callable[[str], bool]) -> li
                     continue
                 if entry.is_dir(follow_symlinks=False):
                     directories.append(entry.path)
-                elif (
-                    entry.is_file(follow_symlinks=False) and entry.stat().st_size and entry.stat().st_mtime_ns > time_ns
-                ):
-                    found.append(entry.path)
+                elif entry.is_file(follow_symlinks=False) and entry.stat().st_size:
+                    found += [entry.path] if latest(entry.stat().st_mtime_ns) > time_ns else []
     return found
 
 

@@ -18,6 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from taskgraph.core.system.file_clock import wait_until_distinct
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.system.origin import frame_of_program, own_work
 from taskgraph.loops.outputs import reasons
@@ -89,9 +90,10 @@ class WrittenFiles:
                     self.emptied.update([path] if str(getattr(stream, "mode", ""))[:1] in ("w", "x") else [])
                     mark_as_scratch(stream)
         self.flush()
-        for path in paths.keys() - _standard_streams():
-            if (status := _status(path)) is not None:
-                self._first.setdefault(path, status)
+        added = paths.keys() - _standard_streams() - self._first.keys()
+        found = {path: status for path in added if (status := _status(path)) is not None}
+        wait_until_distinct(stamp for size, stamp in found.values() if size)  # a step may write as many bytes again
+        self._first |= found
         self._opened.clear()
         self._has_looked = True
 

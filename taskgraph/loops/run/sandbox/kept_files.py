@@ -27,6 +27,7 @@ from typing import Any
 
 from numpy.lib._datasource import _FileOpeners  # type: ignore[attr-defined]
 
+from taskgraph.core.system.file_clock import wait_until_later
 from taskgraph.core.system.memory_file import memory_file
 from taskgraph.core.system.origin import ORIGINALS, imported
 from taskgraph.loops.run.hints import hints
@@ -43,9 +44,6 @@ _OPEN_DESCRIPTOR, _TRUNCATE, _SYMLINK, _LINK = os.open, os.truncate, os.symlink,
 _REMOVE, _RENAME, _REPLACE = os.remove, os.rename, os.replace
 
 _CONNECT = sqlite3.connect
-
-_CLOCK_OF_FILES = 5
-"""Linux's CLOCK_REALTIME_COARSE, which stamps files and lags by up to 4 ms. The `time` module has no name for it."""
 
 _since: dict[int, int] = {}
 """For each thread whose files are kept, when that began, in nanoseconds. Files created later are not kept."""
@@ -100,9 +98,7 @@ def is_kept(path: Any) -> bool:
     since = _kept_since()
     if since is None or not isinstance(path, str | bytes | os.PathLike):
         return False
-    # Wait for the lagging file clock to pass `since`. Otherwise a file created now would seem to be older.
-    while time.clock_gettime_ns(_CLOCK_OF_FILES) <= since:
-        time.sleep(0.0002)
+    wait_until_later(since, os.fsencode(path))  # or a file that is created now would seem to be older
     try:
         return made_at(os.fsencode(path)) <= since
     except OSError:

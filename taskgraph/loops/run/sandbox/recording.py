@@ -29,11 +29,12 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
+from taskgraph.core.system.file_clock import is_ambiguous
 from taskgraph.core.system.memory_file import memory_file
 from taskgraph.core.system.origin import frame_of_program, own_work
 from taskgraph.ids import TaskId
 from taskgraph.loops.run.sandbox.file_times import made_at
-from taskgraph.loops.run.sandbox.undone_files import is_hidden, is_hiding, make_again, place_of
+from taskgraph.loops.run.sandbox.undone_files import is_hidden, is_hiding, look_for, make_again, place_of
 from taskgraph.state import file_events, patches
 from taskgraph.state.patches import When
 
@@ -56,7 +57,10 @@ _NAMES = tempfile._get_candidate_names  # type: ignore[attr-defined]
 
 
 class Content(NamedTuple):
-    """A file's modification time in nanoseconds, and its bytes, or None if it is too large or not a regular file."""
+    """A file's modification time in nanoseconds, and its bytes, or None if it is too large or not a regular file.
+
+    The time is -1 if a later change might not have altered it.
+    """
 
     time: int
     data: bytes | None
@@ -229,8 +233,9 @@ def _content_of(path: str) -> Content:
     status = _STAT(path)
     if not stat.S_ISREG(status.st_mode) or status.st_size > MOST_BYTES:
         return Content(status.st_mtime_ns, None)
+    stamp = -1 if is_ambiguous(status.st_mtime_ns) else status.st_mtime_ns
     with io.FileIO(path) as file:
-        return Content(status.st_mtime_ns, file.readall())
+        return Content(stamp, file.readall())
 
 
 def earlier_content(path: Any) -> bytes | None:
@@ -271,6 +276,8 @@ def _looks(look: Callable[..., Any]) -> Callable[..., Any]:
                 return _status_of(data)
         elif is_hidden(path) and frame_of_program():
             raise _missing(path)
+        else:
+            look_for(path)
         return look(path, **keywords)
 
     return looks

@@ -6,6 +6,10 @@
 - An older file that undone steps modified cannot be restored. If a step reads it before it has been overwritten, the
   job ends with an error. If a step appends to it, the data appears twice, and we print a warning.
 
+Hiding needs the time of a file's creation, by this host's clock, which only local disks provide. And a timestamp in
+whole seconds may not tell undone steps from the steps around them. In both cases we warn, since to hide or to refuse a
+file by mistake would break a healthy job.
+
 This module never removes or truncates a file, because another program may have created it.
 """
 
@@ -13,13 +17,17 @@ from __future__ import annotations
 
 import errno
 import os
+import stat
 import threading
+import time
+from contextlib import suppress
 from typing import Any, NamedTuple
 
+from taskgraph.core.system.file_clock import latest, wait_until_later
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.system.origin import frame_of_program
 from taskgraph.errors import UsageError
-from taskgraph.loops.run.sandbox.file_times import made_here_at
+from taskgraph.loops.run.sandbox.file_times import made_at, made_here_at
 from taskgraph.state import file_events, patches
 from taskgraph.state.patches import When
 
@@ -41,6 +49,14 @@ class _Undone(NamedTuple):
     until: int
     refuses: bool
 
+    def has(self, stamp: int) -> bool:
+        """Return whether a file's timestamp is certainly from the time of these steps."""
+        return self.since < stamp and latest(stamp) < self.until
+
+    def may_have(self, stamp: int) -> bool:
+        """Return whether it may be from that time."""
+        return self.since < latest(stamp) and stamp < self.until
+
 
 _undone: dict[int, _Undone] = {}
 """The undone steps of each restarted thread, by thread id."""
@@ -56,6 +72,13 @@ _changed_twice: set[str] = set()
 
 _written_twice: set[str] = set()
 """The files that repeated steps have updated in place a second time. Unlike appending, this leaves them readable."""
+
+_opened_at: dict[str, int] = {}
+"""When this process last opened each file for writing, in nanoseconds. This is finer than a timestamp may be."""
+_MOST_OPENED = 10_000
+
+_doubts: set[str] = set()
+"""The warnings about files that may stem from undone steps. Each is printed for one file only."""
 
 
 def hide_files(thread: int, since: int, until: int) -> None:
@@ -82,7 +105,7 @@ def allow_files(thread: int | None = None) -> None:
     if thread is not None:
         _undone.pop(thread, None)  # thread ids are reused
         return
-    for one in (_undone, _earlier_mtimes, _made_again, _changed_twice, _written_twice):
+    for one in (_undone, _earlier_mtimes, _made_again, _changed_twice, _written_twice, _opened_at, _doubts):
         one.clear()
     patches.undo(When.FAILURE)
 
@@ -131,8 +154,14 @@ def explain(error: BaseException) -> str:
 
 def _on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
     """Handle an audit event: check each file that is opened, and each directory that is listed, after a failure."""
-    if not _undone:
-        return
+    if _undone:
+        _check(event, arguments)
+    if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
+        with suppress(OSError):  # the working directory may be gone
+            _before_writing(place_of(arguments[0]))
+
+
+def _check(event: str, arguments: tuple[Any, ...]) -> None:
     if event in ("os.listdir", "os.scandir"):
         _look_at_directory(arguments[0])
     elif event == "sqlite3.connect":
@@ -146,6 +175,39 @@ def _on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
             _changed_twice.discard(place_of(path))
         else:
             look_at(path, changes="a" in mode or "+" in mode, adds="a" in mode)
+
+
+def _before_writing(place: str) -> None:
+    if (undone := _undone.get(threading.get_ident())) is not None and place:
+        wait_until_later(undone.until, place)  # or another task would take this write for one of the undone steps
+    if len(_opened_at) >= _MOST_OPENED:
+        _opened_at.clear()
+    _opened_at[place] = time.time_ns()
+
+
+def _doubt(message: str, place: str) -> None:
+    if message not in _doubts:
+        _doubts.add(message)
+        log.warning(message, place)
+
+
+def look_for(path: Any) -> None:
+    """Warn if the program finds a file that undone steps may have created, on a file system where none is hidden."""
+    undone = _undone.get(threading.get_ident())
+    if undone is None or not undone.refuses or not (place := place_of(path)) or place in _made_again:
+        return
+    try:
+        name = os.fsencode(place)
+        is_suspect = stat.S_ISREG(_LSTAT(name).st_mode) and made_here_at(name) is None
+        is_suspect = is_suspect and undone.may_have(made_at(name))
+    except (OSError, ValueError):
+        return
+    if is_suspect and frame_of_program() is not None:
+        _doubt(
+            "steps that a failure has undone may have created %s, and on this file system it cannot be hidden from the "
+            "repeated steps. Make sure that the result does not depend on whether such files exist",
+            place,
+        )
 
 
 def _mode_of(flags: int) -> str:
@@ -167,11 +229,12 @@ def _look_at_directory(path: Any) -> None:
     undone, place = _undone.get(threading.get_ident()), place_of(path or ".")
     if undone is None or not undone.refuses or not place or place in _changed_twice or frame_of_program() is None:
         return
-    if undone.since < _STAT(place).st_mtime_ns < undone.until and not is_hidden(place):
+    if undone.may_have(_STAT(place).st_mtime_ns) and not is_hidden(place):
         _changed_twice.add(place)
         log.warning(
-            "steps that a failure has undone may have removed files from %s. When the steps are repeated, they will "
-            "not find those files. Make sure that the result does not depend on them",
+            "steps that a failure has undone may have %s %s. When the steps are repeated, they will not find it as it "
+            "was. Make sure that the result does not depend on those files",
+            "created or removed files in" if made_here_at(os.fsencode(place)) is None else "removed files from",
             place,
         )
 
@@ -205,8 +268,15 @@ def look_at(path: Any, *, changes: bool, adds: bool = True) -> None:
         times = _STAT(place).st_mtime_ns, _earlier_mtimes.get(place, 0)
     except OSError:
         return
-    is_undone = place in _changed_twice or any(undone.since < one < undone.until for one in times)
-    if not (undone.refuses and is_undone):
+    if not undone.refuses or not (place in _changed_twice or any(map(undone.may_have, times))):
+        return
+    if not (place in _changed_twice or any(map(undone.has, (*times, _opened_at.get(place, 0))))):
+        _doubt(
+            "%s may contain the work of steps that a failure has undone, and that are now repeated. Its file system "
+            "keeps times in whole seconds, which is too coarse to tell. If those steps wrote such a file, the result "
+            "may be wrong: write it with comm.open, or in a function that you pass to comm.on_commit",
+            place,
+        )
         return
     if not changes:
         raise UsageError(
