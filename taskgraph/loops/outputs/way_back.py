@@ -21,6 +21,7 @@ from taskgraph.loops.outputs.journal import NO_ROOM, Destination, FileJournal
 from taskgraph.loops.outputs.places import JournalPlaces
 from taskgraph.loops.outputs.records import LOOP, DamagedJournal
 from taskgraph.loops.outputs.report import describe_undo, shown
+from taskgraph.loops.outputs.turns import own_turn
 from taskgraph.notices import say
 
 EARLY_S = 600.0
@@ -132,9 +133,11 @@ def roll_back_early(
         return
     try:
         with suppress(DamagedJournal, OSError), (journal.directory / "lock").open("ab") as lock:
-            if _may_lock(lock) and not is_running() and (segment := journal.newest()) is not None:
-                plan = journal.roll_back(Destination(segment), places.starts(), is_named, launch=None)
-                say(*describe_undo(plan, journal))
+            if _may_lock(lock) and not is_running():
+                with own_turn(journal.directory / "early.turn"):
+                    if (segment := journal.newest()) is not None:
+                        plan = journal.roll_back(Destination(segment), places.starts(), is_named, launch=None)
+                        say(*describe_undo(plan, journal))
     finally:
         try:
             (turn / "done").mkdir()
@@ -174,7 +177,7 @@ def _may_lock(lock: BinaryIO) -> bool:
     """Take the locks for an early rollback, if there are locks. Return False if a running launch holds them."""
     try:
         # Ranks normally elect one of them through a directory named after their launch. Ranks without a common launch
-        # id all get here, and this lock makes them take turns.
+        # id all get here. This lock makes at least those of one host wait for each other, and `own_turn` all others.
         fcntl.lockf(lock, fcntl.LOCK_EX, 1, _UNDOES)
         fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, _RUNS)
     except (BlockingIOError, PermissionError):
