@@ -130,7 +130,7 @@ class _Array(Kind):
         if was_locked:
             value.flags.writeable = True
         if value.dtype != data.dtype:
-            value.dtype = data.dtype
+            _set_dtype(value, data.dtype)
         if value.shape != data.shape:
             value.resize(data.shape, refcheck=False)
         np.asarray(value)[...] = data
@@ -151,6 +151,14 @@ class _Array(Kind):
         if value.shape != numbers.shape and base_of(value) is not None:
             own_memory(value)
         self.fill(value, (numbers, array_attributes(value)))
+
+
+def _set_dtype(array: Any, dtype: np.dtype[Any]) -> None:
+    """Reinterpret an array in place, since the program refers to this object. NumPy 2.5 deprecates the attribute."""
+    if hasattr(np.ndarray, "_set_dtype"):
+        np.ndarray._set_dtype(array, dtype)
+    else:
+        array.dtype = dtype
 
 
 def _objects_in(array: Any) -> Parts:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import warnings
 import weakref
 
 import numpy as np
@@ -28,6 +29,10 @@ def put_in(epoch: int) -> np.ndarray:
         np.asfortranarray(np.full((2, 3), epoch, np.float64)),
     )
     return kinds[epoch // 3 % len(kinds)] if epoch >= EPOCHS // 2 else kinds[0]
+
+
+# NumPy 2.5 deprecates these assignments, but programs still make them.
+warnings.filterwarnings("ignore", "Setting the (shape|dtype) on a NumPy array", DeprecationWarning)
 
 
 def changed_shape(array):

@@ -22,7 +22,7 @@ from taskgraph.state.cpython.sets import SETS
 from taskgraph.state.cpython.trials import BYTECODE, EXCHANGE
 from taskgraph.state.generators import FRAMES
 from taskgraph.state.iterators import go_to, position_of
-from taskgraph.state.kinds import reduced
+from taskgraph.state.kinds import kind_of, reduced
 
 
 @pytest.mark.parametrize("internal", [BYTECODE, EXCHANGE, FRAMES, SETS, CACHES], ids=lambda one: one.name)
@@ -120,6 +120,13 @@ def test_an_assignment_to_self_is_recognized_also_if_python_joins_the_two_loads(
         self.z = 1
 
     assert [one.follows_self for one in occurrences([method.__code__], "STORE_ATTR")] == [True, False, True]
+
+
+@pytest.mark.filterwarnings("error")
+def test_an_array_gets_its_dtype_and_its_shape_back_in_place_without_a_warning_of_numpy():
+    array, saved = np.zeros(4, np.int64), np.eye(2)
+    kind_of(array).fill(array, kind_of(saved).content(saved))
+    assert (array.dtype, array.tolist()) == (saved.dtype, saved.tolist())
 
 
 @pytest.mark.parametrize("seed", [0, 1, 3**80, 2**128 - 1])
