@@ -318,9 +318,11 @@ pictures: build $(VENV)/.torch $(VENV)/.extra-browser-test
 	python docs/site/draw_report.py
 
 # Without the suffix +cpu, the version of PyTorch matches each of its builds.
+# The newest NumPy and SciPy for Python 3.11 have no wheels for 3.15.
 constraints: $(VENV)/.torch $(VENV)/.extra-docs
 	{ echo '# The versions with which CI passes. `make constraints` writes this file.'; \
-	    pip list --format=freeze --exclude-editable --exclude pip | sed 's/+.*//'; } > buildsystem/constraints.txt
+	    pip list --format=freeze --exclude-editable --exclude pip | \
+	    sed -E 's/\+.*//; /^(numpy|scipy)==/s/$$/; python_version < "3.15"/'; } > buildsystem/constraints.txt
 
 # The interpreter
 $(VENV)/.made:

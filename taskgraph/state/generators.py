@@ -107,7 +107,8 @@ def _begin(function: types.FunctionType) -> Any:
     """Return a new generator of `function`. Its arguments are placeholders, which `continue_at` overwrites."""
     code = function.__code__
     named = code.co_varnames[code.co_argcount : code.co_argcount + code.co_kwonlyargcount]
-    return function(*[None] * code.co_argcount, **dict.fromkeys(named))
+    # Since Python 3.15, a generator expression calls `iter` on its argument as it is created.
+    return function(*[iter(())] * code.co_argcount, **dict.fromkeys(named))
 
 
 def _ended() -> Iterator[object]:

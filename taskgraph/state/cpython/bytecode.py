@@ -19,7 +19,6 @@ _OLDER_EQUIVALENTS = {
     "LOAD_FAST_BORROW": "LOAD_FAST",
     "LOAD_SMALL_INT": "LOAD_CONST",
     "NOT_TAKEN": "NOP",
-    "POP_ITER": "POP_TOP",
 }
 """Maps operations that are new in Python 3.14 to older ones that are equivalent for our analyses."""
 
@@ -38,6 +37,10 @@ def instructions_of(code: CodeType) -> list[dis.Instruction]:
                 one._replace(opname=name, opcode=dis.opmap[name], argval=variable, offset=one.offset + at)
                 for at, (name, variable) in enumerate(zip(names, one.argval, strict=True))
             )
+        elif one.opname == "POP_ITER":  # it keeps its opcode, because it pops two values since Python 3.15
+            found.append(one._replace(opname="POP_TOP"))
+        elif one.opname == "LOAD_COMMON_CONSTANT" and sys.version_info >= (3, 15) and not callable(one.argval):
+            found.append(one._replace(opname="LOAD_CONST", opcode=dis.opmap["LOAD_CONST"]))  # such as None or -1
         elif name := _OLDER_EQUIVALENTS.get(one.opname):
             found.append(one._replace(opname=name, opcode=dis.opmap[name]))
         else:

@@ -417,7 +417,9 @@ def iterated_over(code: CodeType, offset: int) -> tuple[str, ...]:
     if _is_anonymous(code) or before != "GET_ITER" or instructions[at].opname != "FOR_ITER":
         return ()  # a comprehension
     depths = _depths(code)
-    first = max(one for one, depth in depths.items() if one < at and depth < depths[at])
+    # The expression ends at GET_ITER, which since Python 3.15 pushes an index besides the iterator.
+    end = max(one for one in range(at) if instructions[one].opname == "GET_ITER")
+    first = max(one for one, depth in depths.items() if one < end and depth < depths[end])
     names: list[str] = []
     for one in instructions[first:at]:
         is_name = one.opname.startswith(("LOAD_ATTR", "LOAD_METHOD") if names else "LOAD_")
