@@ -6,7 +6,10 @@ from collections import Counter
 import pytest
 
 import taskgraph as tg
+from taskgraph.loops.outputs.logs import ChangeLogs, LogSpan
+from taskgraph.loops.outputs.own_logs import RING_LENGTH, LogRing, OwnLogs
 from tests.core.checkpoints.test_stops import LIMIT_S
+from tests.helpers.scripts import run, write
 
 RESCUE_S = 24.0
 """The time that Slurm's usual ``KillWait`` leaves for a rescue."""
@@ -70,3 +73,33 @@ def test_the_calls_of_a_rescue_grow_with_the_hosts_and_32_of_them_meet_the_deadl
     (few, _), (many, seconds) = (rescued(mount, mpirun, hosts) for hosts in (8, 32))
     assert len(many) / 32 <= 1.5 * len(few) / 8
     assert seconds < RESCUE_S
+
+
+ROWS = """
+    from taskgraph.loops.outputs import syncing
+
+    listed, synced, sync_path = set(), set(), syncing._sync_path
+    syncing._sync_path = lambda path: (synced.add(path.name), sync_path(path))
+    sys.addaudithook(lambda event, what: event in ("os.listdir", "os.scandir") and listed.add(str(what[0])))
+    for step in tg.steps(4, outputs=["child0", "child1"]):
+        with open(f"rows{comm.rank}", "a") as file:
+            print(step, file=file)
+        os.system(f"echo {step} >> child{comm.rank}")
+    assert {f"rows{comm.rank}", f"child{comm.rank}"} <= synced, synced
+    say("ranks that list the logs:", comm.allreduce(int(any("/of-script.py/script." in one for one in listed))))
+    say("ranks that list the home directory:", comm.allreduce(int(os.environ["HOME"] in listed)))
+"""
+
+
+def test_each_rank_syncs_its_outputs_and_only_the_leader_lists_their_logs(mount):
+    (place,) = mount().hosts
+    done = run(write(place / "work", ROWS), checkpoint="saved", checkpoint_every=1)
+    assert done.stdout == "ranks that list the logs: 1\nranks that list the home directory: 0\n", done
+
+
+def test_a_rank_whose_children_have_opened_too_many_logs_at_once_lists_them(tmp_path):
+    own = OwnLogs(ChangeLogs(tmp_path), ring := LogRing(), 0xA)
+    for name in "3.a.b.log", "3.c.c.log":
+        (tmp_path / name).touch()
+    ring.count = ring.slots[0].number = RING_LENGTH + 1
+    assert own.spans() == [LogSpan(3, 3, ("3.a.b.log",))]

@@ -59,12 +59,20 @@
  * loop. */
 enum { OFF = 0, NOTES = 'n', START = 's', CHILD = 'k', COMMIT = 'c', PAUSED = 'p' };
 
+/* Announces that a process has opened a log. `number` counts these announcements from 1, and is written last. */
+typedef struct {
+    int64_t number, segment, process;
+} OpenedLog;
+enum { OPENED_LOGS = 1024 };
+
 /* The rank's Python code writes the settings into memory that child processes share. recorder.py describes the
  * fields. */
 typedef struct {
     int64_t token, segment, budget, spent_ns, failures, has_maps, phase;
     int64_t rank_process, clock_ns, born_ns, is_relaunch, loop, step;
     char root[PATH_MAX], directory[PATH_MAX], previous[PATH_MAX], scope[4 * PATH_MAX];
+    int64_t log_count;
+    OpenedLog opened_logs[OPENED_LOGS];
 } Settings;
 
 extern Settings *settings;

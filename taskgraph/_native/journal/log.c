@@ -71,12 +71,20 @@ static bool is_open(void) {
     return current.segment == settings->segment && current.phase == settings->phase && is_set_aside(current.fd);
 }
 
+/* Tell the rank of a log, so that it need not list a directory that holds the logs of all ranks. */
+static void announce_log(void) {
+    int64_t index = __atomic_fetch_add(&settings->log_count, 1, __ATOMIC_RELAXED);
+    OpenedLog *slot = &settings->opened_logs[index % OPENED_LOGS];
+    slot->segment = current.segment, slot->process = process;
+    __atomic_store_n(&slot->number, index + 1, __ATOMIC_RELEASE);
+}
+
 static bool open_log(void) {
     char name[96];
     if (is_open()) return true;
     close_log();
-    snprintf(name, sizeof name, "%ld.%lx.%lx.log", (long)settings->segment, (long)settings->rank_process,
-             (long)process);
+    int64_t segment = settings->segment; /* the rank may begin the next one while a child is here */
+    snprintf(name, sizeof name, "%ld.%lx.%lx.log", (long)segment, (long)settings->rank_process, (long)process);
     int fd = open_in_journal(name, 0);
     if (fd < 0) return false;
     /* Move the descriptor to a high number. There a shell's redirections do not replace it, and the program gets the
@@ -84,7 +92,8 @@ static bool open_log(void) {
     int high = fcntl(fd, F_DUPFD_CLOEXEC, HIGH_DESCRIPTOR);
     if (high >= 0) close(fd), fd = high;
     current.fd = set_aside(fd), current.end = lseek(fd, 0, SEEK_END);
-    current.segment = settings->segment, current.phase = settings->phase, current.number++;
+    current.segment = segment, current.phase = settings->phase, current.number++;
+    announce_log();
     return current.fd >= 0;
 }
 

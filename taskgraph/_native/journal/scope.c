@@ -22,7 +22,9 @@ bool ends_with(const char *path, const char *end) {
 Scope scope_of(const char *path) {
     if (strstr(path, "/__pycache__") || ends_with(path, "-shm") || ends_with(path, " (deleted)")) return UNFOLLOWED;
     for (const char *rule = settings->scope; *rule; rule += strlen(rule) + 1) {
-        const char *rest = below(path, rule + 1);
+        size_t length = strlen(rule + 1);
+        if (*rule == '.' && !strncmp(path, rule + 1, length) && strchr(path + length, '/')) return CACHE;
+        const char *rest = *rule == '.' ? NULL : below(path, rule + 1);
         if (!rest) continue;
         if (*rule == '-') return UNFOLLOWED;
         if (*rule == '!') return NAMED;

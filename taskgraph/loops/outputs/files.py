@@ -311,7 +311,7 @@ class OutputFiles:
         recorder.settings.born_ns = born_of(self.mark.journal)
         recorder.settings.previous = os.fsencode(journal.previous.directory)
         recorder.record_loop(journal.directory, self.mark.segment, self._config.outputs_limit_mb << 20)
-        self._syncer = Syncer(recorder.settings.rank_process, self._unrecorded)
+        self._syncer = Syncer(recorder.own_logs, self._unrecorded)
         for one in (*self._held.mapped, *(one.path for one in self._held.descriptors)):
             if one in self._not_ours:
                 recorder.disown(one)
@@ -438,6 +438,8 @@ class OutputFiles:
         with recorder.phase(LOOP):
             recorder.settle(but={one.path for one in self._held.descriptors})
         with self._unrecorded(), suppress(OSError):
+            if self._syncer is not None:
+                self._syncer.note_boundary(previous)
             self._elect()
             if self._leader is not None:
                 begun = self._journal.begin(self.mark.segment, previous, recorder.settings.rank_process)
@@ -473,7 +475,7 @@ class OutputFiles:
         """Sync the files that this rank has changed to disk. The checkpoint thread calls this before it writes."""
         if self._syncer is None:
             return
-        if failed := self._syncer.sync(self._journal.logs, Path(self._root), self.mark.segment):
+        if failed := self._syncer.sync(Path(self._root), self.mark.segment):
             outputs = [str(path) for path in failed if HOME not in path.parts and not path.is_dir()]
             with self._unrecorded():
                 self.report.name(dict.fromkeys(outputs or [HOME], reasons.UNSYNCED), self._journal)

@@ -21,6 +21,7 @@ from typing import Any
 from taskgraph.errors import UsageError
 from taskgraph.launch.preload import LIBRARY
 from taskgraph.loops.outputs.logs import ChangeLogs
+from taskgraph.loops.outputs.own_logs import LogRing, OwnLogs
 from taskgraph.loops.outputs.records import LOOP, START, Change, decode
 
 PAUSED = "p"
@@ -61,6 +62,8 @@ class _Settings(ctypes.Structure):
         loops, `step` is 1, which distinguishes that code's records from those of the code before the first loop.
     root, previous, scope
         The working directory, the directory of a `PreviousRun`, and the rules from `scope.py`.
+    opened_logs
+        Set by the library: the logs that it has opened, for `OwnLogs`.
     """
 
     _fields_ = (
@@ -69,6 +72,7 @@ class _Settings(ctypes.Structure):
         *((name, ctypes.c_int64) for name in ("loop", "step")),
         *((name, ctypes.c_char * _PATH_MAX) for name in ("root", "directory", "previous")),
         ("scope", ctypes.c_ubyte * (4 * _PATH_MAX)),
+        ("opened_logs", LogRing),
     )
 
 
@@ -81,6 +85,8 @@ class FileRecorder:
         Whether the library was preloaded, and therefore sees the calls of compiled code.
     settings
         The memory that this object shares with the library and with child processes.
+    own_logs
+        The logs of this process and its children in the directory to which it records.
 
     Raises
     ------
@@ -100,6 +106,10 @@ class FileRecorder:
             raise OSError("/proc is not mounted")
         self.settings.rank_process = library.tg_journal_process()
         self._open: Counter[bytes] = Counter()
+        self.own_logs = self._logs_in(Path(os.devnull))
+
+    def _logs_in(self, directory: Path) -> OwnLogs:
+        return OwnLogs(ChangeLogs(directory), self.settings.opened_logs, self.settings.rank_process)
 
     def follow(self, rules: bytes) -> None:
         """Set the paths to track. `rules` is the result of `taskgraph.loops.outputs.scope.scope`."""
@@ -127,6 +137,8 @@ class FileRecorder:
         if self._notes >= 0:
             os.close(self._notes)
         self._notes = self._library.tg_journal_make_memory() if directory is None else -1
+        if directory is not None and directory != self.own_logs.logs.directory:
+            self.own_logs = self._logs_in(directory)
         self.settings.directory = os.fsencode(directory or _name_of(self._notes))
         self.settings.phase = ord(_NOTES if directory is None else START)
 
@@ -139,15 +151,13 @@ class FileRecorder:
         """Return the records that this process and its children wrote during the setup code."""
         if self._notes >= 0:
             return decode(Path(_name_of(self._notes)).read_bytes(), is_strict=False)
-        logs, own = ChangeLogs(Path(os.fsdecode(self.settings.directory))), f".{self.settings.rank_process:x}."
-        spans = logs.spans() if logs.directory.exists() else []
-        spans = [one._replace(names=tuple(name for name in one.names if own in name)) for one in spans]
-        return logs.read(spans, is_strict=False)
+        return self.own_logs.logs.read(self.own_logs.spans(), is_strict=False)
 
     def record_loop(self, directory: Path, segment: int, budget: int) -> None:
         """Begin recording the steps in `directory`, and copy at most `budget` bytes of old content per segment."""
         self.stop()
         self._library.tg_journal_forget()
+        self.own_logs = self._logs_in(directory)
         self.settings.directory, self.settings.segment, self.settings.budget = os.fsencode(directory), segment, budget
         self.settings.phase = ord(LOOP)
 

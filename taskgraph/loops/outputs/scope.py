@@ -10,11 +10,10 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 
 from taskgraph.loops.outputs.records import HOME, is_within
 
-_NEVER, _CACHE, _OF_RANKS, _OF_ALL, _NAMED = "-", "?", "+", "*", "!"
+_NEVER, _CACHE, _OF_RANKS, _OF_ALL, _NAMED, _HIDDEN = "-", "?", "+", "*", "!", "."
 """The prefix characters of the rules.
 
 - `_NEVER`: not tracked.
@@ -22,6 +21,8 @@ _NEVER, _CACHE, _OF_RANKS, _OF_ALL, _NAMED = "-", "?", "+", "*", "!"
 - `_OF_RANKS`: tracked, for rolling back the files that the ranks themselves have created or emptied.
 - `_OF_ALL`: like `_OF_RANKS`, but also for changes by child processes, and for files that are older than the job.
 - `_NAMED`: like `_OF_ALL`, but even inside a ``.cache`` directory.
+- `_HIDDEN`: like `_CACHE`, for the hidden directories in a home directory, which no rank then has to list. The path is
+  that of the home directory, followed by ``/.``.
 """
 
 _SYSTEM = "/dev", "/proc", "/sys", "/run", "/etc", "/usr", "/var", "/tmp"
@@ -48,6 +49,11 @@ def scope(root: str, named: Sequence[str], own: Sequence[str], *, follows_all: b
     usual = _OF_ALL if follows_all else _OF_RANKS
     caches = [path for path in map(os.path.realpath, _caches(os.environ)) if not is_within(root, path)]
     rules = {"/": usual} | dict.fromkeys(map(os.path.realpath, never), _NEVER) | {root: usual}
+    if (home := os.environ.get("HOME")) and _prefix_of(os.path.realpath(home), rules) != _NEVER:
+        hidden = os.path.join(os.path.realpath(home), ".")
+        rules[hidden] = _HIDDEN
+        if root.startswith(hidden):  # a hidden directory in which the job runs is no cache
+            rules.setdefault(hidden + root.removeprefix(hidden).partition("/")[0], usual)
     followed = (path for path in caches[:_MOST_CACHES] if _prefix_of(path, rules) != _NEVER)
     rules |= dict.fromkeys(followed, _CACHE) | dict.fromkeys(named, _NAMED) | {os.path.join(root, HOME): _NEVER}
     return b"".join(os.fsencode(f"{rules[path]}{path}\0") for path in sorted(rules, key=len, reverse=True)) + b"\0"
@@ -62,9 +68,5 @@ def _caches(environ: Mapping[str, str]) -> Iterator[str]:
     for name, value in environ.items():
         if (name in _DOWNLOADS or "CACHE" in name) and os.path.isabs(value) and value != "/":
             yield value
-    home = environ.get("HOME", "")
-    with suppress(OSError), os.scandir(home) as entries:
-        for entry in entries:
-            is_hidden = entry.name.startswith(".") and entry.name != HOME
-            if (is_hidden or entry.name in _DOWNLOADS_AT_HOME) and entry.is_dir(follow_symlinks=False):
-                yield entry.path
+    if home := environ.get("HOME"):
+        yield from (os.path.join(home, name) for name in _DOWNLOADS_AT_HOME)

@@ -14,37 +14,43 @@ from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
 from taskgraph.loops.outputs.locks import opened
-from taskgraph.loops.outputs.logs import ChangeLogs
+from taskgraph.loops.outputs.own_logs import OwnLogs
 
 LIMIT_S = 15.0
 """How many seconds a checkpoint waits for the sync."""
 MANY_FILES = 200
 """With more files than this, it is faster to sync their whole file systems."""
+WRITTEN_BACK_S = 120.0
+"""How many seconds after the end of a segment the kernel has surely written its files back by itself."""
 
 
 class Syncer:
     """Syncs the files that one rank and its children have changed.
 
-    The rank's own logs list those files. Merged logs are ignored: they are at least two minutes old, and the kernel has
-    written their files back by then.
+    The rank's own logs list those files. Logs older than `WRITTEN_BACK_S` are ignored, and so are merged ones, which
+    are at least that old.
 
     Parameters
     ----------
-    process
-        The id of the rank's process in the names of the logs.
+    own
+        The logs of the rank.
     unrecorded
         Returns a context in which the journal ignores the calling thread.
     """
 
-    def __init__(self, process: int, unrecorded: Callable[[], AbstractContextManager[None]]) -> None:
-        self._own, self._unrecorded = f".{process:x}.", unrecorded
+    def __init__(self, own: OwnLogs, unrecorded: Callable[[], AbstractContextManager[None]]) -> None:
+        self._own, self._unrecorded = own, unrecorded
         self._next = 0
         self._thread: threading.Thread | None = None
 
-    def sync(self, logs: ChangeLogs, root: Path, segment: int) -> list[Path]:
+    def note_boundary(self, ended: int) -> None:
+        """Note that the segment `ended` is over."""
+        self._own.end_segment(ended, WRITTEN_BACK_S)
+
+    def sync(self, root: Path, segment: int) -> list[Path]:
         """Sync all changes up to and including the still open `segment`. Return the paths that were not synced."""
         with self._unrecorded():
-            pending = self._changed(logs, root)
+            pending = self._changed(root)
         if pending and not (self._thread is not None and self._thread.is_alive()):
             # Sync in a thread: a call to a hung file system cannot be interrupted, and must not block the checkpoint.
             self._thread = threading.Thread(target=self._sync, args=(pending,), name="taskgraph-sync", daemon=True)
@@ -55,17 +61,13 @@ class Syncer:
             self._next = segment
         return failed
 
-    def _changed(self, logs: ChangeLogs, root: Path) -> set[Path]:
-        try:
-            spans = [one for one in logs.spans() if one.first >= self._next]
-        except OSError:
-            return set()
-        own = [one._replace(names=tuple(name for name in one.names if self._own in name)) for one in spans]
+    def _changed(self, root: Path) -> set[Path]:
+        logs, own = self._own.logs, self._own.spans(self._next)
         records = [one for one in logs.read(own, is_strict=False) if one.kind != "cached"]
         paths = {root / path for one in records for path in one.paths}
         paths |= {logs.directory / one.other for one in records if one.kind == "bytes" and one.other}
         for span in own:
-            paths |= {logs.directory / name for name in (*span.names, f"{span.first}.log") if span.names}
+            paths |= {logs.directory / name for name in (*span.names, f"{span.first}.log")}
         return paths | {path.parent for path in paths}
 
     def _sync(self, pending: set[Path]) -> None:
