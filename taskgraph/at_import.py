@@ -26,8 +26,9 @@ def prepare_process() -> None:
     require_major(np, 2)  # the compiled modules would only say that they cannot import it
 
     from taskgraph.adapters.libraries import offer_adapters
-    from taskgraph.core.rank import after_job, exit
+    from taskgraph.core.rank import exit
     from taskgraph.core.rank.threads import script_calls
+    from taskgraph.core.stored import after_job
     from taskgraph.core.system.file_use import FILE_USE
     from taskgraph.state import clocks, emptied_files, file_events, seeds
 

@@ -46,6 +46,7 @@ LAYERS = (
     ("core.etcd",),
     ("core.snapshots",),
     ("core.checkpoints",),
+    ("core.stored",),
     ("core.engine",),
     ("core.watch",),
     ("core.rank",),

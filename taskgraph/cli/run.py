@@ -35,7 +35,7 @@ from taskgraph.launch.supervisor.supervisor import Supervisor
 from taskgraph.notices import say
 
 if TYPE_CHECKING:
-    from taskgraph.cli.idempotent import IdempotentCommand
+    from taskgraph.core.stored.idempotent import IdempotentCommand
 
 
 class _Launch(DriverCommand):
@@ -312,7 +312,7 @@ def _refuse_other_ranks(words: Sequence[str], config: Config) -> None:
 def _idempotent(words: Sequence[str], config: Config | None) -> IdempotentCommand | None:
     if config is None or config.checkpoint is None or config.resume != "idempotent":
         return None
-    from taskgraph.cli.idempotent import IdempotentCommand  # imports NumPy, which other supervisors do without
+    from taskgraph.core.stored.idempotent import IdempotentCommand  # imports NumPy, which other supervisors do without
 
     return IdempotentCommand.of(words, os.environ, config)
 

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 from taskgraph.config import KINDS, Config, ProgramKind
 from taskgraph.core.checkpoints.inputs import describe, paths_in
-from taskgraph.core.checkpoints.relative_place import with_place_of_command
 from taskgraph.core.definition import JobDefinition
 from taskgraph.core.protocol.faults import Draw, Fault, parse
-from taskgraph.core.rank.after_job import PROGRAM_END
 from taskgraph.core.snapshots.log_file import reserve_log
+from taskgraph.core.stored.after_job import PROGRAM_END
+from taskgraph.core.stored.relative_place import with_place_of_command
 from taskgraph.core.system.launcher import Launched, detect, launchers, rank_in, warn_of_lone_tasks
 from taskgraph.core.system.memory import available_memory
 from taskgraph.core.system.mpi_finalize import finalize_postponed
@@ -31,7 +31,7 @@ from taskgraph.ids import TaskId
 from taskgraph.notices import note_launchers
 
 if TYPE_CHECKING:
-    from taskgraph.core.rank.stored_run import StoredRun
+    from taskgraph.core.stored.stored_run import StoredRun
 
 _MANY_TASKS = 100_000
 _TASK_BYTES, _PLACE_BYTES = 2048, 8
@@ -196,7 +196,7 @@ class BaseJob:
             at_end.callback(lambda: reserve_log(program.config))  # the job may still get another number
             if program.config.checkpoint is not None:
                 with while_importing():
-                    from taskgraph.core.rank.stored_run import StoredRun
+                    from taskgraph.core.stored.stored_run import StoredRun
 
                     stored = self._stored = StoredRun(program, self._named)
                 at_end.callback(setattr, self, "_stored", None)

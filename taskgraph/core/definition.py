@@ -176,8 +176,8 @@ class FactSource(Protocol):
     def loaded_code(self, facts: JobFacts) -> list[str]:
         """Return the user's compiled code, and the modules that have been imported since the start of the job."""
 
-    def moved_outputs(self, values: Mapping[str, ReadValue], outputs: Collection[str]) -> list[str]:
-        """Describe those of an earlier run's values that had a stamp, and after which it has named its outputs."""
+    def moved_outputs(self, values: Mapping[str, ReadValue], outputs: Collection[str]) -> list[tuple[str, str, str]]:
+        """Return the path, the old and the new text of each value with a stamp after which outputs were named."""
 
     def has_dated_place(self) -> bool:
         """Return whether the job's place or name has today's date, which neither its command nor its files contain."""

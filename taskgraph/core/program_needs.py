@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 
@@ -22,27 +22,29 @@ class ProgramNeeds:
         Whether a snapshot holds a running function, with its environment and a summary of its source.
     takes_other_task_count
         When the tasks take their state from a checkpoint with another number of tasks. "if changed": if the user
-        accepts that with ``resume="changed"``.
+        accepts that with ``resume="changed"``. "if other_ranks": if the job has that option.
+    applies_edits
+        Whether a resume gives the tasks their edited settings, so that the result is not a mixture by accident.
     declines_replacement
         Whether the job keeps its remaining ranks after a death, since they have work under way that no snapshot holds.
     has_movable_tasks
         Whether the times of the tasks tell how to balance them, so that they may move to other ranks without a death.
-    returns_from_exit
-        Whether ``exit`` alone makes the results of a final state. Otherwise the program runs on from there, and ends
-        again by itself.
+    results_from
+        How a final state yields the results again. "exit": the tasks' ``exit`` alone makes them. "loops": the program
+        runs on from the end of its loops, and more steps extend the last one. "records": the program runs again, and
+        decides by itself which of its recorded calls are still valid.
     """
 
     recovers_in_place: bool = True
     calls_engine: bool = False
     saves_process: bool = False
-    takes_other_task_count: Literal["never", "if changed", "always"] = "never"
+    takes_other_task_count: Literal["never", "if changed", "if other_ranks", "always"] = "never"
+    applies_edits: bool = False
     declines_replacement: bool = False
     has_movable_tasks: bool = True
-    returns_from_exit: bool = True
+    results_from: Literal["exit", "loops", "records"] = "exit"
 
 
 OF_GRAPHS = ProgramNeeds()
-OF_RUN = ProgramNeeds(saves_process=True, has_movable_tasks=False, returns_from_exit=False)
-OF_STEPS = ProgramNeeds(
-    recovers_in_place=False, calls_engine=True, saves_process=True, has_movable_tasks=False, returns_from_exit=False
-)
+OF_RUN = ProgramNeeds(saves_process=True, has_movable_tasks=False, results_from="loops")
+OF_STEPS = replace(OF_RUN, recovers_in_place=False, calls_engine=True, takes_other_task_count="if other_ranks")

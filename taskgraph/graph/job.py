@@ -29,8 +29,8 @@ from taskgraph.core.definition import (
 from taskgraph.core.engine.site import conclude
 from taskgraph.core.protocol.placement import Placed
 from taskgraph.core.protocol.pulse import OwnProgress
-from taskgraph.core.rank.after_job import PROGRAM_END
 from taskgraph.core.snapshots.replica import Replica
+from taskgraph.core.stored.after_job import PROGRAM_END
 from taskgraph.core.system.file_use import FILE_USE
 from taskgraph.core.system.fingerprints import MOST_HASHED, fingerprints_of
 from taskgraph.core.system.launcher import Launched

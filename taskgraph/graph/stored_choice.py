@@ -10,9 +10,9 @@ from functools import partial
 from taskgraph._native.memory.aligned import call_with_zeros
 from taskgraph._native.tasks.task_contexts import set_context
 from taskgraph.config import Config
-from taskgraph.core.checkpoints.same_name import JobNumber
 from taskgraph.core.definition import Conclude, JobDefinition
 from taskgraph.core.snapshots.replicated_table import ReplicatedTable
+from taskgraph.core.stored.same_name import JobNumber
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.tasks.framework import Framework
 from taskgraph.core.tasks.task import Task

@@ -181,7 +181,7 @@ class _PoolJob(Job):
             raise UsageError("'taskgraph check' compares saved variables, and a pool has none: use 'taskgraph chaos'")
         # The tasks only stand for the ranks, which share the calls by themselves.
         needs = ProgramNeeds(
-            declines_replacement=True, takes_other_task_count="always", has_movable_tasks=False, returns_from_exit=False
+            declines_replacement=True, takes_other_task_count="always", has_movable_tasks=False, results_from="records"
         )
         self.config = replace(self.config, epochs=None, code_version=None, needs=needs)  # its keys judge edits
 

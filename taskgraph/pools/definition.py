@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING
 
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.file import OBJECTS
-from taskgraph.core.checkpoints.same_name import numbered
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.definition import JoinedRanks, UserCode
 from taskgraph.core.engine.site import conclude
 from taskgraph.core.protocol.checkpoints import Manifest, in_order
 from taskgraph.core.snapshots.replica import Replica
+from taskgraph.core.stored.same_name import numbered
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.system.origin import add_package_of, is_of_program, package_of
 from taskgraph.core.tasks.framework import Framework

@@ -1,7 +1,7 @@
 """Find out what the results of a job depend on: the code that its tasks reach, and the values that this code reads.
 
 A later run may return a stored job's results, or resume it, only if it is the same computation. This module gathers the
-`JobFacts` that a job stores for that comparison (`taskgraph.core.checkpoints.comparison`).
+`JobFacts` that a job stores for that comparison (`taskgraph.core.stored.comparison`).
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from dataclasses import replace
 from functools import cache
 
 from taskgraph.config import Config, array_task, from_environment
-from taskgraph.core.checkpoints import file_notes
 from taskgraph.core.checkpoints.place import anchored
 from taskgraph.core.checkpoints.series import StoreMark, series_mark
 from taskgraph.core.checkpoints.stamped_paths import stamp_of_today
 from taskgraph.core.definition import UserCode
-from taskgraph.core.protocol.job_facts import JobFacts, ReadValue
+from taskgraph.core.protocol.job_facts import OPTION, JobFacts, ReadValue
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.snapshots.replica import Replica
+from taskgraph.core.stored import file_notes
 from taskgraph.core.system import invocation, slurm
 from taskgraph.core.system.file_use import FILE_USE, mapped_files, open_files
 from taskgraph.core.system.libraries import imported_libraries
@@ -68,7 +68,7 @@ class JobEvidence:
         if self._config.needs.calls_engine:  # `taskgraph.steps` compares its variables when it restores them
             return facts
         surroundings = {f"the version of {name}": version for name, version in versions().items()}
-        surroundings |= {f"the option {name}": _digest(getattr(self._config, name)) for name in _OPTIONS}
+        surroundings |= {OPTION + name: _digest(getattr(self._config, name)) for name in _OPTIONS}
         surroundings["the working directory"] = _digest(os.getcwd())
         reader = self._read(complete=True)
         read = FILE_USE.earlier.inputs(path for path in FILE_USE.of_driver.read if path not in sources)
@@ -108,7 +108,7 @@ class JobEvidence:
             late = [path for path in _sources() if invocation.without_scratch(path) not in facts.sources]
             return [*late, *compiled_code()]
 
-    def moved_outputs(self, values: Mapping[str, ReadValue], outputs: Collection[str]) -> list[str]:
+    def moved_outputs(self, values: Mapping[str, ReadValue], outputs: Collection[str]) -> list[tuple[str, str, str]]:
         """See `FactSource`."""
         reader = self._read(complete=False)
         moved = (reader.moved_output(path, old, outputs) for path, old in values.items() if path in reader.values)

@@ -29,7 +29,7 @@ from taskgraph.state import emptied_files
 listeners: list[Callable[[str, tuple[Any, ...]], None]] = []
 """The functions that get the name and the arguments of each audit event. Their exceptions reach the program."""
 
-_STORING = "core.system", "core.etcd", "core.snapshots", "core.replicas", "core.checkpoints", "notices"
+_STORING = "core.system", "core.etcd", "core.snapshots", "core.replicas", "core.checkpoints", "core.stored", "notices"
 _WITH_ONLY_OWN_FILES = tuple(f"taskgraph.{name}" for name in _STORING)
 """The modules that open only taskgraph's files, whoever has called them."""
 _FOR_PROGRAM = "taskgraph.core.tasks.on_commit", "taskgraph.loops.run.logs"

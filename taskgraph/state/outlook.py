@@ -19,7 +19,7 @@ from enum import IntEnum, auto
 from pathlib import Path
 
 from taskgraph.config import from_environment
-from taskgraph.core.checkpoints.same_name import numbered
+from taskgraph.core.stored.same_name import numbered
 from taskgraph.core.system.driver_source import shown_config, shows_steps
 from taskgraph.core.system.origin import is_of_program, own_work
 from taskgraph.core.system.supervised import SupervisedAttempt

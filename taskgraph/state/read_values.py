@@ -110,14 +110,14 @@ class ValueReader:
         options = [path for path, name in self._options.items() if name not in self.mentioned]
         return [path for path in self.values | self.aspects if any(is_within(path, option) for option in options)]
 
-    def moved_output(self, path: str, old: ReadValue, outputs: Collection[str]) -> str | None:
-        """Describe a value whose time stamp or job id differs from `old`, if `outputs` were named after the old one."""
+    def moved_output(self, path: str, old: ReadValue, outputs: Collection[str]) -> tuple[str, str, str] | None:
+        """Return the path, the old and the new text of a value with a stamp, if `outputs` were named after `old`."""
         if path not in self._texts:
             is_in_path = old.stable == "varies" and any(old.exact in one for one in outputs)
-            return f"{path} is {self.values[path].exact} and was {old.exact}" if is_in_path else None
+            return (path, old.exact, self.values[path].exact) if is_in_path else None
         text = self._texts[path]
         earlier = earlier_text(text, _stamp(), outputs, lambda one: _digest(without_scratch(one)) == old.exact)
-        return None if earlier in (None, text) else f"{path} is {text!r} and was {earlier!r}"
+        return None if earlier in (None, text) else (path, repr(earlier), repr(text))
 
     def _add_variables(self, *, are_parameters: bool) -> None:
         codes = [code for function in self.reached.functions for code in (function, *code_within(function))]

@@ -9,13 +9,15 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakKeyDictionary
 
-from taskgraph.core.checkpoints.beginning import POSITION
-from taskgraph.core.checkpoints.same_name import JobNumber, identity_of
+from taskgraph.core.checkpoints.beginning import POSITION, TaskDifferences
 from taskgraph.core.definition import Audit, Encoded, JoinedRanks, ReplayRecorder, UserCode
 from taskgraph.core.engine.site import conclude
-from taskgraph.core.protocol.paths import differing, listed
-from taskgraph.core.rank.after_job import PROGRAM_END
+from taskgraph.core.protocol.paths import differing
 from taskgraph.core.snapshots.replica import Replica
+from taskgraph.core.stored.after_job import PROGRAM_END
+from taskgraph.core.stored.same_name import JobNumber, identity_of
+from taskgraph.core.stored.trials import SavedTrial, TrialStart, choose_trial
+from taskgraph.core.stored.wording import why_trial_is_kept
 from taskgraph.core.tasks.framework import Framework, ReplicatedState
 from taskgraph.core.tasks.task import Task
 from taskgraph.graph.job import GraphDefinition, Job
@@ -35,7 +37,6 @@ from taskgraph.training.process import TrainingProcess
 from taskgraph.training.resuming import Resumer, beginning_in
 from taskgraph.training.saved import SavedTraining
 from taskgraph.training.settings import ScriptSettings
-from taskgraph.training.trials import SavedTrial, TrialStart, choose
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -87,7 +88,8 @@ class TrainerDefinition(GraphDefinition):
         self._handover = Handover(process, self._saved)
         self._resumer = Resumer(training, self._saved, settings)
         super().__init__(trainer, self._build_learner)
-        self.config = replace(config, needs=replace(config.needs, takes_other_task_count="if changed"))
+        needs = replace(config.needs, takes_other_task_count="if changed", applies_edits=True)
+        self.config = replace(config, needs=needs)
 
         self._began: dict[str, int] = {}
         self._objective: Objective | None = None
@@ -132,38 +134,17 @@ class TrainerDefinition(GraphDefinition):
             _interrupted[self._process.recipe.optimizers[0]] = attempt
 
     def _choose(self, number: JobNumber, used: list[int]) -> int:
-        config, own = self.config, beginning_in(self._began)
-        assert own is not None and self._objective is not None and config.epochs is not None
-        trials, differences = {}, {}
+        own, objective, trials = beginning_in(self._began), self._objective, {}
+        assert own is not None and objective is not None
         for one, job in number.stored_jobs().items():
             saved = number.beginning(one, job.manifest, 0)
-            parts, began = self._objective.differences(saved), beginning_in(saved)
-            number.note_tasks(job.manifest, [*parts, *differing(own._asdict(), (began or own)._asdict())])
-            differences[one] = [part for part in parts if job.is_finished or part != CALLBACKS]
-            fits = not job.misfit and (not job.inputs or config.resume == "changed")
-            trials[one] = SavedTrial(
-                own if began is None and fits and config.inputs else began,
-                saved.get(POSITION, one),
-                job.manifest.written,
-                job.is_finished,
-                fits,
-                (job.manifest.epochs or 0) < config.epochs,
-                not differences[one],
-                self._objective.has_same_item(saved),
-            )
-        choice = choose(own, len(used) + 1, trials, used, insists=config.resume in ("require", "changed"))
-        if choice.kept is not None:
-            otherwise = "settings" if trials[choice.kept].has_same_item else "loop variables"
-            log.warning(
-                "the job starts afresh as %(new)r, and keeps the checkpoint of %(old)r, which differs in its %(what)s. "
-                "To continue that one instead, delete %(place)s/%(new)s and pass resume='require'",
-                {
-                    "new": number.name(choice.number),
-                    "old": number.name(choice.kept),
-                    "what": listed(differences[choice.kept] or [otherwise]),
-                    "place": config.checkpoint,
-                },
-            )
+            parts, began = objective.differences(saved), beginning_in(saved)
+            number.with_tasks(job, TaskDifferences((*parts, *differing(own._asdict(), (began or own)._asdict()))))
+            parts = [part for part in parts if job.is_finished or part != CALLBACKS]
+            trials[one] = SavedTrial(job, began, saved.get(POSITION, one), parts, objective.has_same_item(saved))
+        choice = choose_trial(own, len(used) + 1, trials, used, insists=self.config.resume in ("require", "changed"))
+        if (kept := choice.kept) is not None:
+            log.warning("%s", why_trial_is_kept(trials[kept], number.name(kept), number.name(choice.number)))
         return choice.number
 
     def joined(self, ranks: JoinedRanks) -> None:

@@ -17,6 +17,7 @@ from taskgraph.core.protocol.checkpoints import Manifest, share_of, template_of
 from taskgraph.core.protocol.paths import listed
 from taskgraph.core.snapshots.object_index import ObjectIndex
 from taskgraph.core.snapshots.replica import Replica
+from taskgraph.core.stored.trials import TrialStart
 from taskgraph.errors import UsageError
 from taskgraph.graph.objects import ObjectState
 from taskgraph.ids import Epoch, TaskId
@@ -28,7 +29,6 @@ from taskgraph.training.saved import SavedTraining
 from taskgraph.training.settings import ScriptSettings
 from taskgraph.training.slices import Slices
 from taskgraph.training.training import Training, TrainingProgress
-from taskgraph.training.trials import TrialStart
 
 log = logging.getLogger(__name__)
 

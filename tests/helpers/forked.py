@@ -18,7 +18,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 LIMIT_S = 60
-OURS = tuple(f"taskgraph.{name}" for name in ("core.rank.alone", "core.rank.stored_run", "loops.run.api", "pools.api"))
+OURS = (
+    "taskgraph.core.rank.alone",
+    "taskgraph.core.stored.stored_run",
+    "taskgraph.loops.run.api",
+    "taskgraph.pools.api",
+)
 
 
 class Ended(NamedTuple):

@@ -1,7 +1,6 @@
 """Let the process of pytest stand for several runs of a script. To taskgraph, all jobs of a process are one run."""
 
-from taskgraph.core.checkpoints import same_name
-from taskgraph.core.rank import after_job
+from taskgraph.core.stored import after_job, same_name
 
 
 def end_program() -> None:

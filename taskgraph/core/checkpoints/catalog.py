@@ -5,12 +5,11 @@ from __future__ import annotations
 import logging
 import time
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 from taskgraph import thresholds
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.inputs import command_line
-from taskgraph.core.checkpoints.place import without_login
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.protocol import checkpoints
 from taskgraph.core.protocol.decision import Decision
@@ -18,7 +17,6 @@ from taskgraph.core.protocol.history import History
 from taskgraph.core.protocol.inventory import NO_END
 from taskgraph.core.protocol.job_facts import JobFacts
 from taskgraph.core.protocol.numerics import Numerics
-from taskgraph.core.protocol.stored_jobs import StartAction, StartVerdict
 from taskgraph.errors import CheckpointDamaged, CheckpointError, CheckpointTooNew
 from taskgraph.ids import Epoch
 
@@ -37,8 +35,8 @@ class ResumePoint:
         Identity of the run.
     newest
         The newest checkpoint, from which later generations may have to resume; None if there is none.
-    verdict
-        What the job does with its stored run.
+    where
+        Says where `newest` is, and why the job starts from it.
     is_over
         Whether the job only returns the results of `newest`, and so has nothing to store.
     useless
@@ -54,49 +52,12 @@ class ResumePoint:
     decision: Decision
     run: str
     newest: checkpoints.Name | None = None
-    verdict: StartVerdict = field(default_factory=StartVerdict)
+    where: str = ""
     is_over: bool = False
     useless: tuple[checkpoints.Name, ...] = ()
     origin: str
     numerics: Numerics | None = None
     facts: JobFacts | None = None
-
-    @classmethod
-    def after(
-        cls,
-        manifest: checkpoints.Manifest,
-        decision: Decision,
-        run: str,
-        useless: tuple[checkpoints.Name, ...],
-        verdict: StartVerdict,
-        config: Config,
-    ) -> ResumePoint:
-        """Return the resume point of a run that continues from a checkpoint."""
-        if verdict.action is StartAction.RETURN and not manifest.final:
-            verdict = StartVerdict(StartAction.CONTINUE, "has lost its final checkpoint")
-        is_over = verdict.action is StartAction.RETURN and config.needs.returns_from_exit
-        # A finished run stays marked as finished, so whatever goes beyond it has an origin of its own.
-        origin = manifest.origin if is_over or verdict.action is StartAction.RESUME else run
-        if decision.checkpoint is not None:
-            decision = replace(decision, exit_status=verdict.status if is_over else manifest.exit_status)
-        return cls(
-            decision=decision,
-            run=run,
-            newest=manifest.name,
-            verdict=verdict,
-            is_over=is_over,
-            useless=useless,
-            origin=origin,
-            numerics=manifest.numerics,
-        )
-
-    def where(self, config: Config) -> str:
-        """Say where `newest` is, and why the job starts from it."""
-        final = "" if self.verdict.action is StartAction.RESUME else ", the final state of a finished run"
-        returns = ", so it returns the results of that run" if self.verdict.action is StartAction.RETURN else ""
-        if returns and self.verdict.remedy:
-            returns += f". To compute it anyway, pass resume={self.verdict.remedy!r}"
-        return f"{without_login(str(config.checkpoint))}{final}: job {config.name!r} {self.verdict.why}{returns}"
 
 
 class CheckpointCatalog:

@@ -84,13 +84,23 @@ def is_only_longer(before: Sequence[str], now: Sequence[str], old_epochs: int, n
     return old < new and old * new_epochs == new * old_epochs
 
 
+def declares_inputs(inputs: Inputs) -> bool:
+    """Return whether the user has given ``inputs=``."""
+    return ARGUMENTS not in inputs and any(path != "seed" for path, _ in inputs)
+
+
 def differences(before: Inputs, now: Inputs) -> list[str]:
-    """Return a sentence for each entry that differs. If only one run was given ``inputs=``, count what both have."""
+    """Return a sentence for each of the `changed_entries`."""
+    return [f"{path} is {new} and was {old}" for path, old, new in changed_entries(before, now)]
+
+
+def changed_entries(before: Inputs, now: Inputs) -> list[tuple[str, str, str]]:
+    """Return each path that differs, with both texts. If only one run was given ``inputs=``, count what both have."""
     old, new = dict(before), dict(now)
     if (ARGUMENTS in before) != (ARGUMENTS in now):
         old, new = ({path: one[path] for path in old.keys() & new.keys()} for one in (old, new))
     paths = [path for path in (*old, *(new.keys() - old.keys())) if old.get(path) != new.get(path)]
-    return [f"{path} is {new.get(path, 'not given')} and was {old.get(path, 'not given')}" for path in sorted(paths)]
+    return [(path, old.get(path, "not given"), new.get(path, "not given")) for path in sorted(paths)]
 
 
 def _entries(value: object, path: str) -> Iterator[tuple[str, str]]:

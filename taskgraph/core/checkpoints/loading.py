@@ -15,7 +15,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph.config import JOB_NAME, Config
-from taskgraph.core.checkpoints.candidates import pass_over, refuse_too_new
 from taskgraph.core.checkpoints.file import LOOP, OBJECTS, WAITING, Part, memory_of
 from taskgraph.core.checkpoints.heartbeat import wait_for_rescue
 from taskgraph.core.checkpoints.place import without_login
@@ -23,9 +22,9 @@ from taskgraph.core.checkpoints.reading import Values, read_summary
 from taskgraph.core.checkpoints.store import CheckpointStore, jobs_at
 from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.checkpoints.values import dtype_of
-from taskgraph.core.protocol.checkpoints import Manifest, in_order
+from taskgraph.core.protocol.checkpoints import Manifest, Name, in_order
 from taskgraph.core.system.warning_handler import name_warnings
-from taskgraph.errors import CheckpointDamaged, CheckpointError, UsageError
+from taskgraph.errors import CheckpointDamaged, CheckpointError, CheckpointTooNew, UsageError
 from taskgraph.ids import Epoch, TaskId
 
 log = logging.getLogger(__name__)
@@ -218,6 +217,21 @@ def ranks_of_checkpoint(config: Config) -> int | None:
             "case the result is not bit-identical; or start from scratch with resume='never'"
         )
     return ranks
+
+
+def refuse_too_new(store: CheckpointStore, too_new: Mapping[Name, str], instead: str = "") -> None:
+    """Raise CheckpointTooNew if there are such checkpoints. They may be newer than all that can be read."""
+    if too_new:
+        name = max(too_new)
+        raise CheckpointTooNew(
+            f"checkpoint {name} of job {store.job!r} at {store.url} cannot be read: {too_new[name]}. Use the version "
+            f"of taskgraph that wrote it{instead}"
+        )
+
+
+def pass_over(store: CheckpointStore, name: Name, why: str) -> None:
+    """Warn that a checkpoint is not used."""
+    log.warning("checkpoint %s of job %r at %s is not used: %s", name, store.job, store.url, why)
 
 
 def _room(part: Part, length: int) -> NDArray[Any] | bytearray:

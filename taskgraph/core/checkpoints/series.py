@@ -20,8 +20,6 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from taskgraph.core.checkpoints.place import locate
-from taskgraph.core.protocol import typed_json
-from taskgraph.core.protocol.stored_jobs import Repeats
 from taskgraph.core.system import slurm
 
 
@@ -84,13 +82,6 @@ def repeats_mark(url: str, series: str) -> StoreMark:
     """Return the file with the `Repeats` of this run. A requeued batch job has one for all of its commands."""
     is_requeued = slurm.in_batch_job(os.environ) and slurm.restarts(os.environ)
     return series_repeats_mark(url, slurm.job_id(os.environ) if is_requeued else series)
-
-
-def read_repeats(mark: StoreMark) -> Repeats:
-    """Return the content of such a file."""
-    with suppress(ValueError):
-        return typed_json.loads(Repeats, mark.read() if mark.name else "")
-    return Repeats()
 
 
 def _requeue_mark(url: str) -> StoreMark:

@@ -8,7 +8,7 @@ checkpoint.
 1. A checkpoint without a valid manifest does not exist. The manifest is written last.
 2. Only checkpoints of the newest origin can be resumed from, and the checkpoints of the latest run are preferred. Runs
    are ordered by sequence numbers that they take in the store, never by a clock.
-3. `taskgraph.core.protocol.stored_jobs` decides whether a run uses these checkpoints, and what it does with the
+3. `taskgraph.core.stored.rules` decides whether a run uses these checkpoints, and what it does with the
    checkpoints of a finished job.
 4. Checkpoints of an abandoned history are ignored (`taskgraph.core.protocol.history`).
 5. A checkpoint is removed only once two newer checkpoints are complete that do not need it as their base. Only the run

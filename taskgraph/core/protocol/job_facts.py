@@ -19,6 +19,8 @@ NOISY = "~"
 """The prefix of `ReadValue.stable` for a value that contains padding or addresses of a library's object."""
 ORDER = ".keys()"
 """The suffix of the name under which the order of a dict is stored."""
+OPTION = "the option "
+"""The prefix of an option's name in `JobFacts.surroundings`."""
 
 
 class ReadCode(NamedTuple):
@@ -222,12 +224,3 @@ def grows_with_epochs(old: ReadValue, new: ReadValue, old_epochs: int | None, ne
         return False
     is_proportional = math.isclose(old.number * new_epochs, new.number * old_epochs)
     return is_proportional or (old.number, new.number) == (old_epochs - 1, new_epochs - 1)
-
-
-def change_of(name: str, old: ReadValue, new: ReadValue) -> str:
-    """Describe how a value has changed."""
-    return (
-        f"{name} had another value"
-        if None in (old.number, new.number)
-        else f"{name} is {new.exact} and was {old.exact}"
-    )

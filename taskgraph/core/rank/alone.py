@@ -24,7 +24,6 @@ from taskgraph.core.engine.worker.control import Control
 from taskgraph.core.engine.worker.worker import Worker
 from taskgraph.core.protocol.ending import JobEnded
 from taskgraph.core.protocol.placement import assign
-from taskgraph.core.rank.after_job import PROGRAM_END
 from taskgraph.core.rank.error_ending import ending_of_error
 from taskgraph.core.rank.observer import Observer
 from taskgraph.core.rank.probes.checked import CheckedCheckpoints
@@ -32,11 +31,12 @@ from taskgraph.core.rank.probes.injection import refuse_in_one_process
 from taskgraph.core.rank.start.resume_point import find_resume_point_alone
 from taskgraph.core.rank.threads.agreement import JobThreads
 from taskgraph.core.snapshots.snapshot_interface import NoSnapshots
+from taskgraph.core.stored.after_job import PROGRAM_END
 from taskgraph.errors import TaskgraphError
 from taskgraph.ids import Epoch
 
 if TYPE_CHECKING:
-    from taskgraph.core.rank.stored_run import StoredRun
+    from taskgraph.core.stored.stored_run import StoredRun
 
 log = logging.getLogger(__name__)
 
@@ -116,7 +116,7 @@ def _run(
     config = definition.config
     if heartbeat is not None and (name := resume_point.decision.checkpoint) is not None:
         definition.resumes(heartbeat.store, name, range(config.num_tasks))(partial(conclude, None))
-        observer.resumes(name, resume_point.where(config), is_over=resume_point.is_over)
+        observer.resumes(name, resume_point.where, is_over=resume_point.is_over)
     checkpoints = None if heartbeat is None else _checkpoints(definition, resume_point, heartbeat)
     if checkpoints is not None and stored is not None:
         stored.use_checkpoints(checkpoints)

@@ -53,7 +53,7 @@ from taskgraph.core.system.waiter import fork as waiter
 from taskgraph.core.watch.record_place import RecordPlace
 
 if TYPE_CHECKING:
-    from taskgraph.core.rank.stored_run import StoredRun
+    from taskgraph.core.stored.stored_run import StoredRun
 
 log = logging.getLogger(__name__)
 
@@ -164,7 +164,7 @@ class RankStart:
             compare = together(communicator, partial(self.definition.resumes, self.heartbeat.store, name, own))
             together(communicator, partial(compare, partial(conclude, communicator)))
             if site.rank == ROOT:
-                self.observer.resumes(name, point.where(config), is_over=point.is_over)
+                self.observer.resumes(name, point.where, is_over=point.is_over)
 
     def publish_first_decision(self) -> None:
         """Write the first decision to etcd, which makes recovery possible.

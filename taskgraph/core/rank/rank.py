@@ -40,7 +40,7 @@ from taskgraph.errors import TransportError
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-    from taskgraph.core.rank.stored_run import StoredRun
+    from taskgraph.core.stored.stored_run import StoredRun
 
 
 _PRINT_TIMEOUT_S = 10.0

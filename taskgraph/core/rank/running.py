@@ -25,13 +25,13 @@ from taskgraph.core.protocol.ending import Ending, JobEnded
 from taskgraph.core.protocol.strides import stride_length
 from taskgraph.core.rank import exit
 from taskgraph.core.rank.admission import Admission
-from taskgraph.core.rank.after_job import PROGRAM_END
 from taskgraph.core.rank.background import BackgroundThreads, Shared
 from taskgraph.core.rank.control import RankControl
 from taskgraph.core.rank.end_requests import EndRequests
 from taskgraph.core.rank.phases import RankStart
 from taskgraph.core.rank.start.skipped_jobs import note_beginning
 from taskgraph.core.rank.triage import Triage
+from taskgraph.core.stored.after_job import PROGRAM_END
 from taskgraph.core.system.launcher import launchers
 from taskgraph.core.system.mpi import discard_late_messages, may_use_ucx, open_transport
 from taskgraph.core.system.processes import Process, alive

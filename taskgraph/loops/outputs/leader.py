@@ -15,8 +15,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from taskgraph.config import Config
-from taskgraph.core.checkpoints.same_name import numbered
 from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.stored.same_name import numbered
 from taskgraph.errors import CheckpointError
 from taskgraph.loops.outputs import claims, reasons
 from taskgraph.loops.outputs.journal import FileJournal

@@ -12,8 +12,8 @@ import time
 from collections import deque
 
 from taskgraph.config import Config
-from taskgraph.core.checkpoints.same_name import numbered
 from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.stored.same_name import numbered
 from taskgraph.errors import CheckpointError
 from taskgraph.loops.outputs.journal import FileJournal
 from taskgraph.loops.outputs.recorder import PAUSED, FileRecorder

@@ -32,18 +32,17 @@ from itertools import islice
 from typing import Any
 
 from taskgraph.config import Config
-from taskgraph.core.checkpoints.file_notes import HASHED_BY_EACH
 from taskgraph.core.definition import Conclude
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.protocol.summary import Summary
-from taskgraph.core.system.driver_source import arguments_of
+from taskgraph.core.stored.file_notes import HASHED_BY_EACH
+from taskgraph.core.stored.finished_run import describe_command, edited_sources
 from taskgraph.core.system.file_use import FILE_USE
 from taskgraph.core.system.fingerprints import fingerprints_of, is_unchanged, list_changes
 from taskgraph.core.system.invocation import (
     command_directory,
     inherited_environment,
     moves_since,
-    temporary_directories,
     with_moves,
 )
 from taskgraph.core.system.origin import own_work
@@ -191,30 +190,3 @@ def _paths_among(values: Iterable[object], depth: int = 2) -> Iterable[str]:
             yield from _paths_among(value[:MOST_FILES], depth - 1)
         elif depth and (isinstance(value, dict) or hasattr(value, "__dict__")):
             yield from _paths_among(list((value if isinstance(value, dict) else vars(value)).values()), depth - 1)
-
-
-def edited_sources(
-    origin: Mapping[str, Any], loaded: Mapping[str, Sequence[str]], moves: Mapping[str, str]
-) -> list[str]:
-    """Return the paths of an origin's modules that differ: from the `loaded` one of that name, or else on disk."""
-    edited = []
-    for name, (path, digest) in origin["source"].items():
-        path, now = loaded.get(name) or (with_moves(path, moves), None)
-        with own_work():
-            edited += [path] * (not is_unchanged(path, digest) if now is None else now != digest)
-    return list(dict.fromkeys(edited))
-
-
-def describe_command(
-    program: Sequence[str], source: Iterable[str], salt: str, environ: Mapping[str, str]
-) -> dict[str, Any]:
-    """Return the part of an origin that can be compared with a command before its program has run.
-
-    A program may change its directory, its arguments and its environment. This has them as the user gave them.
-    """
-    launch = {
-        "directory": command_directory(),
-        "arguments": arguments_of(program),
-        "environment": environment_of(source, salt, environ),
-    }
-    return {"launch": launch, "temporary": temporary_directories(environ)}

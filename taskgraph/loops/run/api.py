@@ -18,12 +18,12 @@ from taskgraph.config import Config, ProgramKind, from_environment
 from taskgraph.core.base_job import BaseJob
 from taskgraph.core.checkpoints.inputs import ARGUMENTS
 from taskgraph.core.checkpoints.loading import tasks_of_checkpoint
-from taskgraph.core.checkpoints.same_name import numbered
 from taskgraph.core.definition import Conclude, JobDefinition, UserCode
 from taskgraph.core.engine.site import conclude, together
 from taskgraph.core.protocol.checkpoints import Manifest
 from taskgraph.core.protocol.pulse import JobPosition
 from taskgraph.core.protocol.summary import Summary
+from taskgraph.core.stored.same_name import numbered
 from taskgraph.core.system.launcher import Launched, detect, hidden_from_children
 from taskgraph.core.system.mpi_finalize import replace_finalize, restore_finalize
 from taskgraph.core.system.once import shared_logger

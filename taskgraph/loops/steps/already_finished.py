@@ -9,16 +9,16 @@ import sys
 from functools import partial
 
 from taskgraph.config import Config
-from taskgraph.core.checkpoints.inputs import differences
 from taskgraph.core.protocol.attempts import are_of_one_run
 from taskgraph.core.protocol.checkpoints import inputs_of, template_of
+from taskgraph.core.stored.comparison import other_inputs
+from taskgraph.core.stored.finished_run import FinishedRun
 from taskgraph.core.system.file_use import FILE_USE
 from taskgraph.core.system.invocation import inherited_environment
 from taskgraph.core.system.mpi import open_communicator
 from taskgraph.core.system.supervised import SupervisedAttempt
 from taskgraph.loops.outputs.files import OutputFiles
 from taskgraph.loops.outputs.relocation import with_moved_files
-from taskgraph.loops.resume.finished import FinishedRun
 from taskgraph.loops.resume.task_state import read_state
 from taskgraph.loops.steps.meetings import meet_after_job
 from taskgraph.notices import say
@@ -53,7 +53,7 @@ def end_program(run: FinishedRun, config: Config, files: OutputFiles) -> BaseExc
         files.finish()
     files.leave()
     changes = run.changes([template], sys.orig_argv, FILE_USE.sources(), inherited_environment(), is_steps=True)
-    changes += differences(run.manifest.inputs, inputs_of(config))
+    changes += other_inputs(run.manifest.inputs, inputs_of(config))
     has_changed_anywhere = meet("at the end of a finished job", len(changes)) > 0
     if changes:
         return run.refusal(changes)

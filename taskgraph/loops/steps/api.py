@@ -15,9 +15,9 @@ from contextlib import suppress
 from typing import Any, Generic, Self, SupportsIndex, TypeVar, cast, overload
 
 from taskgraph._native.memory.aligned import align_arrays
-from taskgraph.core.checkpoints.relative_place import with_absolute_place
-from taskgraph.core.checkpoints.same_name import identity_of
 from taskgraph.core.rank.exit import note_exit_status
+from taskgraph.core.stored.relative_place import with_absolute_place
+from taskgraph.core.stored.same_name import identity_of
 from taskgraph.core.system.mpi_finalize import is_job_running
 from taskgraph.core.system.origin import add_package_of, is_of_program
 from taskgraph.errors import UsageError

@@ -16,12 +16,12 @@ from taskgraph.config import Config, ProgramKind, from_environment
 from taskgraph.core.base_job import BaseJob
 from taskgraph.core.checkpoints.inputs import ARGUMENTS
 from taskgraph.core.checkpoints.loading import ranks_of_checkpoint
-from taskgraph.core.checkpoints.same_name import numbered
 from taskgraph.core.checkpoints.schedule import NEVER_S
 from taskgraph.core.definition import JobDefinition
 from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.protocol.lost_time import Ledger
 from taskgraph.core.protocol.pulse import JobPosition
+from taskgraph.core.stored.same_name import numbered
 from taskgraph.core.system.driver_source import default_name
 from taskgraph.core.system.launcher import Launched, detect
 from taskgraph.core.system.mpi import open_communicator

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from taskgraph.config import Config
-from taskgraph.core.checkpoints.relative_place import with_absolute_place
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.protocol.checkpoints import Manifest, template_of
+from taskgraph.core.stored.relative_place import with_absolute_place
 from taskgraph.core.tasks.framework import Stored
 from taskgraph.ids import Rank
 from taskgraph.loops.resume.outline import read_outline

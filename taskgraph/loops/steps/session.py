@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any, NoReturn, assert_never
 
 from taskgraph import thresholds
 from taskgraph._native.state.interpreter import current_frames
-from taskgraph.core.checkpoints.relative_place import with_absolute_place
 from taskgraph.core.checkpoints.schedule import LIMIT_S
 from taskgraph.core.definition import Conclude, JoinedRanks
 from taskgraph.core.engine.sidecar.stall import formatted_stack
@@ -31,6 +30,7 @@ from taskgraph.core.protocol.summary import Summary
 from taskgraph.core.protocol.verdict import Unseen
 from taskgraph.core.rank.exit import exit_without_mpi, status_of_program
 from taskgraph.core.record.activity import counts_as
+from taskgraph.core.stored.relative_place import with_absolute_place
 from taskgraph.core.system.host_directory import HostDir
 from taskgraph.core.system.invocation import moves_since
 from taskgraph.core.system.once import shared_logger

@@ -14,7 +14,6 @@ import pytest
 from taskgraph._native.epochs.gate import Gate
 from taskgraph.config import Config
 from taskgraph.core.checkpoints import writer
-from taskgraph.core.checkpoints.candidates import candidates
 from taskgraph.core.checkpoints.catalog import CheckpointCatalog, ResumePoint
 from taskgraph.core.checkpoints.rounds import CheckpointRounds
 from taskgraph.core.checkpoints.schedule import FIRST_S
@@ -35,6 +34,7 @@ from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.snapshots.slot_file import Form
 from taskgraph.core.snapshots.slots import Refusal, SlotDir
 from taskgraph.core.snapshots.snapshot_writer import SnapshotWriter
+from taskgraph.core.stored.candidates import candidates
 from taskgraph.core.tasks.framework import Framework
 from taskgraph.core.tasks.on_commit import CALLS
 from taskgraph.core.tasks.task import Task

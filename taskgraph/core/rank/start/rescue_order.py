@@ -44,7 +44,7 @@ def permit_rescue(
             host=site.host,
             hosts=len(set(site.hosts)),
             lookahead=resume_point.decision.lookahead,
-            saves_end=config.needs.returns_from_exit,
+            saves_end=config.needs.results_from == "exit",
         )
         with suppress(OSError):  # shared memory is full; the first snapshot will report that
             order.leave_in(directory)

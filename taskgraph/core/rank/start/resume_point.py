@@ -13,10 +13,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from taskgraph.config import Config
-from taskgraph.core.checkpoints.candidates import Candidates, allow_fresh_start, candidates, pass_over, verified
 from taskgraph.core.checkpoints.catalog import ResumePoint
 from taskgraph.core.checkpoints.heartbeat import HeartbeatWriter
-from taskgraph.core.checkpoints.job_arrays import warn_of_unfinished_sibling
+from taskgraph.core.checkpoints.loading import pass_over
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.checkpoints.time_limits import LIST_S, within
 from taskgraph.core.engine.site import HERE, ROOT, Site, from_all, together
@@ -25,7 +24,9 @@ from taskgraph.core.protocol.checkpoints import Manifest, Name, share_of
 from taskgraph.core.protocol.decision import Decision, initial_decision
 from taskgraph.core.protocol.placement import Layout
 from taskgraph.core.protocol.resume_after_relaunch import InheritedSnapshots, StateLost, first_decision_after_relaunch
-from taskgraph.core.rank.after_job import PROGRAM_END
+from taskgraph.core.stored.after_job import PROGRAM_END
+from taskgraph.core.stored.candidates import Candidates, allow_fresh_start, candidates, verified
+from taskgraph.core.stored.job_arrays import warn_of_unfinished_sibling
 from taskgraph.core.system.once import shared_logger
 from taskgraph.errors import CheckpointError, TaskgraphError
 from taskgraph.ids import Host, Rank, TaskId
@@ -33,7 +34,7 @@ from taskgraph.ids import Host, Rank, TaskId
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
 
-    from taskgraph.core.rank.stored_run import StoredRun
+    from taskgraph.core.stored.stored_run import StoredRun
 
 log = shared_logger(__name__)
 
@@ -138,8 +139,11 @@ def find_resume_point(
             is_repeated=found.is_repeated,
         )
 
-    def begun(point: ResumePoint) -> ResumePoint:
-        return point if stored is None or store is None else stored.begin(point, store, is_root=site.rank == ROOT)
+    def begun(decision: Decision, used: Manifest | None) -> ResumePoint:
+        point = ResumePoint(decision=decision, run=site.attempt_id, origin=site.attempt_id)
+        if stored is None or store is None:
+            return point
+        return stored.begin(point, store, found, used, useless, is_root=site.rank == ROOT)
 
     manifests, useless = found.manifests, dict[Name, str]()
     for manifest in manifests:
@@ -156,14 +160,14 @@ def find_resume_point(
                 continue
             committed_called = min(answer for answer in answers if isinstance(answer, int))
             decision = replace(decision, committed_called=min(committed_called, decision.boundary))
-        return begun(ResumePoint.after(manifest, decision, site.attempt_id, tuple(useless), found.verdict, config))
+        return begun(decision, manifest)
     decision = together(communicator, lambda: decide(None))
     if store is not None and not decision.boundary:  # a later boundary comes from an earlier attempt's snapshots
         damaged, is_first = found.lost_with(useless), attempt == 0 and not PROGRAM_END.has_found_checkpoint
         together(communicator, lambda: allow_fresh_start(store, config, damaged, is_first=is_first))
         if site.rank == ROOT and attempt == 0:
             warn_of_unfinished_sibling(config)
-    return begun(ResumePoint(decision=decision, run=site.attempt_id, origin=site.attempt_id, verdict=found.otherwise))
+    return begun(decision, None)
 
 
 def find_resume_point_alone(
@@ -180,7 +184,7 @@ def find_resume_point_alone(
     if heartbeat is None or stored is None:
         return ResumePoint(decision=afresh, run="", origin="")
     heartbeat.enter()
-    store, run = heartbeat.store, heartbeat.run
+    store, point = heartbeat.store, ResumePoint(decision=afresh, run=heartbeat.run, origin=heartbeat.run)
     found, useless = candidates(store, config, None, stored.number.compare), dict[Name, str]()
     for manifest in found.manifests:
         committed_called = verified(store, manifest, _files_read(manifest, range(config.num_tasks), config), True)
@@ -189,11 +193,10 @@ def find_resume_point_alone(
             pass_over(store, manifest.name, committed_called)
             continue
         decision = initial_decision({0: HERE}, layout, checkpoint=manifest.name, committed_called=committed_called)
-        point = ResumePoint.after(manifest, decision, run, tuple(useless), found.verdict, config)
-        return stored.begin(point, store, is_root=True)
+        return stored.begin(replace(point, decision=decision), store, found, manifest, useless, is_root=True)
     allow_fresh_start(store, config, found.lost_with(useless), is_first=not PROGRAM_END.has_found_checkpoint)
     warn_of_unfinished_sibling(config)
-    return stored.begin(ResumePoint(decision=afresh, run=run, origin=run, verdict=found.otherwise), store, is_root=True)
+    return stored.begin(point, store, found, None, useless, is_root=True)
 
 
 def _files_read(manifest: Manifest, tasks: Iterable[TaskId], config: Config) -> tuple[TaskId, ...]:

@@ -1,7 +1,7 @@
 """Record the order in which a program has run its jobs, and which files its driver has used between them.
 
 Whether a job needs an output that is gone depends on what the program did with that file after the job
-(`taskgraph.core.checkpoints.job_files`). So each job gets a note on the driver's code that followed it, with a link to
+(`taskgraph.core.stored.job_files`). So each job gets a note on the driver's code that followed it, with a link to
 the next job.
 """
 
@@ -13,11 +13,11 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from taskgraph.config import Config
-from taskgraph.core.checkpoints import file_notes
 from taskgraph.core.checkpoints.place import anchored, without_login
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.protocol.job_facts import JobLink, JobNote
 from taskgraph.core.protocol.paths import listed
+from taskgraph.core.stored import file_notes
 from taskgraph.core.system.file_use import FILE_USE, Accesses
 from taskgraph.core.system.fingerprints import stamp_of
 from taskgraph.core.system.invocation import shown, without_scratch

@@ -15,14 +15,14 @@ from dataclasses import replace
 from functools import partial
 
 from taskgraph.config import Config
-from taskgraph.core.checkpoints import file_notes
-from taskgraph.core.checkpoints.comparison import parameters_of
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.definition import FactSource
 from taskgraph.core.protocol.checkpoints import inputs_of
 from taskgraph.core.protocol.job_facts import JobFacts, JobNote
 from taskgraph.core.snapshots.replica import Replica
+from taskgraph.core.stored import file_notes
+from taskgraph.core.stored.comparison import parameters_of
 from taskgraph.core.system.file_use import FILE_USE, Accesses
 from taskgraph.core.system.fingerprints import fingerprints_of
 from taskgraph.core.system.libraries import imported_libraries

@@ -2,7 +2,7 @@
 
 A script may run several trainers under one name, as the trials of a sweep, and the user may edit it between two runs.
 So a stored job with other settings is either another trial, which must be kept, or this job before an edit, which
-should be continued. `choose` asks three questions in order:
+should be continued. `choose_trial` asks three questions in order:
 
 1. **Did a stored job begin exactly like this one?** Then it is this one, even if it had fewer steps.
 2. **Was a stored job at this place in the program?** If not, this job is new.
@@ -19,7 +19,7 @@ is older than another stored job, so the sweep has gone on without it       anot
 is the last one that the script worked on                                   this one
 ==========================================================================  ===============
 
-`taskgraph.core.protocol.stored_jobs.decide` then says what the job does with the checkpoints that it has got.
+`rules` then says what the job does with the checkpoints that it has got.
 """
 
 from __future__ import annotations
@@ -27,6 +27,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from itertools import count
 from typing import NamedTuple
+
+from taskgraph.core.stored.choice import NumberChoice
+from taskgraph.core.stored.differences import JobPart
+from taskgraph.core.stored.stored_job import StoredJob
 
 
 class TrialStart(NamedTuple):
@@ -48,44 +52,41 @@ class TrialStart(NamedTuple):
 
 
 class SavedTrial(NamedTuple):
-    """The newest checkpoint of an earlier job.
+    """A stored job, and what the trainer has read in its newest checkpoint.
 
     Attributes
     ----------
     began
-        None if it does not tell.
+        None if the checkpoint does not tell.
     position
         How many trainers of this name its program had started, including itself.
-    fits
-        Whether the options of the new job allow a resume from it.
-    is_shorter
-        Whether the new job has more steps.
-    has_same_objective
-        See `taskgraph.training.objective`. True if the checkpoint does not tell.
+    other_parts
+        The parts of its objective that differ (`taskgraph.training.objective`). Empty if the checkpoint does not tell.
     has_same_item
         Whether the variables of the loops around it had the same values. True if the checkpoint does not tell.
     """
 
+    job: StoredJob
     began: TrialStart | None
     position: int
-    written: float
-    is_finished: bool
-    fits: bool = True
-    is_shorter: bool = False
-    has_same_objective: bool = True
-    has_same_item: bool = True
+    other_parts: Sequence[str]
+    has_same_item: bool
+
+    @property
+    def fits(self) -> bool:
+        """Whether the options of the new job allow a resume from it."""
+        is_confirmed = self.job.config.resume == "changed"
+        return not self.job.select(JobPart.SIZE if is_confirmed else JobPart.SIZE | JobPart.INPUTS)
+
+    @property
+    def is_shorter(self) -> bool:
+        """Whether the new job has more steps. The stored one need not have finished."""
+        return (self.job.manifest.epochs or 0) < (self.job.config.epochs or 0)
 
 
-class Choice(NamedTuple):
-    """The number of the job, and that of one which it leaves alone although it may be meant to continue it."""
-
-    number: int
-    kept: int | None = None
-
-
-def choose(
+def choose_trial(
     own: TrialStart, position: int, trials: Mapping[int, SavedTrial], used: Sequence[int], *, insists: bool
-) -> Choice:
+) -> NumberChoice:
     """Choose the number of a job.
 
     Parameters
@@ -99,9 +100,12 @@ def choose(
     insists
         Whether the user has asked to continue a stored job.
     """
+    trials = {number: _with_presumed_start(trial, own) for number, trial in trials.items()}
     same = [one for one, trial in trials.items() if _began_alike(own, trial, is_used=one in used, insists=insists)]
     if same:  # prefer one with the same schedule, and then one at the same position
-        return Choice(min(same, key=lambda one: (trials[one].began != own, trials[one].position != position, one)))
+        return NumberChoice(
+            min(same, key=lambda one: (trials[one].began != own, trials[one].position != position, one))
+        )
 
     unused = next(number for number in count(1) if number not in trials and number not in used)
     of_earlier_runs = {number: trial for number, trial in trials.items() if number not in used}
@@ -109,22 +113,28 @@ def choose(
     if insists:  # a cell of a notebook runs again, with the same model
         here += [one for one in used if one in trials and (began := trials[one].began) and began.weights == own.weights]
     if not here:
-        has_failed = bool(used) and used[-1] in trials and not trials[used[-1]].is_finished
-        return Choice(unused, kept=used[-1] if has_failed else None)
+        has_failed = bool(used) and used[-1] in trials and not trials[used[-1]].job.is_finished
+        return NumberChoice(unused, kept=used[-1] if has_failed else None)
 
-    number = max(here, key=lambda one: trials[one].written)
-    is_newest = all(other.written <= trials[number].written for other in of_earlier_runs.values())
+    number = max(here, key=lambda one: trials[one].job.manifest.written)
+    written = trials[number].job.manifest.written
+    is_newest = all(other.job.manifest.written <= written for other in of_earlier_runs.values())
     if insists or _is_earlier_version(own, trials[number], is_newest=is_newest):
-        return Choice(number)
-    return Choice(unused, kept=number)
+        return NumberChoice(number)
+    return NumberChoice(unused, kept=number)
+
+
+def _with_presumed_start(trial: SavedTrial, own: TrialStart) -> SavedTrial:
+    """Let equal ``inputs=`` identify a job whose checkpoint is too old to tell how it began."""
+    return trial._replace(began=own) if trial.began is None and trial.fits and trial.job.config.inputs else trial
 
 
 def _began_alike(own: TrialStart, trial: SavedTrial, *, is_used: bool, insists: bool) -> bool:
     """Answer the first question. `is_used`: an earlier trainer of this run has written the stored job."""
-    if trial.began is None or not trial.fits or not trial.has_same_objective:
+    if trial.began is None or not trial.fits or trial.other_parts:
         return False
     if not insists:
-        is_retry = not trial.is_finished and trial.began == own
+        is_retry = not trial.job.is_finished and trial.began == own
         sweeps_over_steps = trial.is_shorter and not trial.has_same_item
         if (is_used and not is_retry) or sweeps_over_steps:
             return False
@@ -137,6 +147,6 @@ def _is_earlier_version(own: TrialStart, trial: SavedTrial, *, is_newest: bool) 
     if trial.began is None:
         return True
     has_same_schedule = trial.has_same_item if trial.is_shorter else trial.began.lengths == own.lengths
-    if trial.has_same_objective and trial.began.rates == own.rates and has_same_schedule:
+    if not trial.other_parts and trial.began.rates == own.rates and has_same_schedule:
         return True
-    return not trial.is_finished and trial.has_same_item and is_newest
+    return not trial.job.is_finished and trial.has_same_item and is_newest

@@ -1,7 +1,7 @@
 """Give each job checkpoints of its own, also if several jobs have the same name.
 
-This module collects the evidence, from the store and from what this process has started so far.
-`taskgraph.core.protocol.stored_jobs` has the rules.
+This module collects the evidence, from the store and from what this process has started so far. `choice` and `trials`
+have the rules.
 """
 
 from __future__ import annotations
@@ -17,24 +17,29 @@ from typing import NamedTuple
 
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.beginning import TaskDifferences, differences
-from taskgraph.core.checkpoints.comparison import (
-    compare_facts,
-    compare_files,
-    compare_options,
-    declares_inputs,
-    is_of_series,
-    parameters_of,
-)
 from taskgraph.core.checkpoints.heartbeat import wait_for_rescue
-from taskgraph.core.checkpoints.job_files import JobFiles
+from taskgraph.core.checkpoints.inputs import declares_inputs
 from taskgraph.core.checkpoints.place import anchored
-from taskgraph.core.checkpoints.series import StoreMark, read_repeats, repeats_mark, why_requeued
+from taskgraph.core.checkpoints.series import StoreMark, repeats_mark, why_requeued
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.definition import Conclude, FactSource
 from taskgraph.core.protocol.checkpoints import Manifest, Name, Survey, in_order, inputs_of
 from taskgraph.core.protocol.job_facts import JobFacts, JobNote, LatestRun, ReadValue
-from taskgraph.core.protocol.stored_jobs import StoredJob, choose_number, resembles_another
+from taskgraph.core.stored import wording
+from taskgraph.core.stored.choice import choose_number, reasons_to_keep, resembles_another
+from taskgraph.core.stored.comparison import (
+    compare_facts,
+    compare_files,
+    compare_options,
+    is_of_series,
+    other_tasks,
+    parameters_of,
+)
+from taskgraph.core.stored.differences import Certainty, Differences, JobDifference, JobPart, Phrase, replaced
+from taskgraph.core.stored.job_files import JobFiles
+from taskgraph.core.stored.repeats import read_repeats
+from taskgraph.core.stored.stored_job import Distinction, StoredJob
 from taskgraph.core.system import invocation
 from taskgraph.core.system.file_use import FILE_USE
 from taskgraph.core.system.supervised import SupervisedAttempt
@@ -119,7 +124,7 @@ class JobNumber:
         self._number = 1 + sum(one.is_finished for one in self._own.values())
         self._position = 1 + max((one.position for one in self._jobs.started), default=0)
         self._evidence: FactSource | None = None
-        self._other_tasks: dict[Name, tuple[str, ...]] = {}
+        self._other_tasks: dict[Name, Differences] = {}
         self.facts: JobFacts | None = None
         self.why_new = self.repeats = ""
         self.files: JobFiles | None = None
@@ -196,21 +201,20 @@ class JobNumber:
                     found[number] = new
 
         def choose(of_ranks: list[dict[int, TaskDifferences]]) -> tuple[int, int]:
-            for number, manifest in manifests.items():
-                found = [one[number] for one in of_ranks if number in one]
-                names, lengths = max(found, key=lambda one: bool(one.names), default=TaskDifferences())
-                phrases = tuple(f"{name} had another value" for name in lengths)
-                jobs[number] = replace(jobs[number], tasks=self.note_tasks(manifest, names), lengths=phrases)
+            same = TaskDifferences()
+            for number in manifests:
+                of_job = [one[number] for one in of_ranks if number in one]
+                jobs[number] = self.with_tasks(jobs[number], max(of_job, key=lambda one: bool(one.names), default=same))
             return self._choose_among(jobs, first)
 
         number, self._position = conclude(found, choose)
         self.facts = self.facts and replace(self.facts, position=self._position)
         return self.take(number)
 
-    def note_tasks(self, manifest: Manifest, names: Collection[str]) -> tuple[str, ...]:
-        """Note what differs between the tasks of this job and those of a stored one. Return it as phrases."""
-        phrases = self._other_tasks[manifest.name] = tuple(f"{name} had another value" for name in names)
-        return phrases
+    def with_tasks(self, job: StoredJob, tasks: TaskDifferences) -> StoredJob:
+        """Add what differs between the tasks of this job and those of a stored one, and remember it for `compare`."""
+        found = self._other_tasks[job.manifest.name] = tuple(other_tasks(*tasks))
+        return job.with_more(found)
 
     def take(self, number: int) -> Config:
         """Give the job a number, and return `config`."""
@@ -229,26 +233,34 @@ class JobNumber:
 
     def compare(self, job: StoredJob) -> StoredJob:
         """Complete the comparison with the stored job that has this number. For the root."""
-        store, then, needs = self._store(self._number), job.manifest.facts, self._given.needs
-        if self.facts is None or self._evidence is None:
+        then, now = job.manifest.facts, self.facts
+        if now is None:
             return job
-        job = replace(self._with_facts(self._number, job), tasks=self._other_tasks.get(job.manifest.name, ()))
-        if then is not None and then.batch_job == self.facts.batch_job and then.restarts < self.facts.restarts:
+        job = self._with_facts(self._number, job).with_more(self._other_tasks.get(job.manifest.name, ()))
+        if then is not None and then.batch_job == now.batch_job and then.restarts < now.restarts:
             job = replace(job, is_requeued=bool(why_requeued(str(self._given.checkpoint))))
-        if then is not None and job.is_of_use(self._given) and not needs.calls_engine:
-            self.files = JobFiles.of(store, job.manifest, os.getcwd(), dict(FILE_USE.sources().values()))
-            job = compare_files(job, self._given, self.facts, self.files)
-            if job.outputs:
-                origin, repeats = job.manifest.origin, ask(store, partial(read_repeats, self.repeats_mark))
-                is_recomputed = repeats.for_outputs.get(store.job, origin) != origin
-                job = replace(job, is_cleared=job.is_cleared or repeats.is_cleared, is_recomputed=is_recomputed)
-            stamped = _with_other_stamps(then, self.facts)
-            if stamped and self.files.during.outputs and not needs.saves_process:  # a loop restores its paths
-                job = replace(job, moved=tuple(self._evidence.moved_outputs(stamped, self.files.during.outputs)))
-            if job.is_finished and job.manifest.name not in self._other_tasks:  # it was written since `choose`
-                job = replace(job, changes=(*job.changes, "its tasks were not compared"))
-            if not self._jobs.started:
-                self._jobs.has_skipped = job.position > 1
+        if then is None or not job.is_of_use or self._given.needs.calls_engine:
+            return job
+        if not self._jobs.started:
+            self._jobs.has_skipped = job.position > 1
+        job = self._with_files(job, then, now)
+        if job.is_finished and job.manifest.name not in self._other_tasks:  # it was written since `choose`
+            job = job.with_more([JobDifference(JobPart.RECORDS, "its tasks", Phrase.NOT_COMPARED, Certainty.UNKNOWN)])
+        return job
+
+    def _with_files(self, job: StoredJob, then: JobFacts, now: JobFacts) -> StoredJob:
+        assert self._evidence is not None
+        store, origin = self._store(self._number), job.manifest.origin
+        files = self.files = JobFiles.of(store, job.manifest, os.getcwd(), dict(FILE_USE.sources().values()))
+        job = compare_files(job, now, files)
+        if job.lost_outputs:
+            repeats = ask(store, partial(read_repeats, self.repeats_mark))
+            is_recomputed = repeats.for_outputs.get(store.job, origin) != origin
+            job = replace(job, is_cleared=job.is_cleared or repeats.is_cleared, is_recomputed=is_recomputed)
+        stamped = _with_other_stamps(then, now)
+        if stamped and files.during.outputs and not self._given.needs.saves_process:  # a loop restores its paths
+            moved = self._evidence.moved_outputs(stamped, files.during.outputs)
+            job = job.with_more(replaced(JobPart.OUTPUT_NAMES, *one) for one in moved)
         return job
 
     # ---- the root's part of the choice ----
@@ -261,7 +273,7 @@ class JobNumber:
                 newest = in_order(survey.complete, frozenset())[0]
                 job = compare_options(newest, self._given, is_finished=newest.origin in survey.finished)
                 # A job that this process has finished can only be continued.
-                goes_on = job.is_shorter_than(self._given) or (newest.was_shut_down and self._given.resume == "require")
+                goes_on = job.is_shorter or (newest.was_shut_down and self._given.resume == "require")
                 if number not in self._own or not job.is_finished or goes_on:
                     jobs[number] = self._with_facts(number, replace(job, position=number))
         return jobs
@@ -273,16 +285,16 @@ class JobNumber:
 
     def _with_facts(self, number: int, job: StoredJob) -> StoredJob:
         own = self._own.get(number)
-        job = compare_facts(job, self._given, self.facts or JobFacts(), own.changed if own else ())
+        job = compare_facts(job, self.facts or JobFacts(), own.changed if own else ())
         return replace(job, position=self._position) if own and own is self._jobs.started[-1] else job
 
     def _in_question(self, jobs: Mapping[int, StoredJob]) -> Collection[int]:
         """Return the jobs whose tasks have to be compared. That costs a further call of each ``init``."""
-        if not any(job.is_of_use(self._given) for job in jobs.values()):
+        if not any(job.is_of_use for job in jobs.values()):
             return ()
         (number, job), *others = jobs.items()
         is_plain_resume = not others and not job.is_finished and job.position == self._position
-        if is_plain_resume and not self._why_other(number, job):
+        if is_plain_resume and self._distinction(number, job) is None:
             saved = self._parameters_of(number, job)
             if all(saved.items() <= one.items() for one in self._history()):
                 return ()
@@ -292,32 +304,30 @@ class JobNumber:
         """Return the number and the position of this job."""
         for last in self._jobs.started[-1:]:
             found = None if last.is_finished or last.number in jobs else self._survey(last.number)
-            if found is not None and (
-                found.damaged or found.too_new
-            ):  # this may be a retry, which must not ignore them
+            if found is not None and (found.damaged or found.too_new):  # a retry must not ignore such checkpoints
                 return last.number, last.position
         taken = {number for number, one in self._own.items() if one.is_finished} | jobs.keys()
         for number, job in list(jobs.items()):
             if job.position != self._position and not self._has_parameters(number, job):
                 del jobs[number]
-            elif job.differences or job.lengths:
-                jobs[number] = replace(
-                    job, why_other=self._why_other(number, job) or self._rival(number, job, first_task)
-                )
-        choice = choose_number(self._given, self._position, jobs, taken)
+            elif job.parameters or job.lengths:
+                distinction = self._distinction(number, job) or self._rival(number, job, first_task)
+                jobs[number] = replace(job, distinction=distinction)
+        choice = choose_number(self._position, jobs, taken)
         if choice.kept is not None:
-            self.why_new = f"it differs from job {self.name(choice.kept)!r}, which is kept: {choice.why}"
-            if (kept := jobs[choice.kept]).is_finished and kept.is_interrupted and not kept.inputs:
-                self.repeats = kept.manifest.origin
-            if not kept.is_finished or kept.is_shorter_than(self._given):
-                own = f"{self._store(choice.number).url}/{self.name(choice.number)}"
-                self.why_new += f". To continue that job instead, delete {own} and pass resume='changed'"
-            if choice.kept in self._own and not kept.is_finished:
-                with suppress(TaskgraphError):
-                    store = self._store(choice.kept)
-                    ask(store, partial(store.records.put_note, kept.manifest.origin, "passed", JobNote(is_passed=True)))
+            self._leave_alone(choice.kept, jobs[choice.kept], choice.number)
         goes_on = choice.number in jobs and choice.number in self._own
         return choice.number, self._own[choice.number].position if goes_on else self._position
+
+    def _leave_alone(self, number: int, job: StoredJob, own_number: int) -> None:
+        """Note that this job keeps the stored one at its position, and takes another number."""
+        store = self._store(number)
+        self.why_new = wording.why_kept(job, store.job, reasons_to_keep(job), f"{store.url}/{self.name(own_number)}")
+        if job.is_finished and job.is_interrupted and not job.select(JobPart.INPUTS):
+            self.repeats = job.manifest.origin
+        if number in self._own and not job.is_finished:
+            with suppress(TaskgraphError):
+                ask(store, partial(store.records.put_note, job.manifest.origin, "passed", JobNote(is_passed=True)))
 
     def _has_parameters(self, number: int, job: StoredJob) -> bool:
         """Return False for a job that only its position identifies, such as a pool or one of an early release."""
@@ -326,32 +336,32 @@ class JobNumber:
             (facts and facts.values) or declares_inputs(job.manifest.inputs) or self.beginning(number, job.manifest, 0)
         )
 
-    def _why_other(self, number: int, job: StoredJob) -> str:
-        """Return why other parameters would make a stored job another job. Empty: they might be an edit."""
+    def _distinction(self, number: int, job: StoredJob) -> Distinction | None:
+        """Return why other parameters would make a stored job another job. None: they might be an edit."""
         then, now = job.manifest.facts, self.facts
         if number in self._own and (job.is_finished or not invocation.is_interactive()):
-            return "this program has started that one too"
+            return Distinction.SAME_PROGRAM
         if job.is_finished or then is None or now is None:
-            return ""
+            return None
         notes = []
         with self._reading():
             store = self._store(number)
             notes = ask(store, partial(store.records.notes, job.manifest.origin))
         batch_runs = {(then.batch_job, then.restarts), *(note.resumed_by for note in notes)}
-        if now.batch_job and (now.batch_job, now.restarts) in batch_runs and job.has_other_command:
-            return "another command of this batch job has started that one"
-        return "its program has gone on without that one" if any(note.is_passed for note in notes) else ""
+        if now.batch_job and (now.batch_job, now.restarts) in batch_runs and job.select(JobPart.COMMAND):
+            return Distinction.SAME_BATCH_JOB
+        return Distinction.PASSED_OVER if any(note.is_passed for note in notes) else None
 
-    def _rival(self, number: int, job: StoredJob, first_task: Mapping[str, int]) -> str:
+    def _rival(self, number: int, job: StoredJob, first_task: Mapping[str, int]) -> Distinction | None:
         """Return the evidence that an unfinished job is another one, if the history has a better match for this job."""
         config = self._given
         if job.is_finished or self.facts is None:
-            return ""
+            return None
         own = parameters_of(config.num_tasks, inputs_of(config), self.facts, first_task)
         if config.epochs is not None and job.manifest.name.boundary > config.epochs:  # otherwise they may differ
             own["epochs"] = config.epochs
         has_rival = resembles_another(own, self._parameters_of(number, job), self._history())
-        return "this one matches an earlier job that has finished" if has_rival else ""
+        return Distinction.BETTER_MATCH if has_rival else None
 
     def _parameters_of(self, number: int, job: StoredJob) -> dict[str, int]:
         last = job.manifest

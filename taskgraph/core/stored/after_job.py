@@ -15,7 +15,6 @@ from contextlib import suppress
 from functools import partial
 
 from taskgraph.config import Config
-from taskgraph.core.checkpoints.candidates import can_reopen
 from taskgraph.core.checkpoints.place import without_login
 from taskgraph.core.checkpoints.series import StoreMark, series_repeats_mark
 from taskgraph.core.checkpoints.store import CheckpointStore
@@ -24,7 +23,8 @@ from taskgraph.core.protocol.checkpoints import in_order
 from taskgraph.core.protocol.ending import STOPPED_EARLY, Ending
 from taskgraph.core.protocol.job_facts import JobNote
 from taskgraph.core.protocol.paths import listed
-from taskgraph.core.rank.program_trail import Visit, note_of_program
+from taskgraph.core.stored.candidates import can_reopen
+from taskgraph.core.stored.program_trail import Visit, note_of_program
 from taskgraph.core.system.once import is_first_on_host
 from taskgraph.errors import TaskgraphError
 from taskgraph.notices import say
@@ -129,16 +129,14 @@ def _advice(config: Config) -> Iterator[str]:
     assert config.checkpoint is not None
     store, needs = CheckpointStore(config.checkpoint, config.name, patience_s=0), config.needs
     for newest in in_order(ask(store, store.survey).complete, frozenset())[:1]:
-        if not (needs.returns_from_exit or needs.saves_process) and config.resume != "never":
-            # This is a pool, which decides by itself which of its results are still valid. Mark it as unfinished, so
-            # that the next run resumes it.
-            store.forget(newest.origin)
+        if needs.results_from == "records" and config.resume != "never":
+            store.forget(newest.origin)  # it counts as unfinished then, so that the next run resumes it
             way = "fix the program, and run it again"
         elif not can_reopen(store, newest, config):
             way = f"read its state with tg.load_checkpoint({without_login(config.checkpoint)!r}, job={config.name!r})"
         elif config.code_version and config.resume == "idempotent":
             way = "fix the program, and run it again"
-        elif needs.returns_from_exit and config.epochs != newest.name.boundary:
+        elif needs.results_from == "exit" and config.epochs != newest.name.boundary:
             way = f"fix the program, and run it with epochs={newest.name.boundary} and resume='require'"
         else:
             way = "fix the program, and run it with resume='require' or TASKGRAPH_RESUME=require"

@@ -11,20 +11,24 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
 from taskgraph.config import Config
-from taskgraph.core.checkpoints.comparison import compare_options, has_usable_tasks
+from taskgraph.core.checkpoints.loading import pass_over, refuse_too_new
 from taskgraph.core.checkpoints.reading import read_summary
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.checkpoints.time_limits import LIST_S, ask, within
 from taskgraph.core.protocol.attempts import are_of_one_run
 from taskgraph.core.protocol.checkpoints import Manifest, Name, in_order
-from taskgraph.core.protocol.stored_jobs import StartAction, StartVerdict, StoredJob, decide
-from taskgraph.errors import CheckpointDamaged, CheckpointError, CheckpointTooNew, UsageError
+from taskgraph.core.stored.comparison import compare_options, has_usable_tasks
+from taskgraph.core.stored.rules import Reason, StartAction, StartVerdict, decide
+from taskgraph.core.stored.stored_job import StoredJob
+from taskgraph.core.stored.wording import WordedVerdict, worded
+from taskgraph.errors import CheckpointDamaged, CheckpointError, UsageError
 from taskgraph.ids import Epoch, TaskId
 
 log = logging.getLogger(__name__)
 
 _SLOWEST = 1 << 20
 """The lowest accepted read rate of a store, in bytes per second."""
+_NO_STORED_JOB = worded(StartVerdict())
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +41,7 @@ class Candidates:
         Those to try, the best first.
     damaged
         Those whose manifests are damaged, each with the reason.
-    verdict
+    outcome
         What the job does with the first one.
     is_repeated
         Whether an earlier attempt of this run has finished the job.
@@ -45,17 +49,20 @@ class Candidates:
 
     manifests: tuple[Manifest, ...] = ()
     damaged: Mapping[Name, str] = field(default_factory=dict)
-    verdict: StartVerdict = field(default_factory=StartVerdict)
+    outcome: WordedVerdict = _NO_STORED_JOB
     is_repeated: bool = False
 
-    @property
-    def otherwise(self) -> StartVerdict:
-        """The verdict if none of the checkpoints can be used."""
-        return StartVerdict(why="its checkpoints are damaged") if self.manifests else self.verdict
+    def outcome_with(self, used: Manifest | None) -> WordedVerdict:
+        """Return the outcome, given the first checkpoint that has turned out to be intact."""
+        if used is None:
+            return worded(StartVerdict(reason=Reason.DAMAGED)) if self.manifests else self.outcome
+        if self.outcome.verdict.action is StartAction.RETURN and not used.final:
+            return worded(StartVerdict(StartAction.CONTINUE, Reason.LOST_FINAL))
+        return self.outcome
 
     def lost_with(self, useless: Mapping[Name, str]) -> Mapping[Name, str]:
         """Return the unfinished work that a fresh start would abandon, given the checkpoints with damaged files."""
-        return self.damaged if self.verdict.action is StartAction.RETURN else {**self.damaged, **useless}
+        return self.damaged if self.outcome.verdict.action is StartAction.RETURN else {**self.damaged, **useless}
 
 
 def allow_fresh_start(
@@ -88,16 +95,6 @@ def allow_fresh_start(
     if config.resume == "require" and is_first:
         raise UsageError(
             f"resume='require', but {store.url} has no complete checkpoint of an unfinished job {config.name!r}"
-        )
-
-
-def refuse_too_new(store: CheckpointStore, too_new: Mapping[Name, str], instead: str = "") -> None:
-    """Raise CheckpointTooNew if there are such checkpoints. They may be newer than all that can be read."""
-    if too_new:
-        name = max(too_new)
-        raise CheckpointTooNew(
-            f"checkpoint {name} of job {store.job!r} at {store.url} cannot be read: {too_new[name]}. Use the version "
-            f"of taskgraph that wrote it{instead}"
         )
 
 
@@ -137,29 +134,29 @@ def candidates(
         refuse_too_new(store, found.unfinished(found.too_new), afresh)
     complete, damaged = in_order(own or found.complete, frozenset()), found.unfinished(found.damaged)
 
-    verdict = StartVerdict(why="its last run has no complete checkpoint" if found.incomplete and again is None else "")
+    outcome = worded(StartVerdict(reason=Reason.INCOMPLETE if found.incomplete and again is None else Reason.NEW))
     if complete:
         job = compare_options(complete[0], config, is_finished=complete[0].origin in found.finished)
         job = compare(replace(job, is_relaunched=bool(own) or (again is not None and config.resume != "never")))
-        if job.is_finished and job.is_of_use(config):
+        if job.is_finished and job.is_of_use:
             job = replace(job, can_reopen=can_reopen(store, job.manifest, config))
-        verdict = decide(job, config)
+        outcome = worded(decide(job), job)
     elif config.resume == "idempotent" and config.needs.calls_engine and found.finished and not damaged and not again:
         raise UsageError(
             f"job {config.name!r} has finished, but {store.url} has no readable checkpoint of it. resume='idempotent' "
             "keeps its results: give this job another name=, or replace it with resume='auto'"
         )
-    if verdict.action is StartAction.REFUSE:
-        raise UsageError(f"checkpoint {complete[0].name} of job {config.name!r} at {store.url} {verdict.why}")
+    if (action := outcome.verdict.action) is StartAction.REFUSE:
+        raise UsageError(f"checkpoint {complete[0].name} of job {config.name!r} at {store.url} {outcome.why}")
 
-    usable = [one for one in complete if verdict.action is not StartAction.AFRESH and has_usable_tasks(one, config)]
+    usable = [one for one in complete if action is not StartAction.AFRESH and has_usable_tasks(one, config)]
     newest = usable[0].name.boundary if usable else -1
     incomplete = {name: "it was not completed" for name in found.incomplete if name.boundary > newest}
     for name, why in sorted((damaged | incomplete).items(), reverse=True):
         pass_over(store, name, why)
     if usable and (former := ask(store, lambda: store.former_place(usable[0].name))):
         log.warning("job %r found its checkpoints in %s, but writes new ones to %s", store.job, former, store.url)
-    return Candidates(tuple(usable), damaged, verdict, any(one.origin in found.finished for one in own))
+    return Candidates(tuple(usable), damaged, outcome, any(one.origin in found.finished for one in own))
 
 
 def can_reopen(store: CheckpointStore, manifest: Manifest, config: Config) -> bool:
@@ -167,7 +164,7 @@ def can_reopen(store: CheckpointStore, manifest: Manifest, config: Config) -> bo
 
     Each task of a loop must have run it to its end, and no message may pass from there into the code after it.
     """
-    if not manifest.final or not config.needs.saves_process:
+    if not manifest.final or config.needs.results_from != "loops":
         return manifest.final
     if config.resume == "require":  # its ranks read the other summaries, and explain what is missing
         return (first := read_summary(store, manifest, 0)) is not None and first.can_go_on
@@ -206,8 +203,3 @@ def _verify(store: CheckpointStore, manifest: Manifest, tasks: tuple[TaskId, ...
         with store.open_task(manifest, task) as reader:
             reader.verify()
             yield reader.head.delivered
-
-
-def pass_over(store: CheckpointStore, name: Name, why: str) -> None:
-    """Warn that a checkpoint is not used."""
-    log.warning("checkpoint %s of job %r at %s is not used: %s", name, store.job, store.url, why)

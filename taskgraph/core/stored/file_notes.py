@@ -62,7 +62,7 @@ def with_inputs(note: JobNote, accesses: Accesses, further: Iterable[str], budge
         files=files,
         transient=frozenset(transient),
         listings={listing: names_in(listing) for listing in accesses.listed.copy() if not is_installed(listing)},
-        incomparable=(f"more than {MOST_FILES} files",) * (accesses.is_full or FILE_USE.earlier.is_full),
+        incomparable=(f"more than {MOST_FILES} files",) if accesses.is_full or FILE_USE.earlier.is_full else (),
     )
 
 

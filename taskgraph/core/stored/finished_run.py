@@ -10,26 +10,29 @@ import json
 import os
 import tempfile
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.heartbeat import find_live, first_heartbeat
-from taskgraph.core.checkpoints.job_files import JobFiles
 from taskgraph.core.checkpoints.reading import read_summary
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.protocol.checkpoints import Manifest, in_order
 from taskgraph.core.protocol.job_facts import JobFacts, JobNote, merged
-from taskgraph.core.protocol.paths import differing, listed
+from taskgraph.core.protocol.paths import differing
+from taskgraph.core.stored import wording
+from taskgraph.core.stored.differences import JobDifference, JobPart, Phrase, replaced
+from taskgraph.core.stored.job_files import JobFiles, changed_files
 from taskgraph.core.system.driver_source import arguments_of
-from taskgraph.core.system.invocation import command_directory, moves_since, shown, with_moves
+from taskgraph.core.system.fingerprints import is_unchanged
+from taskgraph.core.system.invocation import command_directory, moves_since, shown, temporary_directories, with_moves
+from taskgraph.core.system.origin import own_work
 from taskgraph.core.system.surroundings import environment_of
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
-from taskgraph.loops.resume.provenance import edited_sources
 
 Origin = Mapping[str, Any]
 
@@ -90,8 +93,8 @@ class FinishedRun:
         environ: Mapping[str, str],
         *,
         is_steps: bool,
-    ) -> list[str]:
-        """Return a phrase for each difference between a command and this run.
+    ) -> list[JobDifference]:
+        """Return the differences between a command and this run.
 
         An input counts only if it was changed after the run had ended, since compiled code or a subprocess of the run
         may have written it. A missing input does not count, since it is usual to clean up after a run.
@@ -114,11 +117,12 @@ class FinishedRun:
         notes = [_as_note(origin, moves) for origin in origins] + (self._notes() if is_steps and 0 in tasks else [])
         files = JobFiles(self.store, notes, JobFacts(), command_directory())
         missing = set(self.missing_outputs() if is_steps and 0 in tasks else ()) - set(origins[0].get("missing", ()))
+        edited = (path for origin in origins for path in edited_sources(origin, loaded, moves))
         return [
             *_changes_of_command(origins[0], program, environ, moves),
-            *(f"{shown(path)} has changed" for origin in origins for path in edited_sources(origin, loaded, moves)),
+            *changed_files(JobPart.SURROUNDINGS, edited),
             *files.changed_inputs(since=origins[0].get("ended", self.manifest.written)),
-            *(f"its output {shown(path)} is missing" for path in sorted(missing)),
+            *(JobDifference(JobPart.OUTPUTS, shown(path), Phrase.OUTPUT_MISSING) for path in sorted(missing)),
         ]
 
     def missing_outputs(self) -> list[str]:
@@ -139,13 +143,42 @@ class FinishedRun:
             "it anyway, pass resume='auto' or TASKGRAPH_RESUME=auto"
         )
 
-    def refusal(self, changes: Sequence[str]) -> UsageError:
+    def refusal(self, changes: Sequence[JobDifference]) -> UsageError:
         """Return the error for a command that differs."""
         return UsageError(
             f"job {self.store.job!r} at {self.store.url} has finished with another program or other inputs: "
-            f"{listed(dict.fromkeys(changes), '; ')}. resume='idempotent' keeps its results. Give this job another "
+            f"{wording.named(changes)}. resume='idempotent' keeps its results. Give this job another "
             "name=, add steps to the finished run with resume='require', or replace it with resume='auto'"
         )
+
+
+def edited_sources(
+    origin: Mapping[str, Any], loaded: Mapping[str, Sequence[str]], moves: Mapping[str, str]
+) -> list[str]:
+    """Return the paths of an origin's modules that differ: from the `loaded` one of that name, or else on disk."""
+    edited = []
+    for name, (path, digest) in origin["source"].items():
+        path, now = loaded.get(name) or (with_moves(path, moves), None)
+        with own_work():
+            is_same = is_unchanged(path, digest) if now is None else now == digest
+        if not is_same:
+            edited.append(path)
+    return list(dict.fromkeys(edited))
+
+
+def describe_command(
+    program: Sequence[str], source: Iterable[str], salt: str, environ: Mapping[str, str]
+) -> dict[str, Any]:
+    """Return the part of an origin that can be compared with a command before its program has run.
+
+    A program may change its directory, its arguments and its environment. This has them as the user gave them.
+    """
+    launch = {
+        "directory": command_directory(),
+        "arguments": arguments_of(program),
+        "environment": environment_of(source, salt, environ),
+    }
+    return {"launch": launch, "temporary": temporary_directories(environ)}
 
 
 def _as_note(origin: Origin, moves: Mapping[str, str]) -> JobNote:
@@ -156,15 +189,16 @@ def _as_note(origin: Origin, moves: Mapping[str, str]) -> JobNote:
 
 def _changes_of_command(
     origin: Origin, program: Sequence[str], environ: Mapping[str, str], moves: Mapping[str, str]
-) -> Iterator[str]:
+) -> Iterator[JobDifference]:
     launch = origin.get("launch")
     if launch is None:  # an earlier release has noted only what the program had made of its directory and environment
         launch = {"arguments": origin["command"][1:]}
     if "directory" in launch and with_moves(launch["directory"], moves) != command_directory():
-        yield f"the working directory is {command_directory()} and was {launch['directory']}"
+        yield replaced(JobPart.COMMAND, "the working directory", launch["directory"], command_directory())
     if [with_moves(word, moves) for word in launch["arguments"]] != arguments_of(program):
-        yield f"the command line arguments are {arguments_of(program)} and were {launch['arguments']}"
+        old, new = str(launch["arguments"]), str(arguments_of(program))
+        yield JobDifference(JobPart.COMMAND, "the command line arguments", Phrase.REPLACED_LIST, old=old, new=new)
     now = environment_of([with_moves(path, moves) for path, _ in origin["source"].values()], origin["run"], environ)
     then = launch.get("environment", now)
     for name in sorted(differing(then, now)):
-        yield f"the environment variable {name} differs"
+        yield JobDifference(JobPart.COMMAND, f"the environment variable {name}", Phrase.DIFFERS)

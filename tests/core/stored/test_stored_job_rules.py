@@ -5,26 +5,59 @@ import pytest
 from taskgraph.config import Config
 from taskgraph.core.program_needs import OF_GRAPHS
 from taskgraph.core.protocol.checkpoints import Manifest, Name
-from taskgraph.core.protocol.stored_jobs import StoredJob, choose_number, decide
+from taskgraph.core.protocol.job_facts import JobFacts
+from taskgraph.core.stored import wording
+from taskgraph.core.stored.choice import choose_number
+from taskgraph.core.stored.differences import Certainty, JobDifference, JobPart, Phrase
+from taskgraph.core.stored.rules import TABLE, Reason, StartVerdict, decide
+from taskgraph.core.stored.stored_job import Distinction, StoredJob
 
 RUN = "0" * 16
+DIFFERENCES = {
+    "misfit": (JobPart.SIZE, Certainty.CERTAIN),
+    "inputs": (JobPart.INPUTS, Certainty.CERTAIN),
+    "tasks": (JobPart.TASKS, Certainty.CERTAIN),
+    "lengths": (JobPart.TASKS, Certainty.LENGTH),
+    "values": (JobPart.VALUES, Certainty.CERTAIN),
+    "edits": (JobPart.VALUES, Certainty.CERTAIN),
+    "numbers": (JobPart.NUMBERS, Certainty.CERTAIN),
+    "unsure": (JobPart.OBJECTS, Certainty.DERIVED),
+    "changes": (JobPart.OPTIONS, Certainty.CERTAIN),
+    "code": (JobPart.CODE, Certainty.CERTAIN),
+    "files": (JobPart.TASK_FILES, Certainty.CERTAIN),
+    "outputs": (JobPart.OUTPUTS, Certainty.CERTAIN),
+    "effects": (JobPart.EFFECTS, Certainty.CERTAIN),
+    "command_line": (JobPart.ARGUMENTS, Certainty.CERTAIN),
+    "has_other_command": (JobPart.COMMAND, Certainty.CERTAIN),
+    "driver_files": (JobPart.DRIVER_FILES, Certainty.CERTAIN),
+    "surroundings": (JobPart.SURROUNDINGS, Certainty.CERTAIN),
+}
 
 
-def stored(words, position=1):
-    """Return a job of ten epochs. Each word is a fact about it, or a field of `StoredJob` that has a difference."""
+def stored(words, config, position=1):
+    """Return a job of ten epochs. Each word is a fact about it, or names one of `DIFFERENCES`."""
     words = set(words.split())
     is_finished = "finished" in words
     manifest = Manifest(
         job="fit", num_tasks=1, name=Name(10 if is_finished and "shutdown" not in words else 5, RUN, 0), origin=RUN,
         number=0, inputs=(), epochs=10, final=is_finished, history={}, written=0.0, sizes=(0,),
-        was_shut_down="shutdown" in words,
+        was_shut_down="shutdown" in words, facts=JobFacts(code_version="1" if "is_vouched" in words else None),
     )  # fmt: skip
-    blank = StoredJob(manifest=manifest, is_finished=is_finished)
-    fields = {
-        word: {bool: True, str: f"<{word}>", tuple: (f"<{word}>",)}[type(getattr(blank, word))]
-        for word in words - {"finished", "shutdown"}
-    }
-    return StoredJob(manifest=manifest, is_finished=is_finished, can_reopen=is_finished, position=position, **fields)
+    differences = tuple(
+        JobDifference(source, f"<{word}>", Phrase.VERBATIM, certainty)
+        for word, (source, certainty) in DIFFERENCES.items()
+        if word in words
+    )
+    return StoredJob(
+        config=config,
+        manifest=manifest,
+        is_finished=is_finished,
+        differences=differences,
+        position=position,
+        distinction=Distinction.SAME_PROGRAM if "why_other" in words else None,
+        can_reopen=is_finished,
+        **dict.fromkeys(words - {"finished", "shutdown", "is_vouched", "why_other", *DIFFERENCES}, True),
+    )
 
 
 def new(words):
@@ -103,10 +136,17 @@ finished shutdown surroundings         | require            | REFUSE         | e
 
 @pytest.mark.parametrize(("job", "options", "outcome", "said"), rows(DECISIONS))
 def test_what_a_job_does_with_its_stored_run(job, options, outcome, said):
-    verdict = decide(stored(job), new(options))
+    job = stored(job, new(options))
+    verdict, why, warning = wording.worded(decide(job), job)
     assert verdict.action.name + " mixed" * verdict.is_mixed + " missing" * bool(verdict.missing) == outcome
-    assert said in " ".join([verdict.why, verdict.warning, *verdict.vouched])
-    assert said or not verdict.warning
+    assert said in " ".join([why, warning, *wording.phrases(verdict.vouched)])
+    assert said or not warning
+
+
+@pytest.mark.parametrize("reason", [one for one in Reason if one is not Reason.NEW])
+def test_each_reason_has_a_sentence(reason):
+    job = stored("finished effects", new("auto")) if any(rule.reason is reason for rule in TABLE) else None
+    assert "{" not in (sentence := wording.worded(StartVerdict(reason=reason), job).why) and sentence
 
 
 # The stored jobs 1, 2, ... | the new job | its position | its number | the job that it says it leaves alone
@@ -135,6 +175,6 @@ finished values numbers                   | auto longer        | 1 | 2 | 1
 
 @pytest.mark.parametrize(("jobs", "options", "position", "number", "kept"), rows(CHOICES))
 def test_which_stored_job_a_new_one_is(jobs, options, position, number, kept):
-    jobs = {at: stored(words, at) for at, words in enumerate(jobs.split(";"), 1)}
-    choice = choose_number(new(options), int(position), jobs, jobs.keys())
+    jobs = {at: stored(words, new(options), at) for at, words in enumerate(jobs.split(";"), 1)}
+    choice = choose_number(int(position), jobs, jobs.keys())
     assert (choice.number, choice.kept) == (int(number), int(kept) if kept else None)

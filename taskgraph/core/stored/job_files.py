@@ -28,6 +28,7 @@ from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.protocol.checkpoints import Manifest
 from taskgraph.core.protocol.job_facts import JobFacts, JobLink, JobNote, merged
+from taskgraph.core.stored.differences import JobDifference, JobPart, Phrase
 from taskgraph.core.system.file_use import FILE_USE, is_listed, names_in
 from taskgraph.core.system.fingerprints import FileFingerprint, is_still_there, is_unchanged, stamp_of
 from taskgraph.core.system.invocation import shown, with_scratch, without_scratch
@@ -37,7 +38,7 @@ Digests = Mapping[str, str] | None
 
 
 class JobFiles:
-    """The files of a stored job. The ``changed_`` methods return phrases for the user. All may raise store errors.
+    """The files of a stored job. The methods raise `CheckpointError` if the store fails.
 
     Parameters
     ----------
@@ -71,7 +72,7 @@ class JobFiles:
         files._seen.add(manifest.origin)  # the links may form a cycle, if a later run had another order of jobs
         return files
 
-    def changed_inputs(self, *, with_transient: bool = True, since: float = 0.0) -> list[str]:
+    def changed_inputs(self, *, with_transient: bool = True, since: float = 0.0) -> list[JobDifference]:
         """Compare the files that the tasks have read or listed, and those that ``inputs=`` names.
 
         If a time is given, a difference counts only if the file exists and was changed `since` then.
@@ -80,18 +81,20 @@ class JobFiles:
         ignored = {*note.outputs, *(() if with_transient else note.transient)}
         paths = _changed({path: one for path, one in note.files.items() if path not in ignored})
         paths += [path for path in _changed(note.named) if not self._is_written(path)]
-        changes = dict.fromkeys(paths, "has changed") | dict(self._changed_listings())
-        return [f"{shown(path)} {change}" for path, change in changes.items() if not since or _is_newer(path, since)]
+        changes = dict.fromkeys(paths, Phrase.CHANGED) | dict(self._changed_listings())
+        recent = (path for path in changes if not since or _is_newer(path, since))
+        return [JobDifference(JobPart.TASK_FILES, shown(path), changes[path]) for path in recent]
 
-    def changed_driver_files(self) -> list[str]:
+    def changed_driver_files(self) -> list[JobDifference]:
         """Compare the files that the driver has read before the job."""
-        return _phrases(self._changed_driver_paths)
+        return changed_files(JobPart.DRIVER_FILES, self._changed_driver_paths)
 
-    def changed_software(self) -> list[str]:
+    def changed_software(self) -> list[JobDifference]:
         """Compare the program's modules and the libraries."""
         libraries = {**self.during.libraries, **self._facts.libraries}
-        others = [f"the library {name} differs" for name, one in libraries.items() if not has_build(name, *one)]
-        return _phrases(map(self._place, filter(self.is_edited, self._facts.sources))) + others
+        others = [f"the library {name}" for name, one in libraries.items() if not has_build(name, *one)]
+        modules = changed_files(JobPart.SURROUNDINGS, map(self._place, filter(self.is_edited, self._facts.sources)))
+        return modules + [JobDifference(JobPart.SURROUNDINGS, library, Phrase.DIFFERS) for library in others]
 
     def edited_paths(self) -> list[str]:
         """Return the paths of the modules and of the driver's input files that have changed."""
@@ -130,7 +133,9 @@ class JobFiles:
         for path, stored in note.outputs.items():
             is_log = path not in note.replaced and (path not in note.updated or is_cleared(path))
             if stored and not _is_in_scratch(path):
-                found += [path] * (not is_still_there(path, stored) if is_log else keeps_all and not stamp_of(path))
+                is_removed = not is_still_there(path, stored) if is_log else keeps_all and not stamp_of(path)
+                if is_removed:
+                    found.append(path)
         return found
 
     @cached_property
@@ -152,12 +157,12 @@ class JobFiles:
             return None
         return is_used or not _is_in_scratch(path)
 
-    def _changed_listings(self) -> Iterator[tuple[str, str]]:
+    def _changed_listings(self) -> Iterator[tuple[str, Phrase]]:
         for listing, names in self.during.listings.items():
             for name in sorted(set(names).symmetric_difference(names_in(listing))):
                 path = os.path.join(os.path.dirname(listing), name)
                 if not (f"{self._store.path}/".startswith(f"{path}/") or self._is_written(path)):
-                    yield path, "is gone" if name in names else "is new"
+                    yield path, Phrase.GONE if name in names else Phrase.NEW
 
     def _is_written(self, path: str) -> bool:
         """Return whether the job or the rest of its program has written to a file, or into a directory."""
@@ -215,10 +220,13 @@ def is_cleared(path: str) -> bool:
     return FILE_USE.earlier.written.get(path, False)
 
 
-def losses(paths: Iterable[str]) -> list[str]:
-    """Return a phrase for each lost output."""
-    return [f"its output {shown(path)} {'has changed' if stamp_of(path) else 'is missing'}" for path in paths]
+def losses(paths: Iterable[str]) -> Iterator[JobDifference]:
+    """Yield the difference for each lost output."""
+    for path in paths:
+        phrase = Phrase.OUTPUT_CHANGED if stamp_of(path) else Phrase.OUTPUT_MISSING
+        yield JobDifference(JobPart.OUTPUTS, shown(path), phrase)
 
 
-def _phrases(paths: Iterable[str]) -> list[str]:
-    return [f"{shown(path)} has changed" for path in dict.fromkeys(paths)]
+def changed_files(source: JobPart, paths: Iterable[str]) -> list[JobDifference]:
+    """Return the difference for each file that has changed."""
+    return [JobDifference(source, shown(path), Phrase.CHANGED) for path in dict.fromkeys(paths)]

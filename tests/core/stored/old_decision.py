@@ -1,38 +1,23 @@
-"""Decide whether a job resumes, returns stored results or starts afresh, for every kind of program and launcher.
-
-The store numbers the jobs that share a name. `choose_number` finds the stored job that corresponds to the new one, and
-`decide` says what the new job does with its newest checkpoint. Both work on a `StoredJob`, which lists the differences
-between the two. `Repeats` makes sure that an interrupted program does not compute the same jobs forever.
-
-A job's *parameters* are its seed, its number of tasks, its ``inputs=``, and how its tasks begin. Without ``inputs=``
-they include the plain values that the code of its tasks reads. Such inferred parameters may keep jobs apart, or be
-named in a warning, but never make a job fail. In doubt a job computes again, since a stale result would be worse.
-
-`decide` takes the first row that applies:
-
-===========================================  ==========================================================================
-the stored job                               what the new one does
-===========================================  ==========================================================================
-any, with ``resume="never"``                 starts afresh, unless taskgraph itself has restarted the program
-has finished, and the new one is longer      continues it, or starts afresh if its inputs or a number differ
-is unfinished                                resumes, or refuses if its inputs differ
-has finished, with ``resume="require"``      returns its results whatever has been edited, or refuses
-has finished, and its results are asked for  returns them if nothing that counts has changed, and else starts afresh
-has finished                                 starts afresh
-===========================================  ==========================================================================
-"""
+"""The decision about stored jobs as 52a18367 made it: the oracle of `test_same_decisions`."""
 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable, Mapping, Set
-from dataclasses import dataclass, field, replace
+import shlex
+import zlib
+from collections.abc import Container, Iterable, Mapping, Set
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import NamedTuple
 
-from taskgraph.config import Config
-from taskgraph.core.protocol.checkpoints import Manifest
+from taskgraph.config import Config, Inputs
+from taskgraph.core.checkpoints.beginning import identity
+from taskgraph.core.checkpoints.inputs import ARGUMENTS, command_line, differences, is_only_longer
+from taskgraph.core.protocol.checkpoints import Manifest, inputs_of
+from taskgraph.core.protocol.job_facts import MIXED, NOISY, ORDER, JobFacts, grows_with_epochs
 from taskgraph.core.protocol.paths import differing, listed
+from taskgraph.core.stored.job_files import is_cleared
+from taskgraph.core.system.invocation import with_scratch
 
 _INSISTING = ("require", "changed")
 _REQUIRED = "has resume='require'"
@@ -436,43 +421,177 @@ def _why_stale(job: StoredJob, config: Config) -> str:
     return "" if job.can_reopen else "its results cannot be restored from the last checkpoint of its finished run"
 
 
-# ---- Does the program get further? ----
-
-
-@dataclass(frozen=True, slots=True)
-class Repeats:
-    """The finished jobs that an interrupted program has computed again.
-
-    Each entry has the origin of the run that the job discarded first. A job that later discards a run with another
-    origin has thus lost the work of its repeat too, whereas one that was killed before its first checkpoint has not.
-
-    Attributes
-    ----------
-    since_progress
-        The jobs that it has repeated since it last did new work, by a key for their place in the program.
-    for_outputs
-        The jobs that it has repeated for lost outputs, by their stored names. Each does so once, so this is progress.
-    is_cleared
-        Whether the driver was seen to remove outputs. The next run cannot see that again for the jobs that this run
-        does not reach, since their files are gone by then.
-    """
-
-    since_progress: Mapping[str, str] = field(default_factory=dict)
-    for_outputs: Mapping[str, str] = field(default_factory=dict)
-    is_cleared: bool = False
-
-    def after(self, key: str, name: str, verdict: StartVerdict, *, has_skipped: bool) -> Repeats:
-        """Return the record once a job computes. A driver that `has_skipped` jobs by itself is getting further."""
-        if verdict.is_for_outputs:
-            return replace(self, since_progress={}, for_outputs={name: verdict.repeats, **self.for_outputs})
-        is_progress = has_skipped or not (verdict.repeats or key in self.since_progress)
-        repeated = {} if is_progress else {key: verdict.repeats, **self.since_progress}
-        return Repeats(repeated, self.for_outputs, self.is_cleared or verdict.is_cleared)
-
-    def is_stalled(self, key: str, verdict: StartVerdict) -> bool:
-        """Return whether a job starts afresh for the second time since the program last did new work."""
-        return bool(verdict.repeats) and self.since_progress.get(key, verdict.repeats) != verdict.repeats
-
-
 def _listed(phrases: Iterable[str]) -> str:
     return listed(phrases, "; ")
+
+
+_OLDER = "an earlier version of taskgraph has written it"
+
+
+def compare_options(manifest: Manifest, config: Config, *, is_finished: bool) -> StoredJob:
+    """Compare what the checkpoints of every release and every kind of program have."""
+    inputs = differences(manifest.inputs, inputs_of(config)) if manifest.inputs else []  # format 1 has none
+    version = manifest.facts and manifest.facts.code_version
+    if version and config.code_version and version != config.code_version:
+        inputs.append(f"code_version is {config.code_version!r} and was {version!r}")
+    is_vouched = bool(config.code_version and (version or config.resume == "changed"))
+    return StoredJob(
+        manifest=manifest,
+        is_finished=is_finished,
+        misfit=_misfit(manifest, config),
+        is_vouched=is_vouched,
+        inputs=tuple(inputs),
+        command_line="" if is_vouched else _other_command_line(manifest, config),
+    )
+
+
+def compare_facts(job: StoredJob, config: Config, now: JobFacts, ignored: Container[str] = ()) -> StoredJob:
+    """Add the comparison of the facts, without some values. A job that has stored none differs in none."""
+    if (then := job.manifest.facts) is None:
+        return replace(job, changes=(_OLDER,))
+    pairs = {name: (old, now.values[name]) for name, old in then.values.items() if name in now.values}
+    changed = {name: (old, new) for name, (old, new) in pairs.items() if old.exact != new.exact and name not in ignored}
+    is_interrupted = is_of_series(job.manifest, now)
+    if is_interrupted or declares_inputs(config.inputs):
+        changed = {
+            name: (old, new) for name, (old, new) in changed.items() if new.differs_from(old) or NOISY not in new.stable
+        }
+    reordered = [name for name in changed if name.endswith(ORDER) and name not in now.unread]
+    changed = {name: pair for name, pair in changed.items() if not name.endswith(ORDER)}
+    lasting = {name: (old, new) for name, (old, new) in changed.items() if new.differs_from(old)}
+    edited = {
+        name: pair
+        for name, pair in lasting.items()
+        if name not in now.unread and not grows_with_epochs(*pair, job.manifest.epochs, config.epochs)
+    }
+    plain = {change_of(name, old, new): (old, new) for name, (old, new) in edited.items() if new.is_parameter}
+    # A number among the arguments of a loop is one of its inputs, unless it only counts the steps.
+    has_other_objects = any(
+        not (new.is_parameter or (config.needs.saves_process and new.number is not None)) for _, new in edited.values()
+    )
+    parameters = {} if declares_inputs(config.inputs) else plain
+    values = {
+        name: change_of(name, *pair) for name, pair in (lasting if declares_inputs(config.inputs) else changed).items()
+    }
+
+    names = [*differing(then.command, now.command), *differing(then.surroundings, now.surroundings, only_common=True)]
+    changes = [text for name, text in values.items() if name not in now.unread]
+    changes += [f"{name} differs" for name in names if name.startswith("the option ")]
+    surroundings = [text for name, text in values.items() if name in now.unread]
+    surroundings += [f"{name} differs" for name in names if not name.startswith("the option ")]
+    return replace(
+        job,
+        position=then.position,
+        values=tuple(parameters),
+        numbers=tuple(text for text, (old, new) in plain.items() if None not in (old.number, new.number)),
+        edits=tuple(plain),
+        has_other_objects=has_other_objects and job.manifest.epochs == config.epochs,
+        changes=tuple(changes),
+        surroundings=tuple(surroundings if then.directory else [_OLDER, *surroundings]),
+        has_other_command=then.command != now.command,
+        has_other_data=bool(reordered) or any(name not in now.unread for name in changed),
+        unsure=tuple(f"{name.removesuffix(ORDER)} has another order" for name in reordered),
+        is_interrupted=is_interrupted,
+    )
+
+
+def is_of_series(manifest: Manifest, now: JobFacts | None) -> bool:
+    """Return whether an interrupted run of the current command has written a checkpoint."""
+    return bool(now and now.series and manifest.facts and manifest.facts.series == now.series)
+
+
+def compare_files(job: StoredJob, config: Config, now: JobFacts, files) -> StoredJob:
+    """Add the comparison of the files, the code and the notes."""
+    then, note = job.manifest.facts or JobFacts(), files.during
+    lost = files.lost_outputs() if job.is_finished else files.removed_outputs()
+    job = replace(job, is_mixed=MIXED in note.incomparable, is_cleared=any(map(is_cleared, lost)))
+    if not job.is_finished:
+        inputs = files.changed_inputs(with_transient=False)
+        is_pool = not (config.needs.saves_process or config.needs.returns_from_exit)
+        if is_pool and not declares_inputs(config.inputs):  # the others see these files in their values
+            inputs += files.changed_driver_files()
+        return replace(job, files=tuple(inputs), outputs=tuple(losses(lost)))
+
+    # A function that is not reached now may be in a module that the tasks have yet to import.
+    code = [
+        f"the code of {name} has changed"
+        for name, old in then.code.items()
+        if (now.code[name].digest != old.digest if name in now.code else files.is_edited(old.source))
+    ]
+    # Likewise, one that is reached only now may be in a module that they had imported late, which is among their files.
+    known = {old.digest for old in then.code.values()}
+    code += [
+        f"the tasks now use {name}"
+        for name, new in now.code.items()
+        if then.code and not (name in then.code or new.digest in known or with_scratch(new.source) in note.files)
+    ]
+    changes = code + ["its end was not recorded"] * (note.status is None)
+    unknown = [f"{name} cannot be compared" for name in note.incomparable if name != MIXED]
+    surroundings, driver_files = files.changed_software(), files.changed_driver_files()
+    unreadable = [f"{name} cannot be compared" for name in note.unreadable]
+    if declares_inputs(config.inputs):  # the user vouches for them, so they are only named, beside another change
+        surroundings += unreadable if surroundings or driver_files or job.surroundings else ()
+        unreadable = []
+    (surroundings if declares_inputs(config.inputs) else changes).extend(unknown)
+    return replace(
+        job,
+        files=tuple(files.changed_inputs()),
+        driver_files=tuple(driver_files),
+        outputs=tuple(dict.fromkeys([*losses(lost), *(() if config.resume == "changed" else note.missing)])),
+        unsure=(*job.unsure, *unreadable),
+        code=tuple(code),
+        changes=(*job.changes, *changes),
+        surroundings=(*job.surroundings, *surroundings),
+        effects=note.effects,
+        status=note.status or 0,
+    )
+
+
+def parameters_of(num_tasks: int, inputs: Inputs, facts: JobFacts, began: Mapping[str, int]) -> dict[str, int]:
+    """Return a checksum of each parameter of a job, given how its task 0 began. The store's history has these."""
+    texts = {"num_tasks": str(num_tasks), **dict(inputs)}
+    if not declares_inputs(inputs):
+        texts |= {f"value {name}": value.stable for name, value in facts.values.items() if value.is_parameter}
+    checksums = {name: zlib.crc32(text.encode(errors="replace")) for name, text in texts.items()}
+    return checksums | {f"self.{name}": digest for name, digest in identity(began).items()}
+
+
+def declares_inputs(inputs: Inputs) -> bool:
+    """Return whether the user has given ``inputs=``."""
+    return ARGUMENTS not in inputs and any(path != "seed" for path, _ in inputs)
+
+
+def has_usable_tasks(manifest: Manifest, config: Config) -> bool:
+    """Return whether the tasks of a job can be restored from as many as a checkpoint has."""
+    when = config.needs.takes_other_task_count
+    if when == "always" or (when == "if changed" and config.resume == "changed"):
+        return True
+    return manifest.num_tasks == config.num_tasks or bool(config.other_ranks and not config.needs.recovers_in_place)
+
+
+def _misfit(manifest: Manifest, config: Config) -> str:
+    if not has_usable_tasks(manifest, config):
+        remedy = " (resume='changed' accepts that)" if config.needs.takes_other_task_count == "if changed" else ""
+        return f"num_tasks is {config.num_tasks} and was {manifest.num_tasks}{remedy}"
+    if config.epochs is not None and manifest.name.boundary > config.epochs:
+        return f"epochs is {config.epochs}, but the job has already finished {manifest.name.boundary}"
+    return ""
+
+
+def _other_command_line(manifest: Manifest, config: Config) -> str:
+    before, now = manifest.arguments, command_line(config)
+    if before is None or now is None or before == now:
+        return ""
+    if manifest.epochs and config.epochs and is_only_longer(before, now, manifest.epochs, config.epochs):
+        return ""
+    return f"the command line is {shlex.join(now)!r} and was {shlex.join(before)!r}"
+
+
+def losses(paths):
+    return [f"its output {path} is missing" for path in paths]
+
+
+def change_of(name, old, new):
+    if None in (old.number, new.number):
+        return f"{name} had another value"
+    return f"{name} is {new.exact} and was {old.exact}"

@@ -8,8 +8,8 @@ from dataclasses import replace
 
 from taskgraph.config import Config, from_environment
 from taskgraph.core.checkpoints.place import anchored
-from taskgraph.core.checkpoints.same_name import numbered
 from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.stored.same_name import numbered
 from taskgraph.core.system.invocation import command_directory, inherited_environment
 from taskgraph.errors import TaskgraphError
 

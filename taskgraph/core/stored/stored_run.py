@@ -1,8 +1,4 @@
-"""Keep the records by which later runs decide whether they can resume a job or return its results.
-
-`taskgraph.core.protocol.stored_jobs` decides what a job does with its stored run; the result is the *verdict*. This
-module carries the verdict out: it reports it, records it in the store, and starts the notes on the job's files.
-"""
+"""Carry out the verdict on a stored job: report it, record it in the store, and start the notes for the next run."""
 
 from __future__ import annotations
 
@@ -13,26 +9,28 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
-from taskgraph.core.checkpoints import file_notes
 from taskgraph.core.checkpoints.catalog import ResumePoint
-from taskgraph.core.checkpoints.job_files import JobFiles
 from taskgraph.core.checkpoints.place import without_login
-from taskgraph.core.checkpoints.same_name import JobNumber
-from taskgraph.core.checkpoints.series import read_repeats
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.definition import Conclude, JobDefinition
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.protocol.checkpoint_requests import Requests
+from taskgraph.core.protocol.checkpoints import Manifest, Name
 from taskgraph.core.protocol.ending import STOPPED_EARLY, Ending
 from taskgraph.core.protocol.job_facts import EDITED, MIXED, JobFacts, JobNote
 from taskgraph.core.protocol.paths import listed
-from taskgraph.core.protocol.stored_jobs import StartAction, StartVerdict
-from taskgraph.core.rank.after_job import PROGRAM_END
-from taskgraph.core.rank.program_trail import AFTER, Visit
-from taskgraph.core.rank.rank_note import RankNote
 from taskgraph.core.snapshots.log_file import CsvLog
 from taskgraph.core.snapshots.replica import Replica
+from taskgraph.core.stored import file_notes, wording
+from taskgraph.core.stored.after_job import PROGRAM_END
+from taskgraph.core.stored.candidates import Candidates
+from taskgraph.core.stored.job_files import JobFiles
+from taskgraph.core.stored.program_trail import AFTER, Visit
+from taskgraph.core.stored.rank_note import RankNote
+from taskgraph.core.stored.repeats import read_repeats
+from taskgraph.core.stored.rules import StartAction, StartVerdict
+from taskgraph.core.stored.same_name import JobNumber
 from taskgraph.core.system import invocation
 from taskgraph.core.system.file_use import FILE_USE, Accesses, names_in
 from taskgraph.core.system.fingerprints import ABSENT, fingerprints_of, list_changes, stamp_of
@@ -61,7 +59,8 @@ class StoredRun:
         self._of_job = FILE_USE.current
         self._store: CheckpointStore | None = None
         self._note: RankNote | None = None
-        self._stalled: StartVerdict | None = None
+        self._outcome = wording.worded(StartVerdict())
+        self._why_stalled = ""
         FILE_USE.log = ""
         self._is_first_on_root = False
         self.number = JobNumber(definition.config)
@@ -72,25 +71,39 @@ class StoredRun:
         """Collect the facts of the job. All ranks call this together."""
         self.number.describe(self.evidence, conclude)
 
-    def begin(self, point: ResumePoint, store: CheckpointStore, *, is_root: bool) -> ResumePoint:
-        """Carry out the verdict. Return the resume point with the facts that the job's checkpoints will store."""
+    def begin(
+        self,
+        point: ResumePoint,
+        store: CheckpointStore,
+        found: Candidates,
+        used: Manifest | None,
+        useless: Collection[Name],
+        *,
+        is_root: bool,
+    ) -> ResumePoint:
+        """Carry out the verdict, and complete the resume point, given the checkpoint that is used and the damaged."""
         config, facts, mark = self._definition.config, self.number.facts, self.evidence.mark
+        self._outcome = found.outcome_with(used)
+        verdict = self._outcome.verdict
+        if used is not None:
+            point = self._from_checkpoint(replace(point, useless=tuple(useless)), used)
         assert facts is not None
         self._store, self._is_first_on_root = store, is_root and point.newest is None
         PROGRAM_END.has_found_checkpoint |= point.newest is not None and not invocation.is_interactive()
         if mark is not None and PROGRAM_END.add_series(mark, facts.series) and is_root:
             self._try(lambda: mark.read() == facts.series or mark.write(facts.series))
-        PROGRAM_END.missing += [f"job {config.name!r}: {phrase}" for phrase in point.verdict.missing]
+        PROGRAM_END.missing += [f"job {config.name!r}: {phrase}" for phrase in wording.phrases(verdict.missing)]
         self._definition.before_exit = self._before_exit
         if is_root:
             self._announce(point)
-            self._try(partial(self._record_repeats, point.verdict))
+            self._try(self._record_repeats)
+        named = self._named if is_root else []
         if config.needs.calls_engine:  # the job ends with its program, so only its own files need a note
-            self._note = RankNote(config, self.evidence, store, point.origin, facts, None, self._named * is_root)
+            self._note = RankNote(config, self.evidence, store, point.origin, facts, None, named)
             return replace(point, facts=facts)
 
         files = self.number.files if point.newest is not None else None
-        is_returned = point.verdict.action is StartAction.RETURN
+        is_returned = verdict.action is StartAction.RETURN
         previous = PROGRAM_END.last_job
         visit = Visit.of(config, store, point.origin, files.after if files and is_returned else JobNote())
         may_be_skipped = config.supervised is not None and config.resume == "idempotent"
@@ -98,7 +111,7 @@ class StoredRun:
         if not is_returned and (own_log := CsvLog.of_job(config)) is not None:
             FILE_USE.forgone.pop(str(own_log.path), None)
         if not point.is_over:
-            before, named = previous and self._of_driver, self._named if is_root else ()
+            before = previous and self._of_driver
             self._note = RankNote(config, self.evidence, store, point.origin, facts, before, named)
         if is_root:
             self._try(partial(self.number.recorder(), None))
@@ -109,13 +122,29 @@ class StoredRun:
                 self._try(partial(previous.link_to, visit, self._of_driver))
         return replace(point, facts=facts)
 
+    def _from_checkpoint(self, point: ResumePoint, used: Manifest) -> ResumePoint:
+        config, verdict, decision = self._definition.config, self._outcome.verdict, point.decision
+        is_over = verdict.action is StartAction.RETURN and config.needs.results_from == "exit"
+        if decision.checkpoint is not None:
+            decision = replace(decision, exit_status=verdict.status if is_over else used.exit_status)
+        return replace(
+            point,
+            decision=decision,
+            newest=used.name,
+            where=self._outcome.where(without_login(str(config.checkpoint)), config.name),
+            is_over=is_over,
+            # A finished run stays marked as finished, so whatever goes beyond it has an origin of its own.
+            origin=used.origin if is_over or verdict.action is StartAction.RESUME else point.run,
+            numerics=used.numerics,
+        )
+
     def use_checkpoints(self, checkpoints: Requests) -> None:
         """Register with the job's checkpoints, and pass them on to the program."""
         self._definition.use_checkpoints(checkpoints)
         if self._note is not None:
             checkpoints.before_each(self._note.renew)
-        if self._stalled is not None:
-            checkpoints.amend_stops(partial(self._as_failure, self._stalled))
+        if self._why_stalled:
+            checkpoints.amend_stops(self._as_failure)
 
     def end(self, status: int | None) -> None:
         """Record how the job has ended. `status` is None if it has raised an exception."""
@@ -153,32 +182,33 @@ class StoredRun:
     # ---- what the root rank does at the start of the job ----
 
     def _announce(self, point: ResumePoint) -> None:
-        verdict, config, files = point.verdict, self.number.config, self.number.files
-        if verdict.warning:
-            log.warning("%s", verdict.warning)
-        if not point.decision.boundary and (why := self.number.why_new or verdict.why):
+        (verdict, why, warning), config, files = self._outcome, self.number.config, self.number.files
+        if warning:
+            log.warning("%s", warning)
+        if not point.decision.boundary and (why := self.number.why_new or why):
             log.warning("job %r starts from the beginning, because %s", config.name, why)
-        if news := [change for change in verdict.vouched if change not in PROGRAM_END.vouched]:
+        if news := [change for change in wording.phrases(verdict.vouched) if change not in PROGRAM_END.vouched]:
             PROGRAM_END.vouched.update(news)
             version = config.code_version
             log.warning("code_version=%r keeps the finished jobs, although %s", version, listed(news, "; ", most=20))
         if point.newest is not None and files is not None and not (verdict.vouched or config.needs.saves_process):
             list_changes(files.edited_paths(), "its checkpoint")  # a loop lists the files of all its ranks itself
 
-    def _record_repeats(self, verdict: StartVerdict) -> None:
-        number, mark = self.number, self.number.repeats_mark
+    def _record_repeats(self) -> None:
+        (verdict, why, _), number, mark = self._outcome, self.number, self.number.repeats_mark
         if verdict.action is StartAction.RETURN or not mark.name:
             return
         if verdict.action is StartAction.AFRESH and number.repeats:
-            verdict = StartVerdict(why=number.why_new, repeats=number.repeats)
+            verdict, why = StartVerdict(repeats=number.repeats), number.why_new
         old, key = read_repeats(mark), number.place_in_program
         new = old.after(key, number.config.name, verdict, has_skipped=number.has_skipped)
         if new != old:
             mark.write(typed_json.dumps(new).decode())
-        self._stalled = verdict if new.is_stalled(key, verdict) else None
+        if new.is_stalled(key, verdict):
+            self._why_stalled = wording.no_progress(number.config.name, why, verdict.remedy)
 
     def _record_verdict(self, store: CheckpointStore, point: ResumePoint, facts: JobFacts) -> None:
-        config, verdict = self._definition.config, point.verdict
+        config, verdict = self._definition.config, self._outcome.verdict
         put_note = partial(self._put_edit, store, point)
         if verdict.action is StartAction.RESUME and facts.batch_job:
             store.records.put_note(point.origin, "resumed", JobNote(resumed_by=(facts.batch_job, facts.restarts)))
@@ -187,7 +217,7 @@ class StoredRun:
         elif config.resume == "changed" and point.newest is not None:
             put_note(EDITED, JobNote())
         if verdict.missing or (config.resume == "changed" and point.newest is not None):
-            put_note(_MISSING, JobNote(missing=verdict.missing))
+            put_note(_MISSING, JobNote(missing=wording.phrases(verdict.missing)))
 
         if point.is_over and config.code_version and config.resume != "require" and point.newest is not None:
             final = store.manifest(point.newest)
@@ -197,7 +227,7 @@ class StoredRun:
 
     def _take_over(self, store: CheckpointStore, point: ResumePoint, files: JobFiles) -> None:
         """Carry the stored job's notes over to this run, which remains responsible for the files that they list."""
-        action, note = point.verdict.action, files.during
+        action, note = self._outcome.verdict.action, files.during
         for path in note.outputs:
             FILE_USE.forgone.pop(path, None)
         if action is StartAction.RETURN:
@@ -224,18 +254,13 @@ class StoredRun:
         A loop may still refuse to resume when it compares its variables, so its note waits for the first checkpoint.
         """
         put = partial(store.records.put_note, point.origin, name, note)
-        if self._note and self._definition.config.needs.saves_process and point.verdict.action is StartAction.RESUME:
+        is_resumed = self._outcome.verdict.action is StartAction.RESUME
+        if self._note and self._definition.config.needs.saves_process and is_resumed:
             self._note.postpone(put)
         else:
             put()
 
-    def _as_failure(self, verdict: StartVerdict, ending: Ending, boundary: Epoch) -> Ending:
+    def _as_failure(self, ending: Ending, boundary: Epoch) -> Ending:
         """Turn a stop into a failure, so that neither a requeue nor the user's loop repeats the command in vain."""
-        option = f", or keep the stored jobs with TASKGRAPH_RESUME={verdict.remedy}" if verdict.remedy else ""
-        why = (
-            f"The program has come no further since it last computed job {self.number.config.name!r} again, so it must "
-            f"not be requeued. That job repeats because {verdict.why}. Remove that cause, or ask for enough time to "
-            f"run the whole script{option}"
-        )
         saved = ending.message.partition("; run the same command")[0]
-        return replace(ending, status=1, message=f"{saved}. {why}")
+        return replace(ending, status=1, message=f"{saved}. {self._why_stalled}")

@@ -21,20 +21,19 @@ from dataclasses import dataclass, replace
 from importlib.util import find_spec
 
 from taskgraph.config import Config, variable_of
-from taskgraph.core.checkpoints.file_notes import HASHED_BY_EACH
-from taskgraph.core.checkpoints.job_files import JobFiles
 from taskgraph.core.checkpoints.place import locate
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.protocol.checkpoints import in_order
 from taskgraph.core.protocol.job_facts import JobFacts, LatestRun
+from taskgraph.core.stored.file_notes import HASHED_BY_EACH
+from taskgraph.core.stored.finished_run import FinishedRun, Origin, describe_command
+from taskgraph.core.stored.job_files import JobFiles
 from taskgraph.core.system.driver_source import arguments_of, imported_modules, shows_steps, source_of
 from taskgraph.core.system.fingerprints import MOST_HASHED, digest_of_file, fingerprints_of
 from taskgraph.core.system.invocation import without_scratch
 from taskgraph.errors import CheckpointError, UsageError
-from taskgraph.loops.resume.finished import FinishedRun, Origin
-from taskgraph.loops.resume.provenance import describe_command
 
 log = logging.getLogger(__name__)
 

@@ -1,0 +1,86 @@
+"""The ways in which a job can differ from a stored one. The rules look only at a difference's source and certainty."""
+
+from __future__ import annotations
+
+from enum import Enum, Flag, auto
+from typing import NamedTuple
+
+
+class JobPart(Flag):
+    """The source of a difference."""
+
+    SIZE = auto()  # a number of tasks or epochs that the stored state does not fit
+    INPUTS = auto()  # inputs=, the seed and code_version=
+    TASKS = auto()  # the attributes of the tasks after `init`
+    NUMBERS = auto()  # numbers of the driver that the tasks' code reads
+    VALUES = auto()  # likewise texts, arrays and small containers
+    OBJECTS = auto()  # whatever else that code can reach
+    OPTIONS = auto()  # the options that change what a job computes or writes
+    CODE = auto()  # the functions and classes that the tasks can reach
+    RECORDS = auto()  # what the stored job should have recorded about itself
+    TASK_FILES = auto()  # the files that the tasks have read or listed
+    OUTPUTS = auto()  # the files that the stored job has written, and that are lost
+    OUTPUT_NAMES = auto()  # the values with a time stamp after which it has named its files
+    EFFECTS = auto()  # the driver's variables that its epochs have changed, which a resume would not change again
+    ARGUMENTS = auto()  # the command line of a job without inputs=, unless it only asks for more epochs
+    COMMAND = auto()  # the command line of any job, and the environment variables that its source names
+    DRIVER_FILES = auto()  # the files that only the driver has read
+    SURROUNDINGS = auto()  # the rest: other source and values, libraries, and the working directory
+
+    PLAIN = NUMBERS | VALUES
+    DATA = PLAIN | OBJECTS
+
+
+class Certainty(Flag):
+    """How sure it is that a difference makes the job another computation."""
+
+    CERTAIN = auto()
+    LENGTH = auto()  # another number of epochs would explain it, as it does an end time
+    STAMP = auto()  # it differs in each run, as a time or the id of a batch job does
+    UNKNOWN = auto()  # it cannot be compared, and may change by itself, as a database does
+    DERIVED = auto()  # it cannot be compared, but changes only if the driver that has computed it does
+
+    ANY = CERTAIN | LENGTH | STAMP | UNKNOWN | DERIVED
+
+
+class Phrase(Enum):
+    """How a message puts a difference."""
+
+    REPLACED = "{subject} is {new} and was {old}"
+    REPLACED_LIST = "{subject} are {new} and were {old}"
+    ADJUSTABLE = "{subject} is {new} and was {old} (resume='changed' accepts that)"
+    EXCEEDED = "{subject} is {new}, but the job has already finished {old}"
+    OTHER_VALUE = "{subject} had another value"
+    OTHER_ORDER = "{subject} has another order"
+    DIFFERS = "{subject} differs"
+    CHANGED = "{subject} has changed"
+    GONE = "{subject} is gone"
+    NEW = "{subject} is new"
+    OUTPUT_CHANGED = "its output {subject} has changed"
+    OUTPUT_MISSING = "its output {subject} is missing"
+    EDITED = "the code of {subject} has changed"
+    NOW_USED = "the tasks now use {subject}"
+    INCOMPARABLE = "{subject} cannot be compared"
+    NOT_COMPARED = "{subject} were not compared"
+    NOT_RECORDED = "{subject} was not recorded"
+    OLDER = "an earlier version of taskgraph has written {subject}"
+    VERBATIM = "{subject}"
+
+
+class JobDifference(NamedTuple):
+    """One difference. `subject` names the value, file or function. `old` and `new` are set if a message shows them."""
+
+    source: JobPart
+    subject: str
+    phrase: Phrase
+    certainty: Certainty = Certainty.CERTAIN
+    old: str = ""
+    new: str = ""
+
+
+Differences = tuple[JobDifference, ...]
+
+
+def replaced(source: JobPart, subject: str, old: str, new: str) -> JobDifference:
+    """Return the difference of something whose old and new value can be shown."""
+    return JobDifference(source, subject, Phrase.REPLACED, old=old, new=new)
