@@ -163,7 +163,7 @@ def show(url: str, name: str | None, job: str | None, task: int | None) -> None:
 
 
 def _lines_of_task(store: CheckpointStore, manifest: Manifest, task: int, most: int | None) -> Iterator[str]:
-    """Describe the file of a task, with at most so many values of a loop."""
+    """Describe the file of a task. Of a loop, list at most `most` values."""
     with store.open_task(manifest, task) as reader:
         head = reader.head
         values = Values(store, manifest, task, reader) if LOOP in head.parts or OBJECTS in head.parts else None

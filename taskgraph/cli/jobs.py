@@ -33,9 +33,9 @@ FRESH_S = 3.0
 PATIENCE_S = 6.0
 SILENT_S = 10.0
 RANKS_PER_S = 200
-"""A larger job writes its record more rarely: one second more passes for so many ranks."""
+"""A larger job writes its record less often. The interval grows by one second for this number of ranks."""
 DEAD_S = 900.0
-"""A live job writes its record each minute. Nobody waits for one that has not for so many seconds."""
+"""A job counts as dead once its record is this many seconds old. A live job writes it every minute."""
 
 
 @dataclass(slots=True)
@@ -83,7 +83,7 @@ class Found:
 
     @property
     def silent_after_s(self) -> float:
-        """After so many seconds without news, the job or one of its ranks is silent."""
+        """The time without news after which the job or one of its ranks counts as silent, in seconds."""
         return SILENT_S + 2 * len(self.record.ranks) / RANKS_PER_S
 
     def read(self) -> None:

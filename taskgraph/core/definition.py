@@ -215,7 +215,7 @@ class UserTasks(Protocol):
         """Build the object that a task asks for by `Framework.replicated`."""
 
     def accepts_results(self, size: int, free: int) -> bool:
-        """Return whether results of so many bytes are gathered, given the memory that is free for them."""
+        """Return whether to gather results of `size` bytes, given that `free` bytes are available for them."""
 
     def take_results(self, results: Mapping[TaskId, Encoded], *, is_main: bool, refusal: str = "") -> None:
         """Take the results of a finished job, or the reason why there are none."""

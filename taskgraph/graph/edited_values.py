@@ -16,7 +16,7 @@ from taskgraph.core.protocol.paths import differing, listed, outermost
 from taskgraph.state.digest import checksum
 
 _MOST_EDITS, _MOST_DIGESTS = 4, 200_000
-"""The search tries sets of so many paths, and ends when it has combined so many digests."""
+"""The search tries sets of up to `_MOST_EDITS` paths, and gives up after combining `_MOST_DIGESTS` digests."""
 _MOST_NAMED = 20
 
 

@@ -32,7 +32,7 @@ class Placing:
         self._weights = [1.0] * num_tasks if weights is None else _numbers(weights, num_tasks)
 
     def __call__(self, workers: int) -> Placed:
-        """Place the tasks on so many ranks. Raises UsageError if `place` names another one."""
+        """Place the tasks on `workers` ranks. Raises UsageError if `place` names a rank beyond these."""
         if self._place is None:
             primaries = by_weight(self._weights, workers)
         else:

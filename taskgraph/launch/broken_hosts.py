@@ -14,7 +14,7 @@ from taskgraph.core.protocol.relaunch import EndedAttempt, HostFailure
 from taskgraph.ids import Host
 
 RUNS = 3
-"""A job fails after so many runs in a row that have ended with a fault of hardware, and made no progress."""
+"""The number of consecutive runs with a hardware fault and no progress after which a job fails."""
 
 
 def first_failure(failures: Iterable[HostFailure]) -> HostFailure | None:

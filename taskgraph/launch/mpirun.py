@@ -287,8 +287,8 @@ def srun_line(
     Parameters
     ----------
     cpus_per_rank
-        A number confines the ranks to so many CPUs, since ``--cpus-per-task`` implies ``--exact``. None: they may use
-        all CPUs of the job.
+        The number of CPUs to which each rank is confined, since ``--cpus-per-task`` implies ``--exact``. With None, the
+        ranks may use all CPUs of the job.
     in_order
         Whether the ranks must be numbered in the order of `ranks_of`. By itself Slurm takes the order of its
         configuration, and from version 26.05 on that of the network's topology.

@@ -25,7 +25,7 @@ REPLACE = STOPPED_EARLY
 """The exit status of a pod that leaves a job that is not over: Kubernetes replaces it, however often."""
 
 QUIET_S = 2.0
-"""Pods that are told to end within so many seconds of each other count as told together."""
+"""Pods count as told to end together if their notices are at most this many seconds apart."""
 LOST_S = 900.0
 """How long an attempt waits for pods that may hold the only copy of a state, in seconds."""
 

@@ -80,7 +80,8 @@ def pool(
     records_mb
         The budget for recorded results, in MiB. Further results are delivered, but not recorded.
     max_tasks_per_child
-        Replace a worker process after so many calls, to free what they have leaked. Ignored under plain ``python``.
+        The number of calls after which a worker process is replaced, to free what they have leaked. Ignored under plain
+        ``python``.
     retry_failed
         When `main` starts again, run the calls whose failures it had handled, instead of replaying these failures.
     **options

@@ -24,9 +24,9 @@ log = logging.getLogger(__name__)
 _NEXT_MAP_S = 0.01
 """How long the dealer waits for the next map after the last result of one, which saves an epoch."""
 _EPOCH_BYTES = 64 << 20
-"""An epoch deals no further call after so many bytes, since the dealer needs a copy for each receiver."""
+"""The bytes after which an epoch deals no further call, since the dealer needs a copy for each receiver."""
 _NEXT_CANCEL_S = 0.05
-"""After it has recalled the queues for a cancellation, the dealer expects further ones for so long."""
+"""How long the dealer expects further cancellations after it has recalled the queues for one, in seconds."""
 _FREE_INTERRUPTIONS = 3
 """Further interruptions of a call count as crashes, since the call may be signaling itself."""
 

@@ -28,7 +28,7 @@ from taskgraph.state.gaps import GapReporter
 _Result = TypeVar("_Result")
 
 _BATCH_S = 0.005
-"""A map sends its calls on after packing them for so long."""
+"""How long a map packs calls before it sends them on, in seconds."""
 _PASSIVE = (list, tuple, range, np.ndarray, itertools.repeat)
 """Iterating over these runs no code that could change an argument between two calls."""
 _MOST_GENERATORS = 4096
@@ -97,11 +97,11 @@ class PoolExecutor(PoolMethods):
         Parameters
         ----------
         timeout
-            The iterator raises TimeoutError if a result is not there so many seconds after this call.
+            The seconds from this call after which the iterator raises TimeoutError if the next result is not there.
         chunksize
             Ignored. As with `multiprocessing.pool.Pool`, it may follow a single iterable without its name.
         buffersize
-            Submit only so many calls ahead of the results that were taken. By default, all are submitted at once.
+            The most calls to submit ahead of the results that were taken. By default, all are submitted at once.
         callback
             Is called with each result in order before this method returns, as by the pools of schwimmbad.
         """

@@ -195,7 +195,7 @@ class Epoch:
 
 
 def batching_of_all(loaders: Sequence[Any], batches: int = 1) -> Batching:
-    """Return how the loaders of a trainer deal their samples, if a fetch takes so many batches."""
+    """Return how the loaders of a trainer deal their samples, if each fetch takes `batches` batches."""
     found = {batching_of(one) for one in loaders}
     return ((found.pop() if len(found) == 1 else None) or Batching()).in_groups(batches)
 

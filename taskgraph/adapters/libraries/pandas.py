@@ -19,7 +19,7 @@ from taskgraph.errors import UsageError
 pandas: Any = import_module("pandas")
 
 _ROWS = 1 << 14
-"""So many rows are skipped at a time, if a reader has no size of its own."""
+"""The number of rows that are skipped at a time, if a reader has no chunk size of its own."""
 
 
 def columns_of(value: Any) -> dict[str, object]:

@@ -11,7 +11,7 @@ from taskgraph.errors import UsageError
 from taskgraph.state.register import scratch
 
 MOST_REFUSALS = 10
-"""A job whose boundaries meet a transaction so often in a row is not protected."""
+"""A job is not protected if this many boundaries in a row fall within a transaction."""
 
 
 def _ask(connection: sqlite3.Connection, pragma: str) -> list[tuple[object, ...]]:

@@ -18,11 +18,11 @@ class SentTraffic:
         self._interfaces, self._devices = _bytes_of_interfaces(), _bytes_of_devices()
 
     def interface(self, sent_bytes: int) -> str:
-        """Return the interface through which the kernel has sent much of so many bytes, or an empty text."""
+        """Return the busiest interface if it has sent over a quarter of `sent_bytes`, or else an empty string."""
         return _busiest(self._interfaces, _bytes_of_interfaces(), sent_bytes)
 
     def rdma_device(self, sent_bytes: int) -> str:
-        """Return the RDMA device that has sent much of so many bytes, or an empty text."""
+        """Return the busiest RDMA device if it has sent over a quarter of `sent_bytes`, or else an empty string."""
         return _busiest(self._devices, _bytes_of_devices(), sent_bytes)
 
 

@@ -15,7 +15,7 @@ from taskgraph.spelling import size
 FEW_BYTES = 1 << 30
 FEW_FILES = 1024
 SLOWER = 1.25
-"""``ucx_recovery`` is not recommended if messages take more than so many times as long with it."""
+"""``ucx_recovery`` is not recommended if it slows messages down by more than this factor."""
 _IN_MEMORY = ("tmpfs", "ramfs")
 _OPTION = variable_of("ucx_recovery")
 _UNKNOWN = "not tested, because no job could be run"

@@ -23,7 +23,7 @@ from taskgraph.core.record.stragglers import FEWEST_SAMPLES, find_stragglers
 from taskgraph.spelling import size
 
 _CHIPS = 16
-"""A host shows so many tasks one by one, or so many ranges of them."""
+"""The most tasks of a host that are shown one by one. With more, this is the most ranges that are shown."""
 
 
 def render(record: Record) -> str:

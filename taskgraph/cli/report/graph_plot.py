@@ -19,9 +19,9 @@ from taskgraph.core.record.model import Channel, RankRecord, Record, TaskRanges
 from taskgraph.ids import Host, TaskId
 
 _LABELED = 64
-"""Up to so many tasks show their numbers."""
+"""The largest number of tasks for which their numbers are shown."""
 _ARROWS = 300
-"""Up to so many channels show their direction."""
+"""The largest number of channels for which their directions are shown."""
 _MOST_BENDS = 6
 _MOST_LEAVES, _MOST_LAYERS = 32, 8
 """The size of a small tree."""

@@ -16,7 +16,7 @@ from taskgraph.core.record.model import RankRecord, Record, Times
 from taskgraph.ids import Rank
 
 _BARS = 16
-"""Up to so many ranks have a bar with their name."""
+"""The largest number of ranks for which each gets a bar with its name."""
 _COLUMNS = 256
 """More ranks than this share columns."""
 

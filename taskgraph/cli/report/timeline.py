@@ -10,7 +10,7 @@ from taskgraph.core.record.model import Event, Point, Record
 
 INTERRUPTIONS = ("failure", "relaunch", "resume", "move")
 _ENOUGH_STEPS = 20
-"""A stretch has so many steps if the run allows it. Among fewer, one more would look like a change of speed."""
+"""The steps that a stretch should have. With fewer, one extra step would look like a change of speed."""
 _FEWEST_STRETCHES = 20
 
 

@@ -33,7 +33,7 @@ class EtcdAccess:
     timeout_s: float = 10.0
     """Time limit of one operation in seconds, including all retries and endpoints."""
     attempt_s: float = 2.0
-    """After so many seconds without an answer the next endpoint is tried."""
+    """How long to wait for an answer before the next endpoint is tried, in seconds."""
 
     @classmethod
     def of_config(cls, config: Config) -> EtcdAccess:
@@ -59,7 +59,7 @@ class EtcdAccess:
         return replace(self, timeout_s=timeout_s)
 
     def for_sidecar(self, ranks: int, lease_s: float) -> EtcdAccess:
-        """Return the same access with the time limits of a sidecar in a job of so many ranks."""
+        """Return the same access with the time limits of a sidecar in a job of `ranks` ranks."""
         limit_s = operation_s(ranks, lease_s)
         return replace(self, timeout_s=limit_s, attempt_s=limit_s)
 

@@ -9,7 +9,7 @@ from taskgraph.core.record.model import Channel, Event, Point, TaskTime, Variabl
 
 POINTS = 512
 NEWEST_POINTS = 64
-"""So many points are never thinned out: the recent speed is computed from them."""
+"""The number of newest points that are never thinned out, because the recent speed is computed from them."""
 EVENTS = 128
 """The number of events of each kind."""
 VARIABLES = 20

@@ -8,7 +8,7 @@ from typing import Literal, TypeAlias
 Verb: TypeAlias = Literal["watch", "save", "stop", "stacks"]
 
 WATCHED_S = 20.0
-"""For so many seconds after a request the record is kept fresh."""
+"""How long the record is kept fresh after a request, in seconds."""
 STOPPED_BY_USER = "'taskgraph stop' was called"
 
 

@@ -14,7 +14,7 @@ from taskgraph.core.record.status import Status
 from taskgraph.ids import Rank, TaskId
 
 LONG_S = 2.0
-"""A boundary that takes so many seconds is named."""
+"""The shortest duration of a boundary that is worth reporting, in seconds."""
 
 
 class Journal:

@@ -46,7 +46,7 @@ class Times:
         return self.computing_s + self.waiting_s + self.saving_s + self.lost_s
 
     def share(self, seconds: float) -> float:
-        """Return which part of the total so many seconds are, from 0 to 1."""
+        """Return `seconds` as a fraction of the total, from 0 to 1."""
         return seconds / self.total_s if self.total_s > 0 else 0.0
 
     def __add__(self, other: Times) -> Times:

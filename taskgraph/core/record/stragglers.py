@@ -17,11 +17,11 @@ from taskgraph.core.record.words import percent, several
 from taskgraph.ids import Host, Rank
 
 SLOWER = 1.15
-"""A straggler computes at least so many times as long as the median rank."""
+"""The smallest ratio of a straggler's compute time to that of the median rank."""
 WAITING = 0.08
 """The others lose at least this share of their time to it."""
 SIGMAS = 3.6
-"""The difference is at least so many standard deviations, and more among many ranks: one of them is always the last."""
+"""The smallest difference in standard deviations. It is raised for many ranks, since one of them is always the last."""
 FEWEST_SAMPLES = 20
 SAME_PERIOD = 0.85
 """Ranks are compared over a whole run if the shorter of their times with tasks is at least this share of the longer."""

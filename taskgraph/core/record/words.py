@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from taskgraph.core.record.model import TaskRanges
 
 MOST = 6
-"""A list names so many things."""
+"""The most items that a list names."""
 
 
 def duration(seconds: float) -> str:

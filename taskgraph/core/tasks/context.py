@@ -33,9 +33,9 @@ from taskgraph.errors import UsageError
 from taskgraph.ids import COLLECTIVES, ChannelId, CollectiveId, DelayedTag, Epoch, Group, Tag, TaskId
 
 _ROOM = 128
-"""A context remembers at least so many channel ends and processors."""
+"""The smallest number of channel ends and processors that a context has room to remember."""
 _COMPOSITIONS = 32
-"""It has room for so many compositions of the size of the largest."""
+"""That room grows to this multiple of the size of the context's largest composition."""
 
 
 class EndMaker(Protocol):

@@ -36,7 +36,7 @@ CALLS = "(calls that wait for a commit)"
 """Name of the last part of a snapshot, which contains the calls."""
 
 _INDEX_BITS = 24
-"""Each call has a number: the epoch, and in so many lower bits the index of the call within the epoch."""
+"""The low bits of a call's number, which hold its index within the epoch. The higher bits hold the epoch."""
 
 _Call: TypeAlias = tuple[int, bytes] | tuple[int, bytes, tuple[Any, ...]]
 """The number of a call, and then the pickle of all of it, or the pickle of its function and its plain arguments."""

@@ -25,7 +25,7 @@ from taskgraph.ids import Host
 log = logging.getLogger(__name__)
 
 HOSTS_PER_S = 16
-"""While somebody watches, so many hosts write to etcd in a second."""
+"""The most hosts per second that write to etcd while somebody is watching."""
 LONGEST_S = 300.0
 """The longest time between two rounds, in seconds."""
 ANSWER_S = 1.5

@@ -14,7 +14,7 @@ log = logging.getLogger(__name__)
 
 LOOK_S = 1.0
 WORK_PER_COST = 200
-"""The time between two looks is at least so many times what one costs. The directory may have many files."""
+"""The shortest time between two looks, as a multiple of the cost of one. The directory may have many files."""
 LONGEST_S = 60.0
 """The longest time between two copies, in seconds."""
 _LAST_S = 5.0

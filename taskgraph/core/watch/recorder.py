@@ -45,7 +45,7 @@ log = logging.getLogger(__name__)
 LOOK_S = 0.25
 POINT_S = 1.0
 WORK_PER_COST, WORK_PER_COST_WATCHED = 500, 50
-"""The time between two records is at least so many times what one costs: this rank must not become a straggler."""
+"""The shortest time between two records, as a multiple of the cost of one. This rank must not become a straggler."""
 _LAST_S = 5.0
 _RECOVERY_S = 0.05
 """How long the record waits after a recovery, in seconds. Writing it holds the GIL, which the first epoch needs."""

@@ -34,11 +34,11 @@ FIRST_SAMPLE_S, FIRST_SAMPLES = 0.02, 400
 """The first samples come faster, so that a job of a few seconds has enough of them."""
 TELL_S = 1.0
 WORK_PER_COST = 1000
-"""The time between two looks at the variables is at least so many times what one costs."""
+"""The shortest time between two looks at the variables, as a multiple of the cost of one."""
 MOST_TASKS = 4096
-"""The variables of so many tasks of a rank are added up."""
+"""The most tasks of a rank whose variables are added up."""
 _TIMED_S, _TIMED_SAMPLES = 0.25, 4
-"""A boundary that only the samples time counts from this length on, and from so many samples."""
+"""A boundary that is timed only by samples counts if it lasts at least `_TIMED_S` and `_TIMED_SAMPLES` samples."""
 _LATE_S = 0.05
 _GOLDEN = round(2**32 * (math.sqrt(5) - 1) / 2)
 _SECOND: dict[Activity, Times] = {

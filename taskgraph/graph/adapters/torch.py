@@ -13,7 +13,7 @@ TYPES = (torch.Tensor, torch.nn.Parameter)
 _ALIGNMENT = 64
 """That of PyTorch's own memory. The rounding of some kernels depends on it, so it must not depend on the way."""
 _CHUNK = 1 << 22
-"""So many elements of two pieces are on a device at a time, to be added there."""
+"""The number of elements of each of two pieces that are on a device at a time, to be added there."""
 
 
 def reduce(tensor: Any) -> Any:

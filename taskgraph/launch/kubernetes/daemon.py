@@ -15,7 +15,7 @@ from taskgraph.errors import UsageError
 
 DAEMON = "prted"
 _START_S = 0.5
-"""A daemon that cannot start at all has ended after so many seconds."""
+"""How long to wait for a daemon that cannot start at all to exit, in seconds."""
 _PROFILE = re.compile(r"\(\s*test ! -r \./\.profile \|\| \. \./\.profile;(.*)\)", re.DOTALL)
 _SETTINGS = re.compile(r"(\w+=[^;]*;\s*export \w+\s*;\s*)*")
 _SWITCHES = re.compile(r"--(daemonize|allow-run-as-root|debug[a-z-]*|leave-session-attached)")

@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 
 REPORT_S = 0.5
 _SILENT_S = 2.5
-"""A pod that has not reported for so many seconds does not answer. That is less than the lease of a host."""
+"""The seconds without a report after which a pod counts as unresponsive. That is less than a host's lease."""
 _DROP_S = 10.0
 _STRANGERS = 256
 """How many connections may be open that have not proved the Secret yet."""

@@ -23,7 +23,7 @@ class PodPlan:
     patience_s
         How long to wait for a missing pod although the job could go on without it.
     hang_timeout_s
-        After so long without a step the job is launched again. None: never.
+        The seconds without a step after which the job is relaunched. With None, it never is.
     torch
         Whether ranks get the variables of torchrun.
     """

@@ -21,7 +21,7 @@ from taskgraph.core.system.user_directory import make_in_user_directory
 from taskgraph.ids import Epoch, Host
 
 _TOGETHER_S = 1.0
-"""Deaths within so many seconds are one failure: a launcher ends the other ranks, or a host is lost."""
+"""Deaths within this many seconds count as one failure: a launcher ends the other ranks, or a host is lost."""
 
 
 class Attempt(SupervisedAttempt):

@@ -38,7 +38,7 @@ def send(attempt: Attempt, request: Write) -> bool:
 
 
 def ask_for_stacks(attempt: Attempt, hosts: int) -> dict[Rank, str]:
-    """Return where the ranks are, as far as so many hosts answer within a few seconds."""
+    """Return the stack of each rank. This waits a few seconds for `hosts` hosts to answer."""
     with suppress(TaskgraphError, OSError), _connected(attempt) as coordinator:
         return stacks.ask_for_stacks(coordinator, hosts)
     return {}

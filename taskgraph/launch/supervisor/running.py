@@ -71,7 +71,7 @@ class Running:
         return job.has_begun and not job.is_paused and self.launcher.returncode is None and not job.outcome(0).loss
 
     def wait(self, seconds: float) -> None:
-        """Wait until the launcher has ended, at most so long. `subprocess` would poll, beside ranks that compute."""
+        """Wait up to `seconds` for the launcher to exit. `subprocess` would poll, and take CPU time from ranks."""
         with closing(Watch()) as watch:
             if (process := Process.of(self.launcher.pid)) is not None and self.launcher.poll() is None:
                 watch.add(process)

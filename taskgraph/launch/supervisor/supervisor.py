@@ -69,7 +69,7 @@ class Supervisor:
     replaces
         Whether to launch the job again if it would be faster on the hosts that there are.
     hang_timeout_s
-        After so many seconds without a step the job is launched again. None: never.
+        The seconds without a step after which the job is relaunched. With None, it never is.
     orchestrator
         What replaces lost hosts, if anything does. The supervisor then leaves SIGTERM to its caller: see `receive`.
     """

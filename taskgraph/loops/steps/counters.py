@@ -49,7 +49,7 @@ def names_of(counters: Sequence[Counter]) -> list[str]:
 
 
 def in_nested_loops(counters: Sequence[Counter], *, steps_ago: int = 0, names_end: bool = True) -> str:
-    """Return where nested loops are, or where they were so many steps of the innermost one ago.
+    """Return the position of nested loops, now or `steps_ago` steps of the innermost one ago.
 
     With `names_end`, a loop that has made all its steps has no number.
     """

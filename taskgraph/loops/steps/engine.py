@@ -25,7 +25,7 @@ from taskgraph.state.packed import Large
 T = TypeVar("T")
 
 SPIN_S = 0.001
-"""A rank that has waited so long sleeps between its polls."""
+"""How long a waiting rank spins before it sleeps between its polls, in seconds."""
 
 
 class JobOver(Exception):

@@ -17,7 +17,7 @@ from taskgraph.state.adapter import at_first_loop
 from taskgraph.state.own_device import uses_devices
 
 DEATH_S = 0.5
-"""So long a rank that has failed waits for the news that another one on its host has died first, in seconds."""
+"""How long a failed rank waits for the news that another one on its host has died first, in seconds."""
 
 
 class ProgramFailed(TaskgraphError):

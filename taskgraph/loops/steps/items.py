@@ -72,7 +72,7 @@ class Items:
         return iter(self._source)
 
     def stride(self, items: Iterator[Any], count: int) -> Iterator[Any]:
-        """Yield at most so many of the items. A boundary may follow the last one."""
+        """Yield at most `count` of the items. A boundary may follow the last one."""
         # Like a `for` loop, this calls only `next`, and not again behind the end. `islice` would call `__iter__`,
         # by which a reader that is its own iterator rewinds.
         for left in reversed(range(count)):
@@ -87,7 +87,7 @@ class Items:
             yield item
 
     def ends_at(self, step: int) -> bool:
-        """Return whether it is known that no item follows so many. The length of most iterables is only a hint."""
+        """Return whether the items are known to end after `step` of them. Most iterables only hint at their length."""
         return False
 
     def lists(self) -> list[Sequence[Any]]:

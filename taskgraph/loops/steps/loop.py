@@ -51,7 +51,7 @@ from taskgraph.state.walk import Refused, Unkeepable
 _AFRESH = "if the program has changed since the checkpoint was written, start it from scratch with resume='never'"
 _SAVED_ITEMS = "the loop in line {line} has different items than in the first run, and continues with the saved ones"
 _MANY, _MUCH = 10, 256 << 20
-"""So many runs of one loop get a warning, or two whose copies have so many bytes."""
+"""A loop gets a warning if it runs `_MANY` times, or more than once with copies of `_MUCH` bytes in all."""
 _EACH_A_COPY = (
     "the loop in line {line} is started repeatedly, and each of its runs keeps a copy of the state. If it is inside "
     "another loop, use tg.steps for that one too"

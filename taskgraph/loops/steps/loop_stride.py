@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from taskgraph.core.protocol.pacing import Pace
 
 MEETING_S = 0.5
-"""The time between two meetings where steps are short. A signal waits so long."""
+"""The time between two meetings if steps are short, in seconds. A signal may have to wait this long."""
 GROWTH = 4
 """The number of steps between two meetings grows at most by this factor: the first steps may be the fastest."""
 PLAIN_S = 10.0
@@ -40,7 +40,7 @@ class Stride:
     _inner: Pace = field(default_factory=lambda: Pace(first=1, recent=2))
 
     def pays_for_inner(self, took_s: float, period_s: float = math.inf) -> bool:
-        """Return whether steps that take so long pay for saving the loops within them. This rank may differ."""
+        """Return whether steps that take `took_s` pay for saving the loops within them. Ranks may disagree."""
         if self.inner_s:
             self._inner.note(self.inner_s)
             self.inner_s = 0.0
@@ -53,6 +53,6 @@ class Stride:
         self.left, self.began = self.steps, now
 
     def end_within(self, steps: int) -> None:
-        """Let this stride end after at most so many more steps."""
+        """Let this stride end after at most `steps` more steps."""
         spare = max(self.left - steps, 0)
         self.steps, self.left = self.steps - spare, self.left - spare

@@ -36,7 +36,7 @@ from taskgraph.state.excerpts import Excerpt, Excerpts
 from taskgraph.state.gaps import labeled
 
 NOTES = 4
-"""A rank keeps so many. With backups, a job may resume from a boundary before the last one."""
+"""The number of notes that a rank keeps. With backups, a job may resume from a boundary before the last one."""
 
 _ADVICE = (
     "They depend on state that is not saved, unless the step uses random numbers without a seed, or receives messages "

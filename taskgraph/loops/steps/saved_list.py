@@ -28,7 +28,7 @@ MOST_BYTES = 16 << 20
 """Of a larger list only the digests are saved."""
 
 _MOST_PARTS, _MOST_READ, _SAMPLES = 200, 1 << 20, 1024
-"""A digest covers so many parts of an item. Of an array with more bytes it covers only samples."""
+"""A digest covers `_MOST_PARTS` parts of an item. Of an array above `_MOST_READ` bytes, it covers only samples."""
 
 _Seen = dict[int, tuple[object, object, list[object]]]
 """The objects so far and the results of `_look_at`, by id. Many items may share a large one."""

@@ -510,7 +510,7 @@ class Session:
     # ---- services for the loops ----
 
     def claim(self, nbytes: int, shared: int) -> None:
-        """End the job unless this host has room for the snapshots of a state, of whose bytes so many are shared."""
+        """End the job unless this host has room for snapshots of `nbytes` bytes, of which `shared` are shared."""
         engine, config, hosts = self._engine, self.job.config, len(set(self._engine.ctx.messenger.hosts))
         shared = 0 if engine.shared_memory is None else shared
         with self._in_engine():

@@ -73,7 +73,7 @@ _PLAIN = (
 
 _ITEMS = "the items of the loop"
 _MOST_LATE = 64 << 20
-"""What no variable leads to is saved only up to so many bytes."""
+"""The size limit in bytes for saving objects that no variable leads to."""
 
 _left_over: dict[str, int] = {}
 """The variables of modules that a loop has assigned and its latest state lacks, by path, each with its value's id.

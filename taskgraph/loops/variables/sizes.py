@@ -10,7 +10,7 @@ from taskgraph.core.record import bounds
 from taskgraph.core.record.model import Variable
 
 WORK_PER_COST = 2000
-"""The time between two measurements is at least so many times what one takes."""
+"""The shortest time between two measurements, as a multiple of the time that one takes."""
 
 
 class Sizes:

@@ -34,7 +34,7 @@ from taskgraph.adapters.loaders import SourceParts
 _METHODS = "_reset", "_next_index", "_next_data", "_shutdown_workers"
 """What `Batches` needs of PyTorch's iterator."""
 _LONGEST_LOG = 16 << 20
-"""The indices of an epoch are kept up to so many bytes. A sampler may have no end."""
+"""The size limit for the log of an epoch's indices, in bytes. It is needed because a sampler may be endless."""
 
 
 def say_reloading(count: int, why: str) -> None:

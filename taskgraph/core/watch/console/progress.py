@@ -53,7 +53,7 @@ class Rate:
         return epoch_s if self._still_s < max(WINDOW_S, 3 * epoch_s) else 0.0
 
     def left(self, epochs: int) -> str:
-        """Return the time for so many more epochs as text, or an empty string. The first of them is under way."""
+        """Return the time for `epochs` more epochs as text, or an empty string. The first of them is under way."""
         epoch_s = self._epoch_s
         left_s = epochs * epoch_s - min(self._still_s, epoch_s)
         return f"{duration(max(left_s, 1))} left" if left_s > 0 else ""

@@ -52,7 +52,7 @@ class Digests(NamedTuple):
         return Digests(self.ranks + other.ranks, common, self.total + other.total)
 
     def agree(self, ranks: int) -> bool:
-        """Return whether all of so many ranks have the same value, or none has any."""
+        """Return whether all `ranks` ranks have the same value, or none has any."""
         return not self.ranks or (self.ranks == ranks and self.common is not None)
 
 

@@ -32,7 +32,7 @@ from taskgraph.state.kinds import is_data
 from taskgraph.state.settings import NUMPY_ERRORS
 
 MOST_FUNCTIONS = 300
-"""So many functions of each library are read, first those that are nearest to the program."""
+"""The most functions that are read of each library, starting with those nearest to the program."""
 
 _OF_PROCESS = frozenset({
     "taskgraph", "mpi4py", "numpy", "pytest", "_pytest", "hypothesis", "cloudpickle", "psutil", "fsspec", "asyncio",
@@ -72,7 +72,7 @@ _CALLED_BY_PYTHON = frozenset(
     )
 )  # fmt: skip
 _FEW = 32
-"""A container with so many items is no table of constants. A function may change it through another one."""
+"""A container with up to this many items is not taken for a table of constants, since it may be changed indirectly."""
 _MOST_CALLS = 4
 """A chain of calls from one object to the next is followed this far."""
 _IMMUTABLE = 1 << 8
