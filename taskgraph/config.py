@@ -1,8 +1,9 @@
 """All options of a job, each with its type, bounds, default, meaning, and the kinds of program that have it.
 
 An argument in the program takes precedence over the environment, and the environment over the default.
-This module is the only place that reads ``TASKGRAPH_*``. `Config.from_env` refuses a variable that is not an option:
-such a variable is a typing mistake, and the job would silently run without the option that the user wanted.
+This module declares and parses the ``TASKGRAPH_*`` variables. Code that needs one without a `Config` usually calls
+`from_environment`. `Config.from_env` refuses a variable that is not an option: such a variable is a typing mistake, and
+the job would silently run without the option that the user wanted.
 """
 
 from __future__ import annotations

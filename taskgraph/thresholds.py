@@ -103,11 +103,11 @@ With more, short values travel together over other tasks.
 # ---- snapshots ----
 
 SMALL_BYTES = 64 << 10
-"""A rank of a graph whose state is arrays of no more bytes takes a snapshot in each epoch."""
+"""A graph's rank has small state, which it saves every few milliseconds, if that is arrays of up to this many bytes."""
 SMALL_TASKS = 64
-"""It must not have more tasks than this."""
+"""A rank with small state has at most this many tasks."""
 SMALL_BACKUP_BYTES = 256 << 10
-"""Nor may it keep more bytes for others. It may be the backup of several ranks."""
+"""A rank with small state backs up at most this many bytes. It may be the backup of several ranks."""
 CALLS_BYTES = 64 << 20
 """Waiting calls of ``on_commit`` that hold this many bytes ask for a snapshot."""
 LARGE_STATE = 16 << 20

@@ -47,7 +47,7 @@ class LimitMissed(str):
 
 
 def is_small(tasks: int, sizes: Iterable[int]) -> bool:
-    """Return True if a rank could afford to save its `tasks` tasks in every epoch, given their `sizes` in bytes."""
+    """Return True if `tasks` tasks with these `sizes` in bytes are few and small enough for a `SmallPace`."""
     return tasks <= thresholds.SMALL_TASKS and all(total <= thresholds.SMALL_BYTES for total in accumulate(sizes))
 
 
@@ -130,8 +130,8 @@ class LossLimit:
     def due_s(self) -> float:
         """The time from one snapshot until the next one is due.
 
-        This is shorter than `period_s` by the largest recent delay, because a snapshot that is due has to wait for the
-        end of a step, and then takes time itself.
+        This is 90 % of `period_s`, less the largest recent delay, because a snapshot that is due has to wait for the
+        end of a step, and then takes time itself. Until a delay has been measured, it is taken as half of `period_s`.
         """
         if self._limit_s is None:
             return math.inf

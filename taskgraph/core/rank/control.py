@@ -1,8 +1,8 @@
 """Connect a rank's main thread with its sidecar.
 
-The worker knows nothing about etcd, and only calls the `Control` interface. `RankControl` implements that interface
-under MPI. It passes decisions and the end of the job to the worker, and passes the worker's errors and progress to the
-sidecar and the observer.
+The worker never talks to etcd itself. It calls the `Control` interface, which also tells it whether etcd is reachable
+(`has_etcd`). `RankControl` implements that interface under MPI. It passes decisions and the end of the job to the
+worker, and passes the worker's errors and progress to the sidecar and the observer.
 """
 
 from __future__ import annotations

@@ -35,7 +35,10 @@ from taskgraph.state.random_state import is_of_process
 log = shared_logger(__name__)
 
 MOST_COPIED = 64 << 20
-"""The size limit in bytes for private arrays. A larger array is shared, and no task may change it."""
+"""The size limit in bytes for private arrays. A larger array is shared, and no task may change it.
+
+The limit does not apply to tensors that require gradients, or to objects with a registered kind (`Kind.is_given`).
+"""
 
 
 _MOVABLE_TYPES, _MIN_ITEMS_TO_MOVE = (dict, list), 100
@@ -135,8 +138,9 @@ class PrivateValues:
         self._starts: list[FirstContent] = []
         self._differing: list[FirstContent] = []
         self._num_of_process = 0
-        self._seen: list[Seen | None] = []  # a fast change detector for each object, in the order of the list above
-        self._places: dict[int, int | None] = {}  # by an object's id: its index in both lists, or None if it is shared
+        self._seen: list[Seen | None] = []  # a fast change detector for each object of `_starts`, in the same order
+        # By an object's id: its index in `_starts` and `_seen`, or None if it is shared.
+        self._places: dict[int, int | None] = {}
         self._of_tasks: dict[TaskId, Contents] = {}
         self.tensors: dict[str, tuple[Any, Kind]] = {}
         # For each task and path, a function that restores a tensor's hooks and version counter (`Kind.set_aside`).
