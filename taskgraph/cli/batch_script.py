@@ -47,7 +47,7 @@ class BatchRequest:
         """Return the line that runs the job."""
         spares = ["--spare-hosts", str(self.spare_hosts)] if self.spare_hosts else []
         hang = ["--hang-timeout", f"{self.hang_timeout:g}"] if self.hang_timeout else []
-        how = ["--torch"] * self.torch + (["--launcher", self.launcher] if self.launcher else [])
+        how = (["--torch"] if self.torch else []) + (["--launcher", self.launcher] if self.launcher else [])
         check = ["--check", "--check-budget", f"{self.check_budget:g}"] if self.check_budget else []
         check += [f"--check-ignore={path}" for path in self.check_ignore]
         words = [*options, *how, *spares, *hang, *check, *self.driver]

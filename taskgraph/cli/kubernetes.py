@@ -141,8 +141,9 @@ def manifest(ctx: click.Context, /, **given: Any) -> None:
         )
     patience_s = given["patience"] if given["patience"] is not None else math.inf if given["gpus"] else 0
     options = [f"--pods={given['pods']}", f"--ranks={given['ranks']}", f"--grace={math.ceil(given['grace'])}"]
-    options += [f"--patience={patience_s:g}"] * bool(patience_s) + ["--torch"] * given["torch"]
-    options += [f"--hang-timeout={given['hang_timeout']}"] * bool(given["hang_timeout"])
+    options += [f"--patience={patience_s:g}"] if patience_s else []
+    options += ["--torch"] if given["torch"] else []
+    options += [f"--hang-timeout={given['hang_timeout']}"] if given["hang_timeout"] else []
     work = Workload(
         name=name,
         image=given["image"],

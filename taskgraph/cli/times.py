@@ -24,8 +24,9 @@ class Seconds(click.ParamType):  # type: ignore[type-arg,unused-ignore]
         """Return the seconds."""
         seconds = math.inf if str(value).strip().lower() in ("forever", "inf") else read_seconds(str(value))
         if seconds is None or not self._least_s <= seconds <= self._most_s:
-            bounds = f" of at least {self._least_s:g} s" * bool(self._least_s)
-            bounds += f" and at most {self._most_s:g} s" * (self._most_s < 1e9)
+            bounds = f" of at least {self._least_s:g} s" if self._least_s else ""
+            if self._most_s < 1e9:
+                bounds += f" and at most {self._most_s:g} s"
             self.fail(f"{value!r} is not a time{bounds}: write seconds, or a time such as 10m", param, ctx)
         return seconds
 

@@ -284,7 +284,8 @@ def _hosts_table(job: Found, ranks: Sequence[RankRecord], slow: Stragglers | Non
 
 
 def _ranks_table(job: Found, ranks: Sequence[RankRecord], slow: Stragglers | None) -> Table:
-    table = _table(">rank", "host", "tasks", ">memory", _BAR_HEADER, ">computes", ">waits", ">saves", "now" * job.runs)
+    last_header = "now" if job.runs else ""
+    table = _table(">rank", "host", "tasks", ">memory", _BAR_HEADER, ">computes", ">waits", ">saves", last_header)
     marked = set() if slow is None else set(slow.ranks)
     for one in ranks:
         number = Text(str(one.rank), "bold red" if one.rank in marked else "")
@@ -356,7 +357,7 @@ def _table(*headers: str) -> Table:
 
 def _without(table: Table, *headers: str) -> Table:
     kept = [column for column in table.columns if column.header not in headers]
-    narrow = _table(*(">" * (column.justify == "right") + str(column.header) for column in kept))
+    narrow = _table(*((">" if column.justify == "right" else "") + str(column.header) for column in kept))
     for cells in zip(*(column.cells for column in kept), strict=True):
         narrow.add_row(*cells)
     narrow.caption = table.caption

@@ -71,7 +71,8 @@ def watch_restore(
             elif paths:  # epochs have changed the edited value too, or the edit lies beside the protected parts
                 with_texts = [path for path in paths if _has_texts(path, new, old)]
                 restored += [_change(path, new, old) for path in dict.fromkeys(with_texts + outermost(paths))]
-                applied += [f"values in the rest of self.{name}"] * (len(new.keys() - paths) > 1)
+                if len(new.keys() - paths) > 1:
+                    applied.append(f"values in the rest of self.{name}")
             else:
                 applied.append(f"self.{name}")
         return _verdict(applied, restored)

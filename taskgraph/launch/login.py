@@ -76,7 +76,8 @@ def login_commands(options: Sequence[str], environ: Mapping[str, str], launcher:
         if agent is None or not (selects(plm, "ssh") or selects(plm, "rsh")):
             return []
         command = agent + (_setting(used, "plm_ssh_args", "plm_rsh_args") or "").split()
-        commands += [command] * (command not in commands)
+        if command not in commands:
+            commands.append(command)
     return commands
 
 

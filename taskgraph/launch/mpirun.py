@@ -116,7 +116,8 @@ def find_launcher(built: Mpi, environ: Mapping[str, str]) -> Launcher:
     instead = f"; found: {', '.join(others)}" if others else ""
     instead += (
         ". If only srun starts its programs, as on a Cray, run this in a Slurm job, without --launcher mpirun"
-        * (shutil.which("srun", path=environ.get("PATH")) is not None)
+        if shutil.which("srun", path=environ.get("PATH")) is not None
+        else ""
     )
     raise UsageError(
         f"cannot find the mpirun of {built}, which taskgraph uses, beside {sys.executable} or on PATH{instead}"

@@ -421,7 +421,7 @@ def _adapter_of(cls: type) -> Adapter:
     for table in (_of_program, _of_packages):
         for found in (adapter for base in cls.__mro__ for key, adapter in table.items() if _is(base, key)):
             return found
-    for key, adapter in _rules_of_steps * _is_for_steps + _rules:
+    for key, adapter in (_rules_of_steps if _is_for_steps else []) + _rules:
         if any(_is(base, key) for base in cls.__mro__) if isinstance(key, str) else key(cls):
             return adapter
     return _NONE

@@ -150,7 +150,7 @@ def declare(
     given = {name: one for name, one in (kinds | {"kind=": kind}).items() if isinstance(one, Kind)}
     if kind is not None and "kind=" not in given:
         raise UsageError(f"declare({classes!r:.60}): kind={kind!r:.60} must be an instance of a subclass of Kind")
-    for both in ([*given], ["reduce=", "reduce_state="] * bool(reduce and reduce_state)):
+    for both in ([*given], ["reduce=", "reduce_state="] if reduce and reduce_state else []):
         if len(both) > 1:
             raise UsageError(f"declare({classes!r:.60}): pass {both[0]} or {both[1]}, not both")
 

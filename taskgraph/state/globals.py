@@ -302,7 +302,8 @@ class Globals:
                 self._add_value(type(one))
             elif Way.OBJECTS in self._ways and not issubclass(type(one), ATOMS):
                 self._add_value(type(one))
-                self._wrappers += [one] * callable(one)
+                if callable(one):
+                    self._wrappers.append(one)
 
     def _within(self, root: object) -> Iterator[object]:
         """Yield `root`, or the items within it if it is a container, depth first.

@@ -29,7 +29,8 @@ class Split:
     ghosts: int
 
     def __repr__(self) -> str:
-        return f"tg.split({self.axis}{f', ghosts={self.ghosts}' * bool(self.ghosts)})"
+        ghosts = f", ghosts={self.ghosts}" if self.ghosts else ""
+        return f"tg.split({self.axis}{ghosts})"
 
 
 Rule: TypeAlias = Split | Literal["sum", "rank 0", "own", "anew"] | Callable[[list[Any]], object]

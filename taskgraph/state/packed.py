@@ -115,7 +115,8 @@ class Places:
         for index, place in enumerate(places):
             if place < 0:
                 places[index] = free.pop() if free else len(self._before)
-                self._before += [(0, 0)] * (places[index] == len(self._before))
+                if places[index] == len(self._before):
+                    self._before.append((0, 0))
         parts: list[Large] = [pickle.dumps(places) + packed.pickled, *[b""] * len(self._before)]
         for place, one, where in zip(places, packed.large, memory, strict=True):
             parts[1 + place], self._before[place] = one, where

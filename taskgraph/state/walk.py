@@ -255,7 +255,7 @@ def walk(
         if rules.parts_of_many and cls in _WITH_RECORDS and kind in (SEQUENCE, DICT) and len(value) >= MANY:
             parts = rules.parts_of_many(path, value, seen)
         if kind is not TUPLE and parts is None:
-            yield path + CELL * (cls is types.CellType), value, kind
+            yield path + (CELL if cls is types.CellType else ""), value, kind
         if not kind.is_given and (rules.is_outside or not adapter_of(cls).is_whole):
             start = path if len(path) <= LONGEST_PATH else shortened(path)
             for label, part in _parts_of(value, kind, rules) if parts is None else parts:

@@ -102,7 +102,7 @@ def _of_resume(found: Findings, ignore: str) -> Iterator[str]:
 def _costs(record: CheckRecord) -> str:
     sizes, times = [size for size, _ in record.sizes.values()], [seconds for _, seconds in record.sizes.values()]
     return (
-        f"state: {sum(sizes):,} bytes in {len(sizes)} task{'s' * (len(sizes) != 1)}; "
+        f"state: {sum(sizes):,} bytes in {len(sizes)} task{'s' if len(sizes) != 1 else ''}; "
         f"a snapshot takes about {1000 * max(times, default=0):.1f} ms for each task"
     )
 

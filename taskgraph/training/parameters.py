@@ -28,7 +28,7 @@ def modules_of(recipe: Recipe) -> dict[str, Any]:
     found: dict[str, Any] = {}
     for prefix, root in recipe.saved_objects().items():
         for name, module in root.named_modules(seen, prefix) if isinstance(root, torch.nn.Module) else ():
-            found[name.replace("._orig_mod", "") + " (compiled)" * ("_orig_mod" in module._modules)] = module
+            found[name.replace("._orig_mod", "") + (" (compiled)" if "_orig_mod" in module._modules else "")] = module
     return found
 
 

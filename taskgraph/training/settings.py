@@ -91,7 +91,7 @@ class ScriptSettings:
             yield name + _TRAINED, _Setting(repr(parameter.requires_grad))
         for root, holders in self._holders.items():
             is_optimizer = root.startswith("optimizer")
-            yield _FORM * is_optimizer + root, _Setting(self._text(self._objects[root]), root)
+            yield _FORM + root if is_optimizer else root, _Setting(self._text(self._objects[root]), root)
             for holder in holders:
                 for key, value in holder.found.items():
                     if type(value) is list and not isinstance(holder, Elements):  # its own holder tells more
@@ -201,7 +201,8 @@ class ScriptSettings:
             for key, value in holder.read().items():
                 if isinstance(value, Missing):
                     holder.write(key, holder.found.get(key, UNSET))
-                    paths += [holder.path_of(key)] * (key not in holder.found)
+                    if key not in holder.found:
+                        paths.append(holder.path_of(key))
         return paths
 
     def _steps_made_by(self, name: str) -> int | None:
@@ -237,7 +238,7 @@ class ScriptSettings:
                 if isinstance(rate := saved[id(group)], float) and rate != old:
                     group["lr"], is_scaled = rate * (new / old), True
         rates = _rates_of(self._objects[name])
-        return [f"the learning rate keeps the factor that training applied, so it is now {rates}"] * is_scaled
+        return [f"the learning rate keeps the factor that training applied, so it is now {rates}"] if is_scaled else []
 
 
 def _has_settings(holder: Holder, is_of_schedule: bool) -> bool:
@@ -263,4 +264,4 @@ def _described(edited: Mapping[str, _Setting], before: Mapping[str, str]) -> lis
         elif path.rpartition(".")[0] not in edited and not path.startswith("the type of "):
             alike.setdefault("new", []).append(path)
     notes = [f"{listed(paths)}: {change}" for change, paths in alike.items()]
-    return notes[:_MOST_LISTED] + [f"{len(notes) - _MOST_LISTED} more"] * (len(notes) > _MOST_LISTED)
+    return notes[:_MOST_LISTED] + ([f"{len(notes) - _MOST_LISTED} more"] if len(notes) > _MOST_LISTED else [])

@@ -69,7 +69,7 @@ def _mpi(facts: Facts) -> Said:
         yield f"{facts.mpi}; recovery was not tested, because etcd is unavailable"
     elif facts.survival_problem:
         yield facts.mpi
-        relaunch = ", or try --no-ulfm, which relaunches a job whenever a rank dies" * (not facts.without_ulfm)
+        relaunch = "" if facts.without_ulfm else ", or try --no-ulfm, which relaunches a job whenever a rank dies"
         remedy = f"fix the reported cause{relaunch}"
         yield Problem("error", f"the test job did not survive a killed rank: {facts.survival_problem}", remedy)
     elif facts.killed is not None and not facts.killed.relaunch:
@@ -131,7 +131,7 @@ def _locks_little(host: HostFacts) -> bool:
 
 def _hosts(facts: Facts) -> Said:
     slots = sum(facts.slots.values())
-    yield f"{_few(list(facts.slots))}, with {slots} slot{'s' * (slots != 1)}, from {facts.origin}"
+    yield f"{_few(list(facts.slots))}, with {slots} slot{'s' if slots != 1 else ''}, from {facts.origin}"
     if facts.silent:
         remedy = (
             "remove it from the host list, or check that its slurmd is running or that 'ssh HOST true' works without "
@@ -154,7 +154,8 @@ def _network(facts: Facts) -> Said:
     yield f"{way} {where}: {1e6 * link.latency_s:.1f} us, {link.bytes_per_s / 1e9:.2f} GB/s{channel}"
     if link.interface and devices and not is_local:
         remedy = "use the MPI of the cluster, which was built for that network"
-        remedy += ", and do not pass --ulfm" * (not facts.without_ulfm)
+        if not facts.without_ulfm:
+            remedy += ", and do not pass --ulfm"
         yield Problem("warning", f"messages are sent over TCP, although {devices[0]} is available", remedy)
 
 

@@ -51,7 +51,8 @@ def _bars(record: Record, slow: Collection[Rank]) -> Markup:
                     axes.text(left + share / 2, row, words.percent(share), ha="center", va="center", color=ink)
                 left += share
         labels = [
-            f"rank {one.rank}" + " (slow)" * (one.rank in slow) + " (lost)" * (not one.is_live) for one in record.ranks
+            f"rank {one.rank}" + (" (slow)" if one.rank in slow else "") + ("" if one.is_live else " (lost)")
+            for one in record.ranks
         ]
         axes.set_yticks(range(len(labels)), labels)
         for label, rank in zip(axes.get_yticklabels(), record.ranks, strict=True):

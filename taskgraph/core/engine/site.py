@@ -214,11 +214,12 @@ def meet(communicator: Intracomm, config: Config, attempt: SupervisedAttempt | N
         if attempt is not None and not any(beside_supervisor):
             is_in_container = "SINGULARITY_CONTAINER" in os.environ  # Apptainer sets it too
             is_on_login_node = "SLURM_JOB_ID" in os.environ and not is_in_container
+            srun = ", as 'srun --interactive --preserve-env taskgraph run ...' does after salloc"
             raise UsageError(
                 "no rank runs on the machine of 'taskgraph run', which therefore cannot see how the job ends: add that "
                 "machine to the hosts, or start 'taskgraph run' on one of them"
-                + ", as 'srun --interactive --preserve-env taskgraph run ...' does after salloc" * is_on_login_node
-                + f". In a container: {_SHARE}" * is_in_container
+                + (srun if is_on_login_node else "")
+                + (f". In a container: {_SHARE}" if is_in_container else "")
             )
         attempt_id = fresh if attempt is None else attempt.attempt_id
         hosts = _hosts(config, places)

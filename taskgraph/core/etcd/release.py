@@ -83,7 +83,7 @@ def _download(url: str, target: Path) -> None:
         except (OSError, HTTPException, ValueError) as error:
             reason = error.reason if isinstance(error, URLError) else error
             is_untrusted = isinstance(reason, ssl.SSLCertVerificationError)
-            remedy = ". Set SSL_CERT_FILE to the certificates that your site trusts" * is_untrusted
+            remedy = ". Set SSL_CERT_FILE to the certificates that your site trusts" if is_untrusted else ""
             raise FetchFailed(f"cannot download {url}: {reason}{remedy}") from error
 
 

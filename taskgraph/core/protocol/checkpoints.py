@@ -408,7 +408,8 @@ def _thin_out(older: list[Manifest], after: Manifest, count: int) -> list[Manife
     """
     line = [after]
     for one in older:  # skip other origins, and later boundaries that a rewind has abandoned
-        line += [one] * (one.origin == after.origin and one.name.boundary < line[-1].name.boundary)
+        if one.origin == after.origin and one.name.boundary < line[-1].name.boundary:
+            line.append(one)
     while len(line) > count + 1:
         boundaries = [*(one.name.boundary for one in line), 0]
         del line[min(range(1, len(line)), key=lambda at: boundaries[at - 1] - boundaries[at + 1])]

@@ -113,5 +113,5 @@ class Departure(NamedTuple):
 
     def describe(self, other: Rank, does: str) -> str:
         """Return the error message that ends the job. `does` says what the rank `other` does instead of leaving."""
-        how = f"in line {self.at.line}{' by an exception' * self.is_by_exception}"
+        how = f"in line {self.at.line}{' by an exception' if self.is_by_exception else ''}"
         return f"rank {self.rank} left a loop after {self.at.left_after} steps {how}, but rank {other} {does}: {RULE}"

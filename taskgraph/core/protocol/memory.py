@@ -241,7 +241,7 @@ class Usage:
                 f"host {host} needs {size(slots)} of shared memory for snapshots, and has {size(room.directory)}",
                 "enlarge /dev/shm (docker run --shm-size, mount -o remount,size=)",
             )
-        parts = f" ({size(live)} for its tasks and {size(slots)} for snapshots)" * (needed > live)
+        parts = f" ({size(live)} for its tasks and {size(slots)} for snapshots)" if needed > live else ""
         return (
             f"host {host} needs {size(needed)} of memory{parts}, and has {size(max(room.memory, 0))}",
             "ask for more memory (sbatch --mem, the limit of the container)",

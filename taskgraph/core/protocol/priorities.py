@@ -44,5 +44,7 @@ def by_priority(tasks: Sequence[Sequence[Links]]) -> list[Place]:
             continue
         entered.add(place)
         needed = [senders[key] for key in reversed(tasks[task][index].ins) if key in senders]
-        stack += [one for one in (*needed, *[(task, index - 1)] * (index > 0)) if one not in entered]
+        if index > 0:
+            needed.append((task, index - 1))
+        stack += [one for one in needed if one not in entered]
     return list(order)

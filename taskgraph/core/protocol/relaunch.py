@@ -303,7 +303,7 @@ def _is_unfinished(attempts: Sequence[EndedAttempt]) -> bool:
 
 def _out_of_memory_note(last: EndedAttempt) -> str:
     """Return a clause for a message if the kernel has killed a process for lack of memory, or else an empty string."""
-    return ", probably because the kernel killed a process for lack of memory" * last.is_out_of_memory
+    return ", probably because the kernel killed a process for lack of memory" if last.is_out_of_memory else ""
 
 
 def _is_signal_status(status: int) -> bool:

@@ -56,7 +56,7 @@ def shorten(dump: str, is_ours: Callable[[str], bool], is_standard: Callable[[st
         is_ours(file) and file.endswith("/loops/run/api.py") for frames in stacks[-1:] for file, _, _ in frames
     )
     threads = (threads[:-1] or threads) if is_in_run else threads[-1:] + threads[:-1]
-    texts = dict.fromkeys("\n".join([*lines, *[WAITS] * waits]) for waits, lines in threads)
+    texts = dict.fromkeys("\n".join([*lines, WAITS] if waits else lines) for waits, lines in threads)
     return "\n  and in another thread:\n".join(texts) or WAITS
 
 
@@ -70,4 +70,4 @@ def describe(stacks: Mapping[Rank, str]) -> str:
     for rank, text in sorted(stacks.items()):
         ranks_of.setdefault(text, []).append(rank)
     groups = sorted(ranks_of.items(), key=lambda group: (group[0].endswith(WAITS), len(group[1])))
-    return "\n".join(f"rank{'s' * (len(ranks) > 1)} {few(ranks)}:\n{text}" for text, ranks in groups)
+    return "\n".join(f"rank{'s' if len(ranks) > 1 else ''} {few(ranks)}:\n{text}" for text, ranks in groups)

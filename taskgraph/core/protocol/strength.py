@@ -151,7 +151,8 @@ def changes(before: Plan, after: Plan) -> str:
     new = [host for host in after.ranks_of if host not in before.ranks_of]
     parts = [f"ranks keep dying on {host}, so it is excluded" for host in left_out]
     more = f" and {len(new) - 6} more" if new[6:] else ""
-    return "; ".join(parts + [f"the job expands to {', '.join(new[:6])}{more}"] * bool(new))
+    expansion = [f"the job expands to {', '.join(new[:6])}{more}"] if new else []
+    return "; ".join(parts + expansion)
 
 
 def load_of(plan: Plan, pulse: Pulse) -> int:

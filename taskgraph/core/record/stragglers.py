@@ -70,7 +70,7 @@ class Stragglers:
         how = f"it computes {longer}" if is_one else f"the slowest computes {longer}"
         load = f", with {self.tasks} tasks in place of {self.usual_tasks}" if self.tasks > self.usual_tasks else ""
         waits = f"they wait {percent(self.waiting)} of the time"
-        return f"{who} keep{'s' * is_one} the others waiting: {how}{load}, and {waits}"
+        return f"{who} keep{'s' if is_one else ''} the others waiting: {how}{load}, and {waits}"
 
 
 def find_stragglers(ranks: Sequence[RankRecord], *, recent: bool = False) -> Stragglers | None:

@@ -40,7 +40,7 @@ def speed(per_s: float, unit: str) -> str:
 
 def counted(number: int, noun: str) -> str:
     """Return ``1 rank`` or ``4,096 ranks``."""
-    return f"{number:,} {noun}{'s' * (number != 1)}"
+    return f"{number:,} {noun}{'s' if number != 1 else ''}"
 
 
 def several(noun: str, things: Iterable[object]) -> str:
@@ -56,7 +56,7 @@ def several(noun: str, things: Iterable[object]) -> str:
 def ranges(some: TaskRanges) -> str:
     """Return ``0-3, 8``, or the first three ranges and an ellipsis."""
     words = [str(start) if stop == start + 1 else f"{start}-{stop - 1}" for start, stop in some]
-    return ", ".join(words[:3]) + ", ..." * (len(words) > 3)
+    return ", ".join(words[:3]) + (", ..." if len(words) > 3 else "")
 
 
 def printable(text: str) -> str:

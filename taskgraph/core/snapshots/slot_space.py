@@ -79,7 +79,7 @@ def claim_shared_space_to_resume(directory: Path, task: TaskId, nbytes: int) -> 
 def _claim_shared(directory: Path, nbytes: int, copies: int, used: int, memory: int) -> None:
     claims = _share(directory, "claim", "shared", nbytes * copies)
     if lack := _lack(directory, sum(claims), used, memory):
-        others = f", and {size(sum(claims))} with the rest of their state" * (len(claims) > 1)
+        others = f", and {size(sum(claims))} with the rest of their state" if len(claims) > 1 else ""
         raise UsageError(
             f"the state that all tasks share takes {size(nbytes)}. This host needs {size(nbytes * copies)} for "
             f"{copies} snapshots of it{others}, but {lack}"
@@ -131,7 +131,7 @@ def check_space(directory: Path, task: TaskId, nbytes: int, used: int) -> None:
 
 
 def _refusal(task: TaskId, nbytes: int, copies: int, claims: list[int], lack: str) -> UsageError:
-    others = f", and {size(sum(claims))} with those of its other tasks" * (len(claims) > 1)
+    others = f", and {size(sum(claims))} with those of its other tasks" if len(claims) > 1 else ""
     return UsageError(
         f"the state of task {task} takes {size(nbytes)}. This host needs {size(nbytes * copies)} for {copies} "
         f"snapshots of it{others}, but {lack}"

@@ -97,7 +97,8 @@ def _asks_for_rank(reached: Globals) -> bool:
     """Return True if the driver or the tasks may find out which rank they are on."""
     frame, codes = sys._getframe(), [*reached.functions]
     while frame := frame.f_back:  # type: ignore[assignment]
-        codes += [frame.f_code] * is_of_program(frame.f_globals.get("__name__"))
+        if is_of_program(frame.f_globals.get("__name__")):
+            codes.append(frame.f_code)
     words = (word for code in codes for one in (code, *code_within(code)) for word in (*one.co_names, *one.co_consts))
     return any(isinstance(word, str) and _OWN_RANK.fullmatch(word) for word in words)
 

@@ -38,7 +38,7 @@ def name_of(channel: ChannelId | CollectiveId) -> str:
 def layout_of(replica: Replica) -> dict[str, str]:
     """Describe each protected value of a task, as far as a snapshot depends on that."""
     return {
-        name: f"{value.dtype}{list(value.shape)}{' in Fortran order' * np.isfortran(value)}"
+        name: f"{value.dtype}{list(value.shape)}{' in Fortran order' if np.isfortran(value) else ''}"
         if isinstance(value, np.ndarray)
         else "object"
         for name, value in replica.state.items()

@@ -52,5 +52,5 @@ class PodHosts:
             if waited_s > 2 * REPORT_S and waited_s - said_at > _REMIND_S:
                 said_at = waited_s
                 more = f" and {len(missing) - 10} more" if missing[10:] else ""
-                self._say(f"waiting for pod{'s' * (len(missing) > 1)} {', '.join(map(str, missing[:10]))}{more}")
+                self._say(f"waiting for pod{'s' if len(missing) > 1 else ''} {', '.join(map(str, missing[:10]))}{more}")
             time.sleep(REPORT_S / 5)

@@ -144,7 +144,7 @@ class Leader:
         self._agent.report(run=run, held=holdings(run, me.held))
         if run.attempt != self._announced and running.attempt.has_begun:
             self._announced, count = run.attempt, len(run.members)
-            self._say(f"the job runs on {count} pod{'s' * (count > 1)}")
+            self._say(f"the job runs on {count} pod{'s' if count > 1 else ''}")
             for _, spec in directories(shared_memory(), run.supervisor_id):
                 self._writes_checkpoints = spec.writes_checkpoints
 

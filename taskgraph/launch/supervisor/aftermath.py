@@ -77,7 +77,8 @@ class Aftermath:
         """
         for name, failure in broken_hosts(attempts).items():
             for host in [host for host in last.plan.ranks_of if _is(name, host) and host not in self._launch.left_out]:
-                self.broken += [host] * failure.is_of_device
+                if failure.is_of_device:
+                    self.broken.append(host)
                 if not (why := self._why_needed(host, last)):
                     self._launch.left_out.add(host)
                 elif failure.is_of_device:

@@ -354,7 +354,7 @@ class Launch:
         """Why each death takes a new launch although the user has not asked for that, and the way out. Or empty."""
         if self.choice is None or self.choice.survival is not Survival.NONE:
             return ""
-        return self.choice.why_not_ulfm + f". {UCX_ADVICE}" * self.choice.suits_ucx
+        return self.choice.why_not_ulfm + (f". {UCX_ADVICE}" if self.choice.suits_ucx else "")
 
     @property
     def why_relaunched(self) -> str:
@@ -409,7 +409,7 @@ class Launch:
         if self.uses_srun:
             if allocation is None:
                 raise UsageError("--launcher srun works only in a Slurm job: start it with sbatch or salloc")
-            options = [*self._mpi_of_srun, *["--cpu-bind=none"] * self.torch, *options]
+            options = [*self._mpi_of_srun, *(["--cpu-bind=none"] if self.torch else []), *options]
             srun, cpus_per_rank = slurm.find_srun(self.environ), self._cpus_per_rank(allocation, plan)
             line = srun_line(srun, plan.ranks_of, cpus_per_rank, options, program, in_order=self.torch)
             return Command(line, False, where.is_crowded)

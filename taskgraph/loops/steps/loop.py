@@ -510,7 +510,8 @@ class Loop:
             if isinstance(error, Refused):
                 causes = self._state.causes(has_begun=bool(self._start)) if hasattr(self, "_state") else []
                 text = "\n".join([*map(str, causes), _INSTEAD]) if causes else text
-                text += f". {_KEEP}" * (self._keep is None)
+                if self._keep is None:
+                    text += f". {_KEEP}"
             raise UsageError(f"the loop over tg.steps in line {self._line}: {text}") from None
 
     # ---- the step after a boundary ----
@@ -535,7 +536,8 @@ class Loop:
         where = f"step {self.count.step}"
         if len(session.progress.loops) > 1:
             where = in_nested_loops([loop.counter for loop in session.progress.loops], names_end=False)
-        where += f" (line {self._line}, after {session.progress.steps_before} outer steps)" * (self._place > 0)
+        if self._place > 0:
+            where += f" (line {self._line}, after {session.progress.steps_before} outer steps)"
         return session.meetings.rank, f"{where}, the end" if self._is_over else where
 
     def samples(self) -> Mapping[str, Sample]:

@@ -44,7 +44,7 @@ class Culprit(NamedTuple):
         return cls(error.path, str(error).removeprefix(f"{error.path} is "))
 
     def __str__(self) -> str:
-        return f"{self.path} is {self.why}" + f". {self.remedy}" * bool(self.remedy)
+        return f"{self.path} is {self.why}" + (f". {self.remedy}" if self.remedy else "")
 
 
 def causes_in(

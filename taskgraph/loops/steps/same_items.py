@@ -91,7 +91,7 @@ def _takes_new(source: Sequence[Any], now: list[int], then: list[int], mark: Mar
         return True
     if run.option == "keep":
         return False
-    other = f", or skip {mark.step} items of the new one with resume='changed'" * (len(now) >= len(then))
+    other = f", or skip {mark.step} items of the new one with resume='changed'" if len(now) >= len(then) else ""
     raise UsageError(
         f"the program or its inputs have changed, and {_difference(now, then, mark)}, which was already processed. "
         f"Continue with the saved list with resume='keep'{other}"
@@ -111,6 +111,6 @@ def _saved_items(
 
 def _difference(now: list[int], then: list[int], mark: Mark) -> str:
     differing = (at for at, (new, old) in enumerate(zip(now, then, strict=False)) if new != old)
-    length = f" has {len(now)} items instead of {len(then)}, and" * (len(now) != len(then))
+    length = f" has {len(now)} items instead of {len(then)}, and" if len(now) != len(then) else ""
     first = next(differing, min(len(now), len(then)))
     return f"the list of {mark.loop}{length} differs from the saved one at item {first}"

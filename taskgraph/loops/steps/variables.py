@@ -559,7 +559,8 @@ def _frames_of(frame: types.FrameType) -> list[types.FrameType]:
     """Return a frame, and those of its callers that belong to the program."""
     frames, caller = [frame], frame.f_back
     while caller is not None:
-        frames += [caller] * is_of_program(caller.f_globals.get("__name__"))
+        if is_of_program(caller.f_globals.get("__name__")):
+            frames.append(caller)
         caller = caller.f_back
     return frames
 

@@ -108,7 +108,7 @@ class Protection:
 
     def _why_wrong(self) -> list[str]:
         without = f"the job has resumed without the state of {', '.join(self.lost)}: the result may be wrong"
-        return [without] * bool(self.lost)
+        return [without] if self.lost else []
 
     def _say(self, lines: Iterable[str]) -> None:
         if self._meetings.rank == 0:

@@ -99,7 +99,7 @@ def batching_of(one: Any) -> Batching | None:
     if getattr(type(sampler), "__iter__", None) is not data.DistributedSampler.__iter__:
         return Batching()
     samples = (batches.batch_size if is_batched else 1) * sampler.num_replicas
-    return Batching(samples, len(batches), len(sampler.dataset), f"seed {sampler.seed}" * bool(sampler.shuffle))
+    return Batching(samples, len(batches), len(sampler.dataset), f"seed {sampler.seed}" if sampler.shuffle else "")
 
 
 def cursor_for(source: Iterable[Any]) -> LoaderCursor | None:

@@ -286,7 +286,7 @@ class Batches(torch.utils.data.dataloader._MultiProcessingDataLoaderIter):  # ty
             )
             say_reloading(saved.count, why)
             start = replace(saved, states=list(saved.first_states), count=0, log=bytearray())
-            if self._go_on(start, [*_unpickled(saved.log), *saved.ahead] * self._is_map_style, saved):
+            if self._go_on(start, [*_unpickled(saved.log), *saved.ahead] if self._is_map_style else [], saved):
                 return
         warn(
             "the workers of a DataLoader did not reproduce their earlier batches, so the result differs from that of "

@@ -183,8 +183,8 @@ class ResultExchange:
         where = "the main rank, which has" if self._only_main else "every rank, and one has"
         # As the only receiver, the main rank could also use the memory of the other ranks on its host, but no more.
         fits_main = not self._only_main and total <= limit * max(map(len, self._decision.ranks_of.values()))
-        remedies = "Write them to files in exit" + ", or pass results='main'" * fits_main
-        saved = ". tg.load_checkpoint reads the final state" * (config.checkpoint is not None)
+        remedies = "Write them to files in exit" + (", or pass results='main'" if fits_main else "")
+        saved = ". tg.load_checkpoint reads the final state" if config.checkpoint is not None else ""
         return (
             f"job {config.name!r} has finished, but job.results is not available: the results take {size(total)} on "
             f"{where} room for only {size(max(limit, 0))}. {remedies}{saved}"

@@ -319,5 +319,5 @@ def describe_tag(tag: int) -> str:
     """Decode the tag of a collective call into words, for error messages."""
     operation, root = tag >> 12 & 15, tag % 4096
     name = OPERATIONS[operation] if operation < len(OPERATIONS) else "a user-defined operation"
-    details = [f"root={root}"] * bool(root) + [f"op={name}"] * (name != "SUM")
+    details = ([f"root={root}"] if root else []) + ([f"op={name}"] if name != "SUM" else [])
     return f"{KINDS[tag >> 16 & 31]}({', '.join(details)}) as its collective number {tag >> 21}"

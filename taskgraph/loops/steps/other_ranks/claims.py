@@ -158,8 +158,10 @@ class Claims:
             self._add(paths[0], mean)
             return []
         if rule == "same" or rule == "schedule" or rule == "mean":
-            self.means.update(paths[:1] * (rule == "mean"))
-            self.schedules += paths[:1] * (rule == "schedule")
+            if rule == "mean":
+                self.means.update(paths[:1])
+            elif rule == "schedule":
+                self.schedules += paths[:1]
             return paths
         if rule == "own":
             self._own.update(paths, self._names.get(id(self._old.entries[paths[0]].slot.value), ()))
