@@ -392,6 +392,8 @@ def test_each_message_on_the_page_is_in_the_source():
     source = "\n".join(str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings)
     in_c = [path for path in ROOT.glob("taskgraph/_native/*/*.c") if not path.with_suffix(".pyx").exists()]
     source += "".join(path.read_text(encoding="utf-8") for path in in_c)
+    for path in ROOT.glob("taskgraph/_native/*/*.pyx"):  # join the literals of a message that spans several lines
+        source += re.sub(r'"\n +f?"', "", path.read_text(encoding="utf-8"))
     for path in ROOT.glob("taskgraph/_native/*/*.pyx"):
         source += re.sub(r'"\n\s*f?"', "", path.read_text(encoding="utf-8"))  # join the lines of a string
     source += (ROOT / "taskgraph/cli/taskgraph-prterun").read_text(encoding="utf-8")
