@@ -109,8 +109,10 @@ def test_a_silent_host_is_survived_and_the_next_job_does_not_ask_it():
 
 def test_without_the_option_a_job_keeps_the_network_and_is_relaunched():
     env = {"TASKGRAPH_UCX_RECOVERY": "0", "TASKGRAPH_FAULTS": "kill rank=2 epoch=6"}
-    done = VERBS.run(RING, "--size", SIZE, launcher="taskgraph run", env=env)
-    assert done.status == 0 and results(done) == expected(["--size", SIZE]), done
+    arguments = ["--size", SIZE, "--sleep", 0.4]  # the survivors must not finish before mpirun ends them
+    done = VERBS.run(RING, *arguments, launcher="taskgraph run", env=env)
+    assert done.status == 0 and results(done) == expected(arguments), done
+    assert "relaunch 1 goes on" in done.stderr and "goes on at epoch 0" not in done.stderr, done
     assert "TCP instead of RoCE (mlx5_0)" in done.stderr and "TASKGRAPH_UCX_RECOVERY=1" in done.stderr, done
 
 
