@@ -29,14 +29,14 @@ def is_ambiguous(stamp: int) -> bool:
 def wait_until_distinct(stamps: Iterable[int]) -> None:
     """Wait, for a second at most, until any further change to some files will alter their `stamps`."""
     if ends := [latest(stamp) for stamp in stamps if is_ambiguous(stamp)]:
-        _wait_past(min(max(ends), _now() + _SECOND_NS))  # the clock of a server may be ahead of ours
+        wait_past(min(max(ends), _now() + _SECOND_NS))  # the clock of a server may be ahead of ours
 
 
 def wait_until_later(time_ns: int, path: str | bytes) -> None:
     """Wait until a file that is created or changed at `path` receives a later stamp than the past time `time_ns`."""
     end_of_second = latest(time_ns - time_ns % _SECOND_NS)
     if _now() <= end_of_second:
-        _wait_past(end_of_second if _has_whole_seconds(os.path.abspath(path)) else time_ns)
+        wait_past(end_of_second if _has_whole_seconds(os.path.abspath(path)) else time_ns)
 
 
 def _has_whole_seconds(path: str | bytes) -> bool:
@@ -49,6 +49,7 @@ def _now() -> int:
     return time.clock_gettime_ns(_CLOCK_OF_FILES)
 
 
-def _wait_past(time_ns: int) -> None:
+def wait_past(time_ns: int) -> None:
+    """Wait until the clock by which this host stamps files has passed `time_ns`."""
     while (left_ns := time_ns - _now()) >= 0:
         time.sleep(max(left_ns / _SECOND_NS - 0.005, 0.0002))

@@ -23,11 +23,12 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from numpy.lib._datasource import _FileOpeners  # type: ignore[attr-defined]
 
-from taskgraph.core.system.file_clock import wait_until_later
+from taskgraph.core.system.file_clock import wait_past, wait_until_later
 from taskgraph.core.system.memory_file import memory_file
 from taskgraph.core.system.origin import ORIGINALS, imported
 from taskgraph.loops.run.hints import hints
@@ -98,11 +99,14 @@ def is_kept(path: Any) -> bool:
     since = _kept_since()
     if since is None or not isinstance(path, str | bytes | os.PathLike):
         return False
-    wait_until_later(since, os.fsencode(path))  # or a file that is created now would seem to be older
-    try:
-        return made_at(os.fsencode(path)) <= since
-    except OSError:
-        return False
+    # Wait for the file system's clock, or a file that is created now would seem to be older. A whole second is worth it
+    # only if the caller may create this one, since the tasks of a process would wait one after the other.
+    wait_past(since)
+    with suppress(OSError):
+        if made_at(os.fsencode(path)) <= since:
+            return True
+    wait_until_later(since, os.fsencode(path))
+    return False
 
 
 class _LateFile(io.FileIO):
