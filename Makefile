@@ -250,12 +250,12 @@ nfs-test: build $(VENV)/.extra-test
 	python buildsystem/with_packages.py build/nfs unstable user-mode-linux nfs-kernel-server nfs-common rpcbind kmod -- \
 	    tests/nfs/in_guest.sh build/nfs python -m pytest -W error -p no:cacheprovider tests/nfs
 
-# Checkpoints, the rescue, stored jobs and outputs. On a network file system, a file that the last test makes is too new
-# to count as older than its job.
+# Checkpoints, the rescue, stored jobs and outputs. Two tests are left out. They make a file just before their job, and
+# with such coarse times it does not count as older: it is copied, or the results of a pool are computed again.
 ON_STAND_IN := $(patsubst %,tests/core/checkpoints/test_%.py,checkpoint_store checkpoint_runs checkpointing \
         checkpoint_single_process rescue_by_keepers finished_jobs stale_results inputs) \
     tests/loops/outputs tests/loops/run/test_loop_effects.py \
-    -k 'not test_nothing_is_copied_of_a_file_from_before_the_job'
+    -k 'not test_nothing_is_copied_of_a_file_from_before_the_job and not test_an_installed_program_is_no_library'
 storage-test: build $(VENV)/.extra-test
 	python -c 'from tests.storage import stand_in; stand_in.built()'
 	python -m pytest -W error -m '' -s tests/storage

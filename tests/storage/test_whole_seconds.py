@@ -8,6 +8,7 @@ import time
 import pytest
 
 import taskgraph as tg
+from taskgraph.core.system.file_use import FileUse
 from taskgraph.loops.outputs import unseen
 from taskgraph.loops.outputs.file_tree import FileTree
 from taskgraph.loops.outputs.temporaries import SavedTemporary, Temporaries, _Temporary
@@ -108,3 +109,11 @@ def test_a_change_that_the_journal_has_not_seen_is_found(place):
     boundary = time.time_ns()
     (place / "output").write_text("row")
     assert unseen.changed_since(str(place), boundary, bool) == [str(place / "output")]
+
+
+def test_a_file_that_a_job_updates_in_place_counts_as_its_output(place):
+    (place / "frames").write_text("old")
+    use = FileUse()
+    use.writes(str(place / "frames"), os.O_RDWR)
+    (place / "frames").write_text("new")
+    assert str(place / "frames") in use.turn().written

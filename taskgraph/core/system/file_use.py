@@ -21,6 +21,7 @@ from contextlib import contextmanager, suppress
 from types import CodeType
 from typing import NamedTuple
 
+from taskgraph.core.system.file_clock import wait_until_distinct
 from taskgraph.core.system.fingerprints import Stamp, digest_of_file, stamp_of
 from taskgraph.core.system.invocation import is_interactive
 from taskgraph.core.system.origin import has_own_files, is_of_installed_library, own_work, source_files
@@ -206,7 +207,9 @@ class FileUse:
         if stamp and len(self._overwritten) < _MOST_STORED:
             self._overwritten[path] = None
         if stamp and is_for_update(flags) and path not in written:
-            self.current.writable.setdefault(path, stamp)
+            if path not in self.current.writable:
+                wait_until_distinct([stamp.modified])  # only the stamp will show whether the file is changed
+                self.current.writable[path] = stamp
         elif len(written) < MOST_FILES:
             written[path] = replaces or written.get(path, False)
             if not flags & (os.O_TRUNC | os.O_APPEND):
