@@ -8,6 +8,7 @@ import time
 import pytest
 
 import taskgraph as tg
+from taskgraph.core.stored import job_files
 from taskgraph.core.system.file_use import FileUse
 from taskgraph.loops.outputs import unseen
 from taskgraph.loops.outputs.file_tree import FileTree
@@ -117,3 +118,9 @@ def test_a_file_that_a_job_updates_in_place_counts_as_its_output(place):
     use.writes(str(place / "frames"), os.O_RDWR)
     (place / "frames").write_text("new")
     assert str(place / "frames") in use.turn().written
+
+
+def test_an_input_that_has_changed_just_after_a_checkpoint_is_newer_than_it(place):
+    written = time.time()
+    (place / "input").write_text("new")
+    assert job_files._is_newer(str(place / "input"), written)

@@ -29,6 +29,7 @@ from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.protocol.checkpoints import Manifest
 from taskgraph.core.protocol.job_facts import JobFacts, JobLink, JobNote, merged
 from taskgraph.core.stored.differences import JobDifference, JobPart, Phrase
+from taskgraph.core.system.file_clock import latest
 from taskgraph.core.system.file_use import FILE_USE, is_listed, names_in
 from taskgraph.core.system.fingerprints import FileFingerprint, is_still_there, is_unchanged, stamp_of
 from taskgraph.core.system.invocation import shown, with_scratch, without_scratch
@@ -204,7 +205,7 @@ def _module_file(path: str) -> str:
 
 
 def _is_newer(path: str, time: float) -> bool:
-    return (stamp := stamp_of(path)) is not None and stamp.changed > time * 1e9
+    return (stamp := stamp_of(path)) is not None and latest(stamp.changed) > time * 1e9
 
 
 def _is_in_scratch(path: str) -> bool:
