@@ -45,7 +45,7 @@
 # make kubernetes-test  test jobs in pods: a Kubernetes cluster on this machine, as root, on Debian or Ubuntu with
 #                       cgroup v1; needs micromamba
 # make browser-test  open reports and the manual in headless Chromium, which has to be installed
-# make pythons-test  build for Python 3.11 to 3.14, and test what depends on the interpreter; those not on PATH need micromamba
+# make pythons-test  build for Python 3.11 to 3.15, and test what depends on the interpreter; those not on PATH need micromamba
 # make etcd-test     build the newest etcd of Debian, and run the tests of etcd and a series of chaos with it; on Debian or Ubuntu
 # make wheels        a wheel for each Python in dist/, with that etcd, for every MPI and an old glibc; needs micromamba too
 # make wheel-test    install these without a compiler or etcd, and survive a kill with three MPIs; on Debian or Ubuntu

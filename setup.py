@@ -32,7 +32,7 @@ LIBRARIES = {"libjournal": "journal", "libucx_recovery": "ucx", "libverbs_fork":
 """The plain libraries, and the folders of their sources."""
 RECORD = "built_with.json"
 ABIS = ("openmpi", "mpich")
-NEWEST_PYTHON = (3, 14)
+NEWEST_PYTHON = (3, 15)
 INTERNAL = ("generator_frames", "sets")
 """These read structures of CPython. A newer Python may not compile them, and taskgraph then refuses what needs them."""
 SHARED = "taskgraph._native._cyutility"

@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Functions for the scripts that build and test with several Pythons. $home is their directory.
 
-PYTHONS=${PYTHONS:-3.11 3.12 3.13 3.14}
+PYTHONS=${PYTHONS:-3.11 3.12 3.13 3.14 3.15}
 export PIP_DISABLE_PIP_VERSION_CHECK=1
 unset VIRTUAL_ENV MPICC PYTHONPATH PYTHONDONTWRITEBYTECODE
 

@@ -36,8 +36,8 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v7
         with:
-          python-version: "3.14"
-      - run: make pythons-test PYTHONS=3.14
+          python-version: "3.15"
+      - run: make pythons-test PYTHONS=3.15
 
   newest-etcd:
     runs-on: ubuntu-24.04

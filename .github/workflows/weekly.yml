@@ -23,8 +23,8 @@ jobs:
           - name: newest packages
             make: test-all docs PINS=
           - name: newest packages on the newest Python
-            make: pythons-test PYTHONS=3.14 PINS=
-            python: "3.14"
+            make: pythons-test PYTHONS=3.15 PINS=
+            python: "3.15"
     steps:
       - uses: actions/checkout@v7
         with:

@@ -51,6 +51,15 @@ cdef extern from *:
     static int no_offset;
     #define return_offset_in(frame) no_offset
     #endif
+    #if PY_VERSION_HEX >= 0x030F0000
+    #define keeps_numbers 1
+    #define number_at(frame, at) PyStackRef_UntagInt((frame)->localsplus[at])
+    #define put_number_at(frame, at, number) ((frame)->localsplus[at] = PyStackRef_TagInt(number))
+    #else
+    #define keeps_numbers 0
+    #define number_at(frame, at) 0
+    #define put_number_at(frame, at, number) ((void)(number))
+    #endif
     #define start_of(code) (_PyCode_CODE((PyCodeObject*)(code)))
     """
     ctypedef struct _Py_CODEUNIT:
@@ -60,6 +69,9 @@ cdef extern from *:
     int size_of(Frame*)
     void set_size(Frame*, int)
     bint is_number_at(Frame*, int)
+    bint keeps_numbers
+    Py_ssize_t number_at(Frame*, int)
+    void put_number_at(Frame*, int, Py_ssize_t)
     PyObject* value_at(Frame*, int)
     void clear_at(Frame*, int)
     void put_at(Frame*, int, PyObject*)
@@ -87,6 +99,8 @@ def frame_of(generator):
     -------
     tuple or None
         Position, places without a value, the values, and the exception that it handles. None: the generator has ended.
+        Since Python 3.15, a loop over a sequence keeps its index as a bare number. Such a place `at` is listed as `~at`
+        among those without a value.
 
     Raises
     ------
@@ -102,17 +116,27 @@ def frame_of(generator):
         raise ValueError("it is running")
     position = next_in(frame) - start_of(<PyObject*>generator.gi_code), return_offset_in(frame), state
     values = values_in(frame)
-    missing = [at for at in range(size_of(frame)) if value_at(frame, at) == NULL]
+    missing = []
+    for at in range(size_of(frame)):
+        if is_number_at(frame, at):
+            missing.append(~at)
+        elif value_at(frame, at) == NULL:
+            missing.append(at)
     return position, missing, values, None if error_in(pointer) == NULL else <object>error_in(pointer)
 
 
 cdef list values_in(Frame* frame):
     """Return the values of a frame, with None at the places without a value."""
     cdef int at
+    cdef list values = []
     for at in range(size_of(frame)):
-        if is_number_at(frame, at):
+        if not is_number_at(frame, at):
+            values.append(None if value_at(frame, at) == NULL else <object>value_at(frame, at))
+        elif keeps_numbers:
+            values.append(number_at(frame, at))
+        else:
             raise ValueError("its frame holds an internal value of the interpreter")
-    return [None if value_at(frame, at) == NULL else <object>value_at(frame, at) for at in range(size_of(frame))]
+    return values
 
 
 def set_frame(generator, found):
@@ -133,7 +157,10 @@ def set_frame(generator, found):
     for at in range(size_of(frame)):
         clear_at(frame, at)
     for at, value in enumerate(values):
-        put_at(frame, at, NULL if at in missing else <PyObject*>value)
+        if ~at in missing:
+            put_number_at(frame, at, value)
+        else:
+            put_at(frame, at, NULL if at in missing else <PyObject*>value)
     set_size(frame, <int>len(values))
     write_position(pointer, <PyObject*>generator.gi_code, offset, return_offset, state)
     write_error(pointer, <PyObject*>error)

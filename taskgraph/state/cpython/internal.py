@@ -47,4 +47,4 @@ class Internal:
     def require(self) -> None:
         """Raise `UsageError` unless the feature works on this Python."""
         if self.failure:
-            raise UsageError(f"{self.failure}: {self.instead}, or use Python 3.11 to 3.14")
+            raise UsageError(f"{self.failure}: {self.instead}, or use Python 3.11 to 3.15")
