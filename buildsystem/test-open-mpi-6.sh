@@ -19,7 +19,7 @@ etcd=$(command -v etcd)
 mount -t overlay overlay -o "lowerdir=$home/debian/root/usr:/usr" /usr
 unset VIRTUAL_ENV MPICC PYTHONDONTWRITEBYTECODE
 export PATH="$home/env/bin:/usr/bin:/usr/sbin" OMPI_CC=gcc
-ln -sf "$etcd" "$home/env/bin/etcd"
+cp --remove-destination "$etcd" "$home/env/bin/etcd"  # the hosts of the lab may not see the original
 mpirun --version | grep '(Open MPI) 6'
 
 # A copy, because the extension is compiled in place, for another MPI than that of .venv.
