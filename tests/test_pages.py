@@ -394,8 +394,6 @@ def test_each_message_on_the_page_is_in_the_source():
     source += "".join(path.read_text(encoding="utf-8") for path in in_c)
     for path in ROOT.glob("taskgraph/_native/*/*.pyx"):  # join the literals of a message that spans several lines
         source += re.sub(r'"\n +f?"', "", path.read_text(encoding="utf-8"))
-    for path in ROOT.glob("taskgraph/_native/*/*.pyx"):
-        source += re.sub(r'"\n\s*f?"', "", path.read_text(encoding="utf-8"))  # join the lines of a string
     source += (ROOT / "taskgraph/cli/taskgraph-prterun").read_text(encoding="utf-8")
     quoted = re.findall(
         r"`(.+?)`", " ".join(re.findall(r"^\| (.*?) \|", text_of("docs/reference/messages.md"), re.MULTILINE))
