@@ -130,9 +130,9 @@ cdef class EpochRunner:
     cdef readonly uint64_t fingerprint
     cdef TaskGraph* graphs      # by task
     cdef Py_ssize_t count       # number of processors
-    cdef Py_ssize_t finished    # so many of them have run in this epoch
-    cdef Py_ssize_t owed        # so many collectives have begun in this epoch, and still need this rank
-    cdef Py_ssize_t visited     # so many tasks have begun to run. `run_until` comes back to those that wait
+    cdef Py_ssize_t finished    # how many of them have run in this epoch
+    cdef Py_ssize_t owed        # number of collectives that have begun in this epoch and still need this rank
+    cdef Py_ssize_t visited     # number of tasks that have begun to run. `run_until` comes back to those that wait
     cdef Fifo ready             # for each task whose awaited value has arrived, the processor that waited
     cdef bint has_fired         # a processor has run since the last wait
     cdef dict inbound           # key -> InboundChannel, of this graph and of earlier ones

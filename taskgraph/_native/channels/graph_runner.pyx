@@ -26,9 +26,9 @@ cnp.import_array()
 
 cdef enum:
     COARSE_NS = 50000       # the order matters if the mean processor takes longer. It costs 5 us to find its place
-    MOST_ORDERS = 64        # for so many graphs the order is remembered
-    FEW_RELAYS = 64         # so many dead references to relays are not worth removing
-    MOST_HELD_NS = 100000   # short processors hold their values for so long, at most
+    MOST_ORDERS = 64        # number of graphs whose order is remembered
+    FEW_RELAYS = 64         # up to this number, dead references to relays are not worth removing
+    MOST_HELD_NS = 100000   # the longest time for which short processors hold their values back
 
 
 class Aliases(tuple):

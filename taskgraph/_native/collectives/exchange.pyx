@@ -40,7 +40,7 @@ cdef class Exchange(Collective):
     cdef dict readers           # task of this rank -> the key of its in end
     cdef Conversation conversation
     cdef Py_ssize_t sources     # the number of tasks of this rank that put a value
-    cdef Py_ssize_t given       # so many have done so in this epoch
+    cdef Py_ssize_t given       # how many have done so in this epoch
     cdef dict outbox            # process -> list of (sender, receiver, value)
 
     def __init__(self, GraphRunner runner not None, id, uint64_t key, int64_t due, way, routes):

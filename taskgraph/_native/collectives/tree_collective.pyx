@@ -83,7 +83,7 @@ cdef class TreeCollective(Collective):
     cdef bint gathers, scatters
     cdef list parts, reader_keys
     cdef dict leaves            # task -> Part
-    cdef Py_ssize_t missing     # so many parts have not come in this epoch
+    cdef Py_ssize_t missing     # number of parts that have not arrived in this epoch
     cdef bint is_owed           # these keep this rank within the epoch
     # long values
     cdef bint outlines          # long parts of a reduction are replaced by an `Outline`
@@ -201,7 +201,7 @@ cdef class TreeCollective(Collective):
         return 0
 
     cdef int owe(self, Py_ssize_t parts) except -1:
-        """Keep this rank within the epoch until so many parts have come."""
+        """Keep this rank within the epoch until `parts` more parts have arrived."""
         self.missing += parts
         self.is_owed = True
         self.runner.owe(self.due, 1)

@@ -9,7 +9,7 @@ from taskgraph.errors import UsageError
 from taskgraph.core.record.bounds import CURVE_POINTS
 
 cdef enum:
-    BATCH_ROWS = 128        # so many rows are still in the CPU's cache, and start no collection of garbage
+    BATCH_ROWS = 128        # a batch of this size stays in the CPU's cache, and triggers no garbage collection
 
 cdef extern from *:
     ctypedef unsigned long long uint128_t "__uint128_t"

@@ -65,7 +65,7 @@ cdef class Receives:
     cdef MPI_Request* requests
     cdef Receiving* entries
     cdef int count, room
-    cdef int eager              # the first so many entries are for headers, and the others for payloads
+    cdef int eager              # number of entries for headers, which precede those for payloads
     cdef MPI_Comm comm
     cdef bint make_room(self) noexcept nogil
     cdef void move(self, int source, int target) noexcept nogil

@@ -28,7 +28,7 @@ cdef struct Stream:
     int count, frame            # the number of frames, and the one with the next piece
     size_t offset               # where that piece begins
     size_t piece_bytes, open_bytes
-    int allowed                 # the bytes of so many whole pieces may be on their way
+    int allowed                 # the limit on the bytes in flight, in whole pieces
     int64_t opened_ns[MOST_OPEN]
     MPI_Request requests[MOST_OPEN]     # a ring of the pieces that are on their way
     size_t lengths[MOST_OPEN]

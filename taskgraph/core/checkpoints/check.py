@@ -23,7 +23,7 @@ from taskgraph.core.system.invocation import command_directory, inherited_enviro
 from taskgraph.ids import TaskId
 
 _MOST_TIMES = 20
-"""If a task has done so many times the steps that are recorded, nobody waits for the others."""
+"""Once a task has done this multiple of the recorded steps, the check stops waiting for the other tasks."""
 
 PACE = "pace"
 """The file to which the first run adds a byte at the start of each step, so that the check can fit its budget."""

@@ -69,7 +69,7 @@ class Loan:
         return may_publish(is_abandoned=self._is_abandoned)
 
     def wait(self, timeout_s: float, nbytes: int, serve: Callable[[], object] = bool) -> bool:
-        """Wait for the return of so many bytes, and call `serve` meanwhile. The state may change afterwards.
+        """Wait until the `nbytes` lent bytes are returned, and call `serve` meanwhile. The state may change afterwards.
 
         Returns False once the write has made no progress for `timeout_s`.
         """

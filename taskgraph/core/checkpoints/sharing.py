@@ -41,7 +41,7 @@ from taskgraph.core.system.files import write_atomically
 from taskgraph.ids import TaskId
 
 GROUP = 64
-"""So many consecutive tasks share their pieces."""
+"""The number of consecutive tasks that share their pieces."""
 PATIENCE_S = 5.0
 _IN_MEMORY, _LEADING, _FOLLOWING = (0.005, 1.2), (0.03, 1.5), (0.3, 2.0)
 """The first pause of a process that waits for a note, in seconds, and the factor by which each further one grows."""

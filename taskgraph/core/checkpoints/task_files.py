@@ -35,7 +35,7 @@ from taskgraph.ids import Epoch, TaskId
 log = shared_logger(__name__)
 
 _MOST_WARNINGS = 4
-"""Tasks may differ from their checkpoints in different attributes. A rank reports so many combinations."""
+"""The most warnings of a rank about tasks that differ from their checkpoints: one for each set of attributes."""
 
 
 class TaskFiles:
@@ -223,7 +223,7 @@ class TaskFiles:
 
 
 class CheckpointReader:
-    """Restores the tasks of a job, which has so many, from the files of checkpoints.
+    """Restores the tasks of a job from the files of checkpoints.
 
     Attributes
     ----------

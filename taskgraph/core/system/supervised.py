@@ -204,7 +204,7 @@ class SupervisedAttempt:
         return is_new
 
     def lacks_room(self, hosts: int, checkpoint: str | None) -> None:
-        """Record that the tasks do not fit on fewer than so many hosts, and where the job has its checkpoints."""
+        """Record that the tasks need at least `hosts` hosts, and where the job has its checkpoints."""
         self._write("room", json.dumps([hosts, checkpoint]))
 
     def lack_of_room(self) -> tuple[int, str | None]:

@@ -51,7 +51,7 @@ log = logging.getLogger(__name__)
 
 _POLL_S = 0.1
 _TURN_S = 3.0
-"""While there is no plan, one more host becomes a planner after so many seconds, in case the earlier ones have died."""
+"""While there is no plan, one more host becomes a planner at this interval, in case the earlier ones have died."""
 _LATE_S = 0.7
 """How long a plan waits for further reports if it can do without them, in seconds. A lost host never sends one."""
 _MISSING_S = 10.0
