@@ -158,7 +158,7 @@ def show(url: str, name: str | None, job: str | None, task: int | None) -> None:
                 f"of run {one.run}, which started from {f'boundary {first}' if first else 'the beginning'}"
             )
             for number in range(manifest.num_tasks) if task is None else [_task_in(manifest.num_tasks, task)]:
-                most = None if task is not None else _MOST_ROWS * (number == 0)
+                most = None if task is not None else _MOST_ROWS if number == 0 else 0
                 click.echo("\n".join(_lines_of_task(store, manifest, number, most)))
 
 

@@ -182,7 +182,8 @@ class Scan:
         if isinstance(value, np.ndarray) and (value.dtype.kind not in "biufc" or mapped_file(value) is not None):
             return
         is_copied = value.nbytes <= min(self._room, _LARGEST_COPY) or not value.ndim
-        self._room -= value.nbytes * is_copied
+        if is_copied:
+            self._room -= value.nbytes
         self._hold((holders.ArrayCopy if is_copied else holders.ArraySample)(visit.path, value), visit)
 
     def _code(self, visit: _Visit) -> None:

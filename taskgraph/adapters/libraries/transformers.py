@@ -81,7 +81,7 @@ class _Training:
 
     def _resume_epoch(self, plain: Callable[..., None], call: dict[str, Any]) -> None:
         trainer, loader = self._trainer, call["train_dataloader"]
-        skipped = call["steps_trained_in_current_epoch"] * (call["epoch"] == call["epochs_trained"])
+        skipped = call["steps_trained_in_current_epoch"] if call["epoch"] == call["epochs_trained"] else 0
         if skipped:  # by the trainer's own resume
             loader = trainer.get_resumed_dataloader(loader, skipped)
         done = skipped + self._epoch.fetches * trainer.args.gradient_accumulation_steps

@@ -131,7 +131,8 @@ class _Jobs:
 
         `in_place` says whether the job is expected to recover without a relaunch.
         """
-        lasts_s = RETRIES_S * self._has_retries if in_place else LAUNCHER_S
+        retries_s = RETRIES_S if self._has_retries else 0
+        lasts_s = retries_s if in_place else LAUNCHER_S
         kill = {variable_of("faults"): f"kill rank={self._ranks - 1} epoch={KILL_EPOCH} phase=send.pending"}
         done = self.run(["survive", str(self._ranks), str(lasts_s)], {**kill, **(more or {})})
         if done.problem or not done.printed[-1]["is_right"]:

@@ -277,7 +277,8 @@ class Reader:
         except (KeyError, TypeError, ValueError, AttributeError, RecursionError) as error:
             raise CheckpointDamaged(f"its header cannot be read: {error!r}") from error
         digests = DIGEST * sum(-(-one // BLOCK) for one in head.lengths)
-        if _LEAD.size + length + (digests + _CHECK) * (head.format > 2) + own_bytes(head) + _CHECK != size:
+        digest_table = digests + _CHECK if head.format > 2 else 0
+        if _LEAD.size + length + digest_table + own_bytes(head) + _CHECK != size:
             raise CheckpointDamaged(f"its size of {size} bytes does not match its header")
         if head.format > 2:
             self._digests = self._take(digests) if digests else b""

@@ -107,7 +107,7 @@ class HostSnapshots:
         form = Form.of({**replica.state, CALLS: replica.calls}, is_open=replica.has_unnamed_parts)
         if replica.framework.shared:  # its snapshots get an extra part, with the references to the shared pieces
             shared = replica.shared_arrays
-            form = replace(form, sizes=tuple(size * (at not in shared) for at, size in enumerate(form.sizes)))
+            form = replace(form, sizes=tuple(0 if at in shared else size for at, size in enumerate(form.sizes)))
             form = replace(form, is_open=True)
             self._declared[replica.id] = list(shared.values())
         writer = self._snapshot_writers[replica.id] = SnapshotWriter(self._slots, replica.id, form, reserves=False)

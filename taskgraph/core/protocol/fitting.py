@@ -131,7 +131,8 @@ class _Packing:
         footprint, is_primary = self._footprint, not self.replicas[task]
         live, snapshot = footprint.sizes[task]
         slots = footprint.own_slots if is_primary else 0 if host in self._hosts(task) else footprint.slots
-        return live * (is_primary or footprint.builds_backups), max(slots - self.held[host, task], 0) * snapshot
+        is_built = is_primary or footprint.builds_backups
+        return live if is_built else 0, max(slots - self.held[host, task], 0) * snapshot
 
     def _left(self, task: TaskId, host: Host) -> int:
         """Return the bytes that `host` would have free with the next replica of `task`; negative if it is too full."""

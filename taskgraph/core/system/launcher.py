@@ -289,7 +289,7 @@ def warn_of_lost_daemons(
         return
     loses = f"this job runs on {machines} hosts. If mpirun loses one, or its daemon there, it ends the job"
     supervised, prterun = _supervised_command(ranks, argv), Path(sys.executable).with_name("taskgraph-prterun")
-    remedy = f"export {PRTERUN}={shlex.quote(str(prterun))} before mpirun, or " * prterun.exists()
+    remedy = f"export {PRTERUN}={shlex.quote(str(prterun))} before mpirun, or " if prterun.exists() else ""
     if environ.get("OMPI_VERSION", "5").startswith("5"):
         log.warning("%s and may return 0; to survive that, %sstart it with: %s", loses, remedy, supervised)
     elif not has_ft_option:
@@ -332,6 +332,7 @@ def warn_of_mortality(
         allows_ulfm &= "PRTE_LAUNCHED" in environ  # only the launcher of Open MPI 5 or later has that option
         start = f"start it with: {survivable_command(ranks, argv) if allows_ulfm else supervised}"
         advice = f"{remedy}, or {start}" if remedy and allows_ulfm else remedy or start
-        advice += f". {UCX_ADVICE}" * allows_ucx
+        if allows_ucx:
+            advice += f". {UCX_ADVICE}"
         because = because and f", because {because}"
         log.warning("this job ends when one of its ranks dies%s; to survive that, %s", because, advice)

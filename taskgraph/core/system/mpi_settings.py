@@ -80,7 +80,7 @@ def has_libfabric(environ: Mapping[str, str], mpirun: str | None = None) -> bool
 def described(name: str, settings: Mapping[str, str]) -> str:
     """Return a setting for a message, with the file that it comes from."""
     file = settings.get(_SOURCE + name, "").removeprefix("file:")
-    return f"{name} {settings[MCA + name]}" + f" (set in {file})" * bool(file)
+    return f"{name} {settings[MCA + name]}" + (f" (set in {file})" if file else "")
 
 
 def selects(setting: str, component: str) -> bool:

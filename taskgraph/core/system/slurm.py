@@ -453,7 +453,7 @@ def exclude(job: str, environ: Mapping[str, str], hosts: Sequence[str]) -> None:
     """
     if hosts:
         before = _fields(environ).get("ExcNodeList", "(null)")
-        excluded = ",".join([before] * (before != "(null)") + list(hosts))
+        excluded = ",".join(hosts if before == "(null)" else [before, *hosts])
         _ask(["scontrol", "update", f"JobId={job}", f"ExcNodeList={excluded}"], environ)
 
 

@@ -89,7 +89,7 @@ class SupervisedAttempt:
 
     def encode(self) -> str:
         """Return the value of the option."""
-        number = f"{self.number}{'+' * self.has_state}{f'/{self.first_ranks}' if self.first_ranks else ''}"
+        number = f"{self.number}{'+' if self.has_state else ''}{f'/{self.first_ranks}' if self.first_ranks else ''}"
         return f"{number}:{self.supervisor_id}:{f'{self.job}:' if self.job else ''}{self.directory}"
 
     @property

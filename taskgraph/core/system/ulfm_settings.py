@@ -64,7 +64,7 @@ def warning(environ: Mapping[str, str], *, has_several_machines: bool, shares_ma
     components = settings.get(f"{MCA}btl", "")
     has_sm = shares_machines and any(selects(components, name) for name in _names_of_sm(components))
     has_tcp = selects(components, "tcp") and (has_several_machines or not has_sm)
-    in_use = ("pml", *["btl_sm"] * has_sm, *["btl_tcp"] * has_tcp)
+    in_use = ("pml", *(["btl_sm"] if has_sm else []), *(["btl_tcp"] if has_tcp else []))
     needed = {name: value for name, value in corrections(settings).items() if name.startswith(in_use)}
     if not needed:
         return None

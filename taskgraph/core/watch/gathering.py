@@ -74,7 +74,7 @@ class Gathering:
             while others and since and self._has_etcd() and time.monotonic() < until:
                 self._read()
                 others = {host for host in others if not self._is_newer(host, since)}
-                time.sleep(0.02 * bool(others))
+                time.sleep(0.02 if others else 0)
         return self._merged(hosts)
 
     def _is_newer(self, host: Host, since: float) -> bool:

@@ -162,12 +162,12 @@ class Sampler:
         """Note the cost of a boundary that has just ended. A loop knows it; for a graph the samples tell."""
         if self._program is not None:
             last = self._program.last_boundary
-            cost_s, self._boundaries = last[1] * (last[0] != self._boundaries), last[0]
+            cost_s, self._boundaries = last[1] if last[0] != self._boundaries else 0.0, last[0]
         elif activity == "saving":
             cost_s, self._saving_s = 0.0, self._saving_s + seconds
         else:
             is_timed = self._saving_s >= max(_TIMED_S, _TIMED_SAMPLES * self._every_s)
-            cost_s, self._saving_s = self._saving_s * is_timed, 0.0
+            cost_s, self._saving_s = self._saving_s if is_timed else 0.0, 0.0
         if cost_s > (0.0 if (costliest := self._costliest) is None else costliest.cost_s):
             position = self._position()
             event = Event(kind="boundary", at=time.time(), step=position.done, cost_s=cost_s, where=position.where)

@@ -93,8 +93,9 @@ def reoccupied(steps: Iterable[Change], starts: Iterable[Change], status: Status
     found = set()
     for one in (*steps, *starts):
         source = one.paths[-1]
-        if one.kind in (*FINDS, "removed", "renamed") and (old := vacant.pop(source, None)):
-            found.update([source] * (old != (one.size, one.time)))
+        old = vacant.pop(source, None) if one.kind in (*FINDS, "removed", "renamed") else None
+        if old and old != (one.size, one.time):
+            found.add(source)
         if one.kind in (*MAKES, "renamed", "mkdir"):
             vacant.pop(one.path, None)
         elif one.kind in ("moved", "exchanged", "unrecorded"):

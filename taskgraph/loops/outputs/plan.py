@@ -336,7 +336,8 @@ def _account_for_copies(plan: UndoPlan, history: _History, now: Surroundings) ->
         if not (is_owed and one.kind in WITH_COPY and one.offset >= 0):
             continue
         if one.other:
-            plan.unused += [one] * ((one.other, one.at) not in used)
+            if (one.other, one.at) not in used:
+                plan.unused.append(one)
         elif one.phase == START and one.size and not plan.left.get(one.path):
             # A file with an unchanged size and mtime was only mapped into memory, and has lost nothing.
             is_changed = one.kind == "removed" or found.get(one.path) != now.status(one.path)

@@ -60,7 +60,8 @@ class RepeatedCode:
             if one.kind in (*MAKES, "mkdir"):
                 made.add(one.path)
             elif one.kind == "moved":
-                self.moves.update([one] * (source not in made))
+                if source not in made:
+                    self.moves.add(one)
                 made = {rebased(path, source, one.path) for path in made}
             elif source in made:
                 made.add(one.path)

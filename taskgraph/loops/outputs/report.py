@@ -101,7 +101,7 @@ def describe_undo(plan: UndoPlan, journal: FileJournal) -> Iterator[str]:
         made = (one.path for one in plan.steps if one.kind == "new" and one.phase != START and not one.offset)
         markers = [path for path in made if path not in gone and newest[path] == "new" and not plan.left.get(path)]
         stay = f". The empty file {listed(markers)} was kept, because the job failed right after creating it"
-        yield f"undid the later changes to {listed(undone)}{kept}{stay * bool(markers)}"
+        yield f"undid the later changes to {listed(undone)}{kept}{stay if markers else ''}"
     yield from describe_salvage(plan.salvaged & plan.of_start, journal)
 
 

@@ -79,7 +79,7 @@ def why_not_twice(error: BaseException, *, is_before_loop: bool) -> str:
     return (
         f"{where} cannot run twice: {f'`{code}`' if code else 'it'} raised {type(error).__name__}. The code "
         f"{'before the loop' if is_before_loop else 'between the loops'} is repeated after a failure, and finds the "
-        f"files of the first run: {remedy}{', or put it under `if not tg.resuming():`' * is_before_loop}"
+        f"files of the first run: {remedy}{', or put it under `if not tg.resuming():`' if is_before_loop else ''}"
     )
 
 

@@ -39,7 +39,7 @@ def pause_after(cost_s: float, *, has_store: bool) -> float:
 
     The pause is capped. A longer pause gives the next trim more to do, so without a cap the pauses would keep growing.
     """
-    return max(SURVEY_S * has_store, min(WORK_PER_COST * cost_s, LONGEST_S))
+    return max(SURVEY_S if has_store else 0.0, min(WORK_PER_COST * cost_s, LONGEST_S))
 
 
 class Trimmer:

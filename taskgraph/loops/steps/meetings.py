@@ -87,7 +87,7 @@ class Meetings:
         communicator, data = self._communicator, text.encode()
         if communicator is None:
             return text
-        (size,) = self.meet("at a broadcast", len(data) * (self.rank == root))
+        (size,) = self.meet("at a broadcast", len(data) if self.rank == root else 0)
         buffer = bytearray(data if self.rank == root else int(size))
         self._engine.call(lambda: self._wait(communicator.Ibcast(buffer, root), "at a broadcast"))
         return buffer.decode()

@@ -308,7 +308,8 @@ def last_exit(code: CodeType, head: int) -> int:
             continue
         for to in follow[at] - {first}:
             if to not in handlers or handlers[to][0] >= depths[first]:
-                todo += [to] * (to not in before)
+                if to not in before:
+                    todo.append(to)
                 before.setdefault(to, []).append(at)
     leading: set[int] = set()
     while exits:

@@ -48,7 +48,7 @@ class DepartureWatch:
         departure = self._last_departure(coordinator) if ranks == self._ranks and has_begun else None
         if departure is None or departure != self._departure:
             self._ranks, self._departure, self._since, self._patience_s = ranks, departure, now, PATIENCE_S
-        elif now - self._since >= self._patience_s + self._spec.lease_s * departure.is_by_exception:
+        elif now - self._since >= self._patience_s + (self._spec.lease_s if departure.is_by_exception else 0):
             self._patience_s *= 2  # back off, so that a rank that is merely slow gets few signals
             self._judge(coordinator, departure)
         return LOOK_S

@@ -130,7 +130,8 @@ class Balancing:
         timer, now = self._timer, time.monotonic()
         assert timer is not None
         if epoch == timer.due and (seconds := timer.advance(now)) is not None:
-            nbytes = sum(replica.nbytes for replica in self._replicas.primaries) * (len(self._decision.ranks_of) > 1)
+            has_peers = len(self._decision.ranks_of) > 1
+            nbytes = sum(replica.nbytes for replica in self._replicas.primaries) if has_peers else 0
             setup_s = self._setup_s + nbytes / _BYTES_PER_S
             (before_s, then), self._reported = self._reported, (self._waited_s(), now)
             waiting = (self._reported[0] - before_s) / (now - then) if self._replicas.primaries else math.inf

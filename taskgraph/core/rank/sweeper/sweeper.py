@@ -278,7 +278,7 @@ class Sweeper:
         # A batch job is *deserted* if it has lost the host of its script. Slurm keeps it running, but it can never
         # finish, so it has to be requeued from here.
         may_be_deserted = self._missing.has_lost_first_host or self._launcher is None
-        ask_at, ask_until = 0.0, time.monotonic() + _DESERTED_CHECKS_S * may_be_deserted
+        ask_at, ask_until = 0.0, time.monotonic() + (_DESERTED_CHECKS_S if may_be_deserted else 0)
         while not self._batch_job_ends():
             if self._may_be_ending() and time.monotonic() > self._signalled_at + 0.4 * self._spec.kill_wait_s:
                 break  # Slurm does not answer, but the result is missing in any case

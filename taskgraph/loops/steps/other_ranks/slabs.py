@@ -76,7 +76,8 @@ def without_ghosts(regions: Sequence[Region], axis: int, ghosts: int) -> list[Re
     own = []
     for rank, region in enumerate(regions):
         axes: list[Any] = list(region)
-        axes[axis] = range(axes[axis].start + ghosts * (rank > 0), axes[axis].stop - ghosts * (rank < len(regions) - 1))
+        below, above = ghosts if rank > 0 else 0, ghosts if rank < len(regions) - 1 else 0
+        axes[axis] = range(axes[axis].start + below, axes[axis].stop - above)
         own.append(tuple(axes))
     return own
 
