@@ -26,6 +26,8 @@ def test_a_job_recovers_in_place_from_a_lost_host(lab, script, launcher, silentl
     job.wait_for_line("^result 5")
     if silently and launcher == ULFM:  # mpirun waits for the lost host, as the manual says
         job.cancel()
+        # It may wait on until Slurm kills it, and then no process of the job is left to remove its directory.
+        lab.admin("n1", "sh", "-c", "rm -rf /tmp/ompi.[0-9]*")
     else:
         assert (job.finish(), restarts(lab, job)) == ("COMPLETED", 0), job.text()
     assert "with 4 ranks: this costs" in job.text() and "launching it again" not in job.text(), job.text()
