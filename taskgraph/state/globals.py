@@ -22,7 +22,7 @@ from contextlib import suppress
 from itertools import islice
 from typing import Any
 
-from taskgraph.core.system.origin import is_of_library, is_of_program
+from taskgraph.core.system.origin import is_generated, is_of_library, is_of_program
 from taskgraph.core.tasks.pickled_names import is_at_module_level
 from taskgraph.state.adapter import adapter_of
 from taskgraph.state.attributes import ATOMS, class_data, dict_of, is_dead_proxy, is_found_by_name
@@ -121,6 +121,8 @@ class Globals:
         The code of each function that was found, with the namespace of its module.
     of_libraries
         The paths in `shared` that belong to a library's wrapper around a function of the program.
+    generated
+        The functions that were found, but not followed, because `is_generated` holds for them.
     modules
         The program's modules whose variables the functions may use, by name.
     """
@@ -132,6 +134,7 @@ class Globals:
         self.functions: dict[types.CodeType, Mapping[str, Any]] = {}
         self.modules: dict[str, types.ModuleType] = {}
         self.of_libraries: set[str] = set()
+        self.generated: list[types.FunctionType] = []
         self._values: dict[str, types.ModuleType] = {}
         self._home, self._ways = home, ways
         self._made: collections.Counter[str] = collections.Counter()
@@ -304,6 +307,8 @@ class Globals:
                 self._add_value(type(one))
                 if callable(one):
                     self._wrappers.append(one)
+                if isinstance(one, types.FunctionType) and is_generated(one):
+                    self.generated.append(one)
 
     def _within(self, root: object) -> Iterator[object]:
         """Yield `root`, or the items within it if it is a container, depth first.

@@ -11,6 +11,7 @@ import io
 import os
 import re
 import time
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from enum import Enum
@@ -24,7 +25,7 @@ from taskgraph.core.checkpoints.stamped_paths import earlier_text, stamp_of_toda
 from taskgraph.core.protocol.job_facts import NOISY, ORDER, ReadValue
 from taskgraph.core.protocol.paths import is_within
 from taskgraph.core.system.invocation import batch_job_ids, without_scratch
-from taskgraph.core.system.origin import is_of_program, is_standard
+from taskgraph.core.system.origin import is_generated, is_of_program, is_standard
 from taskgraph.core.tasks.task import Task
 from taskgraph.state.adapter import SCRATCH_OBJECTS, Adapter, adapter_of
 from taskgraph.state.attributes import builtin_type, class_data, lasting_attributes
@@ -120,20 +121,21 @@ class ValueReader:
         return None if earlier in (None, text) else (path, repr(earlier), repr(text))
 
     def _add_variables(self, *, are_parameters: bool) -> None:
-        codes = [code for function in self.reached.functions for code in (function, *code_within(function))]
+        functions = *self.reached.functions, *(one.__code__ for one in self.reached.generated)
+        codes = [code for function in functions for code in (function, *code_within(function))]
         self.mentioned = {name for code in codes for name in (*code.co_names, *code.co_consts) if type(name) is str}
         for path, value in dict(_variables(self.reached)).items():
             if path not in self.values:
                 self.add(path, value, is_parameter=are_parameters)
 
     def _meet(self, value: Any) -> None:
-        """Queue the function or class of a value for `add_indirect`, if the program defines it."""
+        """Queue the function or class of a value for `add_indirect`, if the program defines or generates it."""
         cls = type(value)
         if hasattr(cls, "cache_info") and type(function := getattr(value, "__wrapped__", None)) is FunctionType:
             self.cached.add(function.__code__)
             value, cls = function, FunctionType
         code = value if issubclass(cls, FunctionType | type) else cls
-        if is_of_program(code.__module__):
+        if is_of_program(code.__module__) or is_generated(code):
             self._met[id(code)] = code
 
     def add(self, path: str, value: Any, *, is_parameter: bool = True, depth: int = 0) -> None:
@@ -244,6 +246,28 @@ def _variables(reached: Globals) -> Iterator[tuple[str, object]]:
         for variables, name, _ in variables_used(code, names):
             if _name_of_code(variables.get(name)) is not None:
                 yield reached.path(variables.get("__name__")).removeprefix("global ") + name, variables[name]
+    counts = Counter[str]()
+    for function in reached.generated:
+        counts[name := function.__name__] += 1
+        yield from _parts_of_generated(function, name if counts[name] == 1 else f"{name} ({counts[name]})")
+
+
+def _parts_of_generated(function: FunctionType, name: str) -> Iterator[tuple[str, object]]:
+    """Yield the code and the variables of a function that no source file describes.
+
+    The names of its arguments are left out, since a generator may number them differently in each run.
+    """
+    codes = function.__code__, *code_within(function.__code__)
+    constants = [one for code in codes for one in code.co_consts if type(one) not in (CodeType, frozenset)]
+    content = [(code.co_code, code.co_names) for code in codes], constants, sets_in(function.__code__)
+    yield f"the code of the generated function {name}", _digest(content)
+    variables = {one: names.get(one) for names, one, _ in variables_used(function.__code__, function.__globals__)}
+    cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+    variables |= {one: cell.cell_contents for one, cell in cells if cell != CellType()}
+    variables |= {part: getattr(function, part) for part in ("__defaults__", "__kwdefaults__")}
+    for one, value in variables.items():
+        if value is not None:
+            yield f"{one} of the generated function {name}", value
 
 
 def _parts(value: Any) -> dict[str, object] | None:

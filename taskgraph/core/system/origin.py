@@ -77,6 +77,14 @@ def is_of_library(value: object) -> bool:
     return str(value.__globals__.get("__name__")).partition(".")[0] not in _own_packages
 
 
+def is_generated(value: object) -> bool:
+    """Return whether a function belongs to no imported module, because `exec` has made it, as for a formula."""
+    if type(value) is not types.FunctionType or is_of_program(value.__module__):
+        return False
+    module = sys.modules.get(str(value.__globals__.get("__name__")))
+    return getattr(module, "__dict__", None) is not value.__globals__
+
+
 @PerType
 def is_standard(cls: type) -> bool:
     """Tell whether a class belongs to Python itself."""
