@@ -127,7 +127,8 @@ class JobNote:
     transient
         The paths in `files` that were created during the job, as by a subprocess.
     replaced, updated
-        The paths in `outputs` whose old content was discarded, and the ones that were changed in place.
+        The paths in `outputs` whose old content was discarded, and the ones that were changed in place. A path in
+        `updated` that is not in `outputs` is one of the `logs`.
     listings
         The names that were found in directories, by patterns such as ``/data/*.nc``.
     used, listed
@@ -174,6 +175,11 @@ class JobNote:
     next: JobLink | None = None
     time: float = 0.0
     directory: str = ""
+
+    @property
+    def logs(self) -> frozenset[str]:
+        """The files that the driver had opened, and that have grown during the job. A job can return without them."""
+        return self.updated.difference(self.outputs)
 
     def with_paths(self, convert: Callable[[str], str]) -> JobNote:
         """Return the note with each path converted."""

@@ -45,8 +45,8 @@ class ProgramEnd:
         Stores the program's `JobNote` beside that job. None unless ``taskgraph run`` needs the note.
     has_found_checkpoint
         Whether any job of this script has started from a checkpoint.
-    vouched
-        The changes that ``code_version=`` has allowed, and that have already been reported to the user.
+    vouched, emptied_logs
+        The changes that ``code_version=`` has allowed, and the lost logs, that have already been reported to the user.
     missing
         The lost outputs without which jobs have resumed or returned.
     """
@@ -57,6 +57,7 @@ class ProgramEnd:
         self.last_job: Visit | None = None
         self.record_program: Callable[[JobNote], None] | None = None
         self.vouched: set[str] = set()
+        self.emptied_logs: set[str] = set()
         self.missing: list[str] = []
         self._series: set[StoreMark] = set()
         self._is_interrupted, self._has_results, self._has_failed = False, True, False

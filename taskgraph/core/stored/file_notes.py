@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import sys
 import time
 from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 
 from taskgraph.core.protocol.job_facts import JobNote
@@ -64,6 +66,25 @@ def with_inputs(note: JobNote, accesses: Accesses, further: Iterable[str], budge
         listings={listing: names_in(listing) for listing in accesses.listed.copy() if not is_installed(listing)},
         incomparable=(f"more than {MOST_FILES} files",) if accesses.is_full or FILE_USE.earlier.is_full else (),
     )
+
+
+def open_logs() -> dict[str, int]:
+    """Return the size of each file that the driver has opened for writing, and that is still open."""
+    flush_streams()
+    paths = (path for real, is_writable in open_files() if is_writable for path in FILE_USE.by_real_path.get(real, ()))
+    return {path: stamp.size for path in paths if path in FILE_USE.of_driver.written and (stamp := stamp_of(path))}
+
+
+def grown(sizes: Mapping[str, int]) -> frozenset[str]:
+    """Return the files that have become longer than they were."""
+    return frozenset(path for path, size in sizes.items() if (stamp := stamp_of(path)) and stamp.size > size)
+
+
+def flush_streams() -> None:
+    """Write what has been printed, in case the driver has redirected it to a file. For the main thread."""
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(Exception):  # the program may have put any object there
+            stream.flush()
 
 
 def regular_inputs(paths: Collection[str]) -> list[str]:

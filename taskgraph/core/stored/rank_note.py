@@ -11,6 +11,7 @@ import os
 import secrets
 import threading
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
@@ -59,6 +60,7 @@ class RankNote:
         # A named file that the program writes after the job is an output, unless it was also written for the job.
         self._named = file_notes.regular_inputs(named)
         self._further = evidence.inherit_files() + [path for path in self._named if path in FILE_USE.earlier.written]
+        self._logs = file_notes.open_logs()
         self._stored, self._is_final = JobNote(), False
         self._postponed: list[Callable[[], None]] = []
         self._turn = threading.RLock()
@@ -77,6 +79,7 @@ class RankNote:
         """Store the complete note, before the tasks' ``exit``, which also runs when a job returns its results."""
         config, first = self._config, next((task for task in tasks if task.id == 0), None)
         self._is_final = True
+        file_notes.flush_streams()
         self._further = self._further + self._evidence.loaded_code(self._facts)
         note = self._describe(file_notes.HASHED_BY_EACH if first is None else file_notes.HASHED_BY_ONE)
         effects = () if config.needs.saves_process else self._evidence.effects()
@@ -98,10 +101,20 @@ class RankNote:
         note = self._stored
         self._put(replace(note, outputs={**note.outputs, **fingerprints_of([path])}, replaced=note.replaced | {path}))
 
+    def stop(self) -> None:
+        """Add the driver's logs of a job that ends unfinished. Its output may have been in a buffer until now."""
+        if self._logs and not self._is_final:
+            file_notes.flush_streams()
+            note = replace(self._stored, updated=self._stored.updated | file_notes.grown(self._logs))
+            if note != self._stored:
+                with suppress(TaskgraphError):
+                    ask(self._store, partial(self._put, note))
+
     def _describe(self, budget: int) -> JobNote:
         note = file_notes.note_of_outputs(self._accesses, self._before)
         note = file_notes.with_inputs(note, self._accesses, self._further, budget)
-        return replace(note, named=fingerprints_of(self._named, budget))
+        named = fingerprints_of(self._named, budget)
+        return replace(note, named=named, updated=note.updated | file_notes.grown(self._logs))
 
     def _put(self, note: JobNote) -> None:
         with self._turn:  # a renewal may hang while it holds the lock, so the main thread comes here only through `ask`

@@ -25,7 +25,7 @@ from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.stored import file_notes, wording
 from taskgraph.core.stored.after_job import PROGRAM_END
 from taskgraph.core.stored.candidates import Candidates
-from taskgraph.core.stored.job_files import JobFiles
+from taskgraph.core.stored.job_files import JobFiles, is_cleared
 from taskgraph.core.stored.program_trail import AFTER, Visit
 from taskgraph.core.stored.rank_note import RankNote
 from taskgraph.core.stored.repeats import read_repeats
@@ -152,6 +152,8 @@ class StoredRun:
             FILE_USE.turn(ends_job=True)
         if self._note is not None and FILE_USE.log:
             self._try(partial(self._note.add_log, FILE_USE.log))
+        if self._note is not None and status == STOPPED_EARLY:
+            self._note.stop()
         if self._store is not None:
             self.number.end(is_finished=status == 0, changed=self.evidence.effects())
         if status == STOPPED_EARLY and self._is_first_on_root and self.evidence.has_dated_place():
@@ -191,7 +193,12 @@ class StoredRun:
             PROGRAM_END.vouched.update(news)
             version = config.code_version
             log.warning("code_version=%r keeps the finished jobs, although %s", version, listed(news, "; ", most=20))
-        if point.newest is not None and files is not None and not (verdict.vouched or config.needs.saves_process):
+        if point.newest is None or files is None:
+            return
+        if logs := sorted(filter(is_cleared, files.during.logs - PROGRAM_END.emptied_logs)):
+            PROGRAM_END.emptied_logs.update(logs)
+            log.warning("%s", wording.emptied_logs(config.name, map(invocation.shown, logs)))
+        if not (verdict.vouched or config.needs.saves_process):
             list_changes(files.edited_paths(), "its checkpoint")  # a loop lists the files of all its ranks itself
 
     def _record_repeats(self) -> None:

@@ -172,6 +172,14 @@ def why_trial_is_kept(trial: SavedTrial, name: str, own_name: str) -> str:
     )
 
 
+def emptied_logs(name: str, paths: Iterable[str]) -> str:
+    """Say that the driver has emptied logs which a job does not write again."""
+    return (
+        f"the driver has emptied {listed(paths)}, and job {name!r} does not repeat what its earlier epochs have "
+        "written there. To keep such a file, open it with mode 'a'"
+    )
+
+
 def no_progress(name: str, why_repeated: str, remedy: str | None) -> str:
     """Say why a program that only repeats its finished jobs must not be run again."""
     option = f", or keep the stored jobs with TASKGRAPH_RESUME={remedy}" if remedy else ""

@@ -33,3 +33,38 @@ def test_a_version_does_not_vouch_for_a_generated_function(study, form):
     for gain, end, outcome in [("1", "", COMPUTED), ("1", "'an edit'", RETURNED), ("5", "", WITH_GAIN_5)]:
         study.write(**{name: text.replace("GAIN", gain) for name, text in GENERATED[form].items()}, end=end)
         assert study(**VERSION) == outcome
+
+
+# ---- logs ----
+
+LOGGER = "import logging; logger = logging.getLogger('study'); "
+REPORT = "def report(rate): logger.warning('rate %d', rate)"
+LOGS = {
+    "handler": f"{LOGGER}logger.addHandler(logging.FileHandler('study.log', MODE))\n{REPORT}",
+    "basicConfig": f"{LOGGER}logging.basicConfig(filename='study.log', filemode=MODE)\n{REPORT}",
+    "redirected": "sys.stderr = open('study.log', MODE)\ndef report(rate): print('rate', rate, file=sys.stderr)",
+}
+
+
+@pytest.mark.parametrize("form", LOGS)
+@pytest.mark.parametrize("stopped", [1, 2], ids=["unfinished job", "finished job"])
+def test_a_log_that_the_driver_empties_is_named_once_and_changes_nothing_else(study, tmp_path, form, stopped):
+    study.write(before=LOGS[form].replace("MODE", "'w'"), step="ctx.on_commit(report, rate)")
+    assert study.stopped(stopped, TASKGRAPH_RESUME="auto") == 75
+    computed, results = study(TASKGRAPH_RESUME="auto", TASKGRAPH_STRICT=1)
+    assert (computed, results, study.status) == ([2] if stopped == 1 else [], [4, 8], 0)
+    assert (study.said + (tmp_path / "study.log").read_text()).count("has emptied study.log") == 1
+
+
+@pytest.mark.parametrize(
+    "parts",
+    [
+        {"before": LOGS["handler"].replace("MODE", "'a'"), "step": "ctx.on_commit(report, rate)"},
+        {"before": "table = open('study.log', 'w')", "after": "print(rate, file=table, flush=True)"},
+    ],
+    ids=["appended to", "written by the driver"],
+)
+def test_no_other_file_is_taken_for_a_lost_log(study, parts):
+    study.write(**parts)
+    study.stopped(2)
+    assert study() == RETURNED and "study.log" not in study.said
