@@ -179,6 +179,9 @@ class FactSource(Protocol):
     def moved_outputs(self, values: Mapping[str, ReadValue], outputs: Collection[str]) -> list[tuple[str, str, str]]:
         """Return the path, the old and the new text of each value with a stamp after which outputs were named."""
 
+    def mappings_read(self) -> set[str]:
+        """Return the real paths of the files that the driver has mapped as arrays, and that the tasks may read."""
+
     def has_dated_place(self) -> bool:
         """Return whether the job's place or name has today's date, which neither its command nor its files contain."""
 

@@ -10,6 +10,7 @@ Here, to *empty* a file also means to remove it, or to rename another file over 
 
 from __future__ import annotations
 
+import glob
 import os
 import stat
 import sys
@@ -62,6 +63,11 @@ class OldContent:
             is_shorter = os.fstat(file.fileno()).st_size < self._size
             return is_shorter or any(file.read(len(chunk)) != chunk for chunk in self._chunks())
         return True
+
+    def was_rescued(self) -> bool:
+        """Return whether an earlier run has already found the file emptied, and has left a copy beside it."""
+        with own_work():
+            return bool(glob.glob(f"{glob.escape(self.path)}.old-*"))
 
     def rescue(self) -> str | None:
         """Write the old content to a new file beside the original, and return its path, or None on failure."""

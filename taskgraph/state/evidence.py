@@ -136,25 +136,44 @@ class JobEvidence:
     def incomparable(self, tasks: Sequence[Replica]) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """See `FactSource`."""
         reader = self._read(complete=False)
-        for task in {type(one.task): one.task for one in tasks if is_of_program(type(one.task).__module__)}.values():
-            with suppress(Exception):  # the audit reports objects that cannot be read
-                for name, value in dict_of(task).items():
-                    reader.add(f"self.{name}", value)
+        _add_attributes(reader, {type(one.task): one for one in tasks}.values())
         return tuple(reader.incomparable), tuple(reader.unreadable)
+
+    def mappings_read(self) -> set[str]:
+        """See `FactSource`."""
+        return mappings_read(self._code, ())
 
     def _state_of_driver(self) -> dict[str, object]:
         values = {name: value.exact for name, value in self._read(complete=False).values.items()}
         return {**values, **({} if self._config.random_streams else random_state.positions())}
 
     def _read(self, *, complete: bool) -> ValueReader:
-        load_adapters()
-        reader = ValueReader(self._code.restored, complete=complete)
-        try:
-            reader.add_reached(self._code.roots, are_parameters=self._code.has_parameters)
-            reader.add_indirect(self._code.task_classes)
-        except Exception as error:  # the reader meets objects of any library
-            reader.incomparable[f"what the tasks read ({type(error).__name__}: {error})"] = None
-        return reader
+        return _add_code(ValueReader(self._code.restored, complete=complete), self._code)
+
+
+def mappings_read(code: UserCode, tasks: Iterable[Replica]) -> set[str]:
+    """Return the real paths of the mapped files that a job may read, through the driver's values or its `tasks`."""
+    with own_work():
+        reader = _add_code(ValueReader(code.restored, complete=False, finds_mappings=True), code)
+        _add_attributes(reader, tasks)
+        return reader.mappings_read()
+
+
+def _add_code(reader: ValueReader, code: UserCode) -> ValueReader:
+    load_adapters()
+    try:
+        reader.add_reached(code.roots, are_parameters=code.has_parameters)
+        reader.add_indirect(code.task_classes)
+    except Exception as error:  # the reader meets objects of any library
+        reader.incomparable[f"what the tasks read ({type(error).__name__}: {error})"] = None
+    return reader
+
+
+def _add_attributes(reader: ValueReader, tasks: Iterable[Replica]) -> None:
+    for task in (one.task for one in tasks if is_of_program(type(one.task).__module__)):
+        with suppress(Exception):  # the audit reports objects that cannot be read
+            for name, value in dict_of(task).items():
+                reader.add(f"self.{name}", value)
 
 
 @cache

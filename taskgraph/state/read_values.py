@@ -32,12 +32,14 @@ from taskgraph.state.attributes import builtin_type, class_data, lasting_attribu
 from taskgraph.state.clocks import is_reading
 from taskgraph.state.content_cache import Cache
 from taskgraph.state.contents import INTERNAL, VERSION, ContentReader
+from taskgraph.state.cpython.attribute_use import uses_of_name
 from taskgraph.state.cpython.flow import code_within, sets_in
 from taskgraph.state.digest import checksum
 from taskgraph.state.entries import is_ours
 from taskgraph.state.globals import Globals, Way, variables_used
 from taskgraph.state.internals import compiled_bytes
 from taskgraph.state.kinds import is_data, reduced
+from taskgraph.state.mapped import mapped_file
 from taskgraph.state.reopened import can_be_reopened
 
 _MOST_VALUES, _MOST_ITEMS, _DEEPEST = 300, 32, 3
@@ -55,6 +57,8 @@ class ValueReader:
         Objects that are compared or restored in another way.
     complete
         Whether to read every element of large objects, and not a sample.
+    finds_mappings
+        Whether to prepare `mappings_read`.
 
     Attributes
     ----------
@@ -70,7 +74,7 @@ class ValueReader:
         The code of the functions that remember their results.
     """
 
-    def __init__(self, ignored: Iterable[object], *, complete: bool) -> None:
+    def __init__(self, ignored: Iterable[object], *, complete: bool, finds_mappings: bool = False) -> None:
         self.values: dict[str, ReadValue] = {}
         self.aspects: dict[str, ReadValue] = {}
         self.incomparable: dict[str, None] = {}
@@ -84,6 +88,8 @@ class ValueReader:
         self._met: dict[int, object] = {}
         self._cache = Cache()
         self._path = ""
+        self._finds_mappings = finds_mappings
+        self._mapped: list[tuple[str, str]] = []
 
     def add_reached(self, roots: Mapping[str, Any], *, are_parameters: bool) -> None:
         """Read the roots, and the variables that their code uses."""
@@ -110,6 +116,17 @@ class ValueReader:
             return []
         options = [path for path, name in self._options.items() if name not in self.mentioned]
         return [path for path in self.values | self.aspects if any(is_within(path, option) for option in options)]
+
+    def mappings_read(self) -> set[str]:
+        """Return the real paths of the mapped files that the code may read, as opposed to only assigning to them."""
+        codes = [code for function in self.reached.functions for code in (function, *code_within(function))]
+
+        def is_only_written(name: str) -> bool:
+            uses = [use for code in codes for use in uses_of_name(code, name)]
+            return bool(uses) and all(use.overwrites or use.labels[-1:] == (".flush",) for use in uses)
+
+        read = (file for path, file in self._mapped if not is_only_written(path.rpartition(".")[2]))
+        return set(map(os.path.realpath, read))
 
     def moved_output(self, path: str, old: ReadValue, outputs: Collection[str]) -> tuple[str, str, str] | None:
         """Return the path, the old and the new text of a value with a stamp, if `outputs` were named after `old`."""
@@ -196,6 +213,8 @@ class ValueReader:
         if self._is_left_out(value):
             return 0
         self._meet(value)
+        if self._finds_mappings and isinstance(value, np.ndarray) and (mapping := mapped_file(value)):
+            self._mapped.append((self._path, mapping[0]))
         if isinstance(value, io.IOBase) and can_be_reopened(value):
             return checksum(value.tell())
         if _is_handle_of_data(value):

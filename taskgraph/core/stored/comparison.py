@@ -130,7 +130,7 @@ def is_of_series(manifest: Manifest, now: JobFacts | None) -> bool:
 def compare_files(job: StoredJob, now: JobFacts, files: JobFiles) -> StoredJob:
     """Add the comparison of the files. For a finished job, add that of the code, and what its notes say."""
     config, note, is_declared = job.config, files.during, declares_inputs(job.config.inputs)
-    lost = files.lost_outputs() if job.is_finished else files.removed_outputs()
+    lost = files.lost(is_finished=job.is_finished)
     job = replace(job, is_mixed=MIXED in note.incomparable, is_cleared=any(map(is_cleared, lost)))
     job = job.with_more([*files.changed_inputs(with_transient=job.is_finished), *losses(lost)])
     if not job.is_finished:

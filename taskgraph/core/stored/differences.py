@@ -20,6 +20,7 @@ class JobPart(Flag):
     RECORDS = auto()  # what the stored job should have recorded about itself
     TASK_FILES = auto()  # the files that the tasks have read or listed
     OUTPUTS = auto()  # the files that the stored job has written, and that are lost
+    LOST_STATE = auto()  # those among them that the tasks read through a mapped array
     OUTPUT_NAMES = auto()  # the values with a time stamp after which it has named its files
     EFFECTS = auto()  # the driver's variables that its epochs have changed, which a resume would not change again
     ARGUMENTS = auto()  # the command line of a job without inputs=, unless it only asks for more epochs

@@ -115,6 +115,10 @@ class JobFiles:
         paths = _changed({self._place(path): one for path, one in self._facts.files.items()})
         return [path for path in paths if not self._is_written(path)]
 
+    def lost(self, *, is_finished: bool) -> list[str]:
+        """Return the paths of the outputs that a job has lost, whether or not it has finished."""
+        return self.lost_outputs() if is_finished else self._removed_outputs
+
     def lost_outputs(self) -> list[str]:
         """Return the paths of the outputs without which a finished job cannot return."""
         return [path for path, is_lost in self._differing_outputs.items() if is_lost]
@@ -123,8 +127,9 @@ class JobFiles:
         """Return the paths of the outputs that are gone, and that the program has not needed."""
         return [path for path, is_lost in self._differing_outputs.items() if not is_lost]
 
-    def removed_outputs(self) -> list[str]:
-        """Return the paths of the outputs of an unfinished job that someone has removed, cut short or emptied.
+    @cached_property
+    def _removed_outputs(self) -> list[str]:
+        """The paths of the outputs of an unfinished job that someone has removed, cut short or emptied.
 
         The job may have run on after it stored its last note. So a file that the job replaces may have any content.
         Such a file may even be missing, if the job may be one that deletes its older outputs.

@@ -1,8 +1,8 @@
 """Decide what a job does with its stored run. The first row of `TABLE` that applies gives the action and the reason.
 
 Two principles lie behind the rows. Unfinished work is precious: a job resumes across all but a change of its declared
-inputs, and what taskgraph has merely inferred never makes it fail unless it is strict. Stale results are dangerous: in
-doubt a finished job computes again.
+inputs or a loss of its state, and what taskgraph has merely inferred never makes it fail unless it is strict. Stale
+results are dangerous: in doubt a finished job computes again.
 """
 
 from __future__ import annotations
@@ -47,6 +47,7 @@ class Reason(Enum):
     OTHER_INPUTS = auto()
     CANNOT_GROW = auto()
     OTHER_NUMBERS = auto()
+    LOST_STATE = auto()
     STRICT_COMMAND = auto()
     STRICT_OUTPUTS = auto()
     UNFINISHED = auto()
@@ -178,7 +179,7 @@ _AFRESH, _RESUME, _CONTINUE, _RETURN, _REFUSE = StartAction
 _ANY, _REQUIRE = frozenset(get_args(Resuming)), {"require"}
 _UNCONFIRMED, _LENIENT = _ANY - {"changed"}, _ANY - {"changed", "require"}
 _MISFIT, _OTHER_INPUTS = _differs_in(JobPart.SIZE), _differs_in(JobPart.INPUTS)
-_OTHER_NUMBERS = _differs_in(JobPart.INPUTS | JobPart.NUMBERS)
+_OTHER_NUMBERS, _LOST_STATE = _differs_in(JobPart.INPUTS | JobPart.NUMBERS), _differs_in(JobPart.LOST_STATE)
 
 # fmt: off
 TABLE = (
@@ -191,6 +192,7 @@ TABLE = (
     Rule(_SHORTER,               _REQUIRE,     _MISFIT,                  _REFUSE,   Reason.MISFIT),
     Rule(_SHORTER,               _ANY,         _MISFIT,                  _AFRESH,   Reason.CANNOT_GROW),
     Rule(_SHORTER,               _LENIENT,     _OTHER_NUMBERS,           _AFRESH,   Reason.OTHER_NUMBERS),
+    Rule(_UNFINISHED | _SHORTER, _ANY,         _LOST_STATE,              _REFUSE,   Reason.LOST_STATE),
     Rule(_UNFINISHED | _SHORTER, _UNCONFIRMED, _is_strict_about_command, _REFUSE,   Reason.STRICT_COMMAND),
     Rule(_UNFINISHED | _SHORTER, _LENIENT,     _is_strict_about_outputs, _REFUSE,   Reason.STRICT_OUTPUTS),
     Rule(_UNFINISHED,            _ANY,         _always,                  _RESUME,   Reason.UNFINISHED),
@@ -198,6 +200,7 @@ TABLE = (
 
     # The user asks for a finished run as it is: to go on from it, or to get its results.
     Rule(_FINISHED,              _REQUIRE,     _MISFIT,                  _REFUSE,   Reason.MISFIT),
+    Rule(_FINISHED,              _REQUIRE,     _LOST_STATE,              _REFUSE,   Reason.LOST_STATE),
     Rule(_FINISHED,              _REQUIRE,     _may_end_later,           _CONTINUE, Reason.NEW_END),
     Rule(_FINISHED,              _REQUIRE,     _OTHER_INPUTS,            _REFUSE,   Reason.OTHER_INPUTS),
     Rule(_FINISHED,              _REQUIRE,     _cannot_reopen,           _REFUSE,   Reason.CANNOT_EXTEND),

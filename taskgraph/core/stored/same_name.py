@@ -43,7 +43,7 @@ from taskgraph.core.stored.stored_job import Distinction, StoredJob
 from taskgraph.core.system import invocation
 from taskgraph.core.system.file_use import FILE_USE
 from taskgraph.core.system.supervised import SupervisedAttempt
-from taskgraph.errors import CheckpointUnavailable, TaskgraphError
+from taskgraph.errors import CheckpointUnavailable, TaskgraphError, UsageError
 from taskgraph.ids import TaskId
 
 _LONGEST = 50
@@ -102,6 +102,12 @@ def _with_other_stamps(then: JobFacts, now: JobFacts) -> dict[str, ReadValue]:
     return {name: old for name, old, new in pairs if old.exact != new.exact and not new.differs_from(old)}
 
 
+def _mapped_and_read(paths: Collection[str], evidence: FactSource) -> list[str]:
+    """Return those of some files that the tasks read through a mapped array, as a message shows them."""
+    read = evidence.mappings_read() if paths else ()
+    return [invocation.shown(path) for path in sorted(paths) if os.path.realpath(path) in read]
+
+
 class JobNumber:
     """The number of a job with checkpoints. Until `choose` or `take`, it follows the jobs that have finished.
 
@@ -158,6 +164,9 @@ class JobNumber:
         """Let the root collect the facts. All ranks call this together, before `choose` or `take`."""
 
         def collect(_: object) -> JobFacts:
+            if paths := _mapped_and_read(FILE_USE.lost, evidence):
+                why = wording.lost_state(paths)
+                raise UsageError(f"job {self._given.name!r} cannot start: {why}. Then run the program again")
             series = ""
             if evidence.mark is not None:
                 with self._reading():
@@ -257,6 +266,8 @@ class JobNumber:
             repeats = ask(store, partial(read_repeats, self.repeats_mark))
             is_recomputed = repeats.for_outputs.get(store.job, origin) != origin
             job = replace(job, is_cleared=job.is_cleared or repeats.is_cleared, is_recomputed=is_recomputed)
+        paths = _mapped_and_read(files.lost(is_finished=job.is_finished), self._evidence)
+        job = job.with_more(JobDifference(JobPart.LOST_STATE, path, Phrase.CHANGED) for path in paths)
         stamped = _with_other_stamps(then, now)
         if stamped and files.during.outputs and not self._given.needs.saves_process:  # a loop restores its paths
             moved = self._evidence.moved_outputs(stamped, files.during.outputs)

@@ -237,6 +237,7 @@ class StoredRun:
         action, note = self._outcome.verdict.action, files.during
         for path in note.outputs:
             FILE_USE.forgone.pop(path, None)
+        FILE_USE.lost.update(files.lost(is_finished=action is not StartAction.RESUME))
         if action is StartAction.RETURN:
             FILE_USE.forgone |= {path: (store.job, stamp_of(path)) for path in files.forgone_outputs()}
         if point.is_over:

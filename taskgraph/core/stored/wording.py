@@ -17,6 +17,10 @@ _OTHER_OPTIONS = (
     "another name="
 )
 _OUT_OF_DATE = "its finished run is out of date: {changes}{add_steps}"
+_LOST_STATE = (
+    "the tasks read {paths} through a mapped array, but the file has been emptied, and has lost what earlier epochs "
+    "wrote. Map an existing file with mode 'r+' instead of 'w+', or pass a mere work buffer to tg.scratch"
+)
 _CONTINUE_LOOP = "To continue that run, pass resume='require'"
 _KEEP_FINISHED = "To keep finished runs, pass resume='idempotent'"
 
@@ -51,6 +55,7 @@ _REASONS = {
     Reason.MISFIT: f"{_OTHER_OPTIONS}, or {_AFRESH}, which abandons the old state",
     Reason.OTHER_INPUTS: f"{_OTHER_OPTIONS}, set inputs= to only what must stay the same, accept the new inputs with "
     f"resume='changed', or {_AFRESH}, which abandons the old state",
+    Reason.LOST_STATE: f"is not used, since {_LOST_STATE}. Then {_AFRESH}",
     Reason.STRICT_COMMAND: "is not used. The job is strict, so it will not resume: {doubts}",
     Reason.STRICT_OUTPUTS: "is not used, since {outputs}. The job is strict, so it will not go on without these files. "
     f"Let neither the driver nor its batch script remove or empty them, and {_AFRESH}",
@@ -119,6 +124,7 @@ def _why(verdict: StartVerdict, job: StoredJob) -> str:
     return _REASONS[reason].format(
         evidence=named(verdict.evidence),
         changes=named(job.parameters or job.select(JobPart.TASK_FILES) + job.changes + job.lost_outputs),
+        paths=listed(one.subject for one in verdict.evidence),
         outside=named(job.outside),
         outputs=named(job.lost_outputs),
         doubts=_doubts(job),
@@ -170,6 +176,11 @@ def why_trial_is_kept(trial: SavedTrial, name: str, own_name: str) -> str:
         f"the job starts afresh as {own_name!r}, and keeps the checkpoint of {name!r}, which differs in its {parts}. "
         f"To continue that one instead, delete {trial.job.config.checkpoint}/{own_name} and pass resume='require'"
     )
+
+
+def lost_state(paths: Iterable[str]) -> str:
+    """Say that a job cannot run because of mapped arrays that were emptied, and how to avoid that."""
+    return _LOST_STATE.format(paths=listed(paths))
 
 
 def emptied_logs(name: str, paths: Iterable[str]) -> str:

@@ -113,6 +113,8 @@ class FileUse:
     forgone
         Outputs without which a job has returned, because its earlier run did not need them. Each has the job's name,
         and the stamp of whatever lies in its place.
+    lost
+        The outputs that were lost between two runs, and without which their jobs have gone on.
     log
         The file into which this process has merged the log of the current job.
     """
@@ -126,6 +128,7 @@ class FileUse:
         self.by_function: dict[CodeType, list[str]] = {}
         self.by_real_path: dict[str, set[str]] = {}
         self.forgone: dict[str, tuple[str, Stamp | None]] = {}
+        self.lost: set[str] = set()
         self.log = ""
         self._overwritten: dict[str, None] = {}
         self._sources: dict[str, str] = {}
@@ -216,6 +219,7 @@ class FileUse:
                 self.current.updated.add(path)
         if replaces:
             self.forgone.pop(path, None)
+            self.lost.discard(path)
 
     def _refuse_forgone(self, path: str) -> None:
         job, stamp = self.forgone.get(path, ("", None))

@@ -101,7 +101,7 @@ class GraphAudit:
         board: Board | None,
         code: UserCode,
     ) -> None:
-        self._definition, self._variables = definition, variables
+        self._definition, self._variables, self._code = definition, variables, code
         self._generators: SharedGenerators | None = None
         self._shared = SharedValues((), variables, only_names=True)
         self._board, self._driver = board, DriverVariables(variables, definition.build)
@@ -178,12 +178,18 @@ class GraphAudit:
             self._watch_hazards()
             self._files.begin(boundary)
             self._mpi_calls.watch()
+        self._files.refuse_emptied_arrays(lambda: self._mappings_read(primaries))
         # The warning about unreadable attributes is not needed in a rehearsal, which does check them.
         self._names_unchecked = (self._has_begun or boundary > 0) and not self._definition.config.rehearse
         self._has_begun = True
         self._began = self._looked_at = time.perf_counter()
         self._report()
         return boundary
+
+    def _mappings_read(self, primaries: Sequence[Replica]) -> set[str]:
+        from taskgraph.state.evidence import mappings_read  # a job without checkpoints rarely needs this import
+
+        return mappings_read(self._code, primaries)
 
     def before_look(self) -> None:
         """Record the variables that the tasks share, if the next epoch is a watched one."""

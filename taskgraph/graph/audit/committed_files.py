@@ -9,12 +9,16 @@ notes.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+import os
+from collections.abc import Callable, Collection, Iterable
 
 from taskgraph.core.definition import Board
 from taskgraph.core.protocol.paths import listed
+from taskgraph.core.stored.wording import lost_state
+from taskgraph.core.system.file_use import mapped_files
 from taskgraph.core.system.fingerprints import digest_of_file
 from taskgraph.core.system.invocation import shown
+from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch
 from taskgraph.state.emptied_files import MOST_FILES, OldContent, take_emptied, watch_commits
 from taskgraph.state.gaps import Gap
@@ -32,6 +36,7 @@ class CommittedFiles:
         """For each path that other ranks write, whether their calls append to it. `_own` is the same for this rank."""
         self._suspects: dict[str, OldContent] = {}
         self._lost: dict[str, str | None] = {}
+        self._emptied: dict[str, OldContent] = {}
         self._num_posted = self._looks = 0
 
     def begin(self, boundary: Epoch) -> None:
@@ -41,6 +46,7 @@ class CommittedFiles:
         if not boundary:  # all calls are still to come
             self._suspects.clear()
             return
+        self._emptied = emptied
         for path, old in emptied.items():
             if path not in self._suspects and old.is_lost():
                 self._suspects[path], old.left = old, digest_of_file(path)
@@ -48,6 +54,22 @@ class CommittedFiles:
         if self._suspects and self._board is not None:
             self._take_notes(self._board.before_relaunch(_SUBJECT))
         self._ask(waits=True)
+
+    def refuse_emptied_arrays(self, mappings_read: Callable[[], Collection[str]]) -> None:
+        """Raise `UsageError` if the tasks would go on reading a mapped array that was emptied before `begin`."""
+        emptied, self._emptied = self._emptied, {}
+        mapped = mapped_files() if emptied else ()
+        by_real_path = {real: old for path, old in emptied.items() if (real := os.path.realpath(path)) in mapped}
+        # When the command is repeated after this error, emptying the file once more loses nothing.
+        lost = {real: old for real, old in by_real_path.items() if old.is_lost() or old.was_rescued()}
+        if lost and (read := [lost[real] for real in sorted(lost.keys() & mappings_read())]):
+            for old in read:
+                if not old.was_rescued():
+                    old.rescue()
+            raise UsageError(
+                f"{lost_state(shown(old.path) for old in read)}. Then put the copy FILE.old-* back, if there is one, "
+                "or start from scratch with resume='never'"
+            )
 
     def look(self) -> None:
         """Exchange notes. The intervals double, since a job may write a new file in each epoch, or keep a suspect."""

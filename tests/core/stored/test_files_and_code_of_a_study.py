@@ -68,3 +68,77 @@ def test_no_other_file_is_taken_for_a_lost_log(study, parts):
     study.write(**parts)
     study.stopped(2)
     assert study() == RETURNED and "study.log" not in study.said
+
+
+# ---- mapped arrays ----
+
+MAP = "np.memmap(f'sums{NAME}', 'f8', MODE, shape=(3, 5))"
+ADD = "SUMS[rate, ctx.epoch + 1] = SUMS[rate, ctx.epoch] + rate; self.u[...] = SUMS[rate, ctx.epoch + 1]"
+MAPPINGS = {
+    "global": {"before": f"sums = {MAP}".replace("{NAME}", ""), "step": ADD.replace("SUMS", "sums")},
+    "view in a dict": {
+        "before": f"arrays = dict(sums=np.asarray({MAP})[:])".replace("{NAME}", ""),
+        "step": ADD.replace("SUMS", "arrays['sums']"),
+    },
+    "init": {
+        "init": f"self.sums = {MAP}".replace("NAME", "self.rate}-{framework.task_id"),
+        "step": ADD.replace("SUMS", "self.sums"),
+    },
+}
+
+
+def with_mode(parts, mode):
+    return {name: text.replace("MODE", mode) for name, text in parts.items()}
+
+
+@pytest.mark.parametrize("form", MAPPINGS)
+@pytest.mark.parametrize("resume", ["auto", "changed"])
+def test_a_job_does_not_go_on_from_a_mapped_array_that_was_emptied(study, form, resume):
+    study.write(**with_mode(MAPPINGS[form], "'w+'"))
+    assert study.stopped(1) == 75
+    for _ in range(2):
+        assert (study(TASKGRAPH_RESUME=resume), study.status) == (([], []), 1)
+        assert "sums" in study.said and "'r+'" in study.said
+    assert (study(TASKGRAPH_RESUME="never"), study.status) == (COMPUTED, 0)
+
+
+def test_with_the_remedy_it_does(study):
+    study.write(**with_mode(MAPPINGS["global"], "'r+' if os.path.exists('sums') else 'w+'"))
+    assert study.stopped(1) == 75
+    assert (study(), study.status) == (([2], [4, 8]), 0)
+
+
+def test_nor_does_a_later_job_read_what_an_earlier_one_has_lost(study):
+    study.write(
+        before="sums = np.memmap('sums', 'f8', 'w+', shape=4)",
+        step="sums[ctx.epoch] = 1",
+        after="break",
+        end="""
+class Reader(Cell):
+    def step(self, ins, outs):
+        self.u += sums.sum()
+job = tg.Job("reader", 2, epochs=1, checkpoint="saved")
+job.set_task_builder(lambda task_id: Reader(0))
+job.start()
+print("result", job.results[1])""",
+    )
+    assert study.stopped(1) == 75
+    assert (study(), study.status) == (([], [4]), 1) and "'r+'" in study.said
+    assert (study(), study.status) == (([1], [4, 4]), 0)
+
+
+@pytest.mark.parametrize(
+    "parts",
+    [
+        {"before": "gains = np.memmap('gains', 'f8', 'w+', shape=1); gains[0] = 1", "gain": "gains[0]"},
+        {
+            "before": "work = tg.scratch(np.memmap('work', 'f8', 'w+', shape=1))",
+            "step": "work[0] = self.u; self.u[...] = work[0]",
+        },
+    ],
+    ids=["filled again", "scratch"],
+)
+def test_a_mapped_array_that_has_lost_nothing_may_be_read(study, parts):
+    study.write(**parts)
+    assert study.stopped(1) == 75
+    assert (study(), study.status) == (([2], [4, 8]), 0)
