@@ -1,7 +1,8 @@
 """Handle SIGUSR1, SIGUSR2 and SIGTERM, which batch systems send to a rank before they end a job.
 
 The handlers are installed while a job with checkpoints runs. They do not replace handlers that the program has set. The
-handler makes a single call; another thread does the rest.
+handler makes a single call; another thread does the rest. After the job, the warnings of a time limit keep a handler,
+which leaves them to the program's next job. SIGTERM ends the driver as usual.
 
 A process that the program forks gets the default handlers back: `multiprocessing` ends its workers by SIGTERM.
 
@@ -16,14 +17,16 @@ import os
 import signal
 import threading
 from collections.abc import Callable
+from dataclasses import replace
 from types import FrameType
 
 from taskgraph.core.protocol.etcd_keys import StopRequested
-from taskgraph.core.protocol.stopping import WARNINGS, for_next_job
+from taskgraph.core.protocol.stopping import WARNINGS, after_signal, for_next_job
 from taskgraph.core.system import invocation
 from taskgraph.core.system.child_process import is_unharmed_by
 from taskgraph.core.system.child_usage import CHILD_USAGE
 from taskgraph.core.system.processes import Process, descendants, signal_mask
+from taskgraph.ids import Rank
 
 TAKEN = (*WARNINGS, signal.SIGTERM)
 
@@ -61,7 +64,7 @@ SUBPROCESSES = Subprocesses()
 
 
 class PendingStop:
-    """A request to stop that a job has outlived by finishing. It is meant for the program, so the next job obeys it."""
+    """A request to stop that a job has outlived by finishing, or that came between jobs. The next job obeys it."""
 
     def __init__(self) -> None:
         self._request: StopRequested | None = None
@@ -71,10 +74,14 @@ class PendingStop:
         if request is not None and not invocation.is_interactive():
             self._request = for_next_job(request)
 
-    def take(self) -> StopRequested | None:
-        """Return that request, once."""
+    def hear(self, number: signal.Signals, is_damaged: bool) -> None:
+        """Keep a signal that arrives between jobs, where it can damage no epoch."""
+        self._request = self._request or after_signal(0, number, 1, is_damaged=False)
+
+    def take(self, rank: Rank = 0) -> StopRequested | None:
+        """Return that request, once, given the rank of this process in the next job."""
         request, self._request = self._request, None
-        return request
+        return request and replace(request, rank=rank)
 
 
 PENDING_STOP = PendingStop()
@@ -94,7 +101,9 @@ class StopSignals:
             # Python does not know the handlers that compiled code sets later, such as `faulthandler.register`.
             is_taken = signal.SIGUSR2 in signal_mask(Process.current(), "SigCgt")
             for number in TAKEN:
-                if signal.getsignal(number) is signal.SIG_DFL and not (number == signal.SIGUSR2 and is_taken):
+                handler = signal.getsignal(number)
+                is_free = handler is signal.SIG_DFL and not (number == signal.SIGUSR2 and is_taken)
+                if is_free or handler is _BETWEEN_JOBS:
                     signal.signal(number, self)
 
     def any_handled(self) -> signal.Signals | None:
@@ -102,15 +111,19 @@ class StopSignals:
         return next((number for number in TAKEN if signal.getsignal(number) is self), None)
 
     def close(self) -> None:
-        """Restore the default handlers."""
+        """Remove the handlers. A script goes on listening for warnings."""
         if threading.current_thread() is threading.main_thread():
             for number in _handled():
                 if signal.getsignal(number) is self:
-                    signal.signal(number, signal.SIG_DFL)
+                    is_kept = number in WARNINGS and not invocation.is_interactive()
+                    signal.signal(number, _BETWEEN_JOBS if is_kept else signal.SIG_DFL)
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         """Handle a signal."""
         self._stop(signal.Signals(number), SUBPROCESSES.may_be_hit(number))
+
+
+_BETWEEN_JOBS = StopSignals(PENDING_STOP.hear)
 
 
 def _handled() -> list[signal.Signals]:

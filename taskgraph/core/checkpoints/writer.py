@@ -146,10 +146,10 @@ class CheckpointThread:
         """
         wishes = self._rounds.wishes
         wishes.ask_end, wishes.on_written, wishes.on_failed = ask_end, on_written, on_failed
-        if (pending := PENDING_STOP.take()) is not None:
+        self._signals.open()  # first, so that no signal is left for a later job
+        if (pending := PENDING_STOP.take(self._rank)) is not None:
             self._stop_request = self._last_stop = pending
             self._stops_requested = pending.count
-        self._signals.open()
         self._thread.start()
 
     def restoring(self, decision: Decision, history: History) -> None:

@@ -1,5 +1,7 @@
 """What a repeated script must not lose or overlook: generated code, logs, mapped arrays, and a signal between jobs."""
 
+import signal
+
 import pytest
 
 from tests.core.checkpoints.test_stale_results import COMPUTED, RETURNED, VERSION, WITH_GAIN_5, Study
@@ -142,3 +144,49 @@ def test_a_mapped_array_that_has_lost_nothing_may_be_read(study, parts):
     study.write(**parts)
     assert study.stopped(1) == 75
     assert (study(), study.status) == (([2], [4, 8]), 0)
+
+
+# ---- a signal between jobs ----
+
+SIGNAL = "os.path.exists('limit') and os.kill(os.getpid(), signal.SIG{})"
+MOMENTS = {
+    "in the driver": {"after": SIGNAL.format("USR1")},
+    "SIGUSR2": {"after": SIGNAL.format("USR2")},
+    "as the next job starts": {"init": f"(self.rate, framework.task_id) == (2, 0) and {SIGNAL.format('USR1')}"},
+}
+
+
+@pytest.mark.parametrize("moment", MOMENTS)
+def test_a_warning_between_two_jobs_stops_the_second_in_order(study, tmp_path, moment):
+    study.write(**MOMENTS[moment], step="rate == 2 and os.path.exists('limit') and time.sleep(0.1)")
+    (tmp_path / "limit").touch()
+    assert (study(TASKGRAPH_RESUME="auto")[1], study.status) == ([4], 75) and "it received SIGUSR" in study.said
+    (tmp_path / "limit").unlink()
+    computed, results = study(TASKGRAPH_RESUME="auto")
+    assert (results, study.status) == ([4, 8], 0) and 1 not in computed
+
+
+def test_so_it_does_between_two_loops(study, tmp_path):
+    study.path.write_text(f"""
+import os, signal, time, taskgraph as tg
+def simulate(comm, rate):
+    u = 0
+    for step in comm.steps(4):
+        u += rate
+        time.sleep(0.05)
+    return u
+for rate in (1, 2):
+    print("result", tg.run(simulate, args=(rate,), name=f"r{{rate}}", checkpoint="saved"), flush=True)
+    {SIGNAL.format("USR1")}
+""")
+    (tmp_path / "limit").touch()
+    assert (study(), study.status) == (([], [4]), 75)
+    (tmp_path / "limit").unlink()
+    assert (study(), study.status) == (RETURNED, 0)
+
+
+@pytest.mark.parametrize(("name", "status"), [("USR1", 0), ("TERM", -signal.SIGTERM)])
+def test_after_the_last_job_a_warning_lets_the_program_finish_and_sigterm_ends_it(study, tmp_path, name, status):
+    study.write(end=SIGNAL.format(name))
+    (tmp_path / "limit").touch()
+    assert (study(), study.status) == (COMPUTED, status)
