@@ -123,6 +123,9 @@ READERS = {
     "cache": {"before": "load = functools.cache(lambda: np.loadtxt('gain.txt'))", "gain": "load()"},
     "mapping": {"before": "data = np.load('gain.npy', mmap_mode='r')", "gain": "data[0]"},
     "writable mapping": {"before": "data = np.load('gain.npy', mmap_mode='r+')", "gain": "data[0]"},
+    # Unlike `np.load`, these open the file only once, for reading and writing.
+    "raw writable mapping": {"before": "data = np.memmap('gain.npy', int, 'r+')", "gain": "data[-1]"},
+    "file for update": {"gain": "int(open('gain.txt', 'r+').read())"},
     "optional file": {"gain": "(5 if ConfigParser().read('4.part') else 1)"},
     "listing": {"gain": "len(glob.glob('*.part'))"},
     "h5py": {"before": "import h5py", "gain": "h5py.File('gain.h5')['gain'][0]"},
