@@ -203,8 +203,7 @@ class Config:
     keep_checkpoints: Annotated[int, takes.integer(2, 10_000)] = 2
     """How many checkpoints to keep, so that you can [go back](checkpoints.md#going-back)."""
     resume: Annotated[Resuming, takes.choice(*get_args(Resuming))] = "auto"
-    """`'auto'` resumes an unfinished job, `'never'` starts afresh, and `'require'` fails without a checkpoint. For the
-    others, see [Edit and resume](resuming.md)."""
+    """[Whether a job resumes](stored-jobs.md#the-option-resume), returns its stored results, or computes again."""
     other_ranks: Annotated[int, takes.FLAG, ProgramKind.STEPS] = 0
     """Resume on [a different number of ranks](other-ranks.md); also takes a dictionary of rules."""
     array: Annotated[ArrayUse, takes.choice(*get_args(ArrayUse))] = "sweep"
