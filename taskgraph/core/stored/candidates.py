@@ -38,9 +38,9 @@ class Candidates:
     Attributes
     ----------
     manifests
-        Those to try, the best first.
+        The checkpoints to try, the best first.
     damaged
-        Those whose manifests are damaged, each with the reason.
+        The checkpoints whose manifests are damaged, each with the reason.
     outcome
         What the job does with the first one.
     is_repeated
@@ -109,9 +109,9 @@ def candidates(
     Parameters
     ----------
     again
-        The attempt, if it is not the first of its run. It always resumes from the checkpoints of the earlier ones.
+        The id of the attempt, if this is a relaunch. It always resumes from the checkpoints of its earlier attempts.
     compare
-        Adds what the kind of program knows to the comparison with a stored job.
+        Adds the comparison of facts, tasks and files to that of the options (`JobNumber.compare`).
 
     Raises
     ------
@@ -129,7 +129,7 @@ def candidates(
     else:
         found = ask(store, store.survey)
     own = [one for one in found.complete if again is not None and are_of_one_run(one.name.run, again)]
-    if not own and config.resume != "never":  # else other runs have written the rest, before or in the meantime
+    if not own and config.resume != "never":  # a relaunch with checkpoints of its own ignores those of other runs
         afresh = ", or start from scratch with resume='never', which abandons the old state"
         refuse_too_new(store, found.unfinished(found.too_new), afresh)
     complete, damaged = in_order(own or found.complete, frozenset()), found.unfinished(found.damaged)

@@ -16,13 +16,13 @@ from taskgraph.core.system.invocation import without_scratch
 from taskgraph.core.system.origin import is_installed
 
 HASHED_BY_EACH, HASHED_BY_ONE = 256 << 20, 1 << 30
-"""How many bytes of inputs are read whole: by any rank, and by the one rank that describes the job's start or end."""
+"""The bytes of input files that each rank hashes in full, and that the rank does which describes a start or an end."""
 _CHANGED_MEANWHILE = "changed"
 """Stands for the fingerprint of an input that has changed since it was read. No file matches it."""
 
 
 def note_of_outputs(accesses: Accesses, before: Accesses | None = None) -> JobNote:
-    """Describe what a stretch has written, and what it and the one `before` have needed of earlier jobs."""
+    """Describe the files that were written in `accesses`, and those that were read or listed there or `before`."""
     accesses.settle()
     written = {path: replaces for path, replaces in accesses.written.copy().items() if not is_installed(path)}
     stretches = [accesses] if before is None else [before, accesses]
@@ -38,13 +38,13 @@ def note_of_outputs(accesses: Accesses, before: Accesses | None = None) -> JobNo
 def fingerprints_of_read(
     read: Mapping[str, tuple[Stamp | None, object]], budget: int, further: Iterable[str] = ()
 ) -> dict[str, str]:
-    """Return the fingerprints of some `Accesses.inputs`. A file that the program has tried in vain must stay absent."""
+    """Return the fingerprints of `Accesses.inputs`. A file that the program did not find is recorded as absent."""
     absent = {path: ABSENT for path, (stamp, _) in read.items() if stamp is None and not os.path.isdir(path)}
     return absent | fingerprints_of([*read, *further], budget)
 
 
 def with_inputs(note: JobNote, accesses: Accesses, further: Iterable[str], budget: int) -> JobNote:
-    """Add what a stretch has read and listed to its note, and some further files."""
+    """Add to a note the files that were read and listed in `accesses`, and the input files `further`."""
     read = accesses.inputs()
     stamps = {path: stamp for path, (stamp, _) in read.items()}
     files = fingerprints_of_read(read, budget, (path for path in further if path not in note.outputs))
@@ -88,11 +88,11 @@ def flush_streams() -> None:
 
 
 def regular_inputs(paths: Collection[str]) -> list[str]:
-    """Return those of some paths that name a regular file which this process is not writing to."""
+    """Return the `paths` that name a regular file which this process does not have open for writing."""
     outputs = {path for path, is_writable in open_files() if is_writable} if paths else ()
     return [path for path in paths if stamp_of(path) and os.path.realpath(path) not in outputs]
 
 
 def dated(note: JobNote, directory: str) -> JobNote:
-    """Return a note as it is stored, given the working directory of its job."""
+    """Prepare a note for the store: add the time and the job's `directory`, and make scratch paths portable."""
     return replace(note.with_paths(without_scratch), time=time.time(), directory=without_scratch(directory))

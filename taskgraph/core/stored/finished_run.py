@@ -1,7 +1,8 @@
-"""For ``resume="idempotent"``: find a run that has finished, and compare a command with it before its program runs.
+"""Find a finished run for ``resume="idempotent"``, and compare a command with it before its program runs.
 
-A run has *origins* (`taskgraph.loops.resume.provenance`): one in the final state of each task of a loop, and one that
-``taskgraph run`` adds to the store when the whole command has succeeded.
+An *origin* here is a record of the source, the command and the input files of a run
+(`taskgraph.loops.resume.provenance`). The final state of each task of a loop contains one, and ``taskgraph run`` adds
+one to the store when the whole command has succeeded.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class FinishedRun:
     manifest
         Its newest checkpoint.
     of_command
-        The origin that ``taskgraph run`` has added, with the time of its end in ``"ended"``. None: there is none.
+        The origin that ``taskgraph run`` has added, with the time of its end in ``"ended"``, or None.
     """
 
     store: CheckpointStore
@@ -70,7 +71,7 @@ class FinishedRun:
             return None
         try:
             of_command = json.loads(ask(store, lambda: store.note_of_finish(newest.origin)))
-        except ValueError:  # it is empty
+        except ValueError:  # no supervisor has added an origin
             of_command = None
         return cls(store, newest, of_command)
 
@@ -191,7 +192,7 @@ def _changes_of_command(
     origin: Origin, program: Sequence[str], environ: Mapping[str, str], moves: Mapping[str, str]
 ) -> Iterator[JobDifference]:
     launch = origin.get("launch")
-    if launch is None:  # an earlier release has noted only what the program had made of its directory and environment
+    if launch is None:  # early releases stored only the directory and environment after the program had changed them
         launch = {"arguments": origin["command"][1:]}
     if "directory" in launch and with_moves(launch["directory"], moves) != command_directory():
         yield replaced(JobPart.COMMAND, "the working directory", launch["directory"], command_directory())

@@ -1,4 +1,4 @@
-"""For ``resume="idempotent"``: let ``taskgraph run`` leave a program that has finished alone.
+"""Let ``taskgraph run`` skip a program that has finished, if its job has ``resume="idempotent"``.
 
 The script may empty its files in its first line, so this is decided before any rank starts, from the environment and
 from the options that the source shows. A program with `taskgraph.steps` that computes its options decides for itself
@@ -47,9 +47,9 @@ class IdempotentCommand:
     Attributes
     ----------
     config
-        Only the options that find the checkpoints are those of the job.
+        The options as far as the source shows them. Only those that locate the checkpoints are reliable.
     origin
-        What the command starts from.
+        The source, the command line and the input files, as they are before the command runs.
     """
 
     program: Sequence[str]

@@ -42,7 +42,7 @@ def warn_of_unfinished_sibling(config: Config) -> None:
 
 
 def _previous_sibling(place: str, stem: str, task: int) -> CheckpointStore | None:
-    """Return the store of the nearest earlier task. To read all would take long in a sweep of thousands."""
+    """Return the store of the nearest earlier task of the array. Reading all would be slow in a large sweep."""
     own = CheckpointStore(place, f"{stem}.{task}", patience_s=0)
     suffixes = [name.removeprefix(f"{stem}.") for name in ask(own, own.other_jobs) if name.startswith(f"{stem}.")]
     earlier = [int(suffix) for suffix in suffixes if suffix.isdecimal() and int(suffix) < task]

@@ -47,7 +47,7 @@ from taskgraph.errors import CheckpointUnavailable, TaskgraphError, UsageError
 from taskgraph.ids import TaskId
 
 _LONGEST = 50
-"""How much of a name is left if a number follows."""
+"""The length to which a name is cut to make room for its number."""
 
 
 class _Started(NamedTuple):
@@ -67,7 +67,7 @@ class _Jobs:
     Attributes
     ----------
     surveys, beginnings
-        The checkpoints of finished jobs by number, and how their first tasks began. Each trial of a sweep needs them.
+        Caches of the finished jobs' checkpoints, and of how their first tasks began. Each trial of a sweep reads all.
     """
 
     started: list[_Started] = field(default_factory=list)
@@ -77,7 +77,7 @@ class _Jobs:
 
 
 _known: dict[tuple[str | None, str], _Jobs] = {}
-"""By place of the checkpoints and name."""
+"""The jobs of this process, by the place of their checkpoints and their name."""
 
 
 def identity_of(config: Config) -> tuple[str | None, str]:
@@ -86,7 +86,7 @@ def identity_of(config: Config) -> tuple[str | None, str]:
 
 
 def numbered(config: Config) -> Config:
-    """Return the options of a job that is about to start, with the name that the order of the program gives it."""
+    """Return a job's options with the numbered name that it would get from the order of the program alone."""
     return config if config.checkpoint is None else JobNumber(config).config
 
 
@@ -97,7 +97,7 @@ def _record_run(first: CheckpointStore, jobs: tuple[str, ...], has_skipped: bool
 
 
 def _with_other_stamps(then: JobFacts, now: JobFacts) -> dict[str, ReadValue]:
-    """Return the earlier values that differ only in what differs in each run."""
+    """Return the stored values that differ from the current ones only in a time stamp or a job id."""
     pairs = ((name, old, now.values.get(name, old)) for name, old in then.values.items() if name not in now.unread)
     return {name: old for name, old, new in pairs if old.exact != new.exact and not new.differs_from(old)}
 
@@ -109,18 +109,20 @@ def _mapped_and_read(paths: Collection[str], evidence: FactSource) -> list[str]:
 
 
 class JobNumber:
-    """The number of a job with checkpoints. Until `choose` or `take`, it follows the jobs that have finished.
+    """Finds the number under which a job is stored, and compares the job with the stored one of that number.
+
+    Until `choose` or `take` is called, the number is the next one after the jobs that this process has finished.
 
     Attributes
     ----------
     facts
-        What the manifests of the job will have. None: its kind of program supplies none.
+        The facts that the job's manifests will contain, or None before `describe`.
     why_new
-        Why the job leaves the stored job at its position alone, if it does. Only the root knows that.
+        If the job keeps the stored job at its position and takes another number, the reason. Only the root has it.
     repeats
-        The origin of that stored job, if this series has finished it with the same inputs.
+        The origin of that kept job, if the current series has finished it with the same inputs.
     files
-        Those of the stored job, once the root has compared them.
+        The files of the stored job, once the root has compared them.
     """
 
     def __init__(self, config: Config) -> None:
@@ -186,9 +188,9 @@ class JobNumber:
         Parameters
         ----------
         beginning_of
-            Builds a task, and returns the checksum of each attribute. None: the program has no such tasks.
+            Builds a task, and returns the checksum of each attribute. None if the program has no tasks of its own.
         share
-            Selects the tasks that this rank compares. Those of the root include task 0.
+            Selects the tasks that this rank compares. The root's share includes task 0.
         """
         jobs: dict[int, StoredJob] = {}
 
@@ -232,7 +234,7 @@ class JobNumber:
         return self.config
 
     def recorder(self) -> Callable[[JobNote | None], None]:
-        """Return a function that records what this run has meant by the job's name, given `LatestRun.program`."""
+        """Return a function that stores the `LatestRun` of the job's name, given its field ``program``."""
         numbers = dict.fromkeys([*(one.number for one in self._jobs.started), self._number])
         return partial(_record_run, self._store(1), tuple(map(self.name, numbers)), self._jobs.has_skipped)
 
@@ -241,7 +243,7 @@ class JobNumber:
         self._jobs.started.append(_Started(self._number, self._position, self._given.epochs, is_finished, changed))
 
     def compare(self, job: StoredJob) -> StoredJob:
-        """Complete the comparison with the stored job that has this number. For the root."""
+        """On the root, complete the comparison with the stored job that has been chosen."""
         then, now = job.manifest.facts, self.facts
         if now is None:
             return job
@@ -348,7 +350,7 @@ class JobNumber:
         )
 
     def _distinction(self, number: int, job: StoredJob) -> Distinction | None:
-        """Return why other parameters would make a stored job another job. None: they might be an edit."""
+        """Return the evidence that a stored job with other parameters is another job, or None if it may be an edit."""
         then, now = job.manifest.facts, self.facts
         if number in self._own and (job.is_finished or not invocation.is_interactive()):
             return Distinction.SAME_PROGRAM
@@ -383,7 +385,7 @@ class JobNumber:
 
     @contextmanager
     def _reading(self) -> Iterator[None]:
-        """Ignore the errors that the job reports once it has its number. An outage could make that number wrong."""
+        """Ignore store errors, which the job reports later. Raise an outage, since it could make the number wrong."""
         try:
             yield
         except TaskgraphError as error:
@@ -416,7 +418,7 @@ class JobNumber:
         return found
 
     def beginning(self, number: int, manifest: Manifest, task: TaskId) -> Mapping[str, int]:
-        """Return how a task of a stored job began. Empty: that is not known."""
+        """Return the digests of how a task of a stored job began, or an empty mapping if they cannot be read."""
 
         def read(store: CheckpointStore) -> Mapping[str, int]:
             with store.open_task(manifest, task) as reader:

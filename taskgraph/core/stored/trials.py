@@ -57,7 +57,7 @@ class SavedTrial(NamedTuple):
     Attributes
     ----------
     began
-        None if the checkpoint does not tell.
+        How it began, or None if the checkpoint is too old to tell.
     position
         How many trainers of this name its program had started, including itself.
     other_parts
@@ -130,7 +130,7 @@ def _with_presumed_start(trial: SavedTrial, own: TrialStart) -> SavedTrial:
 
 
 def _began_alike(own: TrialStart, trial: SavedTrial, *, is_used: bool, insists: bool) -> bool:
-    """Answer the first question. `is_used`: an earlier trainer of this run has written the stored job."""
+    """Answer the module's first question. `is_used` is True if a trainer of this run has written the stored job."""
     if trial.began is None or not trial.fits or trial.other_parts:
         return False
     if not insists:
@@ -143,7 +143,7 @@ def _began_alike(own: TrialStart, trial: SavedTrial, *, is_used: bool, insists: 
 
 
 def _is_earlier_version(own: TrialStart, trial: SavedTrial, *, is_newest: bool) -> bool:
-    """Answer the third question, for a user who does not insist."""
+    """Answer the module's third question, unless the user has asked to continue a stored job."""
     if trial.began is None:
         return True
     has_same_schedule = trial.has_same_item if trial.is_shorter else trial.began.lengths == own.lengths

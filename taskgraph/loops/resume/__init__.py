@@ -1,4 +1,5 @@
-"""What a snapshot records of the way to a step, and what happens if the program has changed since.
+"""Define what a loop's snapshot contains, and resume from it although the program has changed.
 
-Both kinds of loop resume through it. It may import `state`, and all layers below. Read `task_state.py` first.
+Both `taskgraph.steps` and `taskgraph.run` use this package. It may import `state`, and all layers below. Read
+`task_state.py` first.
 """

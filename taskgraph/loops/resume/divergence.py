@@ -1,14 +1,15 @@
-"""Judge whether a repeated step has given the same values as its first run. No I/O.
+"""Judge whether a repeated step has produced the same values as its first run. This module does no I/O.
 
-Each value that differs is put into one of three classes, and the worst class decides.
+Each value that differs falls into one of three classes, and the worst class decides the outcome.
 
-Rule 1: a difference is rounding only if something in the process can reorder a sum, and only if it is within the
-    precision of its type and small beside what the step has changed.
-Rule 2: a difference is doubtful if it has a possible cause other than lost state: a clock, unwritten memory,
-    rounding errors that the step has amplified, or a cache that an object leaves out of its saved form. It is listed,
-    and neither raises an alarm nor verifies the job.
-Rule 3: any other difference is lost state.
-Rule 4: equal values are evidence only if the step has computed some of them. A step counter proves nothing.
+1. A difference is *rounding* if something in the process can reorder a sum, the difference is within the precision of
+   the value's type, and it is small compared with what the step has changed.
+2. A difference is *doubtful* if it may have a cause other than lost state: a clock, uninitialized memory, rounding
+   errors that the step has amplified, or a cache that an object does not save. It is listed, but it neither raises an
+   alarm nor verifies the job.
+3. Any other difference means that state was lost.
+
+Equal values are evidence only if the step has computed some of them. A step counter proves nothing.
 """
 
 from __future__ import annotations
@@ -30,14 +31,16 @@ _ROUNDING_ULPS = 256
 _LAST_PLACES = 8
 """A difference of this many units in the last place may be rounding, however little the step has changed."""
 _PART_OF_CHANGE = 0.05
-"""Lost state alters a large part of what a step does: without its momentum an optimizer makes a tenth of its step."""
+"""The largest fraction of a step's change that may be rounding. Lost state alters much more: without its momentum, an
+optimizer takes a tenth of its step."""
 _AMPLIFIED = 1e-3
-"""An iterative solver can amplify rounding errors up to its tolerance, which is below this part of the change."""
+"""The fraction of a step's change up to which an iterative solver may amplify rounding errors."""
 _NOISE_ULPS = 1000
-"""A value that is this close to zero, in units in the last place of the largest array, may consist of errors."""
+"""A value within this many units in the last place of the largest array may be nothing but rounding errors."""
 _MOST_TIMES = 8
 """The number of entries that one step may add to an array of measured times."""
 _MAJORITY = 4
+"""If rounded arrays outnumber the different values by this factor, the latter may follow from the rounding."""
 _NAMES_OF_THREADS = ("Thread", "ThreadPool", "ThreadPoolExecutor", "as_completed", "imap_unordered", "prange")
 _SINGLE = float(np.finfo(np.float32).eps)
 
@@ -46,7 +49,7 @@ DEVICE, THREADS, REDUCTION = "a device", "threads", "a reduction over the ranks"
 
 
 class Agreement(IntEnum):
-    """How two runs of a step compare. The highest value among the ranks is that of the job."""
+    """How two runs of a step compare. The job's outcome is the maximum over its ranks."""
 
     UNKNOWN = 0
     SAME = 1
@@ -74,7 +77,7 @@ class Circumstances(NamedTuple):
     excused
         The paths and patterns that a passed check has allowed to differ.
     temporaries
-        The variables that each step assigns before it reads them, such as that of the loop.
+        The variables that each step assigns before it reads them, such as the loop variable.
     has_scratch
         Whether the program has excluded variables from the state.
     """
@@ -89,7 +92,7 @@ class Circumstances(NamedTuple):
 
     @classmethod
     def of_code(cls, names: Collection[str], temporaries: Collection[str], *, has_scratch: bool) -> Circumstances:
-        """Infer them from the names of the attributes and functions that the program uses."""
+        """Infer the circumstances from the names of the attributes and functions that the program uses."""
         return cls(
             reads_clocks=any(map(is_name_of_time, names)),
             makes_empty_arrays=any(name in names for name in ("empty", "empty_like", "new_empty")),
@@ -107,7 +110,7 @@ def compare(before: Excerpts, first: Excerpts, second: Excerpts, given: Circumst
     found |= dict.fromkeys(_following_from_rounding(found, first, second), Agreement.DOUBTFUL)
     for path in differing(first, second, lambda one, other: one.digest == other.digest, only_common=True):
         found.setdefault(path, _classify_unseen(path, first[path], given))
-    # A copy that no longer follows the steps has lost its link to another compiled object.
+    # A value that only the first run has changed was restored as a copy, and has lost its link to a compiled object.
     frozen = (path for path, one in first.items() if one.has_changed and not second.get(path, one).has_changed)
     found |= {path: Agreement.DIFFERENT for path in frozen if not matches(path, given.excused)}
     found |= {path: min(one, Agreement.DOUBTFUL) for path, one in found.items() if first[path].is_internal}
@@ -118,9 +121,9 @@ def compare(before: Excerpts, first: Excerpts, second: Excerpts, given: Circumst
 
 
 def rests_on_samples(outcome: StepComparison, excerpts: Excerpts) -> bool:
-    """Return whether an agreement leaves elements uncompared.
+    """Return whether an outcome rests on samples, so that some elements were not compared.
 
-    Rounding changes a digest as any other difference does, so only the excerpt of a rounded value has been judged.
+    Rounding changes a digest just as lost state does. So for a rounded value, only its excerpt could be judged.
     """
     is_rounded_in_part = outcome.agreement is Agreement.ROUNDED and any(excerpts[path].digest for path in outcome.paths)
     return is_rounded_in_part or any(excerpt.digest == SAMPLED for excerpt in excerpts.values())
@@ -147,7 +150,7 @@ def _classify(path: str, before: Excerpt | None, first: Excerpt, second: Excerpt
         if rounding_error(first, second) is not None and difference <= _PART_OF_CHANGE * change:
             return Agreement.ROUNDED
         # A device may compute in 16 bits whatever the type of the result is. A single number, such as a loss, hardly
-        # changes in a step, so its size is the measure.
+        # changes in a step, so the difference is measured against its size.
         part = _PART_OF_CHANGE if given.rounding_cause == DEVICE else _AMPLIFIED
         amplified = part * (change if first.is_array else max(change, size))
         if difference <= max(amplified, _LAST_PLACES * _precision(first, second) * size):
@@ -161,7 +164,7 @@ def _classify(path: str, before: Excerpt | None, first: Excerpt, second: Excerpt
 
 
 def _classify_unseen(path: str, excerpt: Excerpt, given: Circumstances) -> Agreement:
-    """Judge a value that differs only outside its excerpt. By how much is unknown, so any cause may explain it."""
+    """Classify a value that differs only outside its excerpt. The amount is unknown, so any cause may explain it."""
     has_cause = given.reads_clocks or given.makes_empty_arrays or (given.rounding_cause and excerpt.precision)
     may_be_text = not excerpt.numbers
     is_doubtful = has_cause or may_be_text or excerpt.is_of_library or matches(path, given.excused)
@@ -169,14 +172,14 @@ def _classify_unseen(path: str, excerpt: Excerpt, given: Circumstances) -> Agree
 
 
 def _may_be_measured(first: Excerpt, second: Excerpt, given: Circumstances) -> bool:
-    """Return whether a value that is no array may come from a clock, or from something else outside the state."""
+    """Return whether a value other than an array may come from a clock, or from something else outside the state."""
     if not (first.numbers or second.numbers) or first.is_of_library:  # a string, or a library's own bookkeeping
         return True
     if not given.reads_clocks:
         return False
     if first.precision or second.precision:
         return True
-    # Integers are lost state, except for the readings of `time.time_ns` and flags such as ``is_time_to_log``.
+    # Differing integers mean lost state, except for readings of `time.time_ns` and flags such as ``is_time_to_log``.
     last = {str(run): int(excerpt.values[-1]) for run, excerpt in enumerate((first, second)) if excerpt.numbers}
     return len(times_among(last)) == len(last) or (first.form == () and set(last.values()) == {0, 1})
 
@@ -198,9 +201,9 @@ def _may_be_table_of_times(
 
 
 def _following_from_rounding(found: dict[str, Agreement], first: Excerpts, second: Excerpts) -> list[str]:
-    """Return the floats that differ by much, but may follow from the rounding of other arrays.
+    """Return the paths of floats that differ widely, but possibly only because other arrays were rounded.
 
-    Examples are a residual, and the update by Adam of a bias whose true gradient is zero.
+    Examples are a residual, and Adam's update of a bias whose exact gradient is zero.
     """
     rounded = [first[path] for path in found if found[path] is Agreement.ROUNDED and first[path].is_array]
     if not rounded:
@@ -217,7 +220,7 @@ def _following_from_rounding(found: dict[str, Agreement], first: Excerpts, secon
 
 def _has_computed(before: Excerpts, first: Excerpts, second: Excerpts, given: Circumstances) -> bool:
     """Return whether the step has changed a value that both runs have, and that lost state could have altered."""
-    # Beside a simulator that cannot be read, a single number is most likely the time: ``t += dt``.
+    # If the real state cannot be read, a single number that changes is most likely just the time: ``t += dt``.
     needs_sequence = given.has_scratch or any(one.form in (UNREAD.form, UNREADABLE.form) for one in second.values())
     for path in first.keys() & second.keys():
         old, new = before.get(path), second[path]
@@ -244,7 +247,7 @@ def _are_comparable_floats(one: Excerpt, other: Excerpt) -> bool:
 
 
 def _precision(one: Excerpt, other: Excerpt) -> float:
-    """Return the precision of two values. A float of Python may hold one of 32 bits, as from ``loss.item()``."""
+    """Return the precision of two values. A Python float may hold a 32-bit value, as from ``loss.item()``."""
     values = np.concatenate([one.values, other.values])
     with np.errstate(all="ignore"):
         is_single = not one.is_array and (values.astype(np.float32) == values).all()

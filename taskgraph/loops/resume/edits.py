@@ -1,13 +1,19 @@
 """Resume a loop whose program has changed since its checkpoint was written.
 
-A checkpoint has a digest of each value as the loop began. For each path that begins differently now:
+This is a three-way merge, as in version control. A checkpoint stores a digest of each value's *initial* content, from
+before the first step. If the setup code now produces another initial value, the user has edited it. If the saved value
+differs from the initial one, the loop has changed it.
 
-=========================== ============================================================================
-the loop has not changed it the new value counts
-the loop has changed it     a conflict: the saved value counts if type and shape fit, else it is refused
-it is new in the program    the new value counts
-it is gone                  it is dropped
-=========================== ============================================================================
+==========================  =============================================================================
+the edited value            the job uses
+==========================  =============================================================================
+is unchanged by the loop    the new value
+was changed by the loop     the saved value (a *conflict*). The resume fails if the type or shape differs
+is new in the program       the new value
+is gone from the program    nothing: it is dropped
+==========================  =============================================================================
+
+Values are identified by their *paths*, such as ``model.layers[0].weight``.
 """
 
 from __future__ import annotations
@@ -35,11 +41,11 @@ from taskgraph.state.walk import Unkeepable
 
 _LONG = 40
 _NAMED = 12
-"""A message names so many values."""
+"""The most values that a message names."""
 
 
 class Began(NamedTuple):
-    """A value as a loop began: the digest and the form of its `Entry`, and a short text if it is a plain value."""
+    """An initial value: the digest and the form of its `Entry`, and a short text if the value is plain."""
 
     digest: int
     form: str
@@ -47,26 +53,26 @@ class Began(NamedTuple):
 
 
 class Start(NamedTuple):
-    """How a loop began.
+    """The initial state of a loop, which a resume compares with that of the current program.
 
     Attributes
     ----------
     arguments
-        The arguments of the program, and the numbers at module level that its functions use.
+        The arguments of the program, and the module-level numbers that its functions use.
     variables, objects
-        Checksums in format 2 (`taskgraph.loops.run.other_arguments`).
+        The checksums that checkpoints of format 2 have in place of `values` (`taskgraph.loops.run.other_arguments`).
     times
-        The values that may be times (`taskgraph.state.clocks`).
+        The values that may be clock readings (`taskgraph.state.clocks`).
     values
-        Each value, by path. None in format 2.
+        A `Began` for each path, as a plain tuple. None in format 2.
     settings
-        The entries of each mapping that `values` knows only by its pickle, such as a configuration, by path.
+        The entries of each mapping that is digested as a whole, such as a library's configuration object, by path.
     shards
-        The shape of each distributed array, and the indices of this rank in it, by path.
+        The global shape of each distributed array, and the indices that this rank holds, by path.
     batching
-        The `taskgraph.state.position.Batching` of a loop over a loader, as a plain tuple. None: it is not known.
+        For a loop over a data loader, its `taskgraph.state.position.Batching` as a plain tuple. None if unknown.
     origins
-        Those of the script's objects in a loop of `taskgraph.run` (`taskgraph.state.driver_values`).
+        For `taskgraph.run`, the initial digest of each of the driver's objects (`taskgraph.state.driver_values`).
     """
 
     arguments: Inputs = ()
@@ -95,24 +101,24 @@ class Start(NamedTuple):
         return cls(arguments, times=times, values=values, settings=settings, shards=shards)
 
     def encode(self) -> bytes:
-        """Return what a snapshot stores."""
+        """Return the bytes that a snapshot stores."""
         return dumps(tuple(self))
 
     @classmethod
     def decode(cls, pickled: bytes) -> Start:
-        """Read what a snapshot stores. It is empty if the job has no checkpoints."""
+        """Read the result of `encode`. A job without checkpoints stores no bytes, and gets an empty `Start`."""
         return cls(*loads(pickled)) if pickled else cls()
 
 
 def _settings_in(entry: Entry) -> Inputs:
     if entry.is_opaque and isinstance(entry.slot.value, Mapping):
-        with suppress(Exception):  # it has other values than plain ones, or one that is missing
+        with suppress(Exception):  # an entry is not a plain value, or the mapping cannot produce it
             return describe(entry.slot.value, entry.slot.path)
     return ()
 
 
 def text_of(entry: Entry) -> str:
-    """Return a value as text if it is plain and short, or else an empty text."""
+    """Return the ``repr`` of a short, plain value, and an empty string for any other."""
     value = entry.slot.value
     is_short = type(value) in (list, tuple) and len(value) < 8 and all(issubclass(type(one), ATOMS) for one in value)
     if not (issubclass(type(value), ATOMS) or is_short) or (type(value) is int and value.bit_length() > 128):
@@ -122,14 +128,16 @@ def text_of(entry: Entry) -> str:
 
 
 class Merge:
-    """Restores a state into a loop that begins differently.
+    """Restores a saved state into a loop whose initial values have changed.
 
     Parameters
     ----------
+    state
+        The current variables of the loop, as its setup code has left them.
     start
-        How the loop began in the run that wrote the checkpoint.
+        The initial state in the run that wrote the checkpoint.
     more_steps
-        The number of steps of the loop then and now, if these differ and are known.
+        The old and the new number of steps, if both are known and they differ.
     """
 
     def __init__(self, state: LoopState, start: Start, more_steps: tuple[int, int] | None) -> None:
@@ -142,21 +150,21 @@ class Merge:
             for path, one in self._new.items()
             if path in self._old and (one.digest, one.form) != self._old[path][:2] and not self._is_accidental(one)
         ]
-        self._texts = {path: text_of(self._new[path]) for path in self._changed}  # a restore refills a list in place
+        self._texts = {path: text_of(self._new[path]) for path in self._changed}  # now: the restore overwrites them
         self._added = [path for path in self._new if path not in self._old]
         self._gone = [path for path in self._old if path not in self._new]
         self._missing: weakref.WeakValueDictionary[str, Missing] = weakref.WeakValueDictionary()
 
     def __bool__(self) -> bool:
-        """Return whether the loop begins differently."""
+        """Return whether any initial value has changed, is new or is gone."""
         return bool(self._changed or self._added or self._gone)
 
     def _is_accidental(self, entry: Entry) -> bool:
-        """Return whether a value differs from run to run by its nature. Its saved value counts."""
+        """Return whether a value differs in every run, as a clock reading does. That is no edit."""
         return is_reading(entry.slot.value) or self._state.differs_between_processes(entry.slot.path)
 
     def _now(self, path: str, *, is_slot: bool = False) -> str:
-        """Return the path that an object, or a slot, has now. A new variable may be a shorter way to it."""
+        """Translate a saved path to this run, in which a new variable may be a shorter way to the same object."""
         for _ in range(len(self._aliases)):
             ends = [at for at, letter in enumerate(path) if letter in ".[( "] + [len(path)] * (not is_slot)
             end = next((at for at in ends if path[:at] in self._aliases), None)
@@ -166,7 +174,10 @@ class Merge:
         return path
 
     def refuse_other_case(self, inputs: tuple[str, ...], *, only_numbers: bool = False) -> None:
-        """Raise `Unkeepable` if other inputs change a value, or a number, other than a number of steps."""
+        """Raise `Unkeepable` if the changed `inputs` have changed an initial value other than the number of steps.
+
+        With `only_numbers`, only a changed number counts.
+        """
         numbers = [path for path in self._changed if isinstance(self._new[path].slot.value, int | float | np.number)]
         changed = numbers if only_numbers else self._shown(self._changed)
         if changed := [path for path in changed if not self._counts_steps(path)]:
@@ -178,7 +189,7 @@ class Merge:
             )
 
     def _counts_steps(self, path: str) -> bool:
-        """Return whether what differs in a value has grown as the number of steps has, as ``n`` and ``n - 1`` do."""
+        """Return whether a value has grown by as much as the number of steps, as ``n`` and ``n - 1`` do."""
         then, now = {path: self._old[path].text}, {path: text_of(self._new[path])}
         if path in self._settings:
             then, now = dict(self._settings[path]), dict(_settings_in(self._new[path]))
@@ -190,20 +201,20 @@ class Merge:
         return are_counts and all(int(new) - int(old) == more for old, new in pairs)
 
     def restore(self, packed: Packed, *, may_rename: bool, drawn: Literal["refuse", "keep"] | None = None) -> str:
-        """Restore a state, and give it the new values. Return what the user has to know of them.
+        """Restore a saved state, apply the edits to it, and return a report for the user.
 
         Parameters
         ----------
         may_rename
-            Whether the loop may drop a value that it has changed, although it has new ones.
+            Whether to accept what looks like a rename: a value that the loop has changed is gone, and another is new.
         drawn
-            What to do about data that begins differently, and that the loop has not changed, if the program draws
-            numbers without a seed. None: it gets the new value.
+            What to do with constant data whose initial content differs, if the program draws random numbers without a
+            seed: refuse to resume, or keep the saved data. With None, the new data is used.
 
         Raises
         ------
         Unkeepable
-            A value that the loop has changed does not fit the program any more.
+            A value that the loop has changed does not fit the edited program.
         """
         contents = {
             path: kind.content(self._new[path].slot.value) for path in self._changed if (kind := self._new[path].kind)
@@ -225,7 +236,7 @@ class Merge:
         return report
 
     def _keep_drawn(self, restored: Mapping[str, Entry], *, refuses: bool) -> None:
-        """Let data that may have been drawn anew keep its saved value, or raise `Unkeepable`."""
+        """Keep the saved content of data that may have been drawn again, or raise `Unkeepable` if that is ruled out."""
         data = [path for path in self._changed if _may_be_drawn(self._new[path], self._old[path]) and path in restored]
         saved = {path for path in data if restored[path].digest == self._old[path].digest}
         unsaved = [path for path in data if restored[path].digest == self._new[path].digest]  # read-only arrays
@@ -242,7 +253,7 @@ class Merge:
     def _restore(self, packed: Packed, *, may_rename: bool) -> None:
         try:
             saved = self._state.load(packed, self._find)
-        except Exception as error:  # such as of a class that the program no longer has
+        except Exception as error:  # for example, the pickle names a class that the program has dropped
             raise Unkeepable("the program", f"changed, and cannot read its checkpoint: {error}") from None
         contents = {self._now(path): content for path, content in saved.contents}
         if not may_rename:
@@ -254,12 +265,12 @@ class Merge:
         self._state.apply(saved._replace(contents=list(contents.items())))
 
     def _find(self, path: str) -> object:
-        """Return the object that a saved state means by a path that the program does not have."""
+        """Return the object that the saved state refers to by `path`, or a placeholder if the program lacks it."""
         found = self._state.known().get(self._now(path))
         return self._missing.setdefault(path, Missing(path)) if found is None else found
 
     def _is_as_it_began(self, path: str, content: Any) -> bool:
-        """Return whether the saved content of an array or a list is that with which the loop began."""
+        """Return whether the saved content of an array or a list is still its initial content."""
         data = content[0] if isinstance(content, tuple) else content
         data = getattr(data, "array", data)
         if type(data) is np.ndarray and data.base is not None:  # a view of the snapshot would have another digest
@@ -267,7 +278,7 @@ class Merge:
         return any(one.digest == self._old[path].digest for one in entries_of([Slot(path, data)], {}).values())
 
     def _refuse_renamed(self, saved: SavedState, contents: Mapping[str, Any]) -> None:
-        """Raise `Unkeepable` if the work of the loop is dropped while another value begins anew."""
+        """Raise `Unkeepable` if a value that the loop has changed is gone. The caller has seen that another is new."""
         for path in self._shown(self._gone):
             value = self._saved_value(path, saved, contents)
             if isinstance(value, Missing):
@@ -293,7 +304,7 @@ class Merge:
         return saved.variables.get(path, attributes.get(name, _UNKNOWN) if isinstance(attributes, dict) else _UNKNOWN)
 
     def _take_new(self, path: str, restored: Mapping[str, Entry], contents: Mapping[str, Any]) -> bool:
-        """Give a path its new value, unless the loop has changed it. Return whether it has not."""
+        """Assign the edited value to a path, and return True. Return False if the loop has changed that value."""
         new, saved = self._new[path], restored.get(path)
         if saved is None:
             return False
@@ -313,16 +324,16 @@ class Merge:
 
     @staticmethod
     def _has(entry: Entry, settings: Inputs | None) -> bool:
-        """Return whether a mapping has some entries. Its pickle may differ all the same."""
+        """Return whether a mapping has exactly the entries `settings`. Equal mappings may have different pickles."""
         return bool(settings) and _settings_in(entry) == settings
 
     def _add(self, path: str, restored: Mapping[str, Entry]) -> bool:
-        """Give the state a value that is new in the program. Return False if the loop has made this path itself."""
+        """Add a value that is new in the program. Return False if the loop has already put another one there."""
         slot = self._new[path].slot
         if path in restored:
             return restored[path].digest == self._new[path].digest
         if slot.parent in restored and type(restored[slot.parent].slot.value) is type(slot.holder):
-            slot = slot._replace(holder=restored[slot.parent].slot.value)  # the loop may have made it anew
+            slot = slot._replace(holder=restored[slot.parent].slot.value)  # the loop may have replaced the holder
         self._state.assign(slot, slot.value)
         return True
 
@@ -338,7 +349,7 @@ class Merge:
         for path in list(self._missing):
             raise Unkeepable(path, "a part of the saved state, but the changed program does not create it")
 
-    # ---- what the user reads ----
+    # ---- the report ----
 
     def _report(self, conflicts: list[str], added: list[str], now: Mapping[str, Entry]) -> str:
         taken = self._shown([path for path in self._changed if path not in conflicts])
@@ -358,7 +369,7 @@ class Merge:
         return f"{path} begins as {now}, not {then}" if now and then else f"{path} begins with different values"
 
     def _shown(self, paths: list[str]) -> list[str]:
-        """Return those of some paths that lie within no other one, and only one path of each object."""
+        """Return the paths to name in a message: only the outermost ones, and only one for each object."""
         known, found = set(paths), dict[str, str]()
         for path in paths:
             if not path.endswith(BASE) and known.isdisjoint(_around(path)):
@@ -370,7 +381,7 @@ _UNKNOWN = object()
 
 
 def _may_be_drawn(new: Entry, old: Began) -> bool:
-    """Return whether a value is data of the same form as before, such as the indices of a split."""
+    """Return whether a value could be random data, such as the indices of a split, and has kept its form."""
     is_data = not issubclass(type(new.slot.value), ATOMS) and not text_of(new) and new.form == old.form
     return is_data and not (new.kind is not None and new.kind.has_hidden_state) and not callable(new.slot.value)
 
@@ -380,6 +391,6 @@ def _around(path: str) -> Iterator[str]:
 
 
 def some_of(texts: Any, between: str = ", ", most: int = _NAMED) -> str:
-    """Join the first few of some texts, and count the others."""
+    """Join the first `most` texts, and say how many more there are."""
     texts = list(texts)
     return between.join(texts[:most] + [f"and {len(texts) - most} more"] * (len(texts) > most))

@@ -1,7 +1,7 @@
-"""Gather the facts that a verdict belongs to (`taskgraph.core.protocol.verdict`).
+"""Collect the facts on which the verdict of ``taskgraph check`` depends (`taskgraph.core.protocol.verdict`).
 
-Both a rank and ``taskgraph run`` gather them, so a fact must have the same name and value in each process that can
-know it, and in each batch job.
+A stored verdict applies only while these facts are unchanged. Both the ranks and ``taskgraph run`` collect them, so
+each fact must have the same name and value in every process and in every batch job.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _RANKS = "the number of ranks"
 
 
 def of_command(program: Sequence[str], ranks: int, environ: Mapping[str, str]) -> Facts:
-    """Return the facts of the command of Python that a rank runs."""
+    """Return the facts of the Python command that a rank runs."""
     arguments = arguments_of(program)
     script = os.path.normpath(os.path.join(command_directory(), program[-len(arguments) - 1]))
     return {
@@ -31,19 +31,19 @@ def of_command(program: Sequence[str], ranks: int, environ: Mapping[str, str]) -
 
 
 def of_launch(program: Sequence[str], ranks: int, environ: Mapping[str, str]) -> Facts:
-    """Return the facts of the command that ``taskgraph run`` launches, which may be a wrapper around that of a rank."""
+    """Return the facts of the command that ``taskgraph run`` launches. It may be a wrapper script."""
     return {"the command": _digest([command_directory(), *program], environ), _RANKS: str(ranks)}
 
 
 def of_files(digests: Mapping[str, str], environ: Mapping[str, str]) -> Facts:
     """Return the facts of source and input files, given their digests by absolute path.
 
-    A source file has a second fact for the environment variables that it names.
+    Each source file contributes a second fact, for the environment variables that it names.
     """
     facts, placeholders = {}, _placeholders(environ)
     for path, digest in digests.items():
         name = with_moves(path, placeholders)
-        # Each batch job makes a new copy in its own directory, so there the time of a large file means nothing.
+        # A large file counts by its size and time. But each batch job copies it to its scratch folder at another time.
         facts[name] = digest if name == path else digest.partition(" at ")[0]
         if path.endswith(".py"):
             variables = environment_of([path], "", environ)
@@ -52,7 +52,7 @@ def of_files(digests: Mapping[str, str], environ: Mapping[str, str]) -> Facts:
 
 
 def files_among(facts: Facts, environ: Mapping[str, str]) -> list[str]:
-    """Return the current paths of the files that some facts are about."""
+    """Return the current paths of the files that `facts` describe."""
     directories = {placeholder: path for path, placeholder in _placeholders(environ).items()}
     return [path for name in facts if os.path.isabs(path := with_moves(name, directories))]
 

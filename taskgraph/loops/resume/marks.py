@@ -1,4 +1,4 @@
-"""The record of a loop from which a restarted function finds its way."""
+"""Define the saved state of one loop. A restarted function uses these marks to get back to its current step."""
 
 from __future__ import annotations
 
@@ -9,40 +9,40 @@ from taskgraph.state import random_state
 from taskgraph.state.packed import Packed
 
 Orders = tuple[tuple[str, tuple[str, ...]], ...]
-"""The paths of some lists, each with the names of its items."""
+"""The path of each list of tensors, with the names of its items in order."""
 
 
 class Mark(NamedTuple):
-    """A loop on the way to the current step.
+    """The saved state of the current loop, or of a loop that encloses or precedes it.
 
     Attributes
     ----------
     step
-        The step from which the loop runs again. None: the loop yields no step.
+        The step at which the loop resumes, or None if it has no steps left to run.
     steps
-        Number of steps. After a failure it counts, and not what the restarted function gives to ``comm.steps``.
+        The number of steps. After a failure, it overrides what the restarted function passes to ``comm.steps``.
     state, random
-        The state of the loop and of the generators of random numbers before this step, or after the loop.
+        The loop's variables and the random number generators, before `step` or after the loop.
     loop
         The name of the loop.
     start
-        How the loop began (`taskgraph.loops.resume.edits.Start`).
+        The loop's encoded initial state (`taskgraph.loops.resume.edits.Start`).
     around
-        The variables of the plain loops around this one, if they are numbers or text, when it began.
+        The numbers and strings that the variables of enclosing plain loops held when this loop began.
     items
-        How a loop over other items than numbers finds its place (`taskgraph.loops.steps.items`).
+        The position of a loop over items other than numbers (`taskgraph.loops.steps.items`).
     has_inner
-        Whether a loop over `taskgraph.steps` has had others within it.
+        Whether a loop over `taskgraph.steps` has contained other such loops.
     last_item
-        A checksum of the item before this step, or 0.
+        A checksum of the item before `step`, or 0.
     iterator
-        If the state contains the iterator of the loop: a checksum of how that began. Otherwise 0.
+        A checksum of the initial state of the loop's iterator, if that is part of `state`. Otherwise 0.
     directories
-        The working directory when the loop began, and now (`taskgraph.loops.steps.working_directory`). None: not known.
+        The working directory at the start of the loop and now (`taskgraph.loops.steps.working_directory`), if known.
     lists
         The lists that the loop iterates over, each a `taskgraph.loops.steps.saved_list.SavedList` as a plain tuple.
     orders
-        The lists of tensors as the loop began (`taskgraph.loops.steps.tensor_lists`).
+        The initial order of the lists of tensors (`taskgraph.loops.steps.tensor_lists`).
     """
 
     step: int | None
@@ -67,5 +67,5 @@ class Mark(NamedTuple):
         return any(encoded in part for part in parts) or any(name in path for path in self.directories or ())
 
     def frozen(self) -> Mark:
-        """Return a mark that stays the same when the program changes its arrays."""
+        """Return a copy that does not change when the program modifies its arrays."""
         return self._replace(state=self.state.frozen())

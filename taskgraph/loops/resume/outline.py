@@ -1,7 +1,7 @@
-"""Read the state of a task from a checkpoint without the large arrays of its loops, and these one loop at a time.
+"""Read a task's state from a checkpoint in pieces: first without its large arrays, then those of one loop at a time.
 
-A job on another number of ranks needs of an old rank's file only a part: one of its loops at a time, and on an added
-rank only the arrays that other ranks do not send.
+A job that resumes on another number of ranks needs only a part of each old rank's file. It restores one loop at a time,
+and an added rank reads only the arrays that it does not receive from other ranks.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from taskgraph.state.pickling import StateUnpickler
 
 
 class _InFile(NamedTuple):
-    """Stands for an array that is not read yet."""
+    """A placeholder for an array that has not been read, with the number of its part in the file."""
 
     part: int
 
 
 class _Parts(Sequence[Any]):
-    """Some parts of a file, each read when it is asked for."""
+    """A sequence of parts of a file, each of which is read only when it is accessed."""
 
     def __init__(self, reader: Reader, numbers: Sequence[int]) -> None:
         self._reader, self.numbers = reader, numbers
@@ -65,7 +65,7 @@ class _OutlineUnpickler(StateUnpickler):
 
 
 def _load(reader: Reader) -> TaskState:
-    """Return a state in which only the values of loops are unread. A generator may have a large array too."""
+    """Load a state without its loops' large arrays. Any other, as in a random generator, takes a second pass."""
     unpickler = _OutlineUnpickler(reader)
     state: TaskState = unpickler.load()
     if others := unpickler.unread.difference(_unread_values(state)):
@@ -82,7 +82,7 @@ def _unread_values(state: TaskState) -> Iterator[int]:
 
 
 def read_outline(store: CheckpointStore, manifest: Manifest, task: TaskId) -> TaskState:
-    """Return the state of a task, with loops that cannot be restored: `read_mark` has their values.
+    """Return the state of a task without the large values of its loops. Use `read_mark` to restore a loop.
 
     Raises
     ------
@@ -115,14 +115,14 @@ def read_mark(
     choose: Callable[[TaskState], Mark],
     left_out: Container[int] = (),
 ) -> Mark:
-    """Return one loop of a task, with its values.
+    """Return the mark of one loop of a task, including its large values.
 
     Parameters
     ----------
     choose
-        Returns the mark of that loop.
+        Selects that mark from the task's state.
     left_out
-        The indices of large values that are not read. Zeros stand in for them, which take no memory.
+        The indices of large values to skip. They are replaced by untouched pages of zeros, which take no memory.
 
     Raises
     ------

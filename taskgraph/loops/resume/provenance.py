@@ -1,23 +1,24 @@
-"""Record what a loop program was started from, and find what has changed when it resumes.
+"""Record the source and the inputs that a loop program has started from, and find out at a resume what has changed.
 
-Each task's checkpoint has an *origin*: a JSON object, whose keys must stay readable. This module writes these:
+Each task's checkpoint contains this record as a JSON object, its *origin*. Later releases must be able to read these
+keys:
 
-===============  ======================================================================================
-``run``          identifies the run, through all of its relaunches. It also salts ``environment``
-``code``         a digest of the job's function. ``sets`` has its set literals
+===============  ========================================================================================
+``run``          the id of the run, which its relaunches share. It is also the salt of ``environment``
+``code``         a digest of the job's function. Its set literals are stored separately, under ``sets``
 ``source``       the path and the digest of each module of the program, by name
 ``command``      the working directory, followed by the arguments
 ``files``        the fingerprints of the files that the arguments name, or that were read before the loop
 ``environment``  digests of the environment variables that the source names
-``versions``     those of the imported libraries
+``versions``     the versions of the imported libraries
 ``launch``       the directory, arguments and environment as the user gave them (`describe_command`)
-``temporary``    the scratch folders of the batch job. The next one has others, with copies of the files
-===============  ======================================================================================
+``temporary``    the batch job's scratch folders, so that paths can be translated to those of the next one
+===============  ========================================================================================
 
-The files and modules come from `FILE_USE`. Early releases stored a `digest_of_file` in place of each fingerprint.
+`FILE_USE` supplies the files and modules. Early releases stored a `digest_of_file` in place of each fingerprint.
 
-At a resume, each process compares the origins of its own tasks with what it sees. The root combines their findings
-into one `Edit` (`taskgraph.loops.resume.run_edit`).
+At a resume, each process compares its tasks' origins with its own files and command. The root then combines the
+findings into one `Edit` for the whole job (`taskgraph.loops.resume.run_edit`).
 """
 
 from __future__ import annotations
@@ -54,23 +55,23 @@ from taskgraph.state.adapter import load_adapters
 from taskgraph.state.cpython.flow import digest_of_code, sets_in
 
 MOST_FILES = 1000
-"""Only so many input files are compared."""
+"""The most input files that are compared."""
 
 log = logging.getLogger(__name__)
 
 
 class Provenance:
-    """The source and the inputs of the program in this process.
+    """Describes the source and the inputs of the program in this process, and compares them with a checkpoint.
 
     Parameters
     ----------
     function
         The function that the job runs.
     arguments
-        Its arguments. Texts and paths among them may name files.
+        The arguments of that function. Any string or path among them may name an input file.
     written_by_job
-        Returns those of some files that the job has written itself. It may know of compiled code, which `written`
-        does not.
+        Selects, from some paths, the files that the job itself has written. Unlike `written`, it may know about writes
+        by compiled code.
     """
 
     def __init__(
@@ -84,7 +85,7 @@ class Provenance:
         attempt = SupervisedAttempt.of(config.supervised)
         self._run = secrets.token_hex(8) if attempt is None else attempt.supervisor_id
         self._code = {"code": digest_of_code(function.__code__), "sets": sets_in(function.__code__)}
-        # With `taskgraph.steps` a directory that the program has changed into is state, and no input.
+        # `taskgraph.steps` restores the working directory as state, so its input is where the command was started.
         self._command = [command_directory() if config.needs.calls_engine else os.getcwd(), *sys.argv[1:]]
         self._inputs: dict[str, str] = {}
         self._sources, self._num_modules = FILE_USE.sources(), len(sys.modules)
@@ -95,7 +96,7 @@ class Provenance:
 
     def describe(self, read: Iterable[str]) -> dict[str, Any]:
         """Return the origin of a task that begins its first loop, given the files that it has read."""
-        load_adapters()  # they know which files a library reads for itself
+        load_adapters()  # adapters identify the files that a library reads for itself, which are no inputs
         paths, files = self._source_paths(), self._named | self._files([*read, *FILE_USE.inputs()])
         origin = {"run": self._run, **self._code, "source": self._sources, "command": self._command, "files": files}
         origin |= describe_command(sys.orig_argv, paths, self._run, inherited_environment())
@@ -107,11 +108,11 @@ class Provenance:
         return [path for path, _ in self._sources.values()]
 
     def written(self) -> list[str]:
-        """Return the files that this process has overwritten. They are no inputs."""
+        """Return the files that this process has overwritten, and that therefore do not count as inputs."""
         return FILE_USE.overwritten()
 
     def edit_of(self, task: TaskId, time: int) -> Edit:
-        """Return how this run differs from the one that saved a state of a task, given when it did so."""
+        """Return how this run differs from the one that saved a task at `time`. For its own snapshots, it does not."""
         return self._edit if self._times.get(task) == time else Edit()
 
     def compare(self, own: Mapping[TaskId, Summary], conclude: Conclude) -> None:
@@ -132,10 +133,10 @@ class Provenance:
         self._times = times_of_all | {one.task: one.time for one in found_here}
 
     def _conclusion(self, of_ranks: Sequence[Sequence[TaskFinding]]) -> tuple[Edit, dict[TaskId, int]]:
-        """On the root: return the edit, and when each task was saved if any rank may have to take it over."""
+        """On the root, return the edit. If tasks can move between ranks, also return when each one was saved."""
         found = sorted((one for some in of_ranks for one in some), key=lambda one: one.task)
         edit = combine(found, self._config) if found else self._edit
-        if not (edit.is_extended and self._config.code_version):  # else they have been named for the whole program
+        if not (edit.is_extended and self._config.code_version):  # otherwise `StoredRun` has listed the changes
             list_changes([*(path for one in found for path in one.changes.sources), *edit.files], "its checkpoint")
         return edit, {one.task: one.time for one in found} if self._config.needs.recovers_in_place else {}
 
@@ -173,7 +174,7 @@ class Provenance:
         return sentences
 
     def _files(self, paths: Iterable[str]) -> dict[str, str]:
-        """Return the fingerprints of input files. The first one stands, since the process has read the file by then."""
+        """Return the fingerprints of input files. Each is taken once, to describe what the process has read."""
         sources = {path for path, _ in self._sources.values()}
         paths = [path for path in islice(paths, MOST_FILES) if path not in sources]
         with own_work():
@@ -182,7 +183,7 @@ class Provenance:
 
 
 def _paths_among(values: Iterable[object], depth: int = 2) -> Iterable[str]:
-    """Yield the texts and paths within some arguments, since any of them may name a file."""
+    """Yield the strings and paths within some arguments, down to `depth` levels. Any of them may name a file."""
     for value in values:
         if isinstance(value, str | os.PathLike):
             yield os.fsdecode(value)

@@ -1,6 +1,6 @@
-"""Decide how a resumed loop differs from the run that wrote its checkpoint, from what each task has found.
+"""Combine the tasks' findings into one description of how a resumed loop differs from its checkpoint.
 
-A change of the *source* is taken for a deliberate edit. A change of the *inputs* (the command line, the working
+A change of the *source* is taken to be a deliberate edit. A change of the *inputs* (the command line, the working
 directory, the files read before the loop) may instead mean that this is a different computation under the same name.
 """
 
@@ -16,7 +16,7 @@ from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 
 MOST_LISTING = 3
-"""At most this many tasks list what an edit changes."""
+"""The most tasks that print a list of the values which an edit has changed."""
 
 
 class Edit(NamedTuple):
@@ -27,23 +27,24 @@ class Edit(NamedTuple):
     is_edited
         Whether the source or the inputs differ.
     inputs
-        A sentence for each input that differs. The job refuses these if they change its state. Empty if
-        the user has said which inputs matter, or has confirmed them.
+        A phrase for each input that differs. The job refuses to resume if they change an initial value. Empty if the
+        user has declared ``inputs=``, or has confirmed the change.
     files
         The input files that have changed.
     starts_live
-        Whether the tasks communicate anew before their first loop, so that they can pass on new values. They cannot if
-        one has returned, or if a message has passed from there into a loop.
+        Whether the tasks really exchange their messages before the first loop, instead of replaying them, so that
+        edited values reach other tasks. That is impossible if only some tasks have returned, or if such a message was
+        received inside a loop.
     listing
-        The tasks that list what the edit changes.
+        The tasks that print the values which the edit has changed.
     is_extended
-        Whether the job had finished, and goes on with more steps.
+        Whether the job had finished, and now continues with more steps.
     is_forced
-        Whether the user has said ``resume="changed"``.
+        Whether the user has passed ``resume="changed"``.
     environment
         The environment variables that the program names, and that differ.
     of_other_ranks
-        The `Name` of the checkpoint, as a plain tuple, if another number of ranks has written it.
+        The `Name` of the checkpoint as a plain tuple, if it was written by another number of ranks.
     """
 
     is_edited: bool = False
@@ -63,13 +64,13 @@ class TaskChanges(NamedTuple):
     Attributes
     ----------
     has_other_code
-        Whether the job's function has. In a notebook, no source file shows that.
+        Whether the code of the job's function differs. In a notebook, there is no source file that would show this.
     sources, files
-        The paths of the modules and of the input files.
+        The paths of the modules and of the input files that have changed.
     command
-        A sentence each for the working directory and the arguments.
+        A phrase for the working directory and one for the arguments, if they differ.
     environment
-        The names of the variables.
+        The names of the environment variables that differ.
     """
 
     has_other_code: bool = False
@@ -87,13 +88,13 @@ class TaskFinding(NamedTuple):
     has_returned, can_go_on
         As in `Summary`.
     time
-        Identifies the saved state.
+        When the task was saved, which identifies the snapshot.
     variables
         A digest of the paths of its values. Tasks that share it would list the same changes.
     written
-        The files that its process had overwritten, which are therefore no inputs of any task.
+        The files that its process had overwritten. They do not count as inputs of any task.
     in_flight_at_start, in_flight_at_end
-        How many more messages it had sent than received, before its first loop and after its last. None: unknown.
+        Messages sent minus messages received, before its first loop and after its last, or None if unknown.
     """
 
     task: TaskId
@@ -108,7 +109,7 @@ class TaskFinding(NamedTuple):
 
     @classmethod
     def of(cls, task: TaskId, summary: Summary, changes: TaskChanges) -> TaskFinding:
-        """Take the few fields that travel to the root from the summary of a task."""
+        """Extract from a task's summary the few fields that are sent to the root."""
         origin = summary.origin
         return cls(
             task=task,
@@ -151,7 +152,7 @@ def combine(found: Sequence[TaskFinding], config: Config) -> Edit:
     is_edited = bool(inputs) or is_confirmed or any(one.changes.has_other_code or one.changes.sources for one in found)
 
     declares_inputs = ARGUMENTS not in config.inputs
-    is_vouched = bool(config.code_version) and has_finished  # all that counts has been compared before the start
+    is_vouched = bool(config.code_version) and has_finished  # the rules for stored jobs have accepted it
     all_tasks_restart = has_finished or not any(one.has_returned for one in found)
     first_of_each_kind = {one.variables: one.task for one in reversed(found)}.values()
     return Edit(

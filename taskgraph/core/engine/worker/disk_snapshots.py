@@ -1,4 +1,7 @@
-"""The snapshots of a rank on disk: its votes on them, and its pauses (`taskgraph.core.protocol.on_disk`)."""
+"""Take a rank's snapshots on disk: vote on when to write one, and pause while it is written.
+
+`taskgraph.core.protocol.on_disk` has the rules.
+"""
 
 from __future__ import annotations
 
@@ -30,9 +33,9 @@ if TYPE_CHECKING:
 
 
 CALLS_NOTICE_S = 60.0
-"""When calls of ``on_commit`` have waited so long, the user is told why."""
+"""How long ``on_commit`` calls may wait for a checkpoint before the user is told why."""
 _CRAWLS, _CRAWL_S = 0.25, 1.0
-"""A job crawls if its pauses take this share of the time between them, for so many seconds in a row."""
+"""A job *crawls* if consecutive pauses each take over `_CRAWLS` of the run time, and over `_CRAWL_S` seconds in all."""
 
 
 class DiskSnapshots:
@@ -41,7 +44,7 @@ class DiskSnapshots:
     Parameters
     ----------
     warn
-        Logs a warning once in the job, given its subject.
+        Logs a warning, given its subject and its text. Each subject is reported once per job.
     """
 
     def __init__(
@@ -64,14 +67,14 @@ class DiskSnapshots:
         config = self._config
         self._writer.adopt(decision)
         self._is_root, self._has_effects = decision.live[0] == self._rank, has_effects(decision.recording)
-        # For the engine, a loop has a snapshot at each boundary. Its user has not asked for that.
+        # A loop takes a snapshot at each boundary in memory, but that is no reason to write each one to disk.
         every = 1 if saves_each_epoch(config, self._replicas.primaries) else config.snapshot_grid
         self._every = None if config.needs.saves_process else every
         self._saved_bytes, self._calls_since = self._replicas.call_bytes, math.inf
         self._resumed_at, self._crawled_s, self._is_own_wish = time.monotonic(), 0.0, False
 
     def vote(self, boundary: Epoch, *, is_wanted: bool) -> Vote:
-        """Return the vote of this rank on the boundary that it has just reached. `is_wanted`: a move needs it."""
+        """Return this rank's vote on writing the boundary just reached. `is_wanted` is True if a move needs it."""
         if not self._has_effects:
             return Vote.TOO_SOON
         self._watch_calls()
@@ -102,7 +105,7 @@ class DiskSnapshots:
             task: self._lent(task, called, views)
             for task, called in zip(action.tasks, action.committed_called, strict=True)
         }
-        # A loop that is restored at its end finishes by itself, and has to run the code after it.
+        # A loop records no exit status: if it is restored at its end, it still has to run the code after the loop.
         exit_status = NO_END if self._config.needs.saves_process else action.exit_status
         is_complete = self._writer.write(action.boundary, tasks, exit_status, self._serve)
         trace.reached("snapshot.complete")
@@ -156,6 +159,6 @@ class DiskSnapshots:
 
     def called(self, task: TaskId, boundary: Epoch) -> None:
         """Note that the callbacks of a task have run up to a boundary."""
-        # A callback that has asked for the end has to ask again after a restore.
+        # A callback that has called ``shutdown`` must run again after a restore, or the job would not end.
         if self._has_effects and task not in self._replicas.shutdowns.late:
             self._writer.called(task, boundary)
