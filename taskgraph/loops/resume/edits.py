@@ -166,7 +166,9 @@ class Merge:
     def _now(self, path: str, *, is_slot: bool = False) -> str:
         """Translate a saved path to this run, in which a new variable may be a shorter way to the same object."""
         for _ in range(len(self._aliases)):
-            ends = [at for at, letter in enumerate(path) if letter in ".[( "] + [len(path)] * (not is_slot)
+            ends = [at for at, letter in enumerate(path) if letter in ".[( "]
+            if not is_slot:
+                ends.append(len(path))
             end = next((at for at in ends if path[:at] in self._aliases), None)
             if end is None or (is_slot and path in self._new):
                 break
@@ -393,4 +395,6 @@ def _around(path: str) -> Iterator[str]:
 def some_of(texts: Any, between: str = ", ", most: int = _NAMED) -> str:
     """Join the first `most` texts, and say how many more there are."""
     texts = list(texts)
-    return between.join(texts[:most] + [f"and {len(texts) - most} more"] * (len(texts) > most))
+    if len(texts) > most:
+        texts = [*texts[:most], f"and {len(texts) - most} more"]
+    return between.join(texts)
