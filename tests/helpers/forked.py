@@ -40,6 +40,8 @@ class ForkServer:
     def run(self, script, *args, alias=None, **environ):
         """Run a script in its directory. `alias` is another path to it, which the script gets to see."""
         environ = {name: str(value) for name, value in environ.items()}
+        for stream in (1, 2):  # emptied here, as a shell would do: in the fork it would count as the script's doing
+            Path(f"{script}.{stream}").write_bytes(b"")
         print(
             json.dumps([os.path.dirname(script), list(map(str, (alias or script, *args))), environ]),
             file=self._server.stdin,
@@ -58,7 +60,7 @@ def _run_script(directory, argv, environ):
     sys.path.insert(0, directory)
     os.environ.update(environ)
     for stream in (1, 2):
-        os.dup2(os.open(f"{argv[0]}.{stream}", os.O_WRONLY | os.O_CREAT | os.O_TRUNC), stream)
+        os.dup2(os.open(f"{argv[0]}.{stream}", os.O_WRONLY | os.O_CREAT | os.O_APPEND), stream)
     sys.argv, sys.orig_argv = argv, ["python", *argv]
     main = sys.modules["__main__"] = types.ModuleType("__main__")
     main.__file__, status = argv[0], 0
