@@ -21,6 +21,7 @@ from pathlib import Path
 from taskgraph.config import from_environment
 from taskgraph.core.stored.same_name import numbered
 from taskgraph.core.system.driver_source import shown_config, shows_steps
+from taskgraph.core.system.host_answers import once_on_host
 from taskgraph.core.system.origin import is_of_program, own_work
 from taskgraph.core.system.supervised import SupervisedAttempt
 from taskgraph.errors import TaskgraphError
@@ -98,9 +99,13 @@ def _importing_source() -> str:
 
 
 def _has_entries(place: str) -> bool:
-    with suppress(OSError), os.scandir(os.path.expanduser(os.path.expandvars(place))) as entries:
-        return any(entries)
-    return False
+    def look() -> bool:
+        with suppress(OSError), os.scandir(directory) as entries:
+            return any(entries)
+        return False
+
+    directory = os.path.expanduser(os.path.expandvars(place))
+    return os.path.isdir(directory) and once_on_host(("has entries", directory), look)
 
 
 def _outlook_from_checkpoints(environ: Mapping[str, str]) -> Outlook:

@@ -18,6 +18,7 @@
 #include <limits.h>
 #include <pthread.h>
 #include <search.h>
+#include <signal.h>
 #include <stdbool.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -57,12 +58,23 @@ static const char *path_of(fuse_ino_t id, char buffer[PATH_MAX]) {
     return readlink(node_of(id)->proc, buffer, PATH_MAX - 1) < 0 ? "" : buffer + backing_length;
 }
 
+static int process_of(int thread) {
+    char line[256];
+    snprintf(line, sizeof line, "/proc/%d/status", thread);
+    int process = thread;
+    FILE *status = fopen(line, "r");
+    while (status && fgets(line, sizeof line, status) && sscanf(line, "Tgid: %d", &process) != 1) continue;
+    if (status) fclose(status);
+    return process;
+}
+
 /* Wait for the metadata server, and record the call. */
 static void serve(fuse_req_t request, const char *call, fuse_ino_t id, const char *name) {
     char path[PATH_MAX];
+    int process = process_of(fuse_req_ctx(request)->pid);
     pthread_mutex_lock(&server);
     if (delay_us) usleep(delay_us);
-    dprintf(log_fd, "%s %d %s%s%s\n", call, fuse_req_ctx(request)->pid, path_of(id, path), *name ? "/" : "", name);
+    dprintf(log_fd, "%s %d %s%s%s\n", call, process, path_of(id, path), *name ? "/" : "", name);
     pthread_mutex_unlock(&server);
 }
 
@@ -286,6 +298,7 @@ int main(int count, char **words) {
     backing_length = strlen(words[1]), delay_us = atoi(words[3]);
     log_fd = open(words[2], O_WRONLY | O_CREAT | O_APPEND, 0644);
     hold(&root, open(words[1], O_PATH), 0);
+    signal(SIGPIPE, SIG_IGN); /* libfuse may complain while we unmount, when nobody reads our output any more */
     umask(0); /* the kernel has applied the caller's */
 
     struct rlimit files; /* each file that the kernel remembers takes a descriptor */

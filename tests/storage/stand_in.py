@@ -29,7 +29,7 @@ class Call(NamedTuple):
     """A call to the metadata server. The path begins at the root of the file system."""
 
     kind: str
-    thread: int
+    process: int
     path: str
 
 
@@ -42,7 +42,7 @@ class StandIn:
     def take_calls(self):
         """Return the metadata calls since the last time."""
         lines = (line.rstrip("\n").split(" ", 2) for line in self._log)
-        return [Call(kind, int(thread), path) for kind, thread, path in lines]
+        return [Call(kind, int(process), path) for kind, process, path in lines]
 
 
 @cache

@@ -63,7 +63,7 @@ def test_a_rescue_renames_no_file_twice_and_only_its_planner_lists_the_notes(mou
     renames = Counter(call.path for call in calls if call.kind == "rename" and "/report-" in call.path)
     assert list(renames.values()) == [1] * 4
     assert sum(call.kind == "rename" for call in calls) <= 6 * 4
-    listers = {call.thread for call in calls if call.kind == "list" and re.search(r"/rescue\.\w+$", call.path)}
+    listers = {call.process for call in calls if call.kind == "list" and re.search(r"/rescue\.\w+$", call.path)}
     assert len(listers) < 4  # the last host lists them too, to remove them
 
 

@@ -23,6 +23,7 @@ from taskgraph.core.checkpoints.store import CheckpointStore, jobs_at
 from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.checkpoints.values import dtype_of
 from taskgraph.core.protocol.checkpoints import Manifest, Name, in_order
+from taskgraph.core.system.host_answers import once_on_host
 from taskgraph.core.system.warning_handler import name_warnings
 from taskgraph.errors import CheckpointDamaged, CheckpointError, CheckpointTooNew, UsageError
 from taskgraph.ids import Epoch, TaskId
@@ -192,11 +193,16 @@ def tasks_of_checkpoint(config: Config, *, also_finished: bool = True) -> int | 
     if config.checkpoint is None or config.resume == "never":
         return None
     store = CheckpointStore(config.checkpoint, config.name, patience_s=config.checkpoint_timeout_s)
-    found = ask(store, store.survey)
-    if not in_order(found.complete, found.finished) and not config.supervised and wait_for_rescue(store):
+
+    def look() -> int | None:
         found = ask(store, store.survey)
-    complete = in_order(found.complete, frozenset() if also_finished else found.finished)
-    return complete[0].num_tasks if complete else None
+        if not in_order(found.complete, found.finished) and not config.supervised and wait_for_rescue(store):
+            found = ask(store, store.survey)
+        complete = in_order(found.complete, frozenset() if also_finished else found.finished)
+        return complete[0].num_tasks if complete else None
+
+    # The question at the import of taskgraph has no timeout. Its answer must not serve for a later one.
+    return once_on_host(("tasks", store.url, store.path, also_finished, config.checkpoint_timeout_s), look)
 
 
 def ranks_of_checkpoint(config: Config) -> int | None:

@@ -28,6 +28,7 @@ from taskgraph.config import Config
 from taskgraph.core.checkpoints.heartbeat import may_be_running
 from taskgraph.core.checkpoints.place import locate
 from taskgraph.core.system.child_usage import CHILD_USAGE
+from taskgraph.core.system.host_answers import once_on_host
 from taskgraph.core.system.invocation import with_moves
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.system.origin import own_work
@@ -161,7 +162,8 @@ class OutputFiles:
         if self._recorder is not None and config.outputs and will_resume:
             with self._unrecorded():
                 self._configure(config)
-                for journal in map(FileJournal, self._places.journals()):
+                journals = once_on_host(("journals of", config.name, config.checkpoint), self._places.journals)
+                for journal in map(FileJournal, journals):
                     way_back.roll_back_early(journal, self._places, self._is_named, lambda: _may_be_running(config))
 
     def configure(self, config: Config) -> None:
@@ -269,11 +271,15 @@ class OutputFiles:
             with self._unrecorded(), suppress(OSError):
                 self._keep_previous_run()
                 self._keep_earlier_starts()
+            self._start.end()
+            with self._unrecorded(), suppress(OSError):
+                self._places.clear(but=self.mark.journal)
         meet("before the journal begins", 0)
         if self._recorder is not None:
             self._start.end()
             with self._unrecorded(), suppress(OSError):
-                self._places.clear(but=self.mark.journal)
+                if self._places.needs_clearing:  # as on a disk that the first rank does not see
+                    self._places.clear(but=self.mark.journal)
                 if records:
                     self._journal.logs.append(0, records)
             self._record_loop()
@@ -519,13 +525,21 @@ class OutputFiles:
 
     def written_by_steps(self, paths: Iterable[str]) -> set[str]:
         """Return the members of `paths` that the loops of earlier launches have changed, according to the journal."""
-        changed: set[str] = set()
         with self._unrecorded(), suppress(OSError):
-            for logs in map(ChangeLogs, self._places.journals()):
-                files = logs.ownership(logs.spans(), is_strict=False).files
-                changed.update(os.path.join(self._root, path) for path, one in files.items() if one.is_changed)
+            if self._config is not None and self._config.check is not None:  # it also asks while steps write files
+                changed = self._changed_by_steps()
+            else:
+                question = "changed by steps", self._places.directory, self.mark.journal, self.mark.segment
+                changed = once_on_host(question, self._changed_by_steps)
             return {path for path in paths if os.path.realpath(path) in changed}
         return set()
+
+    def _changed_by_steps(self) -> set[str]:
+        changed: set[str] = set()
+        for logs in map(ChangeLogs, self._places.journals()):
+            files = logs.ownership(logs.spans(), is_strict=False).files
+            changed.update(os.path.join(self._root, path) for path, one in files.items() if one.is_changed)
+        return changed
 
     def relocation(self, saved: OutputMark | None) -> Relocation | None:
         """Return the change of working directory if the run was copied or moved since the mark `saved`.
@@ -636,7 +650,7 @@ class OutputFiles:
             is_missing = not self._journal.directory.exists()
             meet("when the ranks have looked for the journal", 0)
             if self._recorder is not None:
-                if is_missing and any(ChangeLogs(one).spans() for one in self._places.starts()):
+                if is_missing and once_on_host(("setup logs", self._launch, self._places.start), self._has_setup_logs):
                     changed = (path for path, one in contents.items() if one[1])
                     self._journal.note_loss({*mark.names, *mark.positions.paths, *changed})
                 self._journal.pin(self._held.pinned)
@@ -673,6 +687,9 @@ class OutputFiles:
         self._resume_recording(mark, names, outcome)
         self.report.flush()
         return messages
+
+    def _has_setup_logs(self) -> bool:
+        return any(ChangeLogs(one).spans() for one in self._places.starts())
 
     def _restore_temporaries(self, mark: OutputMark, moves: Mapping[str, str]) -> dict[str, str]:
         return self._temporaries.restore(
@@ -768,7 +785,7 @@ class OutputFiles:
                     if records := [Change("emptied", START, "", path) for path in own]:
                         self._journal.logs.append(mark.segment, records)
             with self._unrecorded():
-                self._remove_start_directory()
+                once_on_host(("removal", self._launch, self._places.start), self._remove_start_directory)
                 self._held.find(has_maps=True)
             self._record_loop()
         self._held.reopen(mark.positions, names)
@@ -875,10 +892,14 @@ class OutputFiles:
         with self._unrecorded():
             if self._leader is not None:
                 self._leader.finish()
+            # Cleaning up lists directories. Other ranks leave it to these two, unless they get there first.
+            cleans = self._is_first_rank or self._leader is not None
             if self._config.checkpoint is None:
                 self._recorder.stop()
-                self._places.clear()
-            self._places.remove_empty()
+                if cleans := cleans or self._places.retire(self.mark.journal):
+                    self._places.clear()
+            if cleans or self._places.vacate():
+                self._places.remove_empty()
 
 
 def _variables_naming(paths: set[str], state: LoopState) -> dict[str, tuple[str, int]]:

@@ -21,12 +21,13 @@ from pathlib import Path
 import xxhash
 
 from taskgraph.config import Config, from_environment, variable_of
+from taskgraph.core.system.host_answers import once_on_host
 from taskgraph.core.system.listing import matching
 from taskgraph.core.system.supervised import SupervisedAttempt
 from taskgraph.loops.outputs.claims import ENDED, stale_shared_file_lists
 from taskgraph.loops.outputs.locks import is_locked
 from taskgraph.loops.outputs.logs import ChangeLogs
-from taskgraph.loops.outputs.records import HOME, WITH_COPY, born_of
+from taskgraph.loops.outputs.records import HOME, WITH_COPY
 from taskgraph.state.outlook import is_worker
 
 ABANDONED_S = 7 * 86400
@@ -78,6 +79,7 @@ class JournalPlaces:
         alone = os.uname().nodename, os.getpid(), time.time_ns()  # in a container, the pid alone is not unique
         self.start = self.directory / f"start-{'worker' if is_worker() else command}-{_digest(launch or alone)}"
         self._environ, self._job, self.resumes = environ, "", False
+        self._lacks_start = False
 
     @property
     def _attempt(self) -> SupervisedAttempt | None:
@@ -110,18 +112,22 @@ class JournalPlaces:
             return [name for name in os.listdir(self.directory) if not name.startswith("start-")]
         return []
 
-    def is_relaunch(self) -> bool:
-        """Return whether this launch is going to resume a job that the same command left unfinished."""
+    def journals_at_start(self) -> list[str]:
+        """Return the names of the journals of all jobs. For the setup code, during which none comes or goes."""
+        return once_on_host(("journals", self.directory), self._all_journals) if self.directory.exists() else []
+
+    def is_relaunch(self, journals: list[str]) -> bool:
+        """Return whether this launch is going to resume one of `journals`, which the same command left unfinished."""
         if self._attempt is not None and (self._attempt.has_state or self._attempt.number):
             return True
-        return from_environment("resume", self._environ) != "never" and bool(self._unfinished())
+        return from_environment("resume", self._environ) != "never" and bool(self._unfinished(journals))
 
-    def _unfinished(self) -> list[Path]:
+    def _unfinished(self, journals: list[str]) -> list[Path]:
         """Return the journals that this launch might continue, judging without the name of its job."""
         passing = f"{NO_CHECKPOINT_PREFIX}{self._attempt and self._attempt.supervisor_id}."
         same = (
             self.directory / name
-            for name in self._all_journals()
+            for name in journals
             if passing in name or (f"-{self.command:x}-" in name and NO_CHECKPOINT_PREFIX not in name)
         )
         return [one for one in same if os.access(one, os.W_OK) and not (one / "finished").exists()]
@@ -129,7 +135,7 @@ class JournalPlaces:
     def made_by_job(self) -> set[str]:
         """Return the paths that earlier launches of this job created or changed, ignoring a launch that still runs."""
         has_ended = self.resumes or (self._attempt is not None and self._attempt.number > 0)
-        journals = self.journals() if self._job else self._unfinished()
+        journals = self.journals() if self._job else self._unfinished(self._all_journals())
         known = (_known_paths(one) for one in journals if has_ended or not is_locked(one / "lock"))
         return {os.path.join(self._root, path) for paths in known for path in paths}
 
@@ -150,10 +156,6 @@ class JournalPlaces:
                 (other / name).rename(self.directory / name)
                 other.rmdir()
 
-    def oldest_birth(self) -> int:
-        """Return the earliest start time of any job that this launch might turn out to resume, or 0 if unknown."""
-        return min(map(born_of, self._all_journals()), default=time.time_ns())
-
     def name_job(self, config: Config) -> None:
         """Set the name that identifies this job's journal.
 
@@ -173,9 +175,16 @@ class JournalPlaces:
         If this launch is not allowed to resume, a later launch can then find its records, even with other arguments.
         """
         if self.directory.exists():
-            with suppress(OSError):
+            try:
                 self.start.mkdir(0o700, exist_ok=True)
                 (self.start / self._job).touch()
+            except OSError:
+                self._lacks_start = True
+
+    @property
+    def needs_clearing(self) -> bool:
+        """Whether `clear` may have work to do on this rank's disk, judging by the directory that `name_start` made."""
+        return self._lacks_start or self.start.exists()
 
     def new_name(self, launch: int, command: int, born: int) -> str:
         """Return the name for a new journal of this job.
@@ -243,6 +252,23 @@ class JournalPlaces:
         for directory in (*self.starts(), self.start, *self.journals()):
             if directory.name != but:
                 shutil.rmtree(directory, ignore_errors=True)
+
+    def retire(self, name: str) -> bool:
+        """Rename the journal `name` before `clear` removes it. Of the ranks that share it, only one gets True."""
+        job, _, token = name.rpartition(".")
+        try:
+            (self.directory / name).rename(self.directory / f"{job}.{os.urandom(4).hex()}{token}")
+        except OSError as error:
+            return not isinstance(error, FileNotFoundError)
+        return True
+
+    def vacate(self) -> bool:
+        """Remove `directory` if it is empty. Of the ranks that share it, at most one gets True."""
+        try:
+            self.directory.rmdir()
+        except OSError:
+            return False
+        return True
 
     def remove_empty(self) -> None:
         """Remove the notes of ended jobs that nobody needs any more, and then the empty directories in `HOME`."""

@@ -8,6 +8,7 @@ thus pay for importing this module too, so it does not import `journal.py` or th
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from typing import Any
@@ -21,7 +22,7 @@ from taskgraph.loops.outputs import run_twice
 from taskgraph.loops.outputs.logs import ChangeLogs
 from taskgraph.loops.outputs.places import JournalPlaces
 from taskgraph.loops.outputs.recorder import PAUSED, FileRecorder, is_child_of_rank
-from taskgraph.loops.outputs.records import START, is_within
+from taskgraph.loops.outputs.records import START, born_of, is_within
 from taskgraph.loops.outputs.scope import scope
 from taskgraph.loops.outputs.temporaries import Temporaries
 from taskgraph.loops.outputs.written_files import WrittenFiles
@@ -76,14 +77,15 @@ class ProgramStart:
             self.recorder.follow_children()
             places, settings = self.places, self.recorder.settings
             expected = Outlook.MAY_RESUME if places.directory.exists() else Outlook.STARTS
-            if not places.has_journals and places.is_writable and not is_worker():
+            journals = places.journals_at_start()
+            if not journals and places.is_writable and not is_worker():
                 expected = max(expected, outlook(os.environ, is_child=is_child))
             if expected is Outlook.STARTS:
                 self.recorder.record_start(None)
                 return
             places.begin_start()
-            settings.born_ns = places.oldest_birth()
-            if places.is_writable and not is_worker() and (expected is Outlook.RESUMES or places.is_relaunch()):
+            settings.born_ns = min(map(born_of, journals), default=time.time_ns())  # of any job that it may resume
+            if places.is_writable and not is_worker() and (expected is Outlook.RESUMES or places.is_relaunch(journals)):
                 self.begin_relaunch()
             self.recorder.record_start(places.start)
 

@@ -9,11 +9,13 @@ import sys
 from functools import partial
 
 from taskgraph.config import Config
+from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.protocol.attempts import are_of_one_run
-from taskgraph.core.protocol.checkpoints import inputs_of, template_of
+from taskgraph.core.protocol.checkpoints import Manifest, inputs_of, template_of
 from taskgraph.core.stored.comparison import other_inputs
-from taskgraph.core.stored.finished_run import FinishedRun
+from taskgraph.core.stored.finished_run import FinishedRun, Origin
 from taskgraph.core.system.file_use import FILE_USE
+from taskgraph.core.system.host_answers import once_on_host
 from taskgraph.core.system.invocation import inherited_environment
 from taskgraph.core.system.mpi import open_communicator
 from taskgraph.core.system.supervised import SupervisedAttempt
@@ -32,7 +34,16 @@ def finished_run(config: Config) -> FinishedRun | None:
     CheckpointError
         The store cannot be read.
     """
-    run = FinishedRun.find(config) if config.resume == "idempotent" else None
+    if config.resume != "idempotent" or config.checkpoint is None:
+        return None
+
+    def find() -> tuple[Manifest, Origin | None] | None:
+        run = FinishedRun.find(config)
+        return None if run is None else (run.manifest, run.of_command)
+
+    store = CheckpointStore(config.checkpoint, config.name, trusting=False, patience_s=config.checkpoint_timeout_s)
+    found = once_on_host(("finished run", store.url, store.path), find)
+    run = None if found is None else FinishedRun(store, *found)
     attempt = SupervisedAttempt.of(config.supervised)
     if run is not None and attempt is not None and are_of_one_run(run.manifest.name.run, attempt.attempt_id):
         return None  # a rank was killed after the end of the job, and the relaunch completes the program
