@@ -93,9 +93,7 @@ def allow_fresh_start(
             "start from scratch with resume='never', which abandons the old state"
         )
     if config.resume == "require" and is_first:
-        raise UsageError(
-            f"resume='require', but {store.url} has no complete checkpoint of an unfinished job {config.name!r}"
-        )
+        raise UsageError(f"resume='require', but {store.url} has no complete checkpoint of job {config.name!r}")
 
 
 def candidates(

@@ -43,6 +43,12 @@ _MISSING = "missing"
 """The name of the note with `JobNote.missing`."""
 
 
+def _without_never(ending: Ending, boundary: Epoch) -> Ending:
+    """Correct the advice of a stop for a job with ``resume="never"``, whose unchanged command would start over."""
+    advice = "run the same command"
+    return replace(ending, message=ending.message.replace(advice, f"{advice} without resume='never'"))
+
+
 class StoredRun:
     """One run of a job with checkpoints, on one rank. Each kind of program uses `number` in `JobDefinition.agree`.
 
@@ -145,6 +151,8 @@ class StoredRun:
             checkpoints.before_each(self._note.renew)
         if self._why_stalled:
             checkpoints.amend_stops(self._as_failure)
+        if self.number.config.resume == "never":
+            checkpoints.amend_stops(_without_never)
 
     def end(self, status: int | None) -> None:
         """Record how the job has ended. `status` is None if it has raised an exception."""

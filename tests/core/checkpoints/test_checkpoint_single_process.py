@@ -220,7 +220,7 @@ def test_a_job_that_is_to_end_before_the_checkpoint_is_refused(tmp_path):
 
 
 def test_require_fails_without_a_checkpoint(tmp_path):
-    with pytest.raises(tg.UsageError, match="has no complete checkpoint of an unfinished job"):
+    with pytest.raises(tg.UsageError, match="has no complete checkpoint of job 'alone'"):
         job(tmp_path, resume="require").start()
 
 

@@ -190,3 +190,13 @@ def test_after_the_last_job_a_warning_lets_the_program_finish_and_sigterm_ends_i
     study.write(end=SIGNAL.format(name))
     (tmp_path / "limit").touch()
     assert (study(), study.status) == (COMPUTED, status)
+
+
+# ---- advice ----
+
+
+def test_a_stopped_job_that_never_resumes_does_not_recommend_its_own_command(study):
+    study.write()
+    assert study.stopped(1, TASKGRAPH_RESUME="never") == 75
+    assert "run the same command without resume='never' to resume" in study.said
+    assert (study(), study.status) == (([2], [4, 8]), 0)
