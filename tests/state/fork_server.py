@@ -72,6 +72,8 @@ class ForkServer:
         """
         environ = {f"TASKGRAPH_{name.upper()}": str(value) for name, value in options.items()}
         order = [str(script), str(folder), environ, stop_after, as_rank, with_steps, repeats]
+        for name in ("stdout", "stderr"):  # as a shell would do: in the fork, this would count as the script's doing
+            (folder / name).write_bytes(b"")
         print(json.dumps(order), file=self._process.stdin, flush=True)
         status = int(self._process.stdout.readline())  # an alarm ends the script after LIMIT_S
         found = json.loads((folder / "found").read_text()) if status == 0 else [None, None]
@@ -187,7 +189,7 @@ def run_script(
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     globals()["__name__"] = "fork_server"  # so that the functions of this file are no part of the program
     for number, name in enumerate(["stdout", "stderr"], 1):
-        os.dup2(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_TRUNC), number)
+        os.dup2(os.open(name, os.O_WRONLY | os.O_APPEND), number)
     os.environ.update(environ)
     if stop_after is not None:
         signal_after(stop_after)
