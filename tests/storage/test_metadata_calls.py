@@ -50,6 +50,7 @@ def rescued(mount, mpirun, hosts):
     job.finish(LIMIT_S, settle_s=LIMIT_S)
     calls = stand_in.take_calls()
 
+    assert not list(place.glob("*/rescue.*"))
     checkpoint = tg.load_checkpoint(place)
     assert checkpoint.epoch >= 9 + hosts
     assert [task["count"][0] for task in checkpoint.values()] == [checkpoint.epoch * task for task in range(hosts)]
@@ -64,7 +65,7 @@ def test_a_rescue_renames_no_file_twice_and_only_its_planner_lists_the_notes(mou
     assert list(renames.values()) == [1] * 4
     assert sum(call.kind == "rename" for call in calls) <= 6 * 4
     listers = {call.process for call in calls if call.kind == "list" and re.search(r"/rescue\.\w+$", call.path)}
-    assert len(listers) < 4  # the last host lists them too, to remove them
+    assert len(listers) <= 2  # the last host lists them too, to remove them
 
 
 @pytest.mark.soak

@@ -7,7 +7,9 @@ import errno
 import os
 import re
 import secrets
+import shutil
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -29,6 +31,7 @@ class RunFiles:
     def __init__(self, files: StoreFiles) -> None:
         self._files, self._path = files, files.path
         self._has_written = False
+        self._own_notes: defaultdict[str, set[str]] = defaultdict(set)
 
     def write_heartbeat(self, heartbeat: Heartbeat) -> None:
         """Write or renew the heartbeat of a run: the file that shows that it is alive.
@@ -88,13 +91,29 @@ class RunFiles:
             return self._files.has(f"live.{run}")
 
     def remove_heartbeat(self, run: str) -> None:
-        """Remove the heartbeat of a run, and then the notes of its rescue."""
+        """Remove the heartbeat of a run, and then the notes of its rescue.
+
+        Each host of a rescue calls this when it sees that the heartbeat is gone, since it may have added a note after
+        the others were removed. In a directory, only the caller that removes the heartbeat lists the notes of all.
+        The others remove their own, and whoever comes last removes the directory.
+        """
+        notes, is_first = f"{self._path}/rescue.{run}", False
         with self._files.converted_errors(f"remove live.{run}"), contextlib.suppress(FileNotFoundError):
             self._files.fs.rm_file(f"{self._path}/live.{run}")
+            is_first = True
         self._files.discard(f"{self._path}/ending.{run}")
-        with contextlib.suppress(Exception):  # there are none, or a host that is still adding one removes them all
-            if self._files.is_local or self.rescue_notes(run):
-                self._files.remove_directory(f"{self._path}/rescue.{run}")
+        own = self._own_notes.pop(run, ())
+        with contextlib.suppress(Exception):  # there are none, or another host is still adding one
+            if not self._files.is_local:
+                if self.rescue_notes(run):
+                    self._files.remove_directory(notes)
+            elif is_first:
+                shutil.rmtree(notes, ignore_errors=True)
+            else:
+                for note in sorted(own, reverse=True):  # a proposal comes before its directory
+                    with contextlib.suppress(OSError):
+                        (os.rmdir if os.path.isdir(note) else os.unlink)(note)
+                os.rmdir(notes)
 
     def announce_end(self, run: str) -> None:
         """Tell the hosts of a run that Slurm is ending its batch job. The note goes with the heartbeat."""
@@ -160,6 +179,7 @@ class RunFiles:
                 self._files.put_if_absent(path, content)
                 return
             (draft := Path(f"{path}.{secrets.token_hex(4)}.part")).mkdir(0o700)
+            self._own_notes[run] |= {str(draft), f"{draft}/{_PROPOSAL}", f"{path}/{_PROPOSAL}"}
             (draft / _PROPOSAL).write_bytes(content)
             try:
                 draft.rename(path)
@@ -177,4 +197,5 @@ class RunFiles:
                     os.mkdir(directory, 0o700)
             else:
                 self._files.make(directory)
-            yield f"{directory}/{note}"
+            self._own_notes[run].add(path := f"{directory}/{note}")
+            yield path

@@ -172,3 +172,21 @@ def test_a_new_root_shows_that_the_run_has_begun_and_waits_for_no_store():
         time.sleep(0.01)
     heartbeat.close()
     assert store.shown[0].has_begun
+
+
+def test_a_host_that_is_late_for_the_end_of_a_rescue_removes_only_its_own_notes(tmp_path):
+    first, late, later = (CheckpointStore(str(tmp_path), "alone").runs for _ in range(3))
+    first.write_heartbeat(heartbeat := first_heartbeat("0123456789abcdef", alone=True))
+    run = heartbeat.run
+    late.put_rescue_note(run, "report-early", b"snapshots")
+    first.remove_heartbeat(run)
+    assert not list(tmp_path.glob("alone/*"))
+
+    late.show_rescue(run)
+    late.propose(run, "plan", b"wins")
+    later.propose(run, "plan", b"loses")
+    later.put_rescue_note(run, "report-later", b"snapshots")
+    late.remove_heartbeat(run)
+    assert first.rescue_notes(run) == ["report-later"]
+    later.remove_heartbeat(run)
+    assert not list(tmp_path.glob("alone/*"))
