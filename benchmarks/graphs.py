@@ -6,7 +6,7 @@ Keys choose the rows that begin so. Each row alternates three times between mpi4
 time is the mean over all steps but the first quarter, so that it includes the snapshots; the ratio is the median of
 the three. The rows whose work is sleep run in a second launch, over TCP on the loopback, as between hosts.
 
-The manual has the medians of nine runs for the rows of `epoch`, and of three for the others. Where the time goes:
+Where the time goes:
 
 - Small messages: the Python calls that compose and run each processor, and the commit. With a lookahead, one commit
   covers many epochs, and snapshots are less frequent.
