@@ -269,6 +269,8 @@ def _flags(directory: Path, address: str) -> list[str]:
         *("--max-txn-ops", "10000", "--max-request-bytes", str(10 << 20)),
         # Most revisions are statuses of hosts. Ten times as many would fill most of etcd's 2 GiB at 16,000 ranks.
         *("--auto-compaction-mode", "revision", "--auto-compaction-retention", "10000"),
+        # Compaction leaves the raft log, in memory and in files. A raft snapshot releases it, by default far too late.
+        *("--snapshot-count", "1000", "--max-wals", "1"),
         *_quota(),
     ]
 

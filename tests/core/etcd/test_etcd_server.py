@@ -10,6 +10,7 @@ import socket
 import stat
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
@@ -17,6 +18,7 @@ from pathlib import Path
 import pytest
 
 from taskgraph.core.etcd import server as etcd_server
+from taskgraph.core.etcd.channel import EtcdChannel
 from taskgraph.core.etcd.client import EtcdCoordinator
 from taskgraph.core.etcd.server import EtcdServer
 from taskgraph.errors import CoordinatorError, UsageError
@@ -245,3 +247,16 @@ def test_what_is_written_down_is_enough_to_rebuild_it(server: EtcdServer):
 
 def vars_of(server: EtcdServer) -> dict[str, object]:
     return {name: getattr(server, name) for name in server.__slots__}
+
+
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize("size", [10, 100_000], ids=["in memory", "in files"])
+def test_the_raft_log_is_released(server, size):
+    """A raft snapshot releases the log. etcd looks for files to remove every 30 s."""
+    member, deadline = Path(server.directory, "data/member"), time.monotonic() + 30 + LIMIT_S
+    with closing(EtcdChannel(server.access())) as channel:
+        for _ in range(2100):
+            channel.call("KV.Put", channel.rpc.PutRequest(key=b"/taskgraph/status", value=bytes(size)))
+    while not any(member.glob("snap/*.snap")) or len(list(member.glob("wal/*.wal"))) > 2:
+        assert time.monotonic() < deadline
+        time.sleep(0.1)
