@@ -147,3 +147,10 @@ def test_a_mistake_is_named_and_nothing_is_printed_for_kubectl(words, said):
     done = invoke(*words.split())
     assert (done.exit_code, done.stdout) == (2, "")
     assert said in done.stderr
+
+
+@pytest.mark.parametrize(("words", "is_ignored"), [([], False), (["--memory", "8Gi"], True)])
+def test_an_eviction_counts_as_a_crash_if_the_pod_may_have_exhausted_its_node(words, is_ignored):
+    rules = manifest(*words, "fit.py")["Job"]["spec"]["podFailurePolicy"]["rules"]
+    assert any(rule["action"] == "Ignore" and "onPodConditions" in rule for rule in rules) == is_ignored
+    assert any(rule["action"] == "Ignore" and 75 in rule["onExitCodes"]["values"] for rule in rules)

@@ -121,7 +121,10 @@ def _job(work: Workload) -> Object:
     def on_status(action: str, *values: int) -> Object:
         return {"action": action, "onExitCodes": {"containerName": _CONTAINER, "operator": "In", "values": [*values]}}
 
-    disrupted = {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]}
+    rules = [on_status("FailJob", FAILED), on_status("Ignore", REPLACE, _TERMINATED)]
+    # A pod without a limit that exhausts its node's memory is evicted with this condition too, again and again.
+    if work.memory:
+        rules.append({"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]})
     return _given(
         suspend=True if work.queue else None,  # until Kueue admits it
         completionMode="Indexed",
@@ -130,9 +133,7 @@ def _job(work: Workload) -> Object:
         backoffLimitPerIndex=_CRASHES,
         maxFailedIndexes=0,
         podReplacementPolicy="Failed",
-        podFailurePolicy={
-            "rules": [on_status("FailJob", FAILED), on_status("Ignore", REPLACE, _TERMINATED), disrupted]
-        },
+        podFailurePolicy={"rules": rules},
         successPolicy={"rules": [{"succeededIndexes": "0"}]},  # a pod that is missing at the end is not waited for
         template={"metadata": {"labels": _labels(work)}, "spec": _pod(work)},
     )
