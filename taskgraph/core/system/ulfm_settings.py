@@ -10,6 +10,8 @@ paths, and `taskgraph._native.transport.mpih` off the others:
 - Lists of fragments or requests that run empty. Those for a dead rank never come back, and sends to the living would
   wait for them on ``send_pending``:
   https://github.com/open-mpi/ompi/blob/v5.0.10/ompi/mca/pml/ob1/pml_ob1_sendreq.h#L505
+
+ULFM's own broadcast of failures is off by default, and has to stay off: two deaths at once can crash it.
 """
 
 from __future__ import annotations
@@ -25,6 +27,8 @@ from taskgraph import thresholds
 from taskgraph.core.system.mpi_settings import MCA, described, effective, selects
 
 _FLAGS, _FRAGMENTS = "btl_tcp_flags", "btl_sm_free_list_max"
+_BROADCAST = "mpi_ft_propagator_with_rbcast"
+_FALSE = ("", "0", "f", "false", "n", "no", "disabled")
 _WITHOUT_PUT = "send,inplace,need-ack,need-csum,hetero-rdma"  # the other flags are Open MPI's default
 _PUT_AND_GET = 0x2 | 0x4
 _UNLIMITED = "-1"
@@ -41,6 +45,8 @@ def corrections(settings: Mapping[str, str]) -> dict[str, str]:
     found = {_FLAGS: _WITHOUT_PUT} if _allows_rdma(settings.get(MCA + _FLAGS, "put")) else {}
     if 0 < _number(settings.get(MCA + _FRAGMENTS, "")) < thresholds.FRAGMENTS:
         found[_FRAGMENTS] = DEFAULTS[_FRAGMENTS]
+    if settings.get(MCA + _BROADCAST, "").lower() not in _FALSE:
+        found[_BROADCAST] = "false"
     limits = "btl_tcp_free_list_max", "pml_ob1_free_list_max"
     return found | {name: _UNLIMITED for name in limits if _number(settings.get(MCA + name, "")) > 0}
 
@@ -64,7 +70,7 @@ def warning(environ: Mapping[str, str], *, has_several_machines: bool, shares_ma
     components = settings.get(f"{MCA}btl", "")
     has_sm = shares_machines and any(selects(components, name) for name in _names_of_sm(components))
     has_tcp = selects(components, "tcp") and (has_several_machines or not has_sm)
-    in_use = ("pml", *(["btl_sm"] if has_sm else []), *(["btl_tcp"] if has_tcp else []))
+    in_use = ("pml", "mpi", *(["btl_sm"] if has_sm else []), *(["btl_tcp"] if has_tcp else []))
     needed = {name: value for name, value in corrections(settings).items() if name.startswith(in_use)}
     if not needed:
         return None

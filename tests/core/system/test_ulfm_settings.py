@@ -44,6 +44,15 @@ def test_low_limits_of_a_site_are_raised_and_its_other_settings_stay(site, tmp_p
     assert warning(environ, has_several_machines=True, shares_machines=True) is None
 
 
+@pytest.mark.parametrize(("value", "is_on"), [("true", True), ("1", True), ("False", False), ("0", False)])
+def test_the_broadcast_of_failures_is_turned_off_or_else_warned_of(site, tmp_path, value, is_on):
+    (tmp_path / "openmpi-mca-params.conf").write_text(f"mpi_ft_propagator_with_rbcast = {value}")
+    text = warning(site, has_several_machines=False, shares_machines=True)
+    assert ("--mca mpi_ft_propagator_with_rbcast false" in (text or "")) == is_on
+    make_safe(site)
+    assert site.get("OMPI_MCA_mpi_ft_propagator_with_rbcast") == ("false" if is_on else None)
+
+
 def test_a_setting_that_the_site_enforces_is_named_with_its_file(site, tmp_path):
     (file := tmp_path / "openmpi-mca-params-override.conf").write_text("btl_tcp_flags = send,put")
     make_safe(site)
