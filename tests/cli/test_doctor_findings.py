@@ -1,4 +1,4 @@
-"""What the doctor says of ``ucx_recovery``, and that it tries it on this machine's UCX."""
+"""What the doctor says of the MPI and of ``ucx_recovery``, and that it tries that on this machine's UCX."""
 
 import json
 import os
@@ -51,6 +51,15 @@ def test_one_objection_is_enough_and_is_a_warning_if_the_option_is_set(changes, 
     assert unset.summary.startswith("not recommended") and objection in unset.summary and not unset.problems
     (problem,) = finding(replace(GOOD, is_set=True, **changes), locked_bytes).problems
     assert objection in problem.what and "TASKGRAPH_UCX_RECOVERY=0" in problem.remedy
+
+
+@pytest.mark.parametrize(
+    ("mpi", "hangs"),
+    [("5.0.3rc1", True), ("5.0.10", True), ("5.0.11", False), ("4.1.6", False), ("6.0.0", False)],
+)
+def test_an_open_mpi_whose_shared_memory_can_hang_gets_a_warning(mpi, hangs):
+    said = judge(Facts(mpi=f"Open MPI {mpi}", killed=IN_PLACE))[0]
+    assert [(one.level, "5.0.11" in one.remedy) for one in said.problems] == [("warning", True)] * hangs
 
 
 @needs_own_network

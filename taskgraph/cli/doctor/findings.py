@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -80,6 +81,10 @@ def _mpi(facts: Facts) -> Said:
         if facts.killed is not None and not facts.without_ulfm:
             remedy = "start your jobs with 'taskgraph run', which relaunches them"
             yield Problem("warning", f"it should have recovered in place: {facts.killed.relaunch}", remedy)
+    # https://github.com/open-mpi/ompi/issues/12979
+    if (version := re.match(r"Open MPI 5\.0\.(\d+)", facts.mpi)) and int(version[1]) < 11:
+        what = "this version can hang when many ranks of a host send to one of them"
+        yield Problem("warning", what, "use Open MPI 5.0.11 or later")
 
 
 def _in_place(killed: KilledJob, facts: Facts) -> str:
