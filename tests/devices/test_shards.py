@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -48,6 +49,16 @@ SHARDS = """
     say(json.dumps([whole, optimizer.state[model[0].weight]["exp_avg"].full_tensor().tolist()]))
     dist.destroy_process_group()
 """
+
+
+@pytest.mark.parametrize(
+    ("gradient", "reduces", "is_hidden"), [(None, True, False), (1.0, True, True), (None, False, True)]
+)
+def test_an_fsdp_with_other_private_names_is_not_saved_while_it_may_accumulate(gradient, reduces, is_hidden):
+    from taskgraph.adapters.libraries.torch.distributed import _has_hidden_gradients
+
+    parameter = SimpleNamespace(_unsharded_param=SimpleNamespace(grad=gradient))
+    assert _has_hidden_gradients(SimpleNamespace(fsdp_params=[parameter], reduce_grads=reduces)) == is_hidden
 
 
 @pytest.mark.soak

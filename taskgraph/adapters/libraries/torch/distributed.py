@@ -102,8 +102,12 @@ def _groups_of(module: Any) -> list[Any]:
 
 def _has_hidden_gradients(group: Any) -> bool:
     whole = [getattr(one, "_unsharded_param", None) for one in group.fsdp_params]
-    sums = [one.unsharded_accumulated_grad for one in group.fsdp_params] + [group._partial_reduce_output]
-    return any(one is not None for one in (*sums, *(getattr(one, "grad", None) for one in whole)))
+    places = [(one, "unsharded_accumulated_grad") for one in group.fsdp_params] + [(group, "_partial_reduce_output")]
+    if any(getattr(one, name, None) is not None for one, name in (*places, *((one, "grad") for one in whole))):
+        return True
+    # A version without these private names may keep the sums anywhere, as long as it is told not to reduce them.
+    reduces = getattr(group, "reduce_grads", True) and getattr(group, "all_reduce_grads", True)
+    return not reduces and not all(hasattr(one, name) for one, name in places)
 
 
 class DistributedTensor(TensorKind):
