@@ -96,7 +96,7 @@ def claim_package(main: object, config: Config) -> None:
     package = package_of(main)
     if package and not is_of_program(package) and config.checkpoint is not None and config.resume != "never":
         with suppress(TaskgraphError):  # the start of the job says what is wrong with the store
-            store = CheckpointStore(config.checkpoint, numbered(config).name, patience_s=0)
+            store = CheckpointStore(config.checkpoint, numbered(config).name, patience_s=config.checkpoint_timeout_s)
             found = ask(store, store.survey)
             for facts in (one.facts for one in in_order(found.complete, found.finished)[:1]):
                 if facts is None or not facts.directory or package in facts.libraries:

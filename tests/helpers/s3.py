@@ -18,9 +18,18 @@ class Request(NamedTuple):
     bucket: str
     key: str
     query: dict[str, list[str]]
+    is_conditional: bool
 
 
-_STATUS = {"SlowDown": "503 Slow Down", "AccessDenied": "403 Forbidden"}
+LOST_ANSWER = "InternalError"
+"""With this error, the request takes effect all the same."""
+_STATUS = {
+    "SlowDown": "503 Slow Down",
+    "AccessDenied": "403 Forbidden",
+    "ConditionalRequestConflict": "409 Conflict",
+    "NotImplemented": "501 Not Implemented",
+    LOST_ANSWER: "500 Internal Server Error",
+}
 
 
 class LoopbackS3:
@@ -51,10 +60,13 @@ class LoopbackS3:
 
     def _answer(self, environ, start_response):
         bucket, _, key = environ["PATH_INFO"].lstrip("/").partition("/")
-        request = Request(environ["REQUEST_METHOD"], bucket, key, parse_qs(environ["QUERY_STRING"], True))
+        query = parse_qs(environ["QUERY_STRING"], True)
+        request = Request(environ["REQUEST_METHOD"], bucket, key, query, "HTTP_IF_NONE_MATCH" in environ)
         self.seen.append(request)
         time.sleep(self.latency_s)
         if error := self.refuses(request):
+            if error == LOST_ANSWER:
+                list(self._moto(environ, lambda *_: None))
             start_response(_STATUS[error], [("Content-Type", "application/xml")])
             return [f"<Error><Code>{error}</Code><Message>{error}</Message></Error>".encode()]
         return self._moto(environ, start_response)

@@ -14,6 +14,7 @@ from typing import Any
 
 from taskgraph.errors import CheckpointError, UsageError
 
+OBJECT_STORES = frozenset({"s3", "s3a", "gs", "gcs", "az", "abfs", "abfss", "adl", "oss", "oci", "r2"})
 _SCHEME = r"[A-Za-z][A-Za-z0-9+._-]*"
 _LOCAL = re.compile(r"(?:file|local):(?://)?(?!:)")
 _URL = re.compile(rf"(?:{_SCHEME}::)*{_SCHEME}://")
@@ -149,8 +150,10 @@ def _is_protocol(word: str) -> bool:
 def _of_fsspec(url: str) -> tuple[Any, str]:
     from fsspec.core import url_to_fs  # the import takes 0.1 s, and jobs without checkpoints do not need it
 
+    # A listing that another thread has just cached may lack a new file. Other filesystems may reject this option.
+    options = {"use_listings_cache": False} if url.partition("://")[0] in OBJECT_STORES else {}
     try:
-        fs, path = url_to_fs(url)
+        fs, path = url_to_fs(url, **options)
     except Exception as error:
         raise CheckpointError(f"fsspec cannot use the URL checkpoint={without_login(url)!r}: {error}") from error
     return fs, str(path)

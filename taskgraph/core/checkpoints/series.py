@@ -16,35 +16,39 @@ Sweepers use this module too, so it does not import NumPy.
 from __future__ import annotations
 
 import os
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import NamedTuple
 
 from taskgraph.core.checkpoints.place import locate
+from taskgraph.core.checkpoints.store_errors import converted_errors
 from taskgraph.core.system import slurm
+from taskgraph.errors import TaskgraphError
 
 
 class StoreMark(NamedTuple):
-    """One such file. If the store fails, it reads as empty, and a finished job is computed again."""
+    """One such file. `read` and `write` raise `CheckpointError` if the store fails."""
 
     url: str
     name: str
 
     def read(self) -> str:
         """Return its text, which is empty if there is no such file."""
-        with suppress(Exception):  # each filesystem has errors of its own
-            place = locate(self.url, os.environ)
-            place.fs.invalidate_cache(place.path)
-            if place.is_local:  # NFS then forgets what it knew of the directory
-                os.close(os.open(place.path, os.O_RDONLY | os.O_DIRECTORY))
-            if place.fs.isfile(path := f"{place.path}/{self.name}"):
-                return str(place.fs.cat_file(path).decode())
+        place = locate(self.url, os.environ)
+        with converted_errors(place.shown, f"read {self.name}"), suppress(FileNotFoundError, NotADirectoryError):
+            place.fs.invalidate_cache()
+            with suppress(PermissionError) if place.is_local else nullcontext():  # the file is another user's
+                if place.is_local:  # NFS then forgets what it knew of the directory
+                    os.close(os.open(place.path, os.O_RDONLY | os.O_DIRECTORY))
+                if place.fs.info(path := f"{place.path}/{self.name}")["type"] == "file":
+                    return str(place.fs.cat_file(path).decode(errors="replace"))
         return ""
 
     def write(self, text: str) -> None:
         """Replace its text."""
-        self.remove()  # in a shared directory, it might be another user's link
-        with suppress(Exception):
-            place = locate(self.url, os.environ)
+        place = locate(self.url, os.environ)
+        if place.is_local:  # in a shared directory, it might be another user's link
+            self.remove()
+        with converted_errors(place.shown, f"write {self.name}"):
             with place.fs.open(f"{place.path}/{self.name}", "xb" if place.is_local else "wb") as file:
                 file.write(text.encode())
 
@@ -62,15 +66,18 @@ def series_mark(url: str, command: str) -> StoreMark:
 
 def note_requeue(url: str, why: str) -> None:
     """Leave the reason for a requeue to the next run of this batch job, whose output may replace that of this one."""
-    _requeue_mark(url).write(f"{slurm.restarts(os.environ) + 1} {why}")
+    with suppress(TaskgraphError):  # it only explains the restart
+        _requeue_mark(url).write(f"{slurm.restarts(os.environ) + 1} {why}")
 
 
 def why_requeued(url: str) -> str:
-    """Return why taskgraph has brought about this run of the batch job. Empty: it has not."""
+    """Return why taskgraph has brought about this run of the batch job. Empty: it has not, or that is unknown."""
     if not slurm.in_batch_job(os.environ) or not (restarts := slurm.restarts(os.environ)):
         return ""
-    restart, _, why = _requeue_mark(url).read().partition(" ")
-    return why if restart == str(restarts) else ""
+    with suppress(TaskgraphError):
+        restart, _, why = _requeue_mark(url).read().partition(" ")
+        return why if restart == str(restarts) else ""
+    return ""
 
 
 def series_repeats_mark(url: str, series: str) -> StoreMark:

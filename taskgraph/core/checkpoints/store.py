@@ -35,7 +35,8 @@ from taskgraph.config import JOB_NAME
 from taskgraph.core.checkpoints.blocks import BLOCK, BlockIndex, Memory
 from taskgraph.core.checkpoints.file import Head, Reader, own_bytes, write
 from taskgraph.core.checkpoints.place import locate
-from taskgraph.core.checkpoints.store_files import MOST_BYTES, StoreFiles, store_error
+from taskgraph.core.checkpoints.store_errors import converted_errors
+from taskgraph.core.checkpoints.store_files import MOST_BYTES, StoreFiles
 from taskgraph.core.checkpoints.store_records import JobRecords
 from taskgraph.core.checkpoints.store_runs import RunFiles
 from taskgraph.core.protocol.checkpoints import Manifest, Name, Survey, few
@@ -55,6 +56,8 @@ _DIGESTS = "digests-"
 _CALLED = "called-"
 _CALLED_MARK = re.compile(rb"called(?: (\d+) (\d+))?\n")
 _TASK = re.compile(r"(?:task|changes)-(0|[1-9][0-9]{0,9})")
+_PEER_AHEAD, _BASE_AHEAD = 4 << 20, 8 << 20
+"""How far a remote file is read ahead at most if only some of its blocks are needed, in bytes."""
 
 
 class CheckpointStore:
@@ -186,12 +189,12 @@ class CheckpointStore:
             self.files.refresh(str(name))
             for task in awaited:
                 try:
-                    found[task] = int(self.files.fs.size(self._file(name, f"{kinds[0]}{task}")))
+                    found[task] = self.files.size(self._file(name, f"{kinds[0]}{task}"))
                 except FileNotFoundError:
                     if not has_base:
                         break
                     kinds.reverse()  # most files of a checkpoint are of one kind
-                    found[task] = int(self.files.fs.size(self._file(name, f"{kinds[0]}{task}")))
+                    found[task] = self.files.size(self._file(name, f"{kinds[0]}{task}"))
                 if not self.files.is_local:  # a request for a list tells of a thousand files
                     return self.sizes(name)
         return found
@@ -212,16 +215,18 @@ class CheckpointStore:
         return self._open_task(manifest, task)
 
     @contextlib.contextmanager
-    def _open_task(self, manifest: Manifest, task: TaskId) -> Iterator[Reader]:
+    def _open_task(self, manifest: Manifest, task: TaskId, ahead: int | None = None) -> Iterator[Reader]:
         name = manifest.name
         with self.files.converted_errors(f"read task {task} of {name}"):
-            with self._open_either(manifest, task) as stream, contextlib.ExitStack() as peers:
+            with self._open_either(manifest, task, ahead) as stream, contextlib.ExitStack() as peers:
 
                 @cache
                 def peer(other: TaskId) -> Reader:
                     if other >= manifest.num_tasks:
                         raise CheckpointDamaged(f"it depends on task {other}, which does not exist")
-                    return peers.enter_context(self._open_task(manifest, other))
+                    # What is read beyond the head and beyond the shared blocks is wasted.
+                    needed = BLOCK * sum(share.blocks for share in head.shares if share.task == other)
+                    return peers.enter_context(self._open_task(manifest, other, min(needed // 8, _PEER_AHEAD)))
 
                 try:
                     reader = Reader(stream, manifest.sizes[task])
@@ -236,18 +241,19 @@ class CheckpointStore:
                     elif manifest.base is None or head.base != str(manifest.base):
                         raise CheckpointDamaged(f"it builds on checkpoint {head.base}, unlike its manifest")
                     else:
-                        with self._open_task(self._manifest_of_base(manifest.base), task) as reader.base:
+                        base = self._manifest_of_base(manifest.base)
+                        with self._open_task(base, task, ahead or _BASE_AHEAD) as reader.base:
                             yield reader
                 except CheckpointDamaged as error:
                     raise CheckpointDamaged(f"the file of task {task} is damaged: {error}") from error
 
-    def _open_either(self, manifest: Manifest, task: TaskId) -> Any:
+    def _open_either(self, manifest: Manifest, task: TaskId, ahead: int | None) -> Any:
         directory = self._directory(manifest.name)
         if manifest.base is not None:
             with contextlib.suppress(FileNotFoundError):
-                return self.files.open(f"{directory}/{_CHANGES}{task}")
+                return self.files.open(f"{directory}/{_CHANGES}{task}", ahead)
         try:
-            return self.files.open(f"{directory}/{_WHOLE}{task}")
+            return self.files.open(f"{directory}/{_WHOLE}{task}", ahead)
         except FileNotFoundError as error:
             raise CheckpointDamaged(f"the file of task {task} is missing") from error
 
@@ -433,11 +439,7 @@ def jobs_at(url: str) -> list[str]:
     place, entries = locate(url, os.environ), set[str]()
     place.fs.invalidate_cache()
     for path in (place.path or "/", *filter(None, [place.former])):
-        try:
+        with converted_errors(place.shown, "list"), contextlib.suppress(FileNotFoundError):
             entries.update(PurePosixPath(str(entry)).name for entry in place.fs.ls(path, detail=False))
-        except FileNotFoundError:
-            continue
-        except Exception as error:
-            raise store_error(place.shown, "list", error) from error
     stores = [CheckpointStore(url, job) for job in sorted(entries) if JOB_NAME.fullmatch(job)]
     return [store.job for store in stores if store.names() or store.runs.heartbeats()]

@@ -2,6 +2,8 @@
 
 A file gets its name only when it is complete: it is renamed, or the store shows an object only after its upload. This
 module does not know what the files mean; `taskgraph.core.checkpoints.store` lists them.
+
+A file counts as missing only if the store has just said so: never after an error, and never by a cached listing.
 """
 
 from __future__ import annotations
@@ -15,20 +17,16 @@ import secrets
 import shutil
 import stat
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import PurePosixPath
 from typing import Any, TypeVar
 
 from taskgraph.config import JOB_NAME
-from taskgraph.core.checkpoints.place import locate
+from taskgraph.core.checkpoints.place import OBJECT_STORES, locate
+from taskgraph.core.checkpoints.store_errors import converted_errors, is_lasting, lacks_conditions
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.system.write_behind import WriteBehind
-from taskgraph.errors import (
-    CheckpointDamaged,
-    CheckpointError,
-    CheckpointUnavailable,
-    TaskgraphError,
-)
+from taskgraph.errors import CheckpointDamaged, CheckpointError, CheckpointUnavailable
 
 log = shared_logger(__name__)
 
@@ -37,11 +35,7 @@ T = TypeVar("T")
 MOST_BYTES = 256 << 20
 """How much is read at most of a file that is read whole, such as a manifest."""
 _READS = 5
-_OBJECT_STORES = frozenset({"s3", "s3a", "gs", "gcs", "az", "abfs", "abfss", "adl", "oss", "oci", "r2"})
 _PATTERN = re.compile(r"[*?\[]")
-_LASTING = (PermissionError, NotADirectoryError, IsADirectoryError, FileExistsError, FileNotFoundError, RecursionError)
-_LASTING_NUMBERS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.ENAMETOOLONG, errno.ELOOP})
-"""Errors that do not pass unless a person does something."""
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.1, 5.0
 
 
@@ -71,7 +65,7 @@ class StoreFiles:
         self.path = f"{self.parent}/{job}"
         self.former = None if place.former is None else f"{place.former}/{job}"
         protocols = {self.fs.protocol} if isinstance(self.fs.protocol, str) else set(self.fs.protocol)
-        self.has_objects = bool(protocols & _OBJECT_STORES)
+        self.has_objects = bool(protocols & OBJECT_STORES)
         self.is_local = "file" in protocols
 
     def patiently(self, access: Callable[[], T]) -> T:
@@ -98,26 +92,28 @@ class StoreFiles:
                 time.sleep(min(pause_s, self._patience_s - waited_s))
                 pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
 
-    @contextlib.contextmanager
-    def converted_errors(self, doing: str) -> Iterator[None]:
+    def converted_errors(self, doing: str) -> contextlib.AbstractContextManager[None]:
         """Convert any exception of a filesystem to a CheckpointError that names the store and the operation."""
-        try:
-            yield
-        except TaskgraphError:
-            raise
-        except Exception as error:
-            raise store_error(self.url, doing, error) from error
+        return converted_errors(self.url, doing)
+
+    def _uncached(self) -> Any:
+        """Return the filesystem without any listings. Some keep that of a parent if only a path is invalidated."""
+        self.fs.invalidate_cache()
+        return self.fs
 
     def read(self, path: str, most: int, *, checks_owner: bool = False) -> bytes:
         """Return the content of a small file, from one request. A file of s3fs refuses to read what was replaced."""
         if not self.is_local:
-            return bytes(self.fs.cat_file(path))[:most]
+            return bytes(self._uncached().cat_file(path))[:most]
         with (self.open if checks_owner else self._open_file)(path) as stream:
             return bytes(stream.read(most))
 
-    def open(self, path: str) -> Any:
-        """Open a file for reading. Raises CheckpointDamaged if it belongs to a user who is not trusted."""
-        stream = self._open_file(path)
+    def open(self, path: str, ahead: int | None = None) -> Any:
+        """Open a file for reading. Raises CheckpointDamaged if it belongs to a user who is not trusted.
+
+        A remote file reads `ahead` bytes more than it is asked for. s3fs's default is 50 MiB.
+        """
+        stream = self._open_file(path) if self.is_local else self._uncached().open(path, "rb", block_size=ahead)
         if self.is_local and not self._trusting:
             user = os.fstat(stream.fileno()).st_uid
             if user != self.owner:
@@ -128,10 +124,7 @@ class StoreFiles:
         return stream
 
     def _open_file(self, path: str) -> Any:
-        """Open a file for reading. A pipe that another user has put there does not count, and nobody waits for it."""
-        if not self.is_local:
-            self.fs.invalidate_cache(path)  # an earlier listing may lack the file, or describe another version
-            return self.fs.open(path, "rb")
+        """Open a local file. A pipe that another user has put there does not count, and nobody waits for it."""
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         if not stat.S_ISREG(os.fstat(descriptor).st_mode):
             os.close(descriptor)
@@ -143,15 +136,22 @@ class StoreFiles:
         """Forget which files of a subdirectory were missing. NFS does when that is opened: see nfs(5)."""
         if self.is_local:
             os.close(os.open(f"{self.path}/{name}", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
-        else:
-            self.fs.invalidate_cache(f"{self.path}/{name}")
 
     def has(self, name: str) -> bool:
         """Return whether the job's directory has a file, without listing it."""
-        if self.is_local:
-            return os.path.exists(f"{self.path}/{name}") or _appears(f"{self.path}/{name}")
-        self.fs.invalidate_cache()
-        return bool(self.fs.isfile(f"{self.path}/{name}"))
+        path = f"{self.path}/{name}"
+        return (_exists(path) or _appears(path)) if self.is_local else self._has_remote(path)
+
+    def _has_remote(self, path: str) -> bool:
+        try:
+            self._uncached().info(path)
+        except FileNotFoundError:
+            return False
+        return True
+
+    def size(self, path: str) -> int:
+        """Return the size of a file in bytes."""
+        return int(self._uncached().size(path))
 
     def names(self, directory: str) -> list[str]:
         """Return the names in a directory. Unlike `entries`, this asks a metadata server about none of them."""
@@ -165,9 +165,8 @@ class StoreFiles:
         """Return what the filesystem says about each entry of a directory. A missing directory has none."""
         if self.is_local:
             return _local_entries(directory)
-        self.fs.invalidate_cache(directory)
         try:
-            entries = self.fs.ls(directory, detail=True)
+            entries = self._uncached().ls(directory, detail=True)
         except FileNotFoundError:
             return {}
         return {PurePosixPath(str(entry["name"])).name: entry for entry in entries}
@@ -262,19 +261,37 @@ class StoreFiles:
 
     def put_if_absent(self, path: str, content: bytes) -> None:
         """Write a small file to a remote store, unless it exists."""
-        if self.has_objects:
-            # s3fs before 2024.12 ignores the mode, but all versions pass the condition of S3 on.
-            condition = {"IfNoneMatch": "*"} if "s3" in self.fs.protocol else {"mode": "create"}
-            with contextlib.suppress(Exception):  # it exists, or the store or its library has no conditional writes
-                self.fs.pipe_file(path, content, **condition)
-        self.fs.invalidate_cache(path)
-        if not self.fs.exists(path):
+        if not (self.has_objects and self._put_conditionally(path, content)) and not self._has_remote(path):
             self.put_bytes(path, content)
+
+    def _put_conditionally(self, path: str, content: bytes, tries: int = _READS) -> bool:
+        """Make sure that an object exists, without replacing it. Return False if the store cannot do that."""
+        # s3fs before 2024.12 ignores the mode, but all versions pass the condition of S3 on.
+        condition = {"IfNoneMatch": "*"} if "s3" in self.fs.protocol else {"mode": "create"}
+        try:
+            self.fs.pipe_file(path, content, **condition)
+        except Exception as error:
+            if lacks_conditions(error):
+                return False
+            if isinstance(error, FileExistsError) or self._has_remote(path):
+                return True
+            if tries == 1 or is_lasting(error):
+                raise
+            time.sleep(_FIRST_PAUSE_S)  # S3 answers 409 while another write of the object is under way
+            return self._put_conditionally(path, content, tries - 1)
+        return True
 
     def _rename(self, draft: str, path: str) -> None:
         if self.is_local:
             os.replace(draft, path)
-        else:
+            return
+        # The old file is removed only if the filesystem refuses to replace it, since a failure in between loses both.
+        try:
+            self.fs.mv(draft, path)
+        except Exception:
+            if not self._has_remote(path):
+                raise
+        if self._has_remote(draft):
             with contextlib.suppress(FileNotFoundError):
                 self.fs.rm_file(path)
             self.fs.mv(draft, path)
@@ -305,21 +322,13 @@ class StoreFiles:
         if first is not None:
             with contextlib.suppress(FileNotFoundError):
                 self.fs.rm_file(f"{directory}/{first}")
-        self.fs.invalidate_cache(directory)
         if not _PATTERN.search(directory):
-            self.fs.rm(directory, recursive=True)
+            self._uncached().rm(directory, recursive=True)
             return
         for file in self.entries(directory):  # `rm` would take the name for a pattern, which other jobs may match
             self.fs.rm_file(f"{directory}/{file}")
         if not self.has_objects:
             self.fs.rmdir(directory)
-
-
-def store_error(url: str, doing: str, error: Exception) -> CheckpointError:
-    """Return our error for that of a filesystem: `CheckpointUnavailable` if it may pass."""
-    lasts = isinstance(error, _LASTING) or (isinstance(error, OSError) and error.errno in _LASTING_NUMBERS)
-    kind = CheckpointError if lasts else CheckpointUnavailable
-    return kind(f"{url}: cannot {doing}: {type(error).__name__}: {error}")
 
 
 def _local_names(directory: str) -> list[str]:
@@ -360,7 +369,15 @@ def _appears(path: str) -> bool:
     if parent != path and (os.path.isdir(parent) or _appears(parent)):
         with contextlib.suppress(OSError):  # we may be allowed to enter it, but not to read it
             os.close(os.open(parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
-    return os.path.exists(path)
+    return _exists(path)
+
+
+def _exists(path: str) -> bool:
+    try:
+        os.stat(path)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True
 
 
 def _remove_local(path: str, first: str | None) -> None:

@@ -13,6 +13,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from taskgraph.core.checkpoints.store_errors import lacks_bucket
 from taskgraph.core.checkpoints.store_files import MOST_BYTES, StoreFiles
 from taskgraph.core.protocol.single_run import Heartbeat
 from taskgraph.errors import (
@@ -54,8 +55,8 @@ class RunFiles:
             self._files.make(self._path)
         try:
             self._files.overwrite(path, content)
-        except FileNotFoundError as error:
-            if self._files.has_objects and is_first:
+        except Exception as error:
+            if self._files.has_objects and is_first and lacks_bucket(error):
                 raise UsageError(
                     f"checkpoint={self._files.url!r} names the bucket {self._path.partition('/')[0]!r}, which does "
                     "not exist: correct the name, or create the bucket"
@@ -129,10 +130,10 @@ class RunFiles:
 
     # ---- the rescue ----
 
-    def show_rescue(self, run: str) -> None:
-        """Change the pulse of a rescue. All hosts write the same file, so that a watcher reads only one."""
+    def show_rescue(self, run: str, pulse: bytes, *, is_first: bool = False) -> None:
+        """Change the pulse of a rescue, which always has the same length. Many hosts may write the first at once."""
         with self._writing_note(run, _PULSE) as path:
-            self._files.overwrite(path, secrets.token_hex(8).encode())
+            (self._files.put_if_absent if is_first and self._files.has_objects else self._files.overwrite)(path, pulse)
 
     def rescue_pulse(self, run: str) -> bytes:
         """Return a value that changes as long as a rescue goes on; empty if none has begun, or it has ended."""

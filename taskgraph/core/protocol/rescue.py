@@ -62,6 +62,27 @@ class RescuePlan:
         return [(f"{level}-{own}", f"{level}-{other}") for level, own, other in pairs if other << level < len(hosts)]
 
 
+class PulseWatch:
+    """Decides whether a host renews the pulse of a rescue. It looks at the pulse once for each beat.
+
+    Google Cloud Storage allows one write per second to an object. So the host that has written the pulse goes on
+    writing it, and the others only watch. If it stops, one of them takes over.
+    """
+
+    def __init__(self, host: bytes) -> None:
+        self._host, self._pulse, self._unchanged = host, b"", 0
+
+    def is_own(self, pulse: bytes) -> bool:
+        """Return whether this host has written a pulse."""
+        return pulse.startswith(self._host)
+
+    def vacancy(self, pulse: bytes) -> str | None:
+        """Note the pulse of another host. If that has stopped, return a name under which all hosts apply to go on."""
+        self._pulse, self._unchanged = pulse, self._unchanged + 1 if pulse == self._pulse else 0
+        # One look may fall between two beats. The name changes, in case the successor dies before its first beat.
+        return f"{pulse[-8:].hex()}-{self._unchanged}" if self._unchanged >= 2 else None
+
+
 def plan_rescue(
     held: Mapping[Host, InheritedSnapshots], num_tasks: int, lookahead: int, *, saves_end: bool = False
 ) -> RescuePlan | None:

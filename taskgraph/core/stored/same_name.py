@@ -426,7 +426,7 @@ class JobNumber:
 
         known = self._jobs.beginnings if task == 0 else {}
         if (number, manifest.name) not in known and task < manifest.num_tasks:
-            with suppress(TaskgraphError):
+            with self._reading():
                 store = self._store(number)
                 known[number, manifest.name] = ask(store, partial(read, store))
         return known.get((number, manifest.name), {})

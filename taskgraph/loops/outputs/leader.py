@@ -12,12 +12,14 @@ import json
 import shutil
 from collections.abc import Collection, Iterable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.stored.same_name import numbered
-from taskgraph.errors import CheckpointError
+from taskgraph.errors import CheckpointDamaged, CheckpointTooNew
 from taskgraph.loops.outputs import claims, reasons
 from taskgraph.loops.outputs.journal import FileJournal
 from taskgraph.loops.outputs.recorder import FileRecorder
@@ -67,12 +69,13 @@ class JournalLeader:
         """Return whether this run is a rewind: it resumes from `segment` although a later checkpoint exists."""
         if self._config.checkpoint is None:
             return False
-        store = CheckpointStore(self._config.checkpoint, numbered(self._config).name, patience_s=0)
-        for name in store.names():
-            with suppress(CheckpointError):
+        config = numbered(self._config)
+        store = CheckpointStore(self._config.checkpoint, config.name, patience_s=config.checkpoint_timeout_s)
+        for name in ask(store, store.names):
+            with suppress(CheckpointDamaged, CheckpointTooNew):
                 # The state at the end of a loop is saved at up to three consecutive boundaries, so a checkpoint within
                 # two boundaries of `segment` does not count as later.
-                manifest = store.manifest(name) if name.boundary > segment + 2 else None
+                manifest = ask(store, partial(store.manifest, name)) if name.boundary > segment + 2 else None
                 if manifest is not None and manifest.written * 1e9 > stamp:
                     return True
         return False

@@ -182,7 +182,7 @@ def test_a_host_that_is_late_for_the_end_of_a_rescue_removes_only_its_own_notes(
     first.remove_heartbeat(run)
     assert not list(tmp_path.glob("alone/*"))
 
-    late.show_rescue(run)
+    late.show_rescue(run, b"pulse")
     late.propose(run, "plan", b"wins")
     later.propose(run, "plan", b"loses")
     later.put_rescue_note(run, "report-later", b"snapshots")

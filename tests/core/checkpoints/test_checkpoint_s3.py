@@ -12,10 +12,12 @@ import s3fs
 from test_checkpoint_single_process import RESULTS, complete, fail_in, job
 
 from taskgraph.core.checkpoints.heartbeat import first_heartbeat
+from taskgraph.core.checkpoints.series import StoreMark
+from taskgraph.core.checkpoints.sharing import TaskFile, write_tasks
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.checkpoints.store_files import StoreFiles
 from taskgraph.errors import CheckpointUnavailable, UsageError
-from tests.helpers.checkpointed import NAME, RUN, head_of, make, parts_of
+from tests.helpers.checkpointed import NAME, RUN, head_of, make, manifest_of, parts_of
 from tests.helpers.s3 import LoopbackS3
 
 STATES = [{"w": np.arange(3.0)}] * 2
@@ -29,7 +31,7 @@ def server():
         for name, value in server.environ.items():
             patch.setenv(name, value)
         patch.setattr(s3fs.S3FileSystem, "retries", 1)
-        s3fs.S3FileSystem().mkdir("bucket")
+        s3fs.S3FileSystem().makedirs("bucket", exist_ok=True)  # moto keeps it for the life of the process
         yield server
     s3fs.S3FileSystem.clear_instance_cache()
     server.close()
@@ -102,6 +104,69 @@ def test_the_first_of_two_writers_wins_though_s3fs_does_not_know_the_mode_create
     for content in (b"first", b"second"):
         files.put_if_absent(f"{files.path}/note", content)
     assert files.fs.cat_file(f"{files.path}/note") == b"first"
+
+
+@pytest.mark.parametrize(
+    ("errors", "conditions"),
+    [(["ConditionalRequestConflict", "SlowDown"], [True] * 3), (["NotImplemented"], [True, False])],
+    ids=["a race", "no conditions"],
+)
+def test_a_write_drops_its_condition_only_if_the_store_has_none(s3, url, errors, conditions):
+    files, left = StoreFiles(url, "job", trusting=False, patience_s=0), iter(errors)
+    s3.refuses = lambda request: next(left, None) if request.method == "PUT" else None
+    files.put_if_absent(f"{files.path}/note", b"first")
+    assert [request.is_conditional for request in s3.seen if request.method == "PUT"] == conditions
+    assert files.read(f"{files.path}/note", 100) == b"first"
+
+
+def test_a_conditional_write_that_keeps_failing_is_an_error(s3, url):
+    runs = CheckpointStore(url, "job").runs
+    s3.refuses = lambda request: "ConditionalRequestConflict" if request.is_conditional else None
+    with pytest.raises(CheckpointUnavailable, match="cannot write plan"):
+        runs.propose(RUN, "plan", b"first")
+    assert not objects(url)
+
+
+def test_an_earlier_listing_does_not_hide_a_manifest(s3, url, monkeypatch):
+    store = CheckpointStore(url, "job")
+    manifest = make(store, STATES)
+    other_machine, path = s3fs.S3FileSystem(skip_instance_cache=True), f"{store.path}/{NAME}/manifest"
+    other_machine.rm_file(path)
+    monkeypatch.setattr(store.files.fs, "invalidate_cache", lambda *_: None)  # another thread lists right afterwards
+    assert len(store.sizes(NAME)) == 2
+    other_machine.pipe_file(path, manifest.encode())
+    assert store.manifest(NAME) == manifest
+
+
+def test_a_mark_that_cannot_be_read_is_not_missing(s3, url):
+    mark = StoreMark(url, ".unfinished.command")
+    assert mark.read() == ""
+    mark.write("series")
+    s3.refuses = lambda request: "SlowDown"
+    with pytest.raises(CheckpointUnavailable, match="cannot read .unfinished.command"):
+        mark.read()
+
+
+@pytest.mark.slow
+def test_a_task_downloads_little_more_than_its_state_from_the_tasks_that_it_shares_with(s3, url, monkeypatch):
+    store, rng, tasks = CheckpointStore(url, "job"), np.random.default_rng(0), 4
+    model, fetched = rng.random(1 << 20), []
+    states = [{"model": model, "own": rng.random(1 << 19)} for _ in range(tasks)]
+    heads = [head_of(state, tasks=tasks, task=task) for task, state in enumerate(states)]
+    files = [TaskFile(head, parts_of(state), lambda: True) for head, state in zip(heads, states, strict=True)]
+    assert write_tasks(store, NAME, files, None)
+    manifest = manifest_of(sizes=[store.sizes(NAME)[task] for task in range(tasks)])
+
+    def counted(file, start, end, fetch=s3fs.S3File._fetch_range):
+        fetched.append(len(data := fetch(file, start, end)))
+        return data
+
+    monkeypatch.setattr(s3fs.S3File, "_fetch_range", counted)
+    targets = [bytearray(length) for length in heads[0].lengths]
+    with store.open_task(manifest, 0) as reader:
+        reader.fill(targets)
+    assert targets == [part.tobytes() for part in states[0].values()]
+    assert 1 <= sum(fetched) / sum(heads[0].lengths) <= 1.3
 
 
 def test_a_misspelt_bucket_is_refused_and_not_created(s3):

@@ -24,6 +24,7 @@ import hashlib
 import json
 import logging
 import math
+import secrets
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -39,7 +40,7 @@ from taskgraph.core.protocol.attempts import are_of_one_run
 from taskgraph.core.protocol.checkpoints import Manifest, Name, in_order, number_of
 from taskgraph.core.protocol.inventory import HostInventory
 from taskgraph.core.protocol.on_disk import recorded_status
-from taskgraph.core.protocol.rescue import RescuePlan, plan_rescue
+from taskgraph.core.protocol.rescue import PulseWatch, RescuePlan, plan_rescue
 from taskgraph.core.protocol.resume_after_relaunch import InheritedSnapshots
 from taskgraph.core.protocol.single_run import BEAT_S, LEAVE_S, SILENT_S, Heartbeat, ProcessSigns, silence_limit_s
 from taskgraph.core.snapshots.slots import SlotDir
@@ -56,7 +57,7 @@ _LATE_S = 0.7
 """How long a plan waits for further reports if it can do without them, in seconds. A lost host never sends one."""
 _MISSING_S = 10.0
 """How long it waits if it cannot, in seconds."""
-_PLAN, _PLANNER, _REPORT, _DONE = "plan", "planner-", "report-", "done-"
+_PLAN, _PLANNER, _REPORT, _DONE, _BEATER = "plan", "planner-", "report-", "done-", "beater-"
 
 
 class _Revoked(Exception):
@@ -292,17 +293,18 @@ class Rescue:
     @contextmanager
     def _beating(self) -> Iterator[None]:
         """Show that the rescue is under way, and watch its permit. The writer must not wait for these requests."""
-        over = threading.Event()
+        over, watch = threading.Event(), PulseWatch(self._id.encode())
 
         def beat() -> None:
-            while not (self._is_revoked or over.wait(BEAT_S)):
+            while not self._is_revoked:
                 with suppress(CheckpointError):  # another host may just have finished, and removed the notes
-                    self._store.runs.show_rescue(self._run)
+                    self._renew_pulse(watch)
+                if over.wait(BEAT_S):
+                    return
                 with suppress(CheckpointError):
                     self._is_revoked = not self._store.runs.sees_heartbeat(self._run)
 
         self._is_revoked = False
-        self._store.runs.show_rescue(self._run)
         thread = threading.Thread(target=beat, name="taskgraph-rescue-beat", daemon=True)
         thread.start()
         try:
@@ -310,6 +312,11 @@ class Rescue:
         finally:
             over.set()
             thread.join(SILENT_S)
+
+    def _renew_pulse(self, watch: PulseWatch) -> None:
+        pulse = self._store.runs.rescue_pulse(self._run)
+        if not pulse or watch.is_own(pulse) or ((role := watch.vacancy(pulse)) and self._is_chosen(_BEATER + role)):
+            self._store.runs.show_rescue(self._run, (self._id + secrets.token_hex(8)).encode(), is_first=not pulse)
 
     def _heartbeat(self) -> Heartbeat | None:
         """Return the heartbeat of the run. A later attempt of a supervisor may have written it."""

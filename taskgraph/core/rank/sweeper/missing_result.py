@@ -112,7 +112,10 @@ class MissingResult:
         """Return whether the launch was cut short before its program ended, even if no job was running at the time."""
         if not (self.is_leader and self._is_batch_job and self._spec.launchers):
             return False
-        return bool(self._lost_daemon() if self._spec.series is None else self._spec.series.read())
+        if self._spec.series is not None:
+            with suppress(TaskgraphError):  # a store that fails does not show that the program has ended
+                return bool(self._spec.series.read())
+        return bool(self._lost_daemon())
 
     def is_responsible(self) -> bool:
         """Return whether this is the sweeper that must stay until the batch job ends, and report the outcome."""
