@@ -68,7 +68,8 @@ class LoopbackS3:
             if error == LOST_ANSWER:
                 list(self._moto(environ, lambda *_: None))
             start_response(_STATUS[error], [("Content-Type", "application/xml")])
-            return [f"<Error><Code>{error}</Code><Message>{error}</Message></Error>".encode()]
+            body = f"<Error><Code>{error}</Code><Message>{error}</Message></Error>"
+            return [b"" if request.method == "HEAD" else body.encode()]
         return self._moto(environ, start_response)
 
     def close(self) -> None:

@@ -43,7 +43,7 @@ from taskgraph.core.stored.stored_job import Distinction, StoredJob
 from taskgraph.core.system import invocation
 from taskgraph.core.system.file_use import FILE_USE
 from taskgraph.core.system.supervised import SupervisedAttempt
-from taskgraph.errors import CheckpointUnavailable, TaskgraphError, UsageError
+from taskgraph.errors import CheckpointDamaged, CheckpointTooNew, CheckpointUnavailable, TaskgraphError, UsageError
 from taskgraph.ids import TaskId
 
 _LONGEST = 50
@@ -385,11 +385,18 @@ class JobNumber:
 
     @contextmanager
     def _reading(self) -> Iterator[None]:
-        """Ignore store errors, which the job reports later. Raise an outage, since it could make the number wrong."""
+        """Ignore the errors that the job will meet again and report. Any other could make it start afresh.
+
+        An object store may refuse a single request, for example while its credentials are renewed.
+        """
         try:
             yield
+        except (CheckpointDamaged, CheckpointTooNew):
+            pass
         except TaskgraphError as error:
-            if isinstance(error, CheckpointUnavailable) and self._given.resume != "never":
+            if self._given.resume != "never" and (
+                isinstance(error, CheckpointUnavailable) or self._store(1).files.has_objects
+            ):
                 raise
 
     def _numbers(self) -> list[int]:

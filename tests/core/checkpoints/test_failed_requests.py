@@ -133,6 +133,18 @@ def test_a_job_that_writes_and_resumes(s3, url, right, caplog, capfd, monkeypatc
     sweep(s3, url, sample, trial, check)
 
 
+@pytest.mark.parametrize("file", ["/.unfinished.", "/manifest"])
+def test_one_refusal_does_not_make_a_killed_program_repeat_its_finished_job(s3, url, monkeypatch, file):
+    monkeypatch.setattr(Node, "committed", lambda self, epoch: None)
+    assert job(url).start() == 0
+    forget_program()
+    errors = ["AccessDenied"]
+    s3.refuses = lambda request: errors.pop() if errors and file in request.key else None
+    with pytest.raises(CheckpointError, match="PermissionError"):
+        job(url).start()
+    assert intact(url, "alone")[-1] == EPOCHS
+
+
 class Snapshots:
     """Stands for the shared memory of a host, from which it writes the files of tasks."""
 
