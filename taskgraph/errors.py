@@ -30,10 +30,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from taskgraph.ids import ChannelId, CollectiveId, Epoch, TaskId
+from taskgraph.texts import without_login
 
 
 class TaskgraphError(Exception):
-    """Base class of all errors that taskgraph raises."""
+    """Base class of all errors that taskgraph raises. The URLs in its message have no logins."""
+
+    def __init__(self, *args: object) -> None:
+        super().__init__(*(without_login(one) if isinstance(one, str) else one for one in args))
 
 
 class UsageError(TaskgraphError, ValueError):

@@ -35,6 +35,7 @@ LAYERS = (
         "core",
         "core.program_needs",
         "spelling",
+        "texts",
         "thresholds",
         "trace",
     ),

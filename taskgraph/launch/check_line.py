@@ -7,13 +7,14 @@ import shlex
 import sys
 
 from taskgraph.config import Config, array_task, variable_of
-from taskgraph.core.checkpoints.place import without_login
+from taskgraph.core.system.driver_source import shown_command
 from taskgraph.core.system.invocation import inherited_environment
+from taskgraph.texts import without_login
 
 
 def check_line(config: Config) -> str:
     """Return the command that checks this program, and stores the result where its next resume looks for it."""
-    environ, words = inherited_environment(), sys.orig_argv[1:]
+    environ, words = inherited_environment(), shown_command(sys.orig_argv)[1:]
     name = [f"{variable_of('name')}={config.name}"] if variable_of("name") in environ or array_task(environ) else []
     options = ["-n", str(config.num_tasks)]
     if "TORCHELASTIC_RUN_ID" in environ:

@@ -23,6 +23,7 @@ from taskgraph.testing.leftovers import MARKER, SHARED, processes
 from taskgraph.testing.outputs import Outputs, content_of
 from taskgraph.testing.proofs import Comparison, Proof, in_states, judge_end, read
 from taskgraph.testing.spmd import LeftBehind, RunningJob
+from taskgraph.texts import shown_words
 
 _OWN_FILES = re.compile(r"taskgraph-|ompi\.|openmpi-|prte|pmix|mpich")
 """Matches the names of temporary files of taskgraph and MPI. All other temporary files belong to libraries."""
@@ -178,8 +179,8 @@ class Driver:
         run = self._run(Path(home.name), "")
         if run.proof is None and run.verdict is not Comparison.HUNG and not _names_launcher(self.command):
             raise UsageError(
-                f"{shlex.join(self.command)!r} starts no MPI ranks: put a launcher before "
-                f"it, as in mpirun -n 4 {shlex.join(self.command)}"
+                f"{self._shown_command()!r} starts no MPI ranks: put a launcher before "
+                f"it, as in mpirun -n 4 {self._shown_command()}"
             )
         messages = [message for _, message in run.proof.ends.values() if message] if run.proof else []
         if run.proof is None or run.verdict is not Comparison.RIGHT or messages or not run.proof.ends:
@@ -296,11 +297,16 @@ class Driver:
         except LeftBehind as error:
             return Comparison.DIRTY, "; ".join(error.left), 0
 
+    def _shown_command(self) -> str:
+        """Return the command without the texts among the arguments of its script."""
+        script = next((at for at, word in enumerate(self.command) if word.endswith(".py")), 0)
+        return shlex.join([*self.command[: script + 1], *shown_words(self.command[script + 1 :])])
+
     def _keep(self, home: Path, name: str, faults: str, why: str, run: Run) -> None:
         if self.keep is None:
             return
         self.keep.mkdir(parents=True, exist_ok=True)
-        lines = [f"TASKGRAPH_FAULTS={shlex.quote(faults)} {shlex.join(self.command)}", why]
+        lines = [f"TASKGRAPH_FAULTS={shlex.quote(faults)} {self._shown_command()}", why]
         lines += ["--- stdout", run.printed, "--- stderr", run.errors, run.keepers]
         for path in sorted((home / "proofs").glob("*.jsonl")):
             lines += [f"--- {path.name}", path.read_text(encoding="utf-8")]

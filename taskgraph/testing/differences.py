@@ -16,6 +16,7 @@ from taskgraph.core.tasks.objects import Incomparable, leaves_of
 from taskgraph.loops.resume.divergence import rounding_error
 from taskgraph.state.excerpts import excerpts_of
 from taskgraph.testing.printed import of_program
+from taskgraph.texts import shown
 
 _SHOWN = 3
 """How many lines of a difference are shown."""
@@ -88,7 +89,7 @@ def _form(array: NDArray[np.generic]) -> str:
 def _shown(leaf: Leaf) -> str:
     if isinstance(leaf, np.ndarray):
         return _form(leaf)
-    text = str(leaf) if isinstance(leaf, ValueKind) else repr(leaf)
+    text = str(leaf) if isinstance(leaf, ValueKind) else shown(repr(leaf))
     return text if len(text) <= 100 else f"{text[:100]}..."
 
 

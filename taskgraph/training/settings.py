@@ -24,6 +24,7 @@ from taskgraph.core.protocol.paths import listed
 from taskgraph.errors import UsageError
 from taskgraph.state.digest import checksum
 from taskgraph.state.entries import Missing
+from taskgraph.texts import shown_change
 from taskgraph.training.buffers import digests_of
 from taskgraph.training.holders import PLAIN, UNSET, ArrayCopy, Elements, Holder, HookTable, StreamPosition
 from taskgraph.training.layout import ParameterLayout
@@ -260,7 +261,7 @@ def _described(edited: Mapping[str, _Setting], before: Mapping[str, str]) -> lis
     alike: dict[str, list[str]] = {}
     for path in [path for path in edited if not _DERIVED.search(path)] or edited:
         if path in before:
-            alike.setdefault(f"{before[path]} -> {edited[path].text}", []).append(path)
+            alike.setdefault(" -> ".join(shown_change(before[path], edited[path].text)), []).append(path)
         elif path.rpartition(".")[0] not in edited and not path.startswith("the type of "):
             alike.setdefault("new", []).append(path)
     notes = [f"{listed(paths)}: {change}" for change, paths in alike.items()]

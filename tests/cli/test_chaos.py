@@ -52,7 +52,7 @@ def reference(tmp_path):
     return proof(tmp_path / "reference", state(0, 0, "x"), state(1, 1, "y"), end(0), end(1), end(2))
 
 
-OTHER = "task 1: x is 'y' without failures, 'z' with them"
+OTHER = "task 1: x is <a text> without failures, <a text> with them"
 KILLED = (1, "fault", {"fault": "kill rank=1 epoch=3 phase=compute", "point": "compute.end", "epoch": 3})
 
 

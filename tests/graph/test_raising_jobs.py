@@ -25,9 +25,9 @@ def python(directory, *words, typed="", **env):
     )
 
 
-def replay(directory, output, *flags, typed=""):
-    """Run the command that a job has printed."""
-    (command,) = re.findall(r"to replay .*: taskgraph replay (.*)", output)
+def replay(directory, output, *flags, typed="", text=""):
+    """Run the command that a job has printed, with the `text` that it does not show."""
+    (command,) = re.findall(r"to replay .*: taskgraph replay (.*)", output.replace("<a text>", text))
     return python(directory, "-m", "taskgraph", "replay", *flags, *shlex.split(command), typed=typed)
 
 
@@ -82,7 +82,7 @@ def test_one_of_the_tasks_that_fail_leaves_a_replay_with_its_error(mpirun, tmp_p
     failed = run(mpirun, tmp_path, f"--epochs 18 {arguments}", checkpoint="saved", **options)
     assert failed.status == 1 and failed.stderr.count("Traceback") == 1, failed
     assert failed.stderr.count("taskgraph: retry") == options.get("retries", 0)
-    replayed = replay(tmp_path, failed.stderr).stdout
+    replayed = replay(tmp_path, failed.stderr, text=arguments.split()[-1]).stdout
     assert "raised the same error" in replayed and "difference" not in replayed
 
 
@@ -153,7 +153,7 @@ def test_a_death_and_a_stop_are_handled_while_a_retry_waits(tmp_path, every):
 @pytest.mark.soak
 def test_a_requested_replay_spans_a_lookahead_and_a_retry(mpirun, tmp_path):
     done = run(mpirun, tmp_path, "--epochs 18 --then pass", retries=1, lookahead=8, replay="3:12-22")
-    assert "66 values compared: the same bits" in replay(tmp_path, done.stderr).stdout
+    assert "66 values compared: the same bits" in replay(tmp_path, done.stderr, text="pass").stdout
     assert_as_undisturbed(tmp_path, done.stdout)
 
 

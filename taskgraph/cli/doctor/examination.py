@@ -16,7 +16,7 @@ from taskgraph.cli.doctor.facts import ChannelTimes, Facts, HostFacts, KilledJob
 from taskgraph.cli.doctor.probe import MARK
 from taskgraph.cli.doctor.ring import KILL_EPOCH
 from taskgraph.config import from_environment, variable_of
-from taskgraph.core.checkpoints.place import locate, without_login
+from taskgraph.core.checkpoints.place import locate
 from taskgraph.core.etcd.server import find_etcd
 from taskgraph.core.system.mpi_version import built_with
 from taskgraph.core.system.network import fast_devices
@@ -25,6 +25,7 @@ from taskgraph.core.system.user_directory import filesystem_of
 from taskgraph.errors import TaskgraphError
 from taskgraph.launch.hostfile import HostOptions
 from taskgraph.launch.supervisor.launch import Launch
+from taskgraph.texts import without_login
 
 RETRIES_S = 45.0
 """How long a graph goes on after the kill, on a network that retries, in seconds. With UCX's defaults a sender gives up

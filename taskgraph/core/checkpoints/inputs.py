@@ -15,8 +15,9 @@ from types import SimpleNamespace
 import numpy as np
 
 from taskgraph.config import Config, Inputs
-from taskgraph.core.system.invocation import temporary_directories, with_moves
+from taskgraph.core.system.invocation import recorded_arguments, temporary_directories
 from taskgraph.core.tasks.canonical import Parts, digest, entries, refuse
+from taskgraph.texts import recorded, shown_change
 
 _MOST = 1000
 """Most entries that are described one by one."""
@@ -62,13 +63,11 @@ def paths_in(inputs: object) -> list[str]:
 def command_line(config: Config) -> tuple[str, ...] | None:
     """Return the arguments of the program, or None if the job has inputs, which tell better what matters.
 
-    A loop always has inputs. The temporary directory of a batch job is replaced by the name of its variable, because
-    the next batch job has another one.
+    A loop always has inputs.
     """
     if config.inputs:
         return None
-    variables = {path: f"${name}" for name, path in temporary_directories(os.environ).items()}
-    return tuple(with_moves(word, variables) for word in sys.argv[1:])
+    return tuple(recorded_arguments(sys.argv[1:], temporary_directories(os.environ)))
 
 
 def is_only_longer(before: Sequence[str], now: Sequence[str], old_epochs: int, new_epochs: int) -> bool:
@@ -95,12 +94,15 @@ def differences(before: Inputs, now: Inputs) -> list[str]:
 
 
 def changed_entries(before: Inputs, now: Inputs) -> list[tuple[str, str, str]]:
-    """Return each path that differs, with both texts. If only one run was given ``inputs=``, count what both have."""
-    old, new = dict(before), dict(now)
+    """Return each path that differs, with both values for a message.
+
+    If only one run was given ``inputs=``, count what both have.
+    """
+    old, new = ({path: recorded(text) for path, text in inputs} for inputs in (before, now))
     if (ARGUMENTS in before) != (ARGUMENTS in now):
         old, new = ({path: one[path] for path in old.keys() & new.keys()} for one in (old, new))
     paths = [path for path in (*old, *(new.keys() - old.keys())) if old.get(path) != new.get(path)]
-    return [(path, old.get(path, "not given"), new.get(path, "not given")) for path in sorted(paths)]
+    return [(path, *shown_change(old.get(path, "not given"), new.get(path, "not given"))) for path in sorted(paths)]
 
 
 def _entries(value: object, path: str) -> Iterator[tuple[str, str]]:

@@ -17,7 +17,6 @@ from numpy.typing import NDArray
 from taskgraph.config import JOB_NAME, Config
 from taskgraph.core.checkpoints.file import LOOP, OBJECTS, WAITING, Part, memory_of
 from taskgraph.core.checkpoints.heartbeat import wait_for_rescue
-from taskgraph.core.checkpoints.place import without_login
 from taskgraph.core.checkpoints.reading import Values, read_summary
 from taskgraph.core.checkpoints.store import CheckpointStore, jobs_at
 from taskgraph.core.checkpoints.time_limits import ask
@@ -27,6 +26,7 @@ from taskgraph.core.system.host_answers import once_on_host
 from taskgraph.core.system.warning_handler import name_warnings
 from taskgraph.errors import CheckpointDamaged, CheckpointError, CheckpointTooNew, UsageError
 from taskgraph.ids import Epoch, TaskId
+from taskgraph.texts import without_login
 
 log = logging.getLogger(__name__)
 

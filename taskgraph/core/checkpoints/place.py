@@ -13,14 +13,14 @@ from dataclasses import dataclass
 from typing import Any
 
 from taskgraph.errors import CheckpointError, UsageError
+from taskgraph.texts import without_login
 
 OBJECT_STORES = frozenset({"s3", "s3a", "gs", "gcs", "az", "abfs", "abfss", "adl", "oss", "oci", "r2"})
 _SCHEME = r"[A-Za-z][A-Za-z0-9+._-]*"
 _LOCAL = re.compile(r"(?:file|local):(?://)?(?!:)")
 _URL = re.compile(rf"(?:{_SCHEME}::)*{_SCHEME}://")
 _ONE_SLASH = re.compile(rf"({_SCHEME}):/(?!/)")
-_LOGIN = re.compile(r"//[^/@]*@")
-_VARIABLE = re.compile(r"//[^/@]*@|\$(?:([A-Za-z_]\w*)|\{([A-Za-z_]\w*)\})")  # a password may contain a "$"
+_VARIABLE = re.compile(r"//[^/:]*:[^/]*@|\$(?:([A-Za-z_]\w*)|\{([A-Za-z_]\w*)\})")  # a password may contain a "$"
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +68,7 @@ def locate(text: str, environ: Mapping[str, str]) -> Place:
     expanded = text if mistake else _VARIABLE.sub(lambda found: _value(found, environ), text)
     fs, path = _directory(expanded)
     if mistake and not _is_directory(fs, path):
-        raise UsageError(f"checkpoint={without_login(text)!r} {mistake}")
+        raise UsageError(f"checkpoint={text!r} {mistake}")
     return Place(fs, path.rstrip("/"), without_login(expanded), _former(text, fs, path))
 
 
@@ -82,11 +82,6 @@ def anchored(text: str, directory: str) -> str:
     if _VARIABLE.search(directory):  # `locate` would expand it
         return text
     return os.path.join(directory, path)
-
-
-def without_login(text: str) -> str:
-    """Return a path or URL for a message: without the user and the password."""
-    return _LOGIN.sub("//", text) if _URL.match(text) else text
 
 
 def _value(found: re.Match[str], environ: Mapping[str, str]) -> str:
@@ -155,5 +150,5 @@ def _of_fsspec(url: str) -> tuple[Any, str]:
     try:
         fs, path = url_to_fs(url, **options)
     except Exception as error:
-        raise CheckpointError(f"fsspec cannot use the URL checkpoint={without_login(url)!r}: {error}") from error
+        raise CheckpointError(f"fsspec cannot use the URL checkpoint={url!r}: {error}") from None
     return fs, str(path)

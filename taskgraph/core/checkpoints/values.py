@@ -29,6 +29,7 @@ from typing import Any, TypeAlias
 import numpy as np
 
 from taskgraph.errors import CheckpointDamaged
+from taskgraph.texts import shown
 
 Node: TypeAlias = Any
 
@@ -140,9 +141,9 @@ def describe(node: Node) -> str:
         case "complex":
             return repr(complex(*node["complex"]))
         case "plain":
-            text = repr(node)
+            text = shown(repr(node))
         case form:
-            text = repr(node[form])
+            text = shown(repr(node[form]))
     return text if len(text) <= _LONG else f"{text[: _LONG - 3]}..."
 
 

@@ -43,6 +43,7 @@ from taskgraph.core.system.host_directory import HostDir
 from taskgraph.core.tasks.callbacks import CallbackProgress
 from taskgraph.errors import CheckpointError, CoordinatorError
 from taskgraph.ids import Epoch, Rank, TaskId
+from taskgraph.texts import without_login
 
 log = logging.getLogger(__name__)
 
@@ -256,7 +257,8 @@ class CheckpointThread:
                 return f"the last state was not saved: {failed.why}"
             # The other ranks have about as much to write as this one.
             if time.monotonic() > self._moved_at + END_S + 3 * self._writing_s:
-                return f"the last state was not saved: it was not written to {self._config.checkpoint} in time"
+                place = without_login(str(self._config.checkpoint))
+                return f"the last state was not saved: it was not written to {place} in time"
             time.sleep(POLL_S)
         return None
 

@@ -25,6 +25,7 @@ from taskgraph.core.system.supervised import SupervisedAttempt
 from taskgraph.core.system.survival import has_ulfm
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.ids import Host, Rank
+from taskgraph.texts import recorded, shown_change
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -259,7 +260,7 @@ def _options(config: Config) -> dict[str, str]:
     """Return every option and every entry of `inputs` as text. Secrets are replaced by their digests."""
     values = {field.name: repr(getattr(config, field.name)) for field in fields(config)}
     del values["inputs"], values["node"]
-    values |= dict(config.inputs)
+    values |= {path: recorded(text) for path, text in config.inputs}
     for option in _SECRET:
         values[option] = hashlib.sha256(values[option].encode()).hexdigest()[:8]
     return values
@@ -269,6 +270,8 @@ def _compare(root: dict[str, str], other: dict[str, str], rank: Rank) -> None:
     for option in {**root, **other}:
         mine, theirs = root.get(option, "nothing"), other.get(option, "nothing")
         if mine != theirs:
+            if option.startswith("inputs"):
+                mine, theirs = shown_change(mine, theirs)
             raise UsageError(
                 f"{option}={mine} on rank {ROOT}, but {option}={theirs} on rank {rank}: "
                 "run the same program with the same options on every rank"

@@ -42,6 +42,7 @@ from taskgraph.core.protocol.numerics import Numerics
 from taskgraph.core.protocol.paths import listed
 from taskgraph.errors import CheckpointTooNew
 from taskgraph.ids import Epoch, Generation, TaskId
+from taskgraph.texts import recorded
 
 _FORMAT = 3
 REVISION = 1
@@ -340,7 +341,7 @@ def rewound(chosen: Manifest, manifests: Iterable[Manifest]) -> Manifest:
 
 def inputs_of(config: Config) -> Inputs:
     """Return the settings that the results of a job depend on, as a manifest stores them."""
-    return (("seed", str(config.seed)), *config.inputs)
+    return (("seed", str(config.seed)), *((path, recorded(text)) for path, text in config.inputs))
 
 
 def base_for_next(newest: Manifest, known: Mapping[Name, Manifest], now: float) -> Name | None:

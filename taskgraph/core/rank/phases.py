@@ -40,6 +40,7 @@ from taskgraph.core.rank.threads.agreement import JobThreads
 from taskgraph.core.rank.warning_claims import WarningClaims
 from taskgraph.core.snapshots.slot_space import room_of_host
 from taskgraph.core.system import ucx, ulfm_settings
+from taskgraph.core.system.driver_source import shown_command
 from taskgraph.core.system.fingerprints import is_unchanged, list_changes
 from taskgraph.core.system.launcher import warn_of_lost_daemons, warn_of_mortality
 from taskgraph.core.system.mpi import may_use_uct, require_threads
@@ -74,13 +75,17 @@ class RankStart:
         site = self.site = meet(communicator, config, attempt, job)
         obstacle = waiter.agree(from_all(communicator, waiter.report()))
         if site.rank == ROOT:
-            warn_of_mortality(communicator.size, os.environ, sys.orig_argv, config.needs, obstacle)
+            warn_of_mortality(communicator.size, os.environ, shown_command(sys.orig_argv), config.needs, obstacle)
             # Programs that do not recover in place need no second warning: they have just been told to use `taskgraph
             # run`.
             if config.needs.recovers_in_place and not job:
                 has_option = not waiter.is_plain_launch()
                 warn_of_lost_daemons(
-                    communicator.size, site.machine_count, os.environ, sys.orig_argv, has_ft_option=has_option
+                    communicator.size,
+                    site.machine_count,
+                    os.environ,
+                    shown_command(sys.orig_argv),
+                    has_ft_option=has_option,
                 )
                 if obstacle is None:
                     _warn_of_settings(site, communicator.size)

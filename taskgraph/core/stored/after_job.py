@@ -15,7 +15,6 @@ from contextlib import suppress
 from functools import partial
 
 from taskgraph.config import Config
-from taskgraph.core.checkpoints.place import without_login
 from taskgraph.core.checkpoints.series import StoreMark, series_repeats_mark
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.checkpoints.time_limits import LIST_S, ask, within
@@ -28,6 +27,7 @@ from taskgraph.core.stored.program_trail import Visit, note_of_program
 from taskgraph.core.system.once import is_first_on_host
 from taskgraph.errors import TaskgraphError
 from taskgraph.notices import say
+from taskgraph.texts import without_login
 
 
 class ProgramEnd:

@@ -6,7 +6,6 @@ of the name. The files are compared only for the job that has been chosen.
 
 from __future__ import annotations
 
-import shlex
 import zlib
 from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import replace
@@ -21,6 +20,7 @@ from taskgraph.core.stored.differences import Certainty, JobDifference, JobPart,
 from taskgraph.core.stored.job_files import JobFiles, is_cleared, losses
 from taskgraph.core.stored.stored_job import StoredJob
 from taskgraph.core.system.invocation import with_scratch
+from taskgraph.texts import recorded, recorded_words, shown_change_of_words
 
 
 def compare_options(manifest: Manifest, config: Config, *, is_finished: bool) -> StoredJob:
@@ -61,11 +61,11 @@ def _misfits(manifest: Manifest, config: Config) -> Iterator[JobDifference]:
 
 def _other_arguments(manifest: Manifest, config: Config) -> list[JobDifference]:
     before, now = manifest.arguments, command_line(config)
-    if before is None or now is None or before == now:
+    if before is None or now is None or (before := tuple(recorded_words(before))) == now:
         return []
     if manifest.epochs and config.epochs and is_only_longer(before, now, manifest.epochs, config.epochs):
         return []
-    return [replaced(JobPart.ARGUMENTS, "the command line", repr(shlex.join(before)), repr(shlex.join(now)))]
+    return [replaced(JobPart.ARGUMENTS, "the command line", *shown_change_of_words(before, now))]
 
 
 def compare_facts(job: StoredJob, now: JobFacts, ignored: Container[str] = ()) -> StoredJob:
@@ -170,7 +170,7 @@ def _other_code(then: JobFacts, now: JobFacts, files: JobFiles) -> Iterator[JobD
 
 def parameters_of(num_tasks: int, inputs: Inputs, facts: JobFacts, began: Mapping[str, int]) -> dict[str, int]:
     """Return a checksum of each parameter of a job, given how its task 0 began. The store's history has these."""
-    texts = {"num_tasks": str(num_tasks), **dict(inputs)}
+    texts = {"num_tasks": str(num_tasks), **{path: recorded(text) for path, text in inputs}}
     if not declares_inputs(inputs):
         texts |= {f"value {name}": value.stable for name, value in facts.values.items() if value.is_parameter}
     checksums = {name: zlib.crc32(text.encode(errors="replace")) for name, text in texts.items()}

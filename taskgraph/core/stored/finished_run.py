@@ -29,11 +29,19 @@ from taskgraph.core.stored.differences import JobDifference, JobPart, Phrase, re
 from taskgraph.core.stored.job_files import JobFiles, changed_files
 from taskgraph.core.system.driver_source import arguments_of
 from taskgraph.core.system.fingerprints import is_unchanged
-from taskgraph.core.system.invocation import command_directory, moves_since, shown, temporary_directories, with_moves
+from taskgraph.core.system.invocation import (
+    command_directory,
+    moves_since,
+    recorded_arguments,
+    shown,
+    temporary_directories,
+    with_moves,
+)
 from taskgraph.core.system.origin import own_work
 from taskgraph.core.system.surroundings import environment_of
 from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
+from taskgraph.texts import shown_change_of_words
 
 Origin = Mapping[str, Any]
 
@@ -176,7 +184,7 @@ def describe_command(
     """
     launch = {
         "directory": command_directory(),
-        "arguments": arguments_of(program),
+        "arguments": recorded_arguments(arguments_of(program), temporary_directories(environ)),
         "environment": environment_of(source, salt, environ),
     }
     return {"launch": launch, "temporary": temporary_directories(environ)}
@@ -196,8 +204,9 @@ def _changes_of_command(
         launch = {"arguments": origin["command"][1:]}
     if "directory" in launch and with_moves(launch["directory"], moves) != command_directory():
         yield replaced(JobPart.COMMAND, "the working directory", launch["directory"], command_directory())
-    if [with_moves(word, moves) for word in launch["arguments"]] != arguments_of(program):
-        old, new = str(launch["arguments"]), str(arguments_of(program))
+    before = recorded_arguments(launch["arguments"], origin.get("temporary", {}))
+    if before != (arguments := recorded_arguments(arguments_of(program), temporary_directories(environ))):
+        old, new = shown_change_of_words(before, arguments)
         yield JobDifference(JobPart.COMMAND, "the command line arguments", Phrase.REPLACED_LIST, old=old, new=new)
     now = environment_of([with_moves(path, moves) for path, _ in origin["source"].values()], origin["run"], environ)
     then = launch.get("environment", now)

@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from taskgraph.config import Config
-from taskgraph.core.checkpoints.place import anchored, without_login
+from taskgraph.core.checkpoints.place import anchored
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.protocol.job_facts import JobLink, JobNote
 from taskgraph.core.protocol.paths import listed
@@ -24,6 +24,7 @@ from taskgraph.core.system.invocation import shown, without_scratch
 from taskgraph.core.system.libraries import imported_libraries
 from taskgraph.core.system.origin import source_files
 from taskgraph.notices import say
+from taskgraph.texts import without_login
 
 AFTER = "after"
 """The name of the note on what has followed a job."""

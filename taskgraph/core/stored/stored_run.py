@@ -10,7 +10,6 @@ from dataclasses import replace
 from functools import partial
 
 from taskgraph.core.checkpoints.catalog import ResumePoint
-from taskgraph.core.checkpoints.place import without_login
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.definition import Conclude, JobDefinition
@@ -36,6 +35,7 @@ from taskgraph.core.system.file_use import FILE_USE, Accesses, names_in
 from taskgraph.core.system.fingerprints import ABSENT, fingerprints_of, list_changes, stamp_of
 from taskgraph.errors import TaskgraphError
 from taskgraph.ids import Epoch
+from taskgraph.texts import without_login
 
 log = logging.getLogger(__name__)
 

@@ -10,6 +10,7 @@ from taskgraph.core.stored.differences import Differences, JobDifference, JobPar
 from taskgraph.core.stored.rules import GOING_ON, STALE, UP_TO_DATE, Reason, StartAction, StartVerdict
 from taskgraph.core.stored.stored_job import Distinction, StoredJob
 from taskgraph.core.stored.trials import SavedTrial
+from taskgraph.texts import without_login
 
 _AFRESH = "start from scratch with resume='never'"
 _OTHER_OPTIONS = (
@@ -172,7 +173,7 @@ def why_kept(job: StoredJob, name: str, differences: Differences, own_place: str
 def why_trial_is_kept(trial: SavedTrial, name: str, own_name: str) -> str:
     """Say why a trainer leaves a stored job with some name alone."""
     parts = listed(trial.other_parts) or ("settings" if trial.has_same_item else "loop variables")
-    return (
+    return without_login(
         f"the job starts afresh as {own_name!r}, and keeps the checkpoint of {name!r}, which differs in its {parts}. "
         f"To continue that one instead, delete {trial.job.config.checkpoint}/{own_name} and pass resume='require'"
     )

@@ -13,6 +13,7 @@ from importlib.machinery import PathFinder
 
 from taskgraph.config import Config, from_environment, variable_of
 from taskgraph.errors import UsageError
+from taskgraph.texts import shown_words
 
 MOST_FILES = 50
 _OF_STEPS, _OF_OTHERS = {"steps", "protect"}, {"run", "Job", "pool", "*"}
@@ -151,6 +152,12 @@ def arguments_of(program: Sequence[str]) -> list[str]:
     """Return the words of a command of Python that follow its file or module."""
     driver = next((at for at, word in enumerate(program) if at and not word.startswith("-")), len(program))
     return list(program[driver + 1 :])
+
+
+def shown_command(program: Sequence[str]) -> list[str]:
+    """Return the words of a command of Python for a message, which shows no text among its arguments."""
+    arguments = arguments_of(program)
+    return [*program[: len(program) - len(arguments)], *shown_words(arguments)]
 
 
 def default_name(script: str) -> str:

@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 import re
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import cache
 
 from taskgraph.config import from_environment
+from taskgraph.texts import recorded_words
 
 _ALWAYS_OF_JOB = ("SLURM_TMPDIR", "PBS_JOBFS")
 _SOMETIMES_OF_JOB = ("TMPDIR", "LOCAL_SCRATCH")
@@ -79,6 +80,12 @@ def with_moves(text: str, moves: Mapping[str, str]) -> str:
 def without_scratch(text: str) -> str:
     """Replace the batch job's temporary directory by the name of its variable, since each job has another."""
     return with_moves(text, {path: f"${name}" for name, path in temporary_directories(os.environ).items()})
+
+
+def recorded_arguments(arguments: Iterable[object], temporary: Mapping[str, str]) -> list[str]:
+    """Return the arguments of a command as records store and compare them, given its `temporary_directories`."""
+    variables = {path: f"${name}" for name, path in temporary.items()}
+    return recorded_words(with_moves(str(word), variables) for word in arguments)
 
 
 def with_scratch(path: str) -> str:

@@ -43,7 +43,7 @@ Open = Callable[[object, str], Parts]
 def refuse(value: object, path: str) -> NoReturn:
     """Raise UsageError, which names the value by its path. The default for values of other types."""
     raise UsageError(
-        f"{path or 'the value'} is {value!r} of type {type(value).__name__}: use strings, bytes, numbers, None, NumPy "
+        f"{path or 'the value'} is of type {type(value).__name__}: use strings, bytes, numbers, None, NumPy "
         "arrays, and lists, tuples, sets and dicts of these"
     )
 

@@ -39,6 +39,7 @@ from taskgraph.core.watch.record_place import RecordPlace
 from taskgraph.core.watch.sampler import Sampler
 from taskgraph.errors import TaskgraphError
 from taskgraph.ids import Epoch
+from taskgraph.texts import shown_words
 
 log = logging.getLogger(__name__)
 
@@ -222,7 +223,7 @@ class Recorder:
             name=config.name,
             id=self._run_id,
             kind=sources.kind,
-            command=shlex.join(map(str, sys.argv))[:1000],
+            command=shlex.join([*map(str, sys.argv[:1]), *shown_words(sys.argv[1:])])[:1000],
             began_at=now,
             written_at=now,
             position=sources.position(),

@@ -9,12 +9,12 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import IO
 
-from taskgraph.core.checkpoints.place import without_login
 from taskgraph.core.checkpoints.store_files import user_name
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.protocol.numerics import Numerics
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, TaskId
+from taskgraph.texts import without_login
 
 FORMAT = 2
 _INDEX = "replay.json"

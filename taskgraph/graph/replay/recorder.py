@@ -25,6 +25,7 @@ from taskgraph.ids import Epoch
 from taskgraph.notices import say
 from taskgraph.state.contents import VERSION
 from taskgraph.state.own_device import uses_devices
+from taskgraph.texts import shown_words
 
 DIRECTORY = "replays"
 """Where a job without checkpoints writes the replay that it was asked for."""
@@ -88,7 +89,8 @@ class TaskRecorder:
             path = store.records.put_replay(replay.index.task, replay.index.first, replay.write)
         except TaskgraphError as error:
             return f"no replay was recorded: {error}"
-        return f"to replay {replay}: {shlex.join(['taskgraph', 'replay', path, *sys.argv])}"
+        command = shlex.join(["taskgraph", "replay", path, *sys.argv[:1], *shown_words(sys.argv[1:])])
+        return f"to replay {replay}: {command}"
 
 
 class _RecordedTask(ObservedTask):

@@ -19,8 +19,10 @@ Values are identified by their *paths*, such as ``model.layers[0].weight``.
 from __future__ import annotations
 
 import gc
+import os
+import pickle
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Literal, NamedTuple
 
@@ -32,14 +34,15 @@ from taskgraph.state.attributes import ATOMS
 from taskgraph.state.clocks import Times, is_reading, times_among
 from taskgraph.state.digest import Prints
 from taskgraph.state.entries import Entry, Missing, Slot, entries_of
-from taskgraph.state.kinds import BASE
+from taskgraph.state.kinds import BASE, is_data
 from taskgraph.state.layouts import shard_of
 from taskgraph.state.packed import Packed
 from taskgraph.state.pickling import dumps, loads
 from taskgraph.state.snapshot import LoopState, SavedState
 from taskgraph.state.walk import Unkeepable
+from taskgraph.texts import shown, shown_change
 
-_LONG = 40
+_LONG, _SHORTEST_TOKEN = 40, 8
 _NAMED = 12
 """The most values that a message names."""
 
@@ -189,6 +192,16 @@ class Merge:
                 f"{some_of(map(self._change, changed), '; ')}. Give this job another name=, or accept the new values "
                 "with resume='changed'",
             )
+
+    def keep_only_renewed(self, variables: Iterable[str]) -> list[str]:
+        """Forget all edits but the values that contain one of some environment variables, and return their paths.
+
+        So a renewed token is used. Other values, such as a random name for the run, differ without any edit.
+        """
+        texts = [os.environ[name].strip() for name in variables if os.environ.get(name)]
+        self._changed = [path for path in self._changed if _contains(self._new[path], texts)]
+        self._added, self._gone = [], []
+        return self._changed
 
     def _counts_steps(self, path: str) -> bool:
         """Return whether a value has grown by as much as the number of steps, as ``n`` and ``n - 1`` do."""
@@ -357,7 +370,8 @@ class Merge:
         taken = self._shown([path for path in self._changed if path not in conflicts])
         taken = [path for path in taken if path not in self._settings or not self._counts_steps(path)]
         kept = [
-            f"{self._change(path)}, but the loop has changed it: {text_of(now[path]) or 'the saved value'} is kept"
+            f"{self._change(path)}, but the loop has changed it: "
+            f"{shown(text_of(now[path])) or 'the saved value'} is kept"
             for path in self._shown(conflicts)
             if path in now
         ]
@@ -367,7 +381,7 @@ class Merge:
         return some_of(lines, "\n  ", 3 * _NAMED)
 
     def _change(self, path: str) -> str:
-        now, then = self._texts[path], self._old[path].text
+        then, now = shown_change(self._old[path].text, self._texts[path])
         return f"{path} begins as {now}, not {then}" if now and then else f"{path} begins with different values"
 
     def _shown(self, paths: list[str]) -> list[str]:
@@ -380,6 +394,16 @@ class Merge:
 
 
 _UNKNOWN = object()
+
+
+def _contains(entry: Entry, texts: list[str]) -> bool:
+    """Return whether a value is one of some texts, or has one in it that is too long to be there by chance."""
+    value, long = entry.slot.value, [os.fsencode(text) for text in texts if len(text) >= _SHORTEST_TOKEN]
+    if isinstance(value, str) and value.strip() in texts:
+        return True
+    with suppress(Exception):  # an object may refuse with any error
+        return not is_data(value) and any(map(pickle.dumps(value).__contains__, long))
+    return False
 
 
 def _may_be_drawn(new: Entry, old: Began) -> bool:

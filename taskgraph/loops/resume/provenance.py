@@ -7,7 +7,7 @@ keys:
 ``run``          the id of the run, which its relaunches share. It is also the salt of ``environment``
 ``code``         a digest of the job's function. Its set literals are stored separately, under ``sets``
 ``source``       the path and the digest of each module of the program, by name
-``command``      the working directory, followed by the arguments
+``command``      the working directory, followed by the `recorded_arguments`
 ``files``        the fingerprints of the files that the arguments name, or that were read before the loop
 ``environment``  digests of the environment variables that the source names
 ``versions``     the versions of the imported libraries
@@ -44,6 +44,8 @@ from taskgraph.core.system.invocation import (
     command_directory,
     inherited_environment,
     moves_since,
+    recorded_arguments,
+    temporary_directories,
     with_moves,
 )
 from taskgraph.core.system.origin import own_work
@@ -53,6 +55,7 @@ from taskgraph.ids import TaskId
 from taskgraph.loops.resume.run_edit import Edit, TaskChanges, TaskFinding, combine
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.cpython.flow import digest_of_code, sets_in
+from taskgraph.texts import shown_change_of_words
 
 MOST_FILES = 1000
 """The most input files that are compared."""
@@ -86,7 +89,8 @@ class Provenance:
         self._run = secrets.token_hex(8) if attempt is None else attempt.supervisor_id
         self._code = {"code": digest_of_code(function.__code__), "sets": sets_in(function.__code__)}
         # `taskgraph.steps` restores the working directory as state, so its input is where the command was started.
-        self._command = [command_directory() if config.needs.calls_engine else os.getcwd(), *sys.argv[1:]]
+        arguments_given = recorded_arguments(sys.argv[1:], temporary_directories(os.environ))
+        self._command = [command_directory() if config.needs.calls_engine else os.getcwd(), *arguments_given]
         self._inputs: dict[str, str] = {}
         self._sources, self._num_modules = FILE_USE.sources(), len(sys.modules)
         named = [*(word.rpartition("=")[2] for word in sys.argv[1:]), *_paths_among(arguments)]
@@ -153,7 +157,7 @@ class Provenance:
             has_other_code=any(origin.get(key, own) != own for key, own in self._code.items()),
             sources=edited_sources(origin, self._sources, moves),
             files=self._changed_files(origin["files"], moves),
-            command=self._changes_of_command([with_moves(word, moves) for word in origin["command"]]),
+            command=self._changes_of_command(origin, moves),
             environment=sorted(differing(origin.get("environment", environment), environment)),
         )
 
@@ -164,13 +168,15 @@ class Provenance:
         outputs = self._written_by_job(changed) if changed else ()
         return [path for path in changed if path not in outputs]
 
-    def _changes_of_command(self, saved: Sequence[str]) -> list[str]:
-        (old_directory, *old_arguments), (directory, *arguments) = saved, self._command
+    def _changes_of_command(self, origin: Mapping[str, Any], moves: Mapping[str, str]) -> list[str]:
+        old_directory, (directory, *arguments) = with_moves(origin["command"][0], moves), self._command
+        old_arguments = recorded_arguments(origin["command"][1:], origin.get("temporary", {}))
         sentences = []
         if old_directory not in (directory, os.getcwd()):  # earlier releases have noted the second
             sentences.append(f"the working directory is {directory} and was {old_directory}")
         if arguments != old_arguments:
-            sentences.append(f"the command line arguments are {arguments} and were {old_arguments}")
+            old, new = shown_change_of_words(old_arguments, arguments)
+            sentences.append(f"the command line arguments are {new} and were {old}")
         return sentences
 
     def _files(self, paths: Iterable[str]) -> dict[str, str]:

@@ -120,7 +120,9 @@ class Program:
         try:
             self._bound = signature.bind(None, *args, **keywords)
         except TypeError as error:
-            raise UsageError(f"args={args!r} do not match {function.__name__}{signature}: {error}") from None
+            raise UsageError(
+                f"the {len(args)} values of args= do not match {function.__name__}{signature}: {error}"
+            ) from None
         self._bound.apply_defaults()
         self._owner = getattr(function, "__self__", None)
         self.data_outside: dict[str, int] = {}

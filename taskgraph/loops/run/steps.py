@@ -37,6 +37,7 @@ from taskgraph.state.entries import compared_digest
 from taskgraph.state.packed import Packed
 from taskgraph.state.snapshot import Growth
 from taskgraph.state.walk import SharedByTasks, Unkeepable
+from taskgraph.texts import shown
 
 
 class Looping(Protocol):
@@ -336,7 +337,9 @@ class TaskSteps(StepIterator):
         """
         assert self._state is not None
         if self.around != mark.around and edit is None:
-            then, now = ([f"{name} = {one!r}" for name, one in way.items()] for way in (mark.around, self.around))
+            then, now = (
+                [f"{name} = {shown(repr(one))}" for name, one in way.items()] for way in (mark.around, self.around)
+            )
             raise UsageError(
                 f"the program reaches {self.name} with {', '.join(now)}, but in the first run with {', '.join(then)}: "
                 "the setup code is repeated after a failure, and must not depend on what the program writes "
@@ -367,7 +370,8 @@ class TaskSteps(StepIterator):
         then, now = mark.steps, self.count.steps
         more_steps = None if then is None or now is None else (then, now)
         is_edited = edit.is_edited or differences(old.arguments, arguments)
-        if not is_edited or not (merge := Merge(state, old, more_steps)):
+        merge = Merge(state, old, more_steps) if is_edited or edit.environment else None
+        if not merge or not (is_edited or merge.keep_only_renewed(edit.environment)):
             state.restore(mark.state, needs_all=mark.step is not None)
             return ""
         if edit.inputs:

@@ -47,6 +47,7 @@ from taskgraph.state.gaps import Gap, note_gap
 from taskgraph.state.last_item import is_same_item
 from taskgraph.state.packed import Packed
 from taskgraph.state.walk import Refused, Unkeepable
+from taskgraph.texts import shown_change
 
 _AFRESH = "if the program has changed since the checkpoint was written, start it from scratch with resume='never'"
 _SAVED_ITEMS = "the loop in line {line} has different items than in the first run, and continues with the saved ones"
@@ -400,8 +401,18 @@ class Loop:
             if changes and session.meetings.rank in edit.listing:
                 session.warn_once(changes, f"the program has changed since its checkpoint:\n  {changes}")
             return
-        self._state.restore(mark.state, needs_all=False)
         self._start = mark.start  # the saved values count, also as those with which the loop began
+        if (
+            edit is not None
+            and edit.environment
+            and (renewed := (merge := Merge(self._state, start, steps)).keep_only_renewed(edit.environment))
+        ):
+            began = {**began, **{path: fresh[path] for path in renewed if path in fresh}}
+            self._start = start._replace(values=began).encode()
+            if (changes := merge.restore(mark.state, may_rename=True)) and session.meetings.rank in edit.listing:
+                session.warn_once(changes, f"the environment has changed since the checkpoint:\n  {changes}")
+        else:
+            self._state.restore(mark.state, needs_all=False)
         if self._outer is None and (stale := self._stale(began, fresh)):
             session.stale += [one for one in stale if one not in session.stale]
 
@@ -412,7 +423,9 @@ class Loop:
         differing = [path for path in differing if not path.startswith(of_library)]
         entries = self._state.entries() if differing else {}
         return [
-            f"{path} is {began[path][2]}, not {fresh[path][2]}" if began[path][2] and fresh[path][2] else path
+            "{} is {}, not {}".format(path, *shown_change(began[path][2], fresh[path][2]))
+            if began[path][2] and fresh[path][2]
+            else path
             for path in differing
             if path in entries and entries[path].digest == began[path][0] and not _is_timer(path, entries)
         ]

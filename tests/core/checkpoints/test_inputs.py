@@ -57,5 +57,5 @@ def test_a_dict_of_very_many_entries_is_described_as_a_whole():
 
 
 def test_what_has_no_value_is_refused_where_it_is_given():
-    with pytest.raises(tg.UsageError, match=r"inputs\['loss'\] is <function"):
+    with pytest.raises(tg.UsageError, match=r"inputs\['loss'\] is of type function"):
         tg.Job("job", 1, inputs={"loss": lambda: 0})

@@ -109,7 +109,5 @@ def test_a_value_that_contains_itself_has_an_end():
 
 
 def test_what_is_not_plain_is_named():
-    with pytest.raises(
-        UsageError, match=r"^inputs\['deck'\]\[1\] is <object object at .*> of type object: use strings"
-    ):
+    with pytest.raises(UsageError, match=r"^inputs\['deck'\]\[1\] is of type object: use strings"):
         digest({"deck": [1, object()]}, "inputs")

@@ -62,7 +62,7 @@ def test_an_idempotent_command_starts_resumes_and_then_leaves_its_files_alone(tm
     again = run(script, **options)
     assert (again.status, again.stdout) == (0, ""), again
     assert "job 'script' has finished" in again.stderr
-    assert "the command line arguments are ['2'] and were []" in refusal("2")
+    assert "the command line arguments are '2' and were ''" in refusal("2")
     assert "the environment variable RATE differs" in refusal(env={"RATE": "2"})
     (tmp_path / "input").write_text("2")
     script.write_text(script.read_text().replace("rate, total = 1", "rate, total = 2"))
@@ -83,7 +83,7 @@ def test_a_program_that_computes_its_options_ends_at_its_loop_and_gets_its_files
     assert (again.status, again.stdout, again.stderr.count("has finished")) == (0, "", 1), again
     assert (tmp_path / "log.txt").read_text() == finished
     refused = run(script, "saved", "more", ranks=ranks)
-    assert refused.status == 1 and "the command line arguments are ['saved', 'more']" in refused.stderr, refused
+    assert refused.status == 1 and "the command line arguments are '<a text> <another text>'" in refused.stderr, refused
     assert (tmp_path / "log.txt").read_text() == finished
 
 
