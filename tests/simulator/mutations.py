@@ -124,7 +124,7 @@ MUTATIONS = {
     "status_of_dead": Mutation(
         "a rank that was declared dead exits with 0 only if others continue",
         {ending.status_of_dead: lambda listed, ending: 0},
-        4525,
+        366,
     ),
     "must_be_current": Mutation(
         "an error of an old generation is dropped",
@@ -179,7 +179,7 @@ MUTATIONS = {
     "excluded_by_decision": Mutation(
         "a generation with a successor neither ends the job nor completes a checkpoint",
         {etcd_keys.excluded_by_decision: lambda g: ()},
-        1281,
+        1236,
     ),
     "answers_with_status": Mutation(
         "a host that knows that the job is over answers a tombstone with the status",
@@ -287,7 +287,7 @@ MUTATIONS = {
         "a copy is stored only when its host has its pieces", {shared_pieces.has_pieces: lambda digests, held: True}, 9
     ),
     "is_next": Mutation(
-        "a copy does not overtake one that waits for pieces", {shared_pieces.is_next: lambda task, waiting: True}, 430
+        "a copy does not overtake one that waits for pieces", {shared_pieces.is_next: lambda task, waiting: True}, 4651
     ),
     "may_ask": Mutation(
         "a backup asks for the pieces that its host lacks", {shared_pieces.may_ask: lambda boundary, saved: False}, 11

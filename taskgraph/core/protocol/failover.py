@@ -45,11 +45,12 @@ from taskgraph.core.protocol import crowds, etcd_keys
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.ending import ALONE_S, Ending, status_of_dead
 from taskgraph.core.protocol.etcd_keys import Write, declare_dead, reports_silent_host
+from taskgraph.core.protocol.history import current_of
 from taskgraph.core.protocol.inventory import NO_COMMIT, NO_END, CommitPoint, HostInventory, SnapshotRange
 from taskgraph.core.protocol.memory import Footprint
 from taskgraph.core.protocol.reasons import Reason
-from taskgraph.core.protocol.resume import decide
-from taskgraph.core.protocol.tombstone import Evidence, RunningCode, Tombstone
+from taskgraph.core.protocol.resume import decide, furthest
+from taskgraph.core.protocol.tombstone import CallsDone, Evidence, RunningCode, Tombstone
 from taskgraph.ids import Epoch, Generation, Host, Rank, SidecarId
 
 
@@ -222,6 +223,7 @@ class DeathReports:
         died_at: float,
         host: Host | None = None,
         working: RunningCode | None = None,
+        calls_done: CallsDone = (),
     ) -> list[Write]:
         """Add one report for all `ranks` that have neither a tombstone nor a report. Return the transactions to run.
 
@@ -234,15 +236,15 @@ class DeathReports:
             Ranks that have a tombstone.
         host
             The host whose lease expired, if that is the evidence.
-        working
-            The task and epoch whose code the ranks were running when they died, if known.
+        working, calls_done
+            As in `Tombstone`, if known.
         """
         covering = self._pending if host is not None else [report for report in self._pending if report.host is None]
         reported = {rank for report in covering for rank in report.tombstone.ranks}
         new = tuple(sorted(rank for rank in ranks if rank not in dead and rank not in reported))
         if not new:
             return []
-        report = _DeathReport(Tombstone(new, evidence, self._reporter, detail, died_at, working), host)
+        report = _DeathReport(Tombstone(new, evidence, self._reporter, detail, died_at, working, calls_done), host)
         self._pending.append(report)
         return [report.write]
 
@@ -331,6 +333,11 @@ def _poisoned_ending(work: RunningCode, deaths: list[Tombstone]) -> Ending:
 
 STAGGER_S = 0.05
 """The minimum difference between the delays of two consecutive positions in the order of sidecars, in seconds."""
+LAST_RANK_S = 0.25
+"""How long a report based on MPI waits for the keeper of a host that has lost its last rank, in seconds.
+
+Only the keeper's tombstone says which ``on_commit`` calls that rank has made.
+"""
 DECIDERS = 8
 """The number of positions in that order whose sidecars receive the inventories.
 
@@ -601,19 +608,34 @@ class Failover:
         detail: str = "",
         died_at: float = 0.0,
         working: RunningCode | None = None,
+        snapshots: Iterable[SnapshotRange] = (),
     ) -> FailoverActions:
-        """Report ranks as dead.
+        """Report ranks as dead. `snapshots` are those of this sidecar's host.
 
         MPI does not know the cause of a death. A report based on MPI (`Evidence.PEER`) is therefore delayed briefly, so
         that a sidecar that saw the process end can report the cause first.
         """
         if evidence is Evidence.PEER:
             held = self._death_reports.hold(ranks, self._dead, died_at)
-            return tuple(Wait(STAGGER_S, DelayedWork(WorkKind.REPORT_FAILED_RANK, 0, rank=rank)) for rank in held)
+            return tuple(
+                Wait(self._hold_s(rank), DelayedWork(WorkKind.REPORT_FAILED_RANK, 0, rank=rank)) for rank in held
+            )
         if self.over:
             return ()
-        writes = self._death_reports.add(ranks, self._dead, evidence, detail, died_at, working=working)
+        done = self.calls_done(ranks := tuple(ranks), snapshots)
+        writes = self._death_reports.add(ranks, self._dead, evidence, detail, died_at, None, working, done)
         return tuple(Transact(write) for write in writes)
+
+    def _hold_s(self, rank: Rank) -> float:
+        host = None if self._newest is None else self._newest.host_of.get(rank)
+        return LAST_RANK_S if host is not None and self._live_hosts[host] == 1 else STAGGER_S
+
+    def calls_done(self, ranks: Collection[Rank], snapshots: Iterable[SnapshotRange]) -> CallsDone:
+        """Return the `Tombstone.calls_done` of some ranks, given the snapshots of their host."""
+        if self._newest is None:
+            return ()
+        layout, noted = self._newest.layout, current_of((one for one in snapshots if one.calls_done), self.history)
+        return furthest((task, one.calls_done) for one in noted for task in one.tasks if layout.primary(task) in ranks)
 
     def _report_silent_host(self, host: Host, actions: list[FailoverAction]) -> None:
         if self._newest is not None and self._should_report_silent(host):
@@ -837,6 +859,7 @@ class Failover:
             checkpoint_status=NO_END if self._checkpoint is None else self._checkpoint.exit_status,
             footprint=self._footprint,
             has_store=self._has_store,
+            calls_done=(one for rank in self._newly_dead for one in self._dead[rank].calls_done),
             reason=self._moves.get(before.generation + 1),
         )
         if isinstance(result, Ending):

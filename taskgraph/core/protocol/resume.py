@@ -40,6 +40,7 @@ from taskgraph.core.protocol.reasons import Disagreement, Reason, Rebalance, Rep
 from taskgraph.core.protocol.snapshot_plan import ON_DISK
 from taskgraph.core.protocol.strides import Repeat, known_committed
 from taskgraph.core.protocol.task_ranges import spread, tasks_of, to_ranges
+from taskgraph.core.protocol.tombstone import CallsDone
 from taskgraph.ids import Epoch, Host, Rank, TaskId
 
 
@@ -251,6 +252,11 @@ def _calls_done(boundary: Epoch, held: list[_Group]) -> tuple[tuple[TaskId, int]
     return tuple(made)
 
 
+def furthest(calls_done: Iterable[tuple[TaskId, int]]) -> CallsDone:
+    """Return the highest count of each task."""
+    return tuple(dict(sorted(calls_done)).items())
+
+
 def _exit_status(
     boundary: Epoch, held: list[_Group], inventories: Mapping[Host, HostInventory], history: History
 ) -> int:
@@ -318,6 +324,7 @@ def decide(
     reason: Reason | None = None,
     footprint: Footprint | None = None,
     has_store: bool = False,
+    calls_done: Iterable[tuple[TaskId, int]] = (),
 ) -> Decision | Ending:
     """Propose the generation after `before`.
 
@@ -341,6 +348,8 @@ def decide(
         The sizes of the tasks and the free space of the hosts, or None if the tasks fit anywhere.
     has_store
         Whether the job has a checkpoint store, even if it has not written a checkpoint yet.
+    calls_done
+        The `Tombstone.calls_done` of the ranks that have died since `before`.
 
     Returns
     -------
@@ -357,7 +366,7 @@ def decide(
     find = partial(resume, before, live, history, checkpoint, is_on_disk=is_on_disk)
     found = find()
     if found.boundary is None:
-        return _ending_with_lost_state(before, found, backups)
+        return _ending_with_lost_state(before, found, dead, backups, has_store=has_store)
     newly_dead = tuple(rank for rank in before.live if rank in dead)
     weights = reason.weights if isinstance(reason, Rebalance) else before.weights
     # If the job ends at a checkpoint's boundary, there may be no slot that records the exit status.
@@ -380,6 +389,8 @@ def decide(
     if isinstance(placed, NoRoom):
         return _ending_without_space(before, placed, can_resume=has_store or checkpoint is not None)
     assert found.boundary is not None
+    # A host that has taken over a task has not recorded the calls that were made before, until it makes one itself.
+    earlier = before.calls_done if found.boundary == before.boundary else ()
     return Decision(
         generation=before.generation + 1,
         host_of=host_of,
@@ -399,7 +410,7 @@ def decide(
         checkpoint=found.checkpoint if found.rebuild else None,
         safe=found.safe,
         committed_called=found.committed_called,
-        calls_done=found.calls_done,
+        calls_done=furthest((*found.calls_done, *earlier, *calls_done)),
         first=before.first,
         stateless=before.stateless,
         exit_status=found.exit_status,
@@ -439,14 +450,24 @@ def _ending_without_space(before: Decision, lack: NoRoom, *, can_resume: bool) -
     return Ending(status=STOPPED_EARLY if can_resume else 1, message=message, lost=True, hosts_needed=hosts)
 
 
-def _ending_with_lost_state(before: Decision, found: Resume, backups: int) -> Ending:
-    """Return the ending of a job that has lost state. It names a lost task, its ranks, and the options that help."""
-    task = (found.lost or found.missing)[0]
-    ranks = before.layout.replicas[task]
-    copies = f"backups={backups}" if len(ranks) > backups else f"backups={backups} (room for only {len(ranks) - 1})"
+def _ending_with_lost_state(
+    before: Decision, found: Resume, dead: Set[Rank], backups: int, *, has_store: bool
+) -> Ending:
+    """Return the ending of a job that has lost state. It names a lost task, its dead ranks, and options that help."""
+    task = min(found.lost or found.missing, key=lambda one: dead.isdisjoint(before.layout.replicas[one]))
+    replicas = before.layout.replicas[task]
+    ranks = [str(rank) for rank in replicas if rank in dead]
+    holders = f"rank{'s' if len(ranks) > 1 else ''} {', '.join(ranks)}" if ranks else "ranks that died earlier"
+    room = "" if len(replicas) > backups else f" (room for only {len(replicas) - 1})"
+    others = ", no other rank had received a copy yet" if len(ranks) < len(replicas) else ""
     message = (
-        f"all copies of task {task} are lost: rank{'s' if len(ranks) > 1 else ''} {', '.join(map(str, ranks))} held it "
-        f"with {copies}, and there is no complete checkpoint ({found.why}); "
-        f"to survive this, use backups={backups + 1} on at least {backups + 2} hosts, or checkpoint=..."
+        f"all copies of task {task} are lost: {holders} held it with backups={backups}{room}{others}, and there is no "
+        f"complete checkpoint ({found.why}); to survive this, use backups={backups + 1} on at least {backups + 2} "
+        f"hosts, or {checkpoint_advice(has_store=has_store)}"
     )
     return Ending(status=1, message=message, task=task, lost=True)
+
+
+def checkpoint_advice(*, has_store: bool) -> str:
+    """Return the option with which a job that has lost state would have had a checkpoint."""
+    return "a shorter checkpoint_every=" if has_store else "checkpoint=..."

@@ -6,13 +6,16 @@ import json
 from dataclasses import dataclass
 from enum import Enum
 from itertools import starmap
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 from taskgraph.core.protocol.task_ranges import tasks_of, to_ranges
 from taskgraph.ids import Epoch, Rank, TaskId
 
 STOPPED_S = 2.0
 """A rank whose process has been suspended for this many seconds is declared dead, unless a debugger has stopped it."""
+
+CallsDone: TypeAlias = tuple[tuple[TaskId, int], ...]
+"""Tasks, each with the number below which its ``on_commit`` calls have been made."""
 
 
 class Evidence(Enum):
@@ -65,6 +68,9 @@ class Tombstone:
     working
         The task and epoch whose code the process was running when it died. None if it was not running a task's code, if
         an injected fault killed it, or if its exit was not observed.
+    calls_done
+        As in `Decision`, for the tasks that the ranks ran, if the reporter is on their host. A host publishes no
+        inventory after the death of its last rank, so nothing else would tell which calls that rank has made.
     """
 
     ranks: tuple[Rank, ...]
@@ -73,21 +79,23 @@ class Tombstone:
     detail: str = ""
     died_at: float = 0.0
     working: RunningCode | None = None
+    calls_done: CallsDone = ()
 
     def encode(self) -> bytes:
         """Return the value of the keys ``dead/<rank>``."""
         # The key of every dead rank repeats the whole list of ranks, so ranges are used to keep it short.
         ranks = [(some.start, some.stop) for some in to_ranges(self.ranks)]
-        fields = [ranks, self.evidence.value, self.reporter, self.detail, self.died_at, self.working]
+        fields = [ranks, self.evidence.value, self.reporter, self.detail, self.died_at, self.working, self.calls_done]
         return json.dumps(fields).encode()
 
     @classmethod
     def decode(cls, value: bytes) -> Tombstone:
         """Read the value of a key ``dead/<rank>``. Raises ValueError if it is invalid."""
         try:
-            ranks, evidence, reporter, detail, at, working = json.loads(value)
+            ranks, evidence, reporter, detail, at, working, calls = json.loads(value)
             work = None if working is None else RunningCode(*map(int, working))
-            return cls(tasks_of(starmap(range, ranks)), Evidence(evidence), str(reporter), str(detail), float(at), work)
+            dead, done = tasks_of(starmap(range, ranks)), tuple((int(task), int(count)) for task, count in calls)
+            return cls(dead, Evidence(evidence), str(reporter), str(detail), float(at), work, done)
         except (TypeError, ValueError) as error:
             raise ValueError(f"not a tombstone: {value[:80]!r}") from error
 

@@ -97,6 +97,25 @@ def test_a_job_without_a_cut_ends_and_names_the_task_its_ranks_and_the_way_out()
         assert words in ending.message
 
 
+def test_a_loss_names_only_dead_ranks_and_options_that_are_not_set() -> None:
+    primary, backup = FIRST.layout.replicas[0]
+    offers = everything(offer("b", *held(2, 1, 2), safe=2), offer("c", *held(2, 1, 2), safe=2))
+    ending = decide(FIRST, {0, 1}, offers, {0: 0}, backups=1, placement="buddy", by="a test", has_store=True)
+    assert isinstance(ending, Ending) and backup not in (0, 1)
+    assert (
+        f"task 0 are lost: rank {primary} held it with backups=1, no other rank had received a copy" in ending.message
+    )
+    assert "checkpoint_every=" in ending.message and "checkpoint=" not in ending.message
+
+
+def test_the_calls_of_the_last_rank_of_a_host_stay_made_after_a_second_death() -> None:
+    offers = everything(*(offer(host, *held(2, 0, 1, 2), safe=2) for host in "bc"))
+    options = {"backups": 1, "placement": "buddy", "by": "a test"}
+    after = decide(FIRST, {0, 1}, offers, {0: 0}, calls_done=[(0, 7), (0, 5)], **options)
+    assert after.calls_done == ((0, 7),)
+    assert decide(after, {0, 1, 2}, offers, {0: 0, 1: 2}, **options).calls_done == ((0, 7),)
+
+
 def test_a_job_lives_on_to_its_last_rank() -> None:
     offers = everything(offer("c", *held(2, 0, 1, 2), safe=2))
     after = decide(FIRST, {0, 1, 2, 3, 4}, offers, {0: 0}, backups=1, placement="buddy", by="a test")
@@ -163,7 +182,7 @@ def test_a_decision_comes_out_of_etcd_as_it_went_in() -> None:
 def test_holdings_and_tombstones_come_out_of_etcd_as_they_went_in() -> None:
     one = offer("a", *held(4, 0, 1, end=2), safe=3)
     assert HostInventory.decode(one.encode()) == one
-    tombstone = Tombstone((1, 2), Evidence.LEASE, "the keeper of host a", "host b", 12.5)
+    tombstone = Tombstone((1, 2), Evidence.LEASE, "the keeper of host a", "host b", 12.5, None, ((3, 7),))
     assert Tombstone.decode(tombstone.encode()) == tombstone
 
 

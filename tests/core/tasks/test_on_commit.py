@@ -250,12 +250,13 @@ def test_the_death_of_a_rank_repeats_only_the_call_that_it_interrupted(mpirun, t
     assert_all_was_written_once(tmp_path, done)
 
 
-def test_nor_does_it_where_a_rank_of_another_host_takes_over(mpirun, tmp_path):
+@pytest.mark.parametrize("ranks_per_host", ["2", "1"])
+def test_nor_does_it_where_a_rank_of_another_host_takes_over(mpirun, tmp_path, ranks_per_host):
     env = {"TASKGRAPH_FAULTS": "kill rank=2 epoch=11 phase=commit.sent", "TASKGRAPH_PROTECT_EVERY": "4"}
-    env |= {"TASKGRAPH_RANKS_PER_HOST": "2", "TASKGRAPH_BACKUPS": "1"}
+    env |= {"TASKGRAPH_RANKS_PER_HOST": ranks_per_host, "TASKGRAPH_BACKUPS": "1"}
     done = mpirun.run(KILLED, ranks=4, ulfm=True, cwd=tmp_path, env=env)
     assert done.status == 0, done
-    assert re.search(r"rank 0 on host \S+0 .* rank [23] takes over task 0", done.stderr), done
+    assert re.search(r"rank 0 on host \S+0 .* rank [123] takes over task 0", done.stderr), done
     assert_all_was_written_once(tmp_path, done)
 
 

@@ -138,7 +138,8 @@ class Recovery:
         newest = self._failover.newest
         if newest is None:
             return False
-        write = etcd_keys.declare_dead(Tombstone((rank,), Evidence.SELF, reporter, detail, time.time()))
+        done = self._failover.calls_done((rank,), read_inventory(self._slots))
+        write = etcd_keys.declare_dead(Tombstone((rank,), Evidence.SELF, reporter, detail, time.time(), None, done))
         dead: set[int] = set()
         while rank not in dead:  # read it back: if etcd lost the tombstone, nobody else might learn of it
             coordinator.write(write.entries, absent=write.absent)
@@ -179,7 +180,7 @@ class Recovery:
         if self._failover.decides:
             coordinator.watch_inventories()
         while self._reported:
-            self._execute(self._failover.report_dead(*self._reported.popleft()))
+            self._execute(self._failover.report_dead(*self._reported.popleft(), read_inventory(self._slots)))
         while self._moves:
             self._execute(self._failover.ask_move(*self._moves[0]))
             self._moves.popleft()  # only now, so that `must_write` stays True in between

@@ -23,6 +23,7 @@ from taskgraph.core.protocol.attempts import first_generation
 from taskgraph.core.protocol.checkpoints import Manifest, Name, share_of
 from taskgraph.core.protocol.decision import Decision, initial_decision
 from taskgraph.core.protocol.placement import Layout
+from taskgraph.core.protocol.resume import checkpoint_advice
 from taskgraph.core.protocol.resume_after_relaunch import InheritedSnapshots, StateLost, first_decision_after_relaunch
 from taskgraph.core.stored.after_job import PROGRAM_END
 from taskgraph.core.stored.candidates import Candidates, allow_fresh_start, candidates, verified
@@ -86,7 +87,8 @@ def first_decision(
     if isinstance(found, StateLost) and not is_repeated:
         raise TaskgraphError(
             f"{found.why}, and there is no complete checkpoint: the job cannot resume after the loss of its launcher; "
-            f"to survive this, use backups={config.backups + 1} on more hosts, or checkpoint=..."
+            f"to survive this, use backups={config.backups + 1} on more hosts, or "
+            + checkpoint_advice(has_store=config.checkpoint is not None)
         )
     return found if isinstance(found, Decision) else replace(fresh, generation=first_generation(attempt))
 
