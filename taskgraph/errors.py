@@ -71,7 +71,8 @@ class CannotPickle(UsageError):
     """A value cannot be pickled or unpickled. ``__cause__`` is the error of pickle, or of the value's own code."""
 
     def __init__(self, error: Exception) -> None:
-        super().__init__(f"{type(error).__name__}: {error}")
+        too_deep = "it is nested too deeply: use flat lists or arrays"
+        super().__init__(too_deep if isinstance(error, RecursionError) else f"{type(error).__name__}: {error}")
 
 
 class MpiMismatch(UsageError):

@@ -29,6 +29,7 @@ LAYERS = (
         "errors",
         "garbage",
         "ids",
+        "limits",
         "notices",
         "old_paths",
         "option_values",

@@ -19,6 +19,7 @@ import xxhash
 
 from taskgraph._native.state.objects import checksum_of_atoms
 from taskgraph.core.system.origin import is_of_library, is_of_program, is_standard
+from taskgraph.limits import DEEPEST_STATE
 from taskgraph.state.adapter import adapt, adapter_of, registered_by_program
 from taskgraph.state.attributes import ATOMS, attributes_of, attributes_without_caches, set_attributes
 from taskgraph.state.digest import checksum, checksum_of_content, fingerprint
@@ -26,11 +27,14 @@ from taskgraph.state.draws import RewindingPickler
 from taskgraph.state.kind import Kind
 from taskgraph.state.kinds import DICT, HANDLE, OBJECT, OPAQUE, REDUCED, SCRATCH, is_data, kind_of
 from taskgraph.state.own_device import is_own_device
+from taskgraph.state.walk import shortened
 
 MOST_ITEMS = 100
 """A dictionary with more items than this, all of them numbers or strings, is treated as data and is a single entry."""
 MOST_ENTRIES = 200_000
 """The maximum size of the table. It is filled breadth first, and values beyond the limit are treated as unchanged."""
+_LONGEST_PATH = 2000
+"""Longer paths are abbreviated, or those of a linked list would need memory by the square of its length."""
 
 
 class Slot(NamedTuple):
@@ -117,8 +121,12 @@ def entries_of(
     found: dict[str, Entry] = {}
     seen: dict[int, Entry] = {}
     todo = collections.deque(roots)
-    while todo and len(found) < (shortcuts.limit or MOST_ENTRIES):
+    depth, left = 0, len(todo)  # `left` counts the entries of `todo` that lie at this depth
+    while todo and len(found) < (shortcuts.limit or MOST_ENTRIES) and depth <= DEEPEST_STATE:
+        if not left:
+            depth, left = depth + 1, len(todo)
         slot = todo.popleft()
+        left -= 1
         value = slot.value
         if type(value) in ProxyTypes or is_ours(value):
             continue
@@ -128,7 +136,7 @@ def entries_of(
         if id(value) not in seen:
             looked_at = slot if shortcuts.stand_in is None else slot._replace(value=shortcuts.stand_in(value))
             seen[id(value)], inner = _entry(looked_at, paths, digests, shortcuts)
-            start = paths.get(id(value), slot.path)
+            start = paths.get(id(value), slot.path if len(slot.path) <= _LONGEST_PATH else shortened(slot.path))
             todo.extend(one._replace(path=start + one.path, parent=slot.path) for one in inner)
         if slot.path not in found or paths.get(id(slot.holder)) is not None:
             found[slot.path] = seen[id(value)]._replace(slot=slot)

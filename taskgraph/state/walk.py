@@ -28,6 +28,7 @@ import xxhash
 
 from taskgraph._native.state.objects import checksum_of_atoms, integers_above
 from taskgraph.core.system import origin
+from taskgraph.limits import DEEPEST_STATE
 from taskgraph.state.adapter import SCRATCH_OBJECTS, adapter_of, is_for_steps
 from taskgraph.state.attributes import (
     ATOMS,
@@ -219,8 +220,12 @@ def walk(
     ordinary: set[type] = set()  # types whose instances are never skipped or refused
     numbers: dict[int, str] = {}
     seen: dict[int, object] = {}  # holds the objects, so that their ids are not reused
+    depth, left = 0, len(todo)  # `left` counts the entries of `todo` that lie at this depth
     while todo:
+        if not left:
+            depth, left = depth + 1, len(todo)
         path, value = todo.popleft()
+        left -= 1
         if type(value) in _PLAIN:
             if type(value) is int and value > LOWEST_ADDRESS:
                 numbers[value] = path
@@ -251,6 +256,9 @@ def walk(
             continue
         if kind is None:
             continue
+        if depth > DEEPEST_STATE:  # even without `refuses`: a caller must not take a part of the objects for all
+            root = max((name for name in roots if path.startswith(name[:100])), key=len)
+            raise Unkeepable(root, f"nested more than {DEEPEST_STATE:,} levels deep: keep its objects in a flat list")
         parts = None
         if rules.parts_of_many and cls in _WITH_RECORDS and kind in (SEQUENCE, DICT) and len(value) >= MANY:
             parts = rules.parts_of_many(path, value, seen)

@@ -17,6 +17,8 @@ from collections import Counter, OrderedDict
 
 import numpy as np
 
+from taskgraph.errors import UsageError
+from taskgraph.limits import DEEPEST_VALUE
 from taskgraph.core.tasks.leaves import (
     Candidate, Mismatch, PackedLeaf, combined_leaves, described, is_boolean, is_tuple_of_scalars,
 )
@@ -24,6 +26,7 @@ from taskgraph.core.tasks.leaves import (
 cnp.import_array()
 
 cdef object float64 = np.float64
+cdef int deepest = DEEPEST_VALUE
 
 ctypedef fused Item:
     double
@@ -62,12 +65,34 @@ cdef object like(object container, list leaves):
     return tuple(leaves) if type(container) is tuple else type(container)(*leaves)
 
 
+cdef bint is_deeper(object value, int levels) except -1:
+    """Return whether a value has more levels of containers than these. One that contains itself always has."""
+    if not isinstance(value, (list, tuple, dict)):
+        return False
+    for leaf in dict.values(value) if isinstance(value, dict) else value:
+        if not levels or is_deeper(leaf, levels - 1):
+            return True
+    return False
+
+
 cdef object kept(object value, EpochRunner runner, bint copy):
-    """Return a value that stays as it is until the epoch ends: a copy, or views of arrays that are read-only."""
+    """Return a value that stays as it is until the epoch ends: a copy, or views of arrays that are read-only.
+
+    Each value of a reduction passes through here first, so the other recursive functions cannot overflow the stack.
+    """
+    if is_deeper(value, deepest):
+        raise UsageError(
+            f"a reduction was given a {type(value).__name__} that contains itself, or has more than {deepest} levels: "
+            "put numbers and arrays, in a flat list or dict"
+        )
+    return with_kept_leaves(value, runner, copy)
+
+
+cdef object with_kept_leaves(object value, EpochRunner runner, bint copy):
     if is_sequence(value):
-        return like(value, [kept(leaf, runner, copy) for leaf in value])
+        return like(value, [with_kept_leaves(leaf, runner, copy) for leaf in value])
     if is_mapping(value):
-        return like(value, [kept(leaf, runner, copy) for leaf in value.values()])
+        return like(value, [with_kept_leaves(leaf, runner, copy) for leaf in value.values()])
     if is_number(value):
         return value
     if copy or not is_dense(value):
@@ -80,16 +105,20 @@ cpdef object read_only(object value, object codec):
     """Return a value through which a task cannot change the original.
 
     Arrays become read-only views. Other objects cannot be locked and are copied, except for tensors: these are what
-    ``get(copy=False)`` is most needed for.
+    ``get(copy=False)`` is most needed for. A value that contains itself is copied as a whole.
     """
+    return codec.copy(value) if is_deeper(value, deepest) else with_locked_leaves(value, codec)
+
+
+cdef object with_locked_leaves(object value, object codec):
     if type(value) is ndarray and not value.dtype.hasobject:
         value = value.view()
         cnp.PyArray_CLEARFLAGS(<ndarray>value, cnp.NPY_ARRAY_WRITEABLE)
         return value
     if is_sequence(value):
-        return like(value, [read_only(leaf, codec) for leaf in value])
+        return like(value, [with_locked_leaves(leaf, codec) for leaf in value])
     if is_mapping(value):
-        return like(value, [read_only(leaf, codec) for leaf in value.values()])
+        return like(value, [with_locked_leaves(leaf, codec) for leaf in value.values()])
     if value is None or is_number(value) or isinstance(value, np.number) or is_tensor(value):
         return value
     return codec.copy(value)

@@ -8,6 +8,8 @@ from taskgraph._native.clock cimport now_ns
 from taskgraph.errors import UsageError
 from taskgraph.core.record.bounds import CURVE_POINTS
 
+import reprlib
+
 cdef enum:
     BATCH_ROWS = 128        # a batch of this size stays in the CPU's cache, and triggers no garbage collection
 
@@ -108,7 +110,7 @@ cdef as_number(name, given):
         number = value.__float__()  # `float` would also parse a string
     except (AttributeError, TypeError, ValueError, OverflowError, RuntimeError) as error:
         shape = tuple(getattr(given, "shape", ()))
-        what = f"an array of shape {shape}" if shape else f"{given!r:.60}"
+        what = f"an array of shape {shape}" if shape else reprlib.repr(given)
         raise UsageError(f"log({name}=...) was given {what}: pass one real number, such as a mean") from error
     return int(value) if isinstance(value, int) else number
 

@@ -19,7 +19,8 @@ from taskgraph._native.thresholds cimport COMPOSED_TASKS, took
 
 from taskgraph._native.tasks.seeding import EpochGenerators
 from taskgraph.ids import DelayedTag, Group
-from taskgraph.core.tasks.channel import delayed_tag
+from taskgraph.limits import DEEPEST_VALUE
+from taskgraph.core.tasks.channel import checked_tag, delayed_tag
 from taskgraph.core.tasks.collective import checked_group
 from taskgraph.core.tasks.context import Context
 
@@ -29,6 +30,7 @@ cdef extern from "Python.h":
     PyObject* PyMethod_GET_FUNCTION(PyObject* method) noexcept
 
 cdef object builtin_max = max, builtin_min = min
+cdef int deepest = DEEPEST_VALUE
 
 cdef enum:
     MOST_ANSWERS = 16
@@ -161,6 +163,7 @@ cdef class _Repeats:
         last = None if found is NULL else <tuple>found
         if last is not None and last[0] is among and last[1] is root and last[2] is op:
             return last[3]
+        check_levels(tag)
         found = cached_collective(self._outbound, kind, tag, among, root, op)
         if found is NULL:
             self.may_differ = True
@@ -174,6 +177,9 @@ cdef class _Repeats:
         cdef bint is_list = type(task) is list or type(task) is range   # the next call has another object
         cdef PyObject* found = NULL if is_list else self.answer(call, task, tag)
         if found is NULL:
+            check_levels(tag)
+            if type(task) is range and task[self._num_tasks:]:
+                return None     # `Context` refuses it, without making a tuple of what may be a billion ids
             found = cached(self._inbound if call == INBOUND else self._outbound, tuple(task) if is_list else task, tag)
             if found is NULL:
                 self.may_differ = True
@@ -353,6 +359,21 @@ cdef class ReplicasBase:
             idle = idle and not context._processors
         runner.set_caller(-1)
         return changed, idle
+
+
+cdef int check_levels(tag) except -1:
+    """Refuse a tag that is nested too deeply, before it is looked up: its hash would overflow the stack."""
+    if is_deeper(tag, deepest):
+        checked_tag(tag)
+    return 0
+
+
+cdef bint is_deeper(tag, int levels) noexcept:
+    if type(tag) is tuple:
+        for part in <tuple>tag:
+            if not levels or is_deeper(part, levels - 1):
+                return True
+    return False
 
 
 cdef dict groups = {}       # by the id of a list or tuple: its items, the number of tasks, and its group

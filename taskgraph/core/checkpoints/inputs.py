@@ -17,6 +17,8 @@ import numpy as np
 from taskgraph.config import Config, Inputs
 from taskgraph.core.system.invocation import recorded_arguments, temporary_directories
 from taskgraph.core.tasks.canonical import Parts, digest, entries, refuse
+from taskgraph.errors import UsageError
+from taskgraph.limits import DEEPEST_VALUE
 from taskgraph.texts import recorded, shown_change
 
 _MOST = 1000
@@ -44,10 +46,15 @@ def describe(inputs: object, name: str = "inputs") -> Inputs:
     Raises
     ------
     UsageError
-        An entry is of another type. The message names it.
+        An entry is of another type, which the message names, or they are nested too deeply.
     """
     if inputs is None:
         return ()
+    if _is_deeper(inputs, DEEPEST_VALUE):
+        raise UsageError(
+            f"{name} contains itself, or has more than {DEEPEST_VALUE} levels: pass only the settings that the "
+            "results depend on"
+        )
     described = tuple(_entries(inputs, name))
     return described if len(described) <= _MOST else ((name, _text(inputs, name)),)
 
@@ -103,6 +110,11 @@ def changed_entries(before: Inputs, now: Inputs) -> list[tuple[str, str, str]]:
         old, new = ({path: one[path] for path in old.keys() & new.keys()} for one in (old, new))
     paths = [path for path in (*old, *(new.keys() - old.keys())) if old.get(path) != new.get(path)]
     return [(path, *shown_change(old.get(path, "not given"), new.get(path, "not given"))) for path in sorted(paths)]
+
+
+def _is_deeper(value: object, levels: int) -> bool:
+    parts = value if isinstance(value, list | tuple | set | frozenset) else [part for _, part in _named(value)]
+    return any(not levels or (type(part) not in (int, float, str) and _is_deeper(part, levels - 1)) for part in parts)
 
 
 def _entries(value: object, path: str) -> Iterator[tuple[str, str]]:

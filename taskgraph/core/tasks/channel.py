@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import reprlib
 from functools import lru_cache
 from hashlib import blake2b
+from itertools import repeat
 from typing import Any, Protocol
 
 from taskgraph.errors import UsageError
 from taskgraph.ids import ChannelId, DelayedTag, Tag, TaskId
+from taskgraph.limits import DEEPEST_VALUE
 
 LONGEST_DELAY = 4096
 
@@ -107,13 +110,16 @@ def delayed_tag(tag: Any, delay: Any) -> Any:
 _delayed_tag = lru_cache(1024)(DelayedTag)  # a context finds the same object faster than an equal one
 
 
-def checked_tag(tag: object) -> Tag:
+def checked_tag(tag: object, levels: int = DEEPEST_VALUE) -> Tag:
     """Return a tag as a plain str or int, or a plain tuple of tags. Raise UsageError if it is not valid."""
     if isinstance(tag, tuple):
-        return tuple(checked_tag(part) for part in tag)
+        if not levels:
+            raise UsageError(f"a tag has more than {DEEPEST_VALUE} levels of tuples: use a flat tuple")
+        return tuple(map(checked_tag, tag, repeat(levels - 1)))
     if isinstance(tag, bool) or not isinstance(tag, str | int):
         raise UsageError(
-            f"tag={tag!r:.60} is a {type(tag).__name__}: a channel's tag is a str or an int, or a tuple of these"
+            f"tag={reprlib.repr(tag)} is a {type(tag).__name__}: a channel's tag is a str or an int, or a tuple of "
+            "these"
         )
     # Subclasses, such as numpy.str_ and enumerations, are equal to the plain value, so they must name the same channel.
     if isinstance(tag, str):

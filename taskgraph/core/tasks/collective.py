@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import operator
+import reprlib
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum
 from functools import lru_cache
+from itertools import islice
 from typing import Any, Literal, Protocol, TypeAlias
 
 import numpy as np
 
 from taskgraph.errors import GraphError, UsageError
 from taskgraph.ids import CollectiveId, Group, TaskId
+from taskgraph.limits import MOST_TASK_IDS
 
 Combine: TypeAlias = Callable[[Any, Any], Any]
 Operation: TypeAlias = Literal["sum", "max", "min"] | Combine
@@ -96,10 +99,19 @@ def checked_task(task: Any, num_tasks: int, source: str) -> TaskId:
     try:
         number = task.__index__()
     except AttributeError:
-        raise UsageError(f"{source}: {task!r} is not a task id") from None
+        raise UsageError(f"{source}: {reprlib.repr(task)} is not a task id") from None
     if not 0 <= number < num_tasks:
         raise UsageError(f"{source}: task {number} is out of range, valid tasks are 0 to {num_tasks - 1}")
     return int(number)
+
+
+def limited(tasks: Iterable[Any], num_tasks: int, source: str) -> tuple[Any, ...]:
+    """Return a list of task ids as a tuple. Raise UsageError if it is absurdly long, or has no end."""
+    most = max(num_tasks, MOST_TASK_IDS)
+    found = tuple(islice(tasks, most + 1))
+    if len(found) > most:
+        raise UsageError(f"{source}: more than {most:,} task ids were given, valid tasks are 0 to {num_tasks - 1}")
+    return found
 
 
 def checked_group(call: str, among: object, num_tasks: int) -> Sequence[TaskId]:
@@ -110,7 +122,8 @@ def checked_group(call: str, among: object, num_tasks: int) -> Sequence[TaskId]:
     if not isinstance(among, Iterable):
         raise UsageError(f"{call}: among={among!r} is not a group: pass a list or a range of task ids")
     if type(among) is not range:
-        among = tuple(among.tolist() if isinstance(among, np.ndarray) and among.ndim else among)
+        ids = among.tolist() if isinstance(among, np.ndarray) and among.ndim and among.size <= num_tasks else among
+        among = limited(ids, num_tasks, f"{call}: among=")
     try:
         return _group_of(call, among, num_tasks)
     except TypeError:  # an id is not hashable: without the cache, the error names it

@@ -17,6 +17,7 @@ from taskgraph.core.tasks.collective import (
     checked_operation,
     checked_task,
     end_of,
+    limited,
 )
 from taskgraph.core.tasks.linkage import Linkage, Static
 from taskgraph.core.tasks.processor import Compute, HasCompute, Processor, compute_of, refuse_if_suspending
@@ -504,7 +505,8 @@ class Context:
         linked = self._linkages[linkage](self._task, self._num_tasks, self.epoch)
         if not isinstance(linked, Iterable):
             raise UsageError(f"linkage {linkage!r} returned {linked!r} for task {self._task}: return task ids")
-        ids = tuple(self._task_id(task, f"linkage {linkage!r}") for task in linked)
+        source = f"linkage {linkage!r}"
+        ids = tuple(self._task_id(task, source) for task in limited(linked, self._num_tasks, source))
         self._neighbors[linkage] = ids
         return ids
 
@@ -515,7 +517,7 @@ class Context:
         """Return the channel end for a task, or a tuple of ends for several tasks. Each is created only once."""
         tag = _checked(tag)
         if isinstance(task, Iterable) and not isinstance(task, str) and getattr(task, "ndim", True):
-            tasks = tuple(self._task_id(one, call) for one in task)
+            tasks = tuple(self._task_id(one, call) for one in limited(task, self._num_tasks, call))
             ends = tuple(known.get((one, tag)) or self._make(known, call, one, tag) for one in tasks)
             known[tasks, tag] = ends
             return ends

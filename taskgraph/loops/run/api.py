@@ -52,6 +52,7 @@ from taskgraph.state import holdings, patches, random_state, seeds
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.cpython.trials import require_loops
 from taskgraph.state.patches import When
+from taskgraph.state.walk import Unkeepable
 
 if TYPE_CHECKING:
     from mpi4py.MPI import Intracomm
@@ -243,7 +244,10 @@ def _load(stack: ExitStack, function: Callable[..., Any], args: tuple[Any, ...])
     replace_register()
     replace_finalize()
     patches.note(When.JOB, "mpi4py.MPI.Finalize", restore_finalize)
-    program = Program(function, args)
+    try:
+        program = Program(function, args)
+    except Unkeepable as error:
+        raise UsageError(str(error)) from None
     stack.enter_context(program.process_wide.with_globals())
     return program
 

@@ -10,6 +10,7 @@ value, as in ``"task 3"``. Both are used only in error messages. `starts` are MP
 
 from __future__ import annotations
 
+import reprlib
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import accumulate
@@ -22,6 +23,7 @@ from taskgraph.errors import UsageError
 from taskgraph.loops.run.comm.constants import in_place
 from taskgraph.loops.run.comm.dlpack import exported_by_dlpack
 from taskgraph.loops.run.comm.item_types import have_same_numbers, is_raw, is_same_but_for_order, native
+from taskgraph.texts import shown
 
 
 def is_in_place(buffer: object) -> bool:
@@ -174,7 +176,8 @@ def _exported(data: Any, argument: str) -> NDArray[Any]:
         return np.asarray(data if isinstance(data, np.ndarray) else memoryview(data))
     if not hasattr(data, "__dlpack__"):
         raise UsageError(
-            f"{argument}={data!r} is not a buffer: use an array here, or the lower-case method for other objects"
+            f"{argument}={shown(reprlib.repr(data))} is not a buffer: use an array here, or the lower-case "
+            "method for other objects"
         )
     try:
         return exported_by_dlpack(data)

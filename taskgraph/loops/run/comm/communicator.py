@@ -20,6 +20,7 @@ This module uses these terms:
 from __future__ import annotations
 
 import operator
+import reprlib
 from collections.abc import Callable, Iterable, Sequence
 from functools import reduce
 from math import prod
@@ -259,7 +260,7 @@ class Comm(NativeComm, ProgramMethods):
         # Floats are accepted because programs compute ranks such as `comm.size / 2`.
         if isinstance(rank, int | float | np.integer | np.ndarray) and rank in range(self.size):
             return self._group[int(rank)]
-        raise UsageError(f"{argument}={rank!r} is out of range: valid tasks are 0 to {self.size - 1}")
+        raise UsageError(f"{argument}={reprlib.repr(rank)} is out of range: valid tasks are 0 to {self.size - 1}")
 
     def _special_tag(self, tag: Any, is_receive: bool) -> int:
         """Convert a tag of any numeric type to an `int`, and the `MPI.ANY_TAG` of a receive to `ANY`."""
@@ -267,7 +268,7 @@ class Comm(NativeComm, ProgramMethods):
             return ANY
         if isinstance(tag, int | float | np.integer | np.ndarray) and 0 <= int(tag) <= MOST_TAG:
             return int(tag)
-        raise UsageError(f"tag={tag!r} is invalid: a tag must be an integer from 0 to {MOST_TAG}")
+        raise UsageError(f"tag={reprlib.repr(tag)} is invalid: a tag must be an integer from 0 to {MOST_TAG}")
 
     _check_buffers, _dtype_of, _in_place = staticmethod(check_buffers), staticmethod(dtype_of), staticmethod(in_place)
     _with_own_datatype = staticmethod(with_own_datatype)
@@ -592,7 +593,7 @@ class Comm(NativeComm, ProgramMethods):
         """Begin the next collective call on this communicator. `what` is the name of the collective."""
         root = int(root)
         if not 0 <= root < self.size:
-            raise UsageError(f"root={root!r} is out of range: valid tasks are 0 to {self.size - 1}")
+            raise UsageError(f"root={reprlib.repr(root)} is out of range: valid tasks are 0 to {self.size - 1}")
         return Collective(self, self._numbered(describe(what, root, name_of(op))), root)
 
     # ---- support for the compiled collectives of `NativeComm` ----
