@@ -1,9 +1,9 @@
-"""Measure what the digests of a task add to an `init` that reads a CSV file.
+"""Measure what watching a task's data adds to an `init` that reads a CSV file.
 
     python benchmarks/digests.py [ROWS]
 
-The file has ten columns of numbers, and for some readers also one of text. The digests are those that a job with
-checkpoints on several ranks computes after `init`. A scan for changed attributes is shown beside them.
+The file has ten columns of numbers, and for some readers also one of text. Each job begins to watch the data after
+`init`, and checks it at each snapshot. A job with checkpoints also computes digests of how its tasks begin.
 Times are CPU times, the best of three.
 """
 
@@ -22,8 +22,11 @@ from types import SimpleNamespace
 import numpy as np
 import pandas as pd
 
+from taskgraph._native.state.checks import Tables
+from taskgraph._native.state.generators import next_turn
 from taskgraph.graph.audit.task_digests import TaskDigests
 from taskgraph.state.adapter import load_adapters
+from taskgraph.state.watch import ObjectWatch
 
 
 def read_rows(path, convert):
@@ -32,11 +35,13 @@ def read_rows(path, convert):
         return [convert(row) for row in csv.reader(file)]
 
 
-def digest(task):
-    """Compute the digests for checkpoints and for heirs."""
-    cache = {}
-    TaskDigests(task, (), (), complete=True).of_all(cache)
-    TaskDigests(task, (), (), complete=True).of_unprotected(cache)
+def watch(task):
+    """Note the objects of a task and their hashes, as each job does after `init`. Return the check of a snapshot."""
+    objects = ObjectWatch(lambda value: False)
+    objects.arm(nodes := objects.add(vars(task), Tables()))
+    for node in nodes:
+        node.digest()
+    return lambda: (next_turn(), objects.guard())
 
 
 def seconds(function):
@@ -62,9 +67,11 @@ def main():
         }
         for name, read in readers.items():
             task = SimpleNamespace(data=read())
-            read_s, digest_s, scan_s = map(seconds, (read, partial(digest, task), TaskDigests(task, (), ()).of_all))
-            shares[name] = round(digest_s / read_s, 4)
-            print(f"{name:24} init {read_s * 1e3:6.1f} ms   digests {shares[name]:.1%}   scan {scan_s / read_s:.1%}")
+            calls = {"watch": partial(watch, task), "check": watch(task)}
+            calls["digests"] = TaskDigests(task, complete=True).of_all
+            read_s = seconds(read)
+            shares[name] = {what: round(seconds(call) / read_s, 4) for what, call in calls.items()}
+            print(f"{name:24} init {read_s * 1e3:6.1f} ms", *(f"  {a} {b:6.1%}" for a, b in shares[name].items()))
     print(json.dumps(shares))
 
 

@@ -74,7 +74,7 @@ class Node(tg.Task):
     def init(self, framework):
         self.id = framework.task_id
         self.times = tg.scratch([])
-        self.down, self.up = np.zeros(1), np.zeros(1)
+        self.down, self.up = tg.scratch(np.zeros(1)), tg.scratch(np.zeros(1))
         if self.protects:
             self.up = framework.protect("up", np.zeros(STATE))[:1]
 

@@ -2,11 +2,13 @@
 
     python benchmarks/phases.py
     python benchmarks/phases.py --transport tcp --tasks 8
+    STEPS=100000 python benchmarks/phases.py --constants 256
     python benchmarks/phases.py --against /other/checkout/.venv/bin/python
 
 The step is that of a small solver: a halo, and three pieces of work with an all-reduce between each two. There are two
 ranks on two simulated hosts, with one backup. With ``--tasks``, the graph divides the rows of each rank among several
-tasks, while mpi4py keeps them in one array. `phases_step.py` reads the clock between the phases.
+tasks, while mpi4py keeps them in one array. `phases_step.py` reads the clock between the phases. The
+side "attributes" is the graph without ``protect``.
 
 Each round runs all sides, in an order that rotates. A cell is the median of the rounds' means, in microseconds, and a
 ratio is the median of the rounds' ratios. A phase that waits for the other rank includes the time by which that is
@@ -30,13 +32,18 @@ def main():
     parser.add_argument("--rounds", type=int, default=7, help="(%(default)s)")
     parser.add_argument("--transport", choices=TRANSPORTS, default="memory", help="(%(default)s)")
     parser.add_argument("--tasks", type=int, choices=(1, 2, 4, 8, 16), default=1, help="on each rank (%(default)s)")
+    parser.add_argument("--constants", type=int, default=0, metavar="MIB", help="that each rank's tasks hold")
     parser.add_argument("--against", metavar="PYTHON", type=os.path.abspath, help="the Python of another checkout")
     options = parser.parse_args()
 
+    def graph(python, lookahead=0, protects=1):
+        return [python, STEP, *map(str, (options.tasks, lookahead, protects, options.constants))]
+
     programs = {"mpi4py": [sys.executable, STEP]}
     for prefix, python in [("", sys.executable), *([("other ", options.against)] if options.against else [])]:
-        programs[f"{prefix}graph"] = [python, STEP, str(options.tasks), "0"]
-        programs[f"{prefix}lookahead"] = [python, STEP, str(options.tasks), "16"]
+        programs[f"{prefix}graph"] = graph(python)
+        programs[f"{prefix}lookahead"] = graph(python, lookahead=16)
+    programs["attributes"] = graph(sys.executable, protects=0)
     sides, rounds = list(programs), []
     for number in range(options.rounds):
         order = sides[number % len(sides) :] + sides[: number % len(sides)]

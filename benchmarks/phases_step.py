@@ -1,6 +1,7 @@
-"""One side of `phases.py`: ``mpirun -n 2 python phases_step.py [TASKS LOOKAHEAD]``. Without arguments, plain mpi4py."""
+"""One side of `phases.py`: ``mpirun -n 2 python phases_step.py [TASKS LOOKAHEAD PROTECTS MIB]``. Else plain mpi4py."""
 
 import json
+import os
 import sys
 from time import perf_counter_ns as now
 
@@ -10,7 +11,7 @@ if sys.argv[1:]:
     import taskgraph as tg
 from mpi4py import MPI
 
-WARM_UP, STEPS, WIDTH = 1000, 10000, 128
+WARM_UP, STEPS, WIDTH = 1000, int(os.environ.get("STEPS", 10000)), 128
 PHASES = ["set_epoch", "halo", "work", "all-reduces", "end of the epoch"]
 SET_EPOCH, HALO, WORK, ALLREDUCE, END = range(len(PHASES))
 
@@ -44,17 +45,21 @@ def by_hand():
         work(field, ALLREDUCE)
 
 
-def as_graph(tasks, lookahead):
+def as_graph(tasks, lookahead, protects, constants_mib):
     class Rows(tg.Task):
         def init(self, framework):
             task, count = framework.task_id, framework.num_tasks
             self.above, self.below, self.is_first = (task - 1) % count, (task + 1) % count, task % tasks == 0
-            self.state = framework.protect("state", np.zeros(50000 // tasks))
+            self.state, self.constants = np.zeros(50000 // tasks), np.ones((constants_mib << 17) // tasks)
+            if protects:
+                self.state = framework.protect("state", self.state)
             self.field = tg.scratch(np.ones((WIDTH // tasks, WIDTH)))
 
         def set_epoch(self, ctx, epoch):
             if self.is_first:
                 ended(END)
+            if not epoch:
+                self.state += 1  # so that each snapshot has it, also without `protect`
             first, second = ctx.allreduce("first"), ctx.allreduce("second")
             ctx.compose(self.put_edges, outs=[ctx.outbound(self.below, 0), ctx.outbound(self.above, 1)])
             ctx.compose(self.multiply, ins=[ctx.inbound(self.above, 0), ctx.inbound(self.below, 1)], outs=first)

@@ -46,6 +46,8 @@ class Worker(tg.Task):
         self.state = np.zeros(NBYTES // 8)
         if self.kind != "unprotected":
             self.state = framework.protect("state", self.state)
+        else:
+            tg.scratch(self.state)
         self.changing = self.state[: int(KINDS[self.kind] * len(self.state))]
         self.starts = tg.scratch([])
 

@@ -28,7 +28,7 @@ class Fit(tg.Task):
 
     def init(self, framework):
         self.rows = read_shard(framework.task_id)
-        self.weights = framework.protect("weights", np.zeros(2))
+        self.weights = np.zeros(2)
 
     def set_epoch(self, ctx, epoch):
         gradient = ctx.allreduce("gradient")

@@ -14,7 +14,7 @@ class Learner(tg.Task):
     def init(self, framework):
         self.x = np.random.default_rng(framework.task_id).normal(size=(1000, 4))
         self.y = self.x @ [1.0, 2.0, 3.0, 4.0]
-        self.w = framework.protect("w", np.zeros(4))  # restored after a failure
+        self.w = np.zeros(4)
 
     def set_epoch(self, ctx, epoch):
         gradient = ctx.allreduce("gradient")

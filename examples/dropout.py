@@ -28,9 +28,9 @@ class Learner(tg.Task):
         part = slice(HELD_OUT + framework.task_id, None, TASKS)
         self.images, self.labels = images[part], labels[part]
         torch.manual_seed(0)  # all tasks start with the same weights
-        model = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Dropout(0.2), nn.Linear(128, 10))
-        optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-        self.model, self.optimizer = framework.protect("net", (model, optimizer))
+        self.model = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Dropout(0.2), nn.Linear(128, 10))
+        self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1, momentum=0.9)
+        torch.manual_seed(1 + framework.task_id)  # but each draws its own batches and dropout masks
 
     def set_epoch(self, ctx, epoch):
         gradients = ctx.allreduce("gradients")
@@ -60,7 +60,7 @@ def check(model):
 
 
 if __name__ == "__main__":
-    job = tg.Job("dropout", TASKS, epochs=EPOCHS, backups=1, random_streams=True, strict=True)
+    job = tg.Job("dropout", TASKS, epochs=EPOCHS, backups=1)
     job.set_task_builder(lambda task_id: Learner())
     status = job.start()
     if job.is_main:

@@ -43,7 +43,7 @@ def gradient(ids, rows):
 
 class Shard(tg.Task):
     def init(self, framework):
-        self.rows = framework.protect("rows", first_table()[framework.task_id :: len(SHARDS)])
+        self.rows = first_table()[framework.task_id :: len(SHARDS)].copy()
 
     def set_epoch(self, ctx, epoch):
         ctx.compose(self.serve, ins=ctx.inbound(WORKERS, "ids"), outs=ctx.outbound(WORKERS, "rows"))

@@ -33,9 +33,9 @@ class Block(tg.Task):
     def init(self, framework):
         i, j = divmod(framework.task_id, COLUMNS)
         self.row, self.column = GRID[i, :], GRID[:, j]
-        self.x = np.array_split(np.array_split(X, ROWS)[i], COLUMNS, axis=1)[j]  # never changes: not protected
-        self.w = framework.protect("w", np.array_split(W0, ROWS)[i])
-        self.h = framework.protect("h", np.array_split(H0, COLUMNS)[j])
+        self.x = np.array_split(np.array_split(X, ROWS)[i], COLUMNS, axis=1)[j]
+        self.w = np.array_split(W0, ROWS)[i].copy()  # epochs must not change the driver's arrays
+        self.h = np.array_split(H0, COLUMNS)[j].copy()
 
     def set_epoch(self, ctx, epoch):
         compose_update(ctx, ctx.allreduce("w", among=self.row), self.x, self.w, self.h)

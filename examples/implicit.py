@@ -1,14 +1,13 @@
 """Cool a rod with implicit time steps, each of which solves a linear system by conjugate gradients.
 
 The number of iterations is not known in advance, so an epoch is one iteration of the solver, and the time step is part
-of the protected state. Each task has a segment of the rod, whose ends are held at zero.
+of the tasks' state. Each task has a segment of the rod, whose ends are held at zero.
 
     mpirun -n 4 python examples/implicit.py
 """
 
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,30 +23,22 @@ FOURIER = 5.0
 """The diffusivity times dt / dx**2. An explicit step would be unstable above 0.5."""
 
 
-@dataclass
-class Progress:
-    """The variables of both loops. They follow from all-reduces, so all tasks have the same values."""
-
-    step: int = 0
-    iteration: int = 0
-    squared_residual: float = 0.0
-
-
 class Segment(tg.Task):
     def init(self, framework: tg.Framework) -> None:
         task = framework.task_id
         x = np.array_split(np.linspace(0, 1, POINTS), TASKS)[task]
-        self.u = framework.protect("u", np.where((x > 0.2) & (x < 0.4), 100.0, 0.0))
-        self.residual = framework.protect("residual", np.zeros_like(x))
-        self.direction = framework.protect("direction", np.zeros_like(x))
-        self.progress = framework.protect("progress", Progress())
+        self.u = np.where((x > 0.2) & (x < 0.4), 100.0, 0.0)
+        self.residual = np.zeros_like(x)
+        self.direction = np.zeros_like(x)
+        # The variables of both loops follow from all-reduces, so all tasks have the same values.
+        self.step, self.iteration, self.squared_residual = 0, 0, 0.0
         # For each neighbor, the index of the end that touches it.
         self.ends = {other: end for other, end in [(task - 1, 0), (task + 1, -1)] if 0 <= other < TASKS}
 
     def set_epoch(self, ctx: tg.Context, epoch: int) -> None:
         neighbors = list(self.ends)
         products, residual = ctx.allreduce("products"), ctx.allreduce("residual")
-        if self.progress.iteration == 0:
+        if self.iteration == 0:
             ctx.compose(self.begin_step)
         ctx.compose(self.send_ends, outs=ctx.outbound(neighbors, "end"))
         ctx.compose(self.multiply, ins=ctx.inbound(neighbors, "end"), outs=products)
@@ -64,7 +55,7 @@ class Segment(tg.Task):
             channel.put(self.direction[end])
 
     def multiply(self, ins: Ins, outs: Outs) -> None:
-        """Apply the matrix to the direction. Only this epoch reads the product, so it needs no protection."""
+        """Apply the matrix to the direction."""
         padded = np.pad(self.direction, 1)
         for channel, end in zip(ins, self.ends.values(), strict=True):
             padded[end] = channel.get()
@@ -72,28 +63,27 @@ class Segment(tg.Task):
         outs[0].put(np.array([self.residual @ self.residual, self.direction @ self.product]))
 
     def descend(self, ins: Ins, outs: Outs) -> None:
-        self.progress.squared_residual, curvature = ins[0].get()
-        length = self.progress.squared_residual / curvature
+        self.squared_residual, curvature = ins[0].get()
+        length = self.squared_residual / curvature
         self.u += length * self.direction
         self.residual -= length * self.product
         outs[0].put(self.residual @ self.residual)
 
     def end_iteration(self, ins: Ins, outs: Outs) -> None:
-        progress, squared_residual = self.progress, ins[0].get()
-        progress.iteration += 1
+        squared_residual = ins[0].get()
+        self.iteration += 1
         if squared_residual < TOLERANCE**2:
             self.end_step()
-        elif progress.iteration == MAX_ITERATIONS:
-            raise ArithmeticError(f"the solver has not converged in step {progress.step}")
+        elif self.iteration == MAX_ITERATIONS:
+            raise ArithmeticError(f"the solver has not converged in step {self.step}")
         else:
-            self.direction[:] = self.residual + squared_residual / progress.squared_residual * self.direction
+            self.direction[:] = self.residual + squared_residual / self.squared_residual * self.direction
 
     def end_step(self) -> None:
-        progress = self.progress
         if self.ctx.task_id == 0:
-            self.ctx.on_commit(print, f"step {progress.step}: {progress.iteration} iterations")
-        progress.step, progress.iteration = progress.step + 1, 0
-        if progress.step == STEPS:
+            self.ctx.on_commit(print, f"step {self.step}: {self.iteration} iterations")
+        self.step, self.iteration = self.step + 1, 0
+        if self.step == STEPS:
             self.ctx.shutdown(0)
 
     def exit(self) -> Vector:

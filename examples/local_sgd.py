@@ -54,7 +54,7 @@ class Replica:
 
 class Learner(tg.Task):
     def init(self, framework):
-        self.replica = framework.protect("replica", Replica(framework.task_id))
+        self.replica = Replica(framework.task_id)
 
     def set_epoch(self, ctx, epoch):
         changes = ctx.allreduce("changes", delay=1)

@@ -19,7 +19,7 @@ X = scale(X)
 class Learner(tg.Task):
     def init(self, framework):
         self.x, self.y = X[framework.task_id :: TASKS], Y[framework.task_id :: TASKS]
-        self.w = framework.protect("w", np.zeros(X.shape[1]))
+        self.w = np.zeros(X.shape[1])
 
     def set_epoch(self, ctx, epoch):
         gradient = ctx.allreduce("gradient")

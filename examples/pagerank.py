@@ -23,7 +23,7 @@ class Part(tg.Task):
     def init(self, framework):
         pages = PARTS[framework.task_id]
         self.flow, self.jump = FLOW[pages], JUMP[pages]
-        self.ranks = framework.protect("ranks", np.full(PAGES, 1 / PAGES))
+        self.ranks = np.full(PAGES, 1 / PAGES)
 
     def set_epoch(self, ctx, epoch):
         ranks = ctx.allgather("ranks")
@@ -37,7 +37,7 @@ class Part(tg.Task):
         ranks = np.concatenate(ins[0].get(copy=False))
         if np.abs(ranks - self.ranks).sum() < TOLERANCE:
             self.ctx.shutdown()
-        self.ranks[:] = ranks
+        self.ranks = ranks
 
     def exit(self):
         return self.ranks

@@ -5,8 +5,7 @@
 
 A batch is cut into micro-batches, so that the layers work at the same time. The processors of a task run in the order
 in which it composes them, so that order is the schedule: a layer fills the pipeline, and then alternates between one
-forward and one backward pass. It thus holds the activations of only a few micro-batches. They end with the epoch, so
-only the weights are protected.
+forward and one backward pass. It thus holds the activations of only a few micro-batches.
 
 The weights are compared with those that scikit-learn learns from the same batches.
 
@@ -56,7 +55,7 @@ class Data(tg.Task):
 
 class Layer(tg.Task):
     def init(self, framework):
-        self.w = framework.protect("w", first_weights(framework.task_id))
+        self.w = first_weights(framework.task_id)
 
     def set_epoch(self, ctx, epoch):
         before, after = ctx.task_id - 1, ctx.task_id + 1

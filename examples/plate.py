@@ -32,7 +32,8 @@ def step(u):
 class Strip(tg.Task):
     def init(self, framework):
         task, rows = framework.task_id, ROWS // TASKS
-        self.u = framework.protect("u", plate()[task * rows : (task + 1) * rows + 2].copy())
+        # The epochs are very short, and a protected array has the fastest snapshots.
+        self.u = framework.protect("u", plate()[task * rows : (task + 1) * rows + 2])
         sides = {task - 1: (1, 0), task + 1: (-2, -1)}  # by neighbor: the row that it gets, and the one that it gives
         self.sides = {other: rows for other, rows in sides.items() if 0 <= other < TASKS}
 

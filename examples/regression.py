@@ -18,10 +18,10 @@ EPOCHS = 11
 
 class Node(tg.Task):
     def init(self, framework):
-        self.received = 0  # used only within an epoch, so it need not be protected
+        self.received = 0
         self.root = framework.task_id == 0
         if self.root:
-            self.sums = framework.protect("sums", np.zeros(EPOCHS, dtype=np.int64))
+            self.sums = np.zeros(EPOCHS, dtype=np.int64)
 
     def set_epoch(self, ctx, epoch):
         up, down = ctx.neighbors("parents"), ctx.neighbors("children")

@@ -52,9 +52,9 @@ class Learner(tg.Task):
         self.file, self.rows, self.mean, self.deviation = file, rows, mean, deviation
 
     def init(self, framework):
-        x, self.y = read(self.file)  # not protected: a rank that takes over reads the file again
+        x, self.y = read(self.file)  # no snapshot has large constants: a takeover reads the file again
         self.x = np.column_stack([(x - self.mean) / self.deviation, np.ones(len(x))])
-        self.w = framework.protect("w", np.zeros(self.x.shape[1]))
+        self.w = np.zeros(self.x.shape[1])
 
     def set_epoch(self, ctx, epoch):
         sums = [ctx.allreduce("gradient"), ctx.allreduce("loss")]

@@ -27,7 +27,7 @@ def gradient(w, part, step):
 
 class Learner(tg.Task):
     def init(self, framework):
-        self.w = framework.protect("w", np.zeros(X.shape[1]))
+        self.w = np.zeros(X.shape[1])
 
     def set_epoch(self, ctx, epoch):
         gradients = ctx.allreduce("gradient", delay=STALENESS)

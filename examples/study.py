@@ -56,7 +56,7 @@ class Strip(tg.Task):
         rows = np.array_split(np.arange(size), framework.num_tasks)[framework.task_id]
         self.capacity = 1 + 0.5 * np.sin(2 * np.pi * rows / size)[:, None]
         self.harvest = self.case.harvest * is_fished(size)
-        self.stock = framework.protect("stock", self.case.start[rows])
+        self.stock = self.case.start[rows]
 
     def set_epoch(self, ctx: tg.Context, epoch: int) -> None:
         sides = ctx.neighbors("left") + ctx.neighbors("right")

@@ -133,7 +133,7 @@ class Config:
     num_tasks: Annotated[int, takes.integer(1), ProgramKind.GRAPH, ProgramKind.RUN]
     """The number of tasks; `tg.run` calls it `tasks`."""
     seed: Annotated[int, takes.integer(0, 2**128 - 1), ProgramKind.GRAPH, ProgramKind.RUN] = 0
-    """The seed of the tasks' random generators."""
+    """The seed of the tasks' random generators. Without it, a graph's global ones follow the script or entropy."""
     placement: Annotated[Placement, takes.choice("buddy", "dedicated"), ProgramKind.GRAPH, ProgramKind.RUN] = "buddy"
     """With `'dedicated'`, some ranks only keep backups."""
     rehearse: Annotated[int, takes.FLAG, ProgramKind.GRAPH, ProgramKind.RUN] = 0
@@ -303,7 +303,7 @@ class Config:
         if self.checkpoint_every != "auto" and self.checkpoint_every % (self.snapshot_grid or 1):
             raise UsageError(
                 f"checkpoint_every={self.checkpoint_every} is not a multiple of "
-                f"protect_every={self.protect_every}: a checkpoint consists of snapshots of the protected state"
+                f"protect_every={self.protect_every}: a checkpoint consists of snapshots of the state"
             )
         if self.snapshots == "disk" and self.checkpoint is None:
             raise UsageError("snapshots='disk' needs a place for them: set checkpoint= to a directory or URL")

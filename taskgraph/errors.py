@@ -170,6 +170,10 @@ class EpochAborted(BaseException):
     """The epoch is over for this rank. It unwinds user code, so ``except Exception`` must not catch it."""
 
 
+class NeedsRebuild(BaseException):
+    """A task cannot be restored as it is. The engine builds it again, and then restores that copy."""
+
+
 class ProtocolFault(BaseException):
     """The ranks cannot make progress, through no fault of the program.
 

@@ -81,10 +81,7 @@ _AFTER_D683C4F = {
     **_each("", "core", "checkpoints engine etcd program_needs protocol"),
     **_each("", "core", "rank record snapshots system tasks watch"),
     **_each("", "cli", "doctor report"),
-    **_each("graph", "graph.audit", "attribute_watch calls carried committed_files disk_arrays first_epoch"),
-    **_each(
-        "graph", "graph.audit", "imports init_comparison protected_twice shared_generators shared_values task_digests"
-    ),
+    **_each("graph", "graph.audit", "attribute_watch calls committed_files disk_arrays task_digests"),
     **_each("", "loops", "outputs resume"),
     **_each("outputs", "state", "emptied_files outlook"),
     **_each("protocol", "launch", "broken_hosts pods"),
@@ -99,7 +96,7 @@ _AFTER_934E075 = {
     **_each("_native", "_native.channels", "channel delayed graph_runner"),
     **_each("_native", "_native.collectives", "collective combining exchange long_values packing tree_collective"),
     **_each("_native", "_native.messaging", "comm mailbox steps"),
-    **_each("_native", "_native.tasks", "bindings logged repeats seeding"),
+    **_each("_native", "_native.tasks", "logged repeats seeding"),
 }
 """A program's objects can refer only to these compiled modules."""
 _BACK_TO_934E075 = {new: old for old, new in _AFTER_934E075.items()}

@@ -179,3 +179,9 @@ def seeded_generators() -> None:
     if HAS_FIXED_SEEDS:
         random.seed(0)
         np.random.seed(0)
+
+
+@pytest.fixture
+def concurrent_ranks(monkeypatch):
+    """Let tasks wait for each other in `taskgraph.testing.run`, whose threads otherwise take turns to run them."""
+    monkeypatch.setattr("taskgraph.graph.definition.UserGraph.runs_in_threads", lambda self: None)

@@ -78,18 +78,12 @@ def test_the_tutorial_for_graphs_shows_what_its_program_prints_with_a_kill_and_a
     assert in_one_process(changed(program, first_block(GRAPH_TUTORIAL, "diff")), tmp_path) == converged
 
 
-@pytest.mark.parametrize(
-    ("right", "wrong", "advice"),
-    [
-        ("self.u[:] =", "self.u =", "as in self.u[:] ="),
-        ('framework.protect("u", np.full', "(np.full", "framework.protect("),
-    ],
-    ids=["assigned", "not protected"],
-)
-def test_the_mistakes_of_the_tutorial_for_graphs_fail_in_one_process_with_what_to_write(tmp_path, right, wrong, advice):
-    (tmp_path / "ring.py").write_text(first_block(GRAPH_TUTORIAL, "python").replace(right, wrong), encoding="utf-8")
+def test_a_global_counter_in_the_tutorial_for_graphs_fails_in_one_process_with_what_to_write(tmp_path):
+    head = "    def diffuse(self, ins, outs):\n"
+    program = first_block(GRAPH_TUTORIAL, "python").replace(head, f"{head}        global steps\n        steps += 1\n")
+    (tmp_path / "ring.py").write_text(f"steps = 0\n{program}", encoding="utf-8")
     done = scripts.run(tmp_path / "ring.py", ranks=None)
-    assert (done.status, done.stdout) == (1, "") and advice in done.stderr, done
+    assert (done.status, done.stdout) == (1, "") and "Keep the value in self.steps" in done.stderr, done
 
 
 def test_the_three_kinds_of_one_program_print_the_number_that_the_page_shows(mpirun, tmp_path):

@@ -46,7 +46,10 @@ def refused(match, compose):
 
 
 def collective(kind, value, found=None, **options):
+    given = tg.scratch([value])
+
     def compose(ctx, epoch):
+        (value,) = given
         channel, divides = getattr(ctx, kind)("tag", **options), kind.endswith("scatter")
         if ctx.task_id == 0 or kind not in ("broadcast", "scatter"):
             ctx.compose(put([value, value] if divides else {0: value} if kind == "exchange" else value), outs=channel)
@@ -63,14 +66,14 @@ def test_a_reduction_refuses_a_value_without_end(kind, how):
 
 
 def test_a_reduction_takes_a_value_at_the_limit():
-    found, value = [], nested(DEEPEST_VALUE)
+    found, value = tg.scratch([]), nested(DEEPEST_VALUE)
     compose = collective("allreduce", value, found, op="max")
     assert job_of(compose, compose).start() == 0 and found == [value, value]
 
 
 @pytest.mark.parametrize("kind", ["broadcast", "scatter", "allgather", "gather", "exchange"])
 def test_the_other_collectives_carry_a_cycle_and_refuse_what_pickle_cannot_follow(kind):
-    compose = collective(kind, cyclic({}), found := [])
+    compose = collective(kind, cyclic({}), found := tg.scratch([]))
     assert job_of(compose, compose).start() == 0
     value = found[0] if kind in ("broadcast", "scatter") else next(filter(None, found))[0]
     assert value["all"] is value
@@ -90,8 +93,8 @@ def test_a_channel_refuses_what_pickle_cannot_follow():
     [lambda ctx, tag: ctx.outbound(1, tag), lambda ctx, tag: ctx.inbound(1, tag, delay=1), tg.Context.allreduce],
 )
 def test_a_nested_tag_is_refused(call):
-    tag = nested(300_000, lambda inner: (inner,))
-    refused("more than 100 levels of tuples", lambda ctx, epoch: call(ctx, tag))
+    tags = tg.scratch([nested(300_000, lambda inner: (inner,))])
+    refused("more than 100 levels of tuples", lambda ctx, epoch: call(ctx, tags[0]))
     refused(r"tag=\[\[\[.* is a list", lambda ctx, epoch: call(ctx, nested(5000)))
 
 

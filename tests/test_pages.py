@@ -119,7 +119,7 @@ class Fragment(tg.Task):
     BLOCK
 class Node(Fragment):
     def init(self, framework):
-        self.w = framework.protect("w", np.ones(2))
+        self.w = np.ones(2)
     def set_epoch(self, ctx, epoch):
         ctx.compose(self.descend)
 job = tg.Job("effects", num_tasks=1, epochs=3)

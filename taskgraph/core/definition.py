@@ -95,6 +95,9 @@ class JobDefinition:
         """Return what the job's results depend on. Called only if the job has checkpoints."""
         raise NotImplementedError
 
+    def runs_in_threads(self) -> None:
+        """Take note that all ranks are threads of this process, as under `taskgraph.testing.run`."""
+
     def while_meeting(self) -> AbstractContextManager[None]:
         """Return the context in which this rank starts MPI, and waits for the other ranks."""
         return nullcontext()
@@ -276,16 +279,17 @@ class Audit(Protocol):
 
     Attributes
     ----------
-    reasons
-        Why the job is not protected. Other threads read it, so it is replaced and never changed.
     doubts
         The names of the variables that change, and that may be either lost state or harmless.
     """
 
-    reasons: tuple[str, ...]
     doubts: tuple[str, ...]
 
-    def build(self, make: Callable[[], Replica]) -> Replica:
+    @property
+    def reasons(self) -> tuple[str, ...]:
+        """Why the job is not protected. Other threads read it, so it is replaced and never changed."""
+
+    def build(self, task: TaskId, make: Callable[[], Replica]) -> Replica:
         """Call the function that builds a task and runs its `init`."""
 
     def begin(self, primaries: Sequence[Replica], boundary: Epoch) -> Epoch:

@@ -14,7 +14,6 @@ import numpy as np
 
 from taskgraph import trace
 from taskgraph._native.channels.channel import EpochRunner
-from taskgraph._native.tasks.bindings import Bindings, first_changed
 from taskgraph._native.tasks.repeats import QuickContext, ReplicasBase
 from taskgraph._native.tasks.task_contexts import set_context
 from taskgraph.core.definition import JobDefinition, ReplayRecorder
@@ -26,8 +25,7 @@ from taskgraph.core.protocol.reasons import ReplayRun
 from taskgraph.core.protocol.rollback import has_effects
 from taskgraph.core.snapshots.log import RankLog
 from taskgraph.core.snapshots.packs import as_piece
-from taskgraph.core.snapshots.protected_names import ProtectedNames
-from taskgraph.core.snapshots.replica import Replica
+from taskgraph.core.snapshots.replica import Replica, largest_attributes
 from taskgraph.core.snapshots.replicated_table import ReplicatedTable
 from taskgraph.core.snapshots.shutdowns import Shutdowns
 from taskgraph.core.snapshots.takeover import any_overrides_became_backup, build_patiently, overrides_became_backup
@@ -39,7 +37,7 @@ from taskgraph.core.tasks.mpi_habits import advice_on
 from taskgraph.core.tasks.on_commit import CommitCalls
 from taskgraph.core.tasks.own_context import AMBIGUOUS
 from taskgraph.core.tasks.task import Task
-from taskgraph.errors import UsageError
+from taskgraph.errors import NeedsRebuild, UsageError
 from taskgraph.ids import Epoch, Generation, TaskId
 
 _Answer = TypeVar("_Answer")
@@ -52,11 +50,23 @@ class HandedOver(NamedTuple):
     committed_called: Epoch
     form: int
 
+    def restore(self, replica: Replica, *, from_file: bool = False) -> Epoch:
+        """Restore a task. Return `committed_called`."""
+        for array, part in zip(replica.arrays, self.parts, strict=False):
+            array.ravel("K").view(np.uint8)[:] = np.frombuffer(part, np.uint8)
+        replica.load(self.parts[len(replica.arrays) :], 0, from_file=from_file)
+        return self.committed_called
+
 
 def copy_of_part(part: Any) -> bytearray:
     """Return the bytes of a part of a snapshot."""
     piece = as_piece(part)
     return bytearray((piece.copy() if isinstance(piece, DeviceMemory) else piece).data)
+
+
+def _discard(replica: Replica) -> None:
+    if replica.attributes is not None:
+        replica.attributes.discard()
 
 
 class RestoreSource(Protocol):
@@ -105,12 +115,12 @@ class Replicas(ReplicasBase):
     ----------
     primaries
         The tasks that this rank runs, by ascending id.
-    bindings
-        For each of these, the references that lead to its protected arrays; None if it has none.
     unbuilt_bytes
         The size of the last copies of the tasks of which this rank keeps only snapshots.
     has_calls
         True if an `on_commit` call waits for a commit.
+    has_objects
+        True if a snapshot has held more than arrays.
     has_delays
         True if a task has used a channel with a delay, so that its snapshots may hold values in flight.
     call_bytes
@@ -147,9 +157,8 @@ class Replicas(ReplicasBase):
         self._tasks: list[Task] = []
         self._contexts: list[Context] = []
         self._shared_tasks: set[int] = set()  # the ids of the objects that the builder has returned more than once
-        self.bindings: list[Bindings | None] = []
         self.shutdowns, self.replicated = shutdowns, ReplicatedTable(self._user_tasks)
-        self.has_calls = self.has_delays = False
+        self.has_calls = self.has_delays = self.has_objects = False
         self.call_bytes = 0
         self.callbacks = CallbackProgress()
         self.log = RankLog(definition.config, sorts_names=definition.user_tasks is not None)
@@ -191,27 +200,16 @@ class Replicas(ReplicasBase):
         self._forget_tasks(before)
         committed_called: dict[TaskId, Epoch] = {}
         for snapshot in restore.snapshots:
-            replica = self._to_restore(snapshot.task, before, snapshots)
-            self._runner.caller = snapshot.task
-            replica.names.put_back()
-            committed_called[snapshot.task] = snapshots.restore(snapshot, replica)
-            self._runner.caller = None
-            self._promote(replica, restore.boundary, generation)
+            load = partial(snapshots.restore, snapshot)
+            committed_called[snapshot.task] = self._restore(snapshot.task, load, before, snapshots)
         for task in restore.rebuild:
-            replica = self._to_restore(task, before, snapshots)
             if restore.checkpoint is not None:
-                self._runner.caller = task
-                replica.names.put_back()
-                committed_called[task] = snapshots.restore_from_checkpoint(restore.checkpoint, replica)
-                self._runner.caller = None
+                load = partial(snapshots.restore_from_checkpoint, restore.checkpoint)
+                committed_called[task] = self._restore(task, load, before, snapshots)
             elif (handed := self._handed_over.get(task)) is not None:
-                self._runner.caller = task
-                for array, part in zip(replica.arrays, handed.parts, strict=False):
-                    array.ravel("K").view(np.uint8)[:] = np.frombuffer(part, np.uint8)
-                replica.load(handed.parts[len(replica.arrays) :], 0, from_file=False)
-                self._runner.caller = None
-                committed_called[task] = handed.committed_called
-            self._promote(replica, restore.boundary, generation)
+                committed_called[task] = self._restore(task, handed.restore, before, snapshots)
+            else:
+                self._restore(task, lambda replica: 0, before, snapshots)
         self._is_large = is_large()
         self._adopt_backups(restore.backups, before, snapshots)
         self._handed_over.clear()
@@ -222,18 +220,42 @@ class Replicas(ReplicasBase):
             self.next_audit = self.auditor.begin(self.primaries, restore.boundary)
         return committed_called
 
-    def _to_restore(self, task: TaskId, kept: Mapping[TaskId, Replica], snapshots: RestoreSource) -> Replica:
-        """Return the replica into which a task is restored: the one that this rank has, or else a new one."""
-        replica = kept.get(task)
+    def _restore(
+        self, task: TaskId, load: Callable[[Replica], Epoch], kept: dict[TaskId, Replica], snapshots: RestoreSource
+    ) -> Epoch:
+        """Restore this rank's copy of a task, or else a new one, and make it a primary. Return what `load` returns."""
+        replica = kept.pop(task, None)
         if replica is None or (replica.objects is not None and not replica.objects.can_roll_back):
-            return self._make(task, True, snapshots)
-        return replica
+            replica = self._make(task, True, snapshots)
+        try:
+            committed_called = self._load(replica, load)
+        except NeedsRebuild:
+            trace.took("task built again for a restore")
+            _discard(replica)
+            replica = None
+        if replica is None:
+            gc.collect()  # a task and its context refer to each other, and the new one needs the memory
+            replica = self._make(task, True, snapshots)
+            committed_called = self._load(replica, load)
+        self._promote(replica, self._generation)
+        return committed_called
+
+    def _load(self, replica: Replica, load: Callable[[Replica], Epoch]) -> Epoch:
+        self._runner.caller = replica.id
+        if replica.attributes is None:
+            committed_called = load(replica)
+        else:  # unpickling and the task's own `load` may draw numbers
+            committed_called = replica.attributes.stream.switch.idle.call(load, replica)
+        self._runner.caller = None
+        return committed_called
 
     def _forget_tasks(self, kept: Mapping[TaskId, Replica]) -> None:
         """Drop all references to the tasks. Those that are not kept free their memory before others are built."""
         has_garbage = self._is_large and len(kept) < len(self._all)
-        self._all, self.primaries = {}, []
-        self._tasks, self._contexts, self.bindings, self._with_calls = [], [], [], set()
+        for task in self._all.keys() - kept.keys():
+            _discard(self._all[task])
+        self._all, self.primaries, self._runner.streams = {}, [], None
+        self._tasks, self._contexts, self._with_calls = [], [], set()
         if has_garbage:
             gc.collect()  # a task and its context refer to each other
 
@@ -255,6 +277,7 @@ class Replicas(ReplicasBase):
                     self._call(replica, replica.task.became_backup)
                 elif len(self._all) == 1 and self._may_stay_unbuilt(task, snapshots):
                     # On a rank without primaries, only this `init` has shown that the tasks use a device.
+                    _discard(replica)
                     self._all, self._unbuilt[task] = {}, 0
                     self.replicated.clear()
         self.unbuilt_bytes = sum(self._unbuilt.values())
@@ -279,7 +302,10 @@ class Replicas(ReplicasBase):
         sample = next(iter(self), None)
         if sample is not None and not overrides_became_backup(sample.task) and not any_overrides_became_backup():
             return True
-        return not overrides_became_backup(self._attempt(task, partial(self._definition.build, task), snapshots))
+        build = partial(self._definition.build, task)
+        if sample is not None and sample.attributes is not None:
+            build = partial(sample.attributes.stream.call_apart, build)
+        return not overrides_became_backup(self._attempt(task, build, snapshots))
 
     def _kept(self, restore: Restore, snapshots: RestoreSource) -> dict[TaskId, Replica]:
         """Return the replicas that go on in a generation. A primary does not go on as a backup: that has not run."""
@@ -299,17 +325,13 @@ class Replicas(ReplicasBase):
     def rehearse(self, boundary: Epoch, snapshots: RestoreSource) -> None:
         """Build each task anew and restore it, as if a failure had moved it to this rank."""
         self.stop_audit()
-        saved = {old.id: self.parts(old.id) for old in self.primaries}
-        self._all, self.primaries = {}, []
+        saved = {old.id: HandedOver(list(map(copy_of_part, self.parts(old.id))), 0, 0) for old in self.primaries}
+        self._forget_tasks({})
         self.replicated.clear()
-        for task, parts in saved.items():
-            replica = self._make(task, True, snapshots)
-            self._runner.caller = task
-            for array, part in zip(replica.arrays, parts, strict=False):
-                array[...] = part
-            replica.load([copy_of_part(part) for part in parts[len(replica.arrays) :]], 0, from_file=False)
-            self._runner.caller = None
-            self._promote(replica, boundary, 1)
+        generation, self._generation = self._generation, 1
+        for task, handed in saved.items():
+            self._restore(task, handed.restore, {}, snapshots)
+        self._generation = generation
         self._list_primaries()
         if self.auditor is not None:
             self.next_audit = self.auditor.begin(self.primaries, boundary)
@@ -326,7 +348,7 @@ class Replicas(ReplicasBase):
             self.recorder = self._user_tasks.recorder()
         self._tasks = [self._wrapped(replica) for replica in self.primaries]
         self._contexts = [replica.context for replica in self.primaries if replica.context is not None]
-        self.bindings = [replica.names.bindings for replica in self.primaries]
+        self._runner.streams = [one.attributes.stream for one in self.primaries if one.attributes is not None] or None
         counts = Counter(id(replica.task) for replica in self._all.values())
         self._shared_tasks = {task for task, count in counts.items() if count > 1}
         for replica in self.primaries:
@@ -339,13 +361,12 @@ class Replicas(ReplicasBase):
     def _set_context(self, replica: Replica, context: object) -> None:
         set_context(replica.task, AMBIGUOUS if id(replica.task) in self._shared_tasks else context)
 
-    def _promote(self, replica: Replica, boundary: Epoch, generation: Generation) -> None:
-        """Make a replica the primary of its task in a generation that resumes at a boundary."""
+    def _promote(self, replica: Replica, generation: Generation) -> None:
+        """Make a replica the primary of its task in a generation."""
         config = self._definition.config
         was_primary = replica.context is not None
         replica.framework.is_primary = True
         if replica.context is None:
-            replica.since = boundary
             replica.context = QuickContext(
                 replica.id,
                 config.num_tasks,
@@ -367,7 +388,7 @@ class Replicas(ReplicasBase):
     def _make(self, task_id: TaskId, is_primary: bool, snapshots: RestoreSource) -> Replica:
         """Build a task and run its `init`, and declare it to the snapshots."""
         build = partial(self._build, task_id, is_primary)
-        audited = build if self.auditor is None else partial(self.auditor.build, build)
+        audited = build if self.auditor is None else partial(self.auditor.build, task_id, build)
         with self._definition.with_driver_values():
             replica = self._attempt(task_id, audited, snapshots)
         self._runner.caller = task_id
@@ -402,38 +423,15 @@ class Replicas(ReplicasBase):
             self.replicated.find,
             (lambda: None) if self._user_tasks is None else self._user_tasks.device,
         )
+        framework.task = task
         set_context(task, framework.outside_epoch)
         self._definition.wrap(task_id, task).init(framework)
-        replica = self._definition.replica_of(task, framework)
-        saved = () if replica.objects is None else replica.objects.restored_in_place()
-        replica.names = ProtectedNames(task_id, task, replica.state, framework.forget_given(), saved)
-        return replica
+        return self._definition.replica_of(task, framework)
 
     @property
     def runs_bytecode(self) -> bool:
         """Whether some task that this rank runs has its ``set_epoch`` in Python, and not in compiled code."""
         return any(isinstance(type(task).set_epoch, FunctionType) for task in self._tasks)
-
-    def check_changed_tasks(self) -> None:
-        """Check each task whose `bindings` have changed: it must not need state that a failure would destroy.
-
-        Raises
-        ------
-        UsageError
-            A task needs such state.
-        """
-        at = first_changed(self.bindings)
-        while at >= 0:
-            replica = self.primaries[at]
-            self._runner.caller = replica.id
-            replica.names.settle(self._runner.entered)
-            if replica.check_first_epoch is not None:
-                replica.check_first_epoch()
-                replica.check_first_epoch = None
-            self._runner.caller = None
-            if not replica.arrays:
-                self.bindings[at] = None
-            at = first_changed(self.bindings, at + 1)
 
     def before_audit(self) -> None:
         """Prepare `audit`, before its epoch."""
@@ -466,17 +464,7 @@ class Replicas(ReplicasBase):
             self.auditor.close()
 
     def explained(self, error: BaseException) -> BaseException:
-        """Return an error of user code, perhaps with advice, or one that explains why an attribute is missing."""
-        if isinstance(error, AttributeError):
-            for one in self:
-                if error.obj is one.task:
-                    why = one.names.explain(str(error.name), one.since)
-                else:
-                    why = one.names.explain_array(error.obj, str(error.name))
-                if why is not None:
-                    explained = UsageError(why)
-                    explained.__cause__ = error
-                    return explained
+        """Return an error of user code, perhaps with advice."""
         running = self._runner.running
         replica = None if running is None else self._all.get(running.task)
         if advice := advice_on(error, running, None if replica is None else replica.context):
@@ -486,12 +474,21 @@ class Replicas(ReplicasBase):
     def parts(self, task: TaskId) -> list[Any]:
         """Return the state of a task as the parts of a snapshot (`Replica.parts`)."""
         replica = self._all[task]
-        if replica.has_only_arrays and not replica.framework.shared:
+        if replica.attributes is None and replica.has_only_arrays and not replica.framework.shared:
             return [*replica.arrays, replica.pending()]
         self._runner.caller = task
         parts = replica.parts()
         self._runner.caller = None
+        self.has_objects |= not replica.has_only_arrays
         return parts
+
+    def watched_bytes(self) -> int:
+        """Return how many bytes each snapshot reads to see that they have not changed."""
+        return sum(one.attributes.watched_bytes for one in self.primaries if one.attributes is not None)
+
+    def candidates(self) -> str:
+        """Return a sentence that names the largest attributes that a snapshot reads or stores, or an empty text."""
+        return largest_attributes(self.primaries)
 
     def _on_commit(
         self,
@@ -578,19 +575,25 @@ class Replicas(ReplicasBase):
         if self.auditor is not None:
             self.auditor.last_look()
         replicas = [self._all[task] for task in tasks]
-        results = {one.id: self._call(one, self._definition.wrap(one.id, one.task).exit) for one in replicas}
+        results = {
+            one.id: self._call(one, self._definition.wrap(one.id, one.task).exit, draws=True) for one in replicas
+        }
         if self.auditor is not None:
             self.auditor.report()
         self.stop_audit()
         return results
 
-    def _call(self, replica: Replica, call: Callable[[], _Answer]) -> _Answer:
-        """Call user code between two epochs or after the last one, when it may not call `on_commit`."""
+    def _call(self, replica: Replica, call: Callable[[], _Answer], *, draws: bool = False) -> _Answer:
+        """Call user code between two epochs or after the last one, when it may not call `on_commit`.
+
+        Unless the call `draws` from the stream of its task, it leaves that as it is: timing decides when it runs.
+        """
         self._runner.caller = replica.id
         replica.calls.is_open = False
         self._set_context(replica, replica.framework.outside_epoch)
         try:
-            answer = call()
+            stream = None if replica.attributes is None else replica.attributes.stream
+            answer: _Answer = call() if stream is None else stream.call(call) if draws else stream.call_apart(call)
         finally:
             replica.calls.is_open = True
             self._set_context(replica, replica.context or replica.framework.outside_epoch)

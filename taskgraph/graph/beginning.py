@@ -25,6 +25,10 @@ from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from pathlib import PurePath
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
 
 from taskgraph.core.checkpoints.beginning import (
     ANY_LENGTH,
@@ -67,6 +71,7 @@ def beginning_of(
         What `time.monotonic` showed before it was built.
     """
     replicated, names_of_attributes = replicated_of(framework), list(attributes_of_task(task))
+    cls, own, task = type(task), task, _with_numbers_as_arrays(task, framework)
     surroundings = {one.id.name: combined(one.built) for one in replicated}
     surroundings[LINKAGES] = checksum(_neighbors(definition, framework))
     surroundings |= {FILE + path: version for path, version in files.items()}
@@ -81,17 +86,17 @@ def beginning_of(
         return {prefix: combined(one) for prefix, one in {"": exact, **further}.items()}
 
     def described(version: int, cache: Cache) -> dict[str, int]:
-        found, with_libraries = _by_attribute(task, {}), []
-        for name, parts in TaskDigests(task, (), (), replicated, complete=True, version=version).with_values(cache):
+        found, with_libraries = _by_attribute(cls, {}), []
+        for name, parts in TaskDigests(task, replicated, complete=True, version=version).with_values(cache):
             found |= {prefix + name: one for prefix, one in cache.once(parts, "beginning", digests_of).items()}
             with_libraries += [name] if cache.once(parts, "has libraries", _has_libraries) else []
-        marking = TaskDigests(task, (), (), replicated, complete=True, version=version, marks_internals=True)
+        marking = TaskDigests(task, replicated, complete=True, version=version, marks_internals=True)
         for name in with_libraries:
             outer = [part for part in marking.parts_of(name, cache) if not part[0].endswith(INTERNAL)]
             of_name = digests_of(outer)
             found[OUTER + name] = of_name.get(STEADY, of_name[""])
         if (quiet := cache.without_noise) is not None:
-            digests = TaskDigests(task, (), (), replicated, complete=True, version=version, skips_noise=True)
+            digests = TaskDigests(task, replicated, complete=True, version=version, skips_noise=True)
             for name, parts in digests.with_values(quiet):
                 of_name = quiet.once(parts, "beginning", digests_of)
                 if of_name[""] != found[name]:
@@ -102,12 +107,13 @@ def beginning_of(
         if version > 2:
             return described(version, Cache())
         if version == 0:
-            return _by_attribute(task, sampled_digests(task))
-        older = TaskDigests(task, (), (), replicated, complete=True, version=version).of_all()
-        return _by_attribute(task, older) | surroundings | ({VERSION_KEY: version} if version > 1 else {})
+            return _by_attribute(cls, sampled_digests(task))
+        older = TaskDigests(task, replicated, complete=True, version=version).of_all()
+        return _by_attribute(cls, older) | surroundings | ({VERSION_KEY: version} if version > 1 else {})
 
     def parts_of(name: str) -> list[tuple[str, object, int]]:
-        return list(TaskDigests(task, (), (), replicated, complete=True).parts_of(name))
+        now = _with_numbers_as_arrays(own, framework)
+        return list(TaskDigests(now, replicated, complete=True).parts_of(name))
 
     def before_restore(saved: Mapping[str, int], names: Collection[str]) -> Callable[[], str]:
         sources = {name: ValueSource(f"self.{name}", partial(parts_of, name)) for name in names_of_attributes}
@@ -116,6 +122,13 @@ def beginning_of(
 
     current = described(VERSION, cache)
     return TaskBeginning(current, in_older_version, before_restore)
+
+
+def _with_numbers_as_arrays(task: Task, framework: Framework) -> Any:
+    """Return the task, or a stand-in for it if it protects numbers. Their stored digests are those of arrays."""
+    attributes, names = attributes_of_task(task), framework.attribute_names().items()
+    arrays = {one: np.array(attributes[one]) for name, one in names if name in framework.numbers and one in attributes}
+    return SimpleNamespace(**attributes | arrays) if arrays else task
 
 
 def _has_libraries(parts: Sequence[Part]) -> bool:
@@ -155,5 +168,5 @@ def _is_time(value: object, since: float) -> bool:
     )
 
 
-def _by_attribute(task: Task, digests: Mapping[str, Digests]) -> dict[str, int]:
-    return {"__class__": checksum(type(task).__qualname__)} | {name: combined(one) for name, one in digests.items()}
+def _by_attribute(cls: type, digests: Mapping[str, Digests]) -> dict[str, int]:
+    return {"__class__": checksum(cls.__qualname__)} | {name: combined(one) for name, one in digests.items()}

@@ -53,7 +53,7 @@ class DriverVariables:
 
     def digests(self) -> dict[str, Digests]:
         """Return the complete digests of each variable."""
-        return TaskDigests(SimpleNamespace(**self._variables()), (), (), complete=True).of_all()
+        return TaskDigests(SimpleNamespace(**self._variables()), complete=True).of_all()
 
     def changed_since(self, digests: Mapping[str, Digests]) -> list[str]:
         """Return the names of the variables that have changed."""

@@ -110,7 +110,7 @@ def _verdict(applied: Sequence[str], restored: Sequence[str]) -> str:
     sentences = []
     if restored:
         sentences.append(
-            f"It uses the checkpoint's {listed(restored, most=_MOST_NAMED)}. To apply a new value to protected state, "
+            f"It uses the checkpoint's {listed(restored, most=_MOST_NAMED)}. To apply a new value to such state, "
             "assign it in an epoch"
         )
     if applied:

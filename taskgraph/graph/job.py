@@ -3,60 +3,29 @@
 from __future__ import annotations
 
 import os
-import sys
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Callable, Sequence
 from datetime import timedelta
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from numpy.typing import NDArray
-
 from taskgraph import thresholds
-from taskgraph.config import Inputs, Placement, Resuming, from_environment
-from taskgraph.core.base_job import BaseJob
-from taskgraph.core.checkpoints.inputs import describe
+from taskgraph.config import Placement, Resuming, from_environment
 from taskgraph.core.definition import (
-    Audit,
-    Board,
-    Encoded,
-    FactSource,
     JobDefinition,
-    JoinedRanks,
-    ReplayRecorder,
-    UserCode,
 )
-from taskgraph.core.engine.site import conclude
-from taskgraph.core.protocol.placement import Placed
 from taskgraph.core.protocol.pulse import OwnProgress
-from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.stored.after_job import PROGRAM_END
-from taskgraph.core.system.file_use import FILE_USE
-from taskgraph.core.system.fingerprints import MOST_HASHED, fingerprints_of
 from taskgraph.core.system.launcher import Launched
 from taskgraph.core.system.once import shared_logger
-from taskgraph.core.system.origin import add_package_of
-from taskgraph.core.tasks.framework import Framework, ReplicatedState, Saved, SavedObjects
 from taskgraph.core.tasks.linkage import Linkage
-from taskgraph.core.tasks.task import Task
 from taskgraph.core.watch.console.reporter import Reporter
 from taskgraph.errors import UsageError
-from taskgraph.graph.audit.audit import GraphAudit
-from taskgraph.graph.driver import DriverVariables
-from taskgraph.graph.objects import ProtectedObjects
+from taskgraph.graph.base_definition import GraphJob, started
+from taskgraph.graph.definition import UserGraph
 from taskgraph.graph.placing import Place, Placing, Weights
-from taskgraph.graph.random_streams import SeededTask, UnusedSeeds, build_seeded
-from taskgraph.graph.replay.recorder import TaskRecorder
-from taskgraph.graph.replicated import ReplicatedObject, replicated_of
-from taskgraph.graph.stored_choice import choose_checkpoints
 from taskgraph.graph.values import GraphCodec
-from taskgraph.ids import ReplicatedId, TaskId
-from taskgraph.state import own_device
-from taskgraph.state.driver_values import DriverValues, reached_from
+from taskgraph.ids import TaskId
 
 if TYPE_CHECKING:
-    from mpi4py.MPI import Intracomm
-
     from taskgraph.graph.topology import Topology
 
 _NOT_STARTED = (
@@ -69,11 +38,8 @@ log = shared_logger(__name__)
 before_start: list[Callable[[Job], None]] = []
 """Called with each job that is about to start. ``taskgraph replay`` takes over there."""
 
-_started: list[str] = []
-"""The names of the jobs that this program has started."""
 
-
-class Job(BaseJob):
+class Job(GraphJob):
     """A graph program: its tasks, the relations between them, and its options.
 
     Every rank creates the same `Job` and starts it. ``mpirun -n N python driver.py`` runs N ranks, plain
@@ -114,7 +80,8 @@ class Job(BaseJob):
         difference. If the file behind a `pathlib.Path` has changed, a finished job computes again, and an unfinished
         one warns.
     seed
-        Seed of ``ctx.rng`` of all tasks, and with ``random_streams=True`` of the global random number generators.
+        Seed of ``ctx.rng`` of all tasks, and of their states of the global random generators. By default ``ctx.rng``
+        has the seed 0, and those states follow from the seeds of the script, or from entropy if it has none.
     etcd
         Endpoints of your own etcd, as ``"host:port,host:port"`` or a sequence. By default, the job starts one.
     **options
@@ -141,12 +108,6 @@ class Job(BaseJob):
     epoch 0
     epoch 1
     """
-
-    _encoded: Mapping[TaskId, Encoded] | None = None
-    _results: list[Any] | None = None
-    _is_main: bool | None = None
-    _refusal = ""
-    _position = 0
 
     def __init__(
         self,
@@ -181,7 +142,7 @@ class Job(BaseJob):
             **options,
         )
         self._has_seed = seed is not None or from_environment("seed", os.environ) is not None
-        self._linkages: dict[str, Linkage] = {}
+        self._linkages = {}
         self._placing = None if weights is None and place is None else Placing(self.config.num_tasks, weights, place)
 
     @property
@@ -277,129 +238,8 @@ class Job(BaseJob):
     def _before_start(self) -> None:
         for call in before_start:
             call(self)
-        self._position = len(_started)
-        _started.append(self.config.name)
+        self._position = len(started)
+        started.append(self.config.name)
 
     def _define(self, build: Callable[[TaskId], object]) -> JobDefinition:
-        return GraphDefinition(self, build)
-
-
-class GraphDefinition(JobDefinition):
-    """One run of a `Job`, as the engine sees it. It is also its own `UserTasks`."""
-
-    codec = GraphCodec
-
-    def __init__(self, job: Job, build: Callable[[TaskId], object]) -> None:
-        job._encoded, job._results, job._is_main = None, None, False
-        job._refusal = ""
-        config = job.config
-        for cls in _subclasses(Task):
-            add_package_of(cls)
-        self._unused_seeds = None
-        if config.random_streams and type(self) is GraphDefinition and not (job._has_seed or config.seed):
-            self._unused_seeds = UnusedSeeds(with_script=not job._position)
-        seeded = partial(build_seeded, config.seed, build, self._unused_seeds)
-        super().__init__(config, seeded if config.random_streams else build)
-        self._job, self.linkages = job, dict(job._linkages)
-        module = sys.modules.get(getattr(build, "__module__", None) or "__main__")
-        self._variables = {} if module is None else vars(module)
-        self._board: Board | None = None
-        self.user_tasks = self
-        may_be_restored = config.checkpoint is not None or config.supervised is not None or config.backups
-        self._driver_values = self._values_of_driver(build) if may_be_restored else DriverValues()
-
-    def _values_of_driver(self, build: object) -> DriverValues:
-        return DriverValues(lambda: reached_from([build, *self._variables.values(), *_subclasses(Task)]))
-
-    def with_driver_values(self) -> AbstractContextManager[None]:
-        return self._driver_values.of_this_run()
-
-    def ended(self) -> None:
-        self._driver_values.put_back()
-
-    def user_code(self) -> UserCode:
-        linkages = {f"the linkage {name}": linkage for name, linkage in self.linkages.items()}
-        return UserCode({"the task builder": self._job._build, **linkages}, task_classes=_subclasses(Task))
-
-    def evidence(self) -> FactSource:
-        from taskgraph.state.evidence import JobEvidence  # only jobs with checkpoints pay for this import
-
-        return JobEvidence(self.config, self.user_code())
-
-    def files(self) -> dict[str, str]:
-        return fingerprints_of(FILE_USE.inputs(), MOST_HASHED) | super().files()
-
-    def identity(self) -> Inputs:
-        """Add the driver's lists of files: with a fixed number of tasks, one more file changes their shares."""
-        identity = super().identity()
-        with suppress(Exception):  # the search meets objects of any library
-            for name, paths in DriverVariables(self._variables, self.build).lists_of_files().items():
-                identity += describe(paths, name)
-        return identity
-
-    def agree(self, communicator: Intracomm | None) -> None:
-        """Choose among the checkpoints of the job's name. Each rank compares its share of the tasks with them."""
-        if (stored := self._job._stored) is not None:
-            share = slice(None) if communicator is None else slice(communicator.rank, None, communicator.size)
-            self.config = choose_checkpoints(
-                stored.number, self, self._variables, share, partial(conclude, communicator)
-            )
-
-    def place(self, workers: int) -> Placed:
-        return Placed() if self._job._placing is None else self._job._placing(workers)
-
-    def joined(self, ranks: JoinedRanks) -> None:
-        self._board = ranks.board
-
-    def takes_tasks(self, tasks: Sequence[TaskId]) -> None:
-        if self._job._stored is not None:
-            with self.with_driver_values():
-                self._job._stored.evidence.watch_driver()
-
-    def audit(self) -> Audit | None:
-        return GraphAudit(self._variables, self, self._board, self.user_code())
-
-    def recorder(self) -> ReplayRecorder:
-        return TaskRecorder(self.config, [*_started[: self._job._position], self._job.config.name])
-
-    def wrap(self, task_id: TaskId, task: Task) -> Task:
-        return SeededTask(self.config.seed, task_id, task, self._unused_seeds) if self.config.random_streams else task
-
-    def device(self) -> Any:
-        return own_device.device()
-
-    def uses_devices(self) -> bool:
-        return own_device.uses_devices()
-
-    def replicate(self, replicated: ReplicatedId, build: Callable[[], object]) -> ReplicatedState:
-        of_driver = DriverVariables(self._variables, self.build).objects()
-        return ReplicatedObject(replicated, build, self.config, of_driver, self._driver_values)
-
-    def replica_of(self, task: Task, framework: Framework) -> Replica:
-        own, replicated = framework.close_init(), replicated_of(framework)
-        state: dict[str, NDArray[Any] | Saved | SavedObjects] = {**own, **framework.replicated_states}
-        for one in replicated:
-            one.add_task(framework.task_id, task)
-
-        def beside() -> dict[str, object]:
-            arrays = {f"(array) {name}": view.base for name, view in own.items() if not isinstance(view, Saved)}
-            return {f"(replicated) {path}": part for one in replicated for path, part in one.parts().items()} | arrays
-
-        saved = None
-        if objects := framework.take_objects():
-            driver, is_readable = self._driver_values, self.config.checkpoint is not None
-            saved = ProtectedObjects(task, framework, objects, beside, driver=driver, is_readable=is_readable)
-            state[", ".join(objects)] = saved
-        return Replica(framework.task_id, task, framework, state, saved)
-
-    def accepts_results(self, size: int, free: int) -> bool:
-        return size <= free
-
-    def take_results(self, results: Mapping[TaskId, Encoded], *, is_main: bool, refusal: str = "") -> None:
-        self._job._encoded, self._job._refusal = results, refusal
-        if is_main:  # `taskgraph.testing.run` has all ranks in one process
-            self._job._is_main = True
-
-
-def _subclasses(cls: type[object]) -> list[type]:
-    return [one for child in cls.__subclasses__() for one in (child, *_subclasses(child))]
+        return UserGraph(self, build)

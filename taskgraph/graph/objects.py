@@ -19,23 +19,21 @@ from taskgraph.core.tasks.context import Context
 from taskgraph.core.tasks.framework import Framework, ObjectParts, SavedObjects, Stored
 from taskgraph.core.tasks.task import Task
 from taskgraph.errors import UsageError
-from taskgraph.graph.wording import for_graph, gap_for_graph
+from taskgraph.graph.wording import for_graph
 from taskgraph.state.adapter import load_adapters
-from taskgraph.state.attributes import ATOMS, attributes_of
 from taskgraph.state.clocks import is_reading
 from taskgraph.state.digest import checksum
 from taskgraph.state.driver_values import DriverValues
 from taskgraph.state.dry_run import DryRun, views_among
-from taskgraph.state.entries import Entry, Shortcuts, Slot, assign, digest_of_registered, entries_of, is_within_library
+from taskgraph.state.entries import Entry, Shortcuts, Slot, digest_of_registered, entries_of, is_within_library
 from taskgraph.state.gaps import Gap
-from taskgraph.state.kinds import BASE, DICT, OBJECT, SEQUENCE, can_be_pickled, is_data, kind_of
+from taskgraph.state.kinds import BASE, is_data
 from taskgraph.state.opaque import opaque_among
 from taskgraph.state.outside import Outside
 from taskgraph.state.packed import Large, Packed, Places, from_parts
-from taskgraph.state.pickling import pack
 from taskgraph.state.shared import in_memory_of
 from taskgraph.state.snapshot import Found, LoopState, SavedOutside, SavedState
-from taskgraph.state.walk import Rules, Unkeepable, walk
+from taskgraph.state.walk import Refused, Rules, Unkeepable, walk
 
 
 class ObjectState(LoopState):
@@ -61,7 +59,7 @@ class ObjectState(LoopState):
         beside: Callable[[], dict[str, object]] = dict,
         driver: DriverValues | None = None,
     ) -> None:
-        self._objects, self._beside = dict(objects), beside
+        self._objects, self._beside, self._dropped = dict(objects), beside, set[str]()
         self._places, self._nbytes, self.last_sizes = Places(), 0, dict.fromkeys(objects, 0)
         self.outside = Outside()
         if framework is not None:
@@ -101,14 +99,16 @@ class ObjectState(LoopState):
 
     def samples(self) -> dict[str, Sample]:
         """Return what ``taskgraph check`` compares of each protected value, by path."""
-        entries = self.entries()
-        # Whether a received array is a view depends on where its sender runs. Its base is no value of the program.
-        shown = (path for path, one in entries.items() if not (path.endswith(BASE) and _has_numbers(one)))
-        return {path: _sample(path, entries) for path in shown}
+        return samples_among(self.entries())
 
     def to_parts(self, shared_names: Set[str], *, is_readable: bool) -> ObjectParts:
         """Return the state. With `is_readable` it has a table of paths, by which other programs read a checkpoint."""
-        state = self.take(is_readable=is_readable)
+        try:
+            state = self.take(is_readable=is_readable)
+        except Refused:  # an object that the program has dropped may hold arrays that it has donated to a library
+            reached = {id(value) for _, value, _ in walk(self._objects, Rules(refuses=False), self._leave_out)}
+            self._dropped = {path for path, (value, _) in self._found.items() if id(value) not in reached}
+            state = self.take(is_readable=is_readable)
         large = (*state.large, state.table) if is_readable else state.large
         parts = self._places.parts(state._replace(large=large))
         position = {id(part): at for at, part in enumerate(parts)}
@@ -148,8 +148,12 @@ class ObjectState(LoopState):
             if type(value) is not cls:
                 value.__class__ = cls
         self._hooks.reset()
+        self._dropped.clear()
         with self._driver.restoring(self._found, self._origins, saved.settings or {}) as self._origins:
             super().apply(saved)
+
+    def _is_same(self, path: str, value: object) -> bool:
+        return path in self._dropped or super()._is_same(path, value)
 
     def _borrowed(self) -> dict[str, object]:
         return self._beside()
@@ -190,17 +194,12 @@ class ObjectState(LoopState):
 
 
 class ProtectedObjects(SavedObjects):
-    """The objects that a task has given to `Framework.protect`. Created when its `init` has returned.
+    """The objects that a task of a ready-made graph has given to `Framework.protect`, or those of an older checkpoint.
 
     Parameters
     ----------
     beside, driver
         See `ObjectState`.
-
-    Attributes
-    ----------
-    roots
-        These objects, with the items of a tuple in its place.
 
     Raises
     ------
@@ -218,28 +217,11 @@ class ProtectedObjects(SavedObjects):
         driver: DriverValues | None = None,
         is_readable: bool = False,
     ) -> None:
-        self._task, self._task_id, self._is_readable = task, framework.task_id, is_readable
+        self._task_id, self._is_readable = framework.task_id, is_readable
         self._shared_names = framework.shared & objects.keys()
         load_adapters()
         with self._explained():
-            self.roots = roots_of(objects)
             self._state = ObjectState(task, framework, objects, beside, driver)
-        attributes = attributes_of(task)
-        named = (([name for name in attributes if attributes[name] is root], root) for root in self.roots)
-        self._names = [(names, root) for names, root in named if names]
-
-    @property
-    def found(self) -> Found:
-        """The objects that are restored in place, by path."""
-        return self._state.found
-
-    def restored_in_place(self) -> Iterator[object]:
-        """Yield the objects whose references `load` restores. Those of a registered or scratch object it may not."""
-        return (value for value, kind in self.found.values() if kind in (DICT, SEQUENCE, OBJECT))
-
-    def gaps(self) -> Iterator[Gap]:
-        """See `ObjectState.gaps`."""
-        return map(gap_for_graph, self._state.gaps())
 
     @property
     def can_roll_back(self) -> bool:
@@ -258,34 +240,19 @@ class ProtectedObjects(SavedObjects):
         """Return those of the `digests` that would be the same in another process."""
         return comparable_digests(self._state.entries())
 
-    def check_names(self) -> None:
-        """Raise `UsageError` if the task has assigned other objects to all names of a protected one."""
-        attributes = attributes_of(self._task)
-        for names, root in self._names:
-            if not any(attributes.get(name) is root for name in names):
-                raise UsageError(
-                    f"self.{names[0]} of task {self._task_id} was a protected {type(root).__name__} when init "
-                    "returned, and is now something else: only the object that protect was given survives a failure. "
-                    "Change it in place, or protect a dict that holds it"
-                )
-
     def sizes(self) -> dict[str, int]:
         """Return the size of each object when they were last saved."""
         return self._state.last_sizes
 
     def save(self) -> ObjectParts:
         """Return the state of the objects."""
-        self.check_names()
         with self._explained():
             return self._state.to_parts(self._shared_names, is_readable=self._is_readable)
 
     def load(self, parts: Sequence[Stored]) -> None:
-        """Restore the objects in place, and their names, which an interrupted epoch may have changed."""
+        """Restore the objects in place."""
         with self._explained():
             self._state.from_parts(parts)
-        for names, root in self._names:
-            for name in names:
-                assign(self._task, name, root)
 
     @contextmanager
     def _explained(self) -> Iterator[None]:
@@ -295,34 +262,11 @@ class ProtectedObjects(SavedObjects):
             raise UsageError(f"task {self._task_id} cannot protect its objects: {for_graph(str(error))}") from error
 
 
-def roots_of(objects: Mapping[str, object]) -> list[object]:
-    """Return protected objects, with the items of a tuple in its place. Raises UsageError like `ProtectedObjects`."""
-    return [root for name, value in objects.items() for root in _roots_of(name, value)]
-
-
-def _roots_of(name: str, value: object) -> Iterator[object]:
-    """Yield an object, or the items of a tuple. Raise `UsageError` if a restore could not change one of them."""
-    if isinstance(value, tuple):
-        for item in value:
-            yield from _roots_of(name, item)
-    elif isinstance(value, ModuleType) and value.__name__.rpartition(".")[2] == "random":
-        raise UsageError(
-            f"protect({name!r}) was given the module {value.__name__}, whose generator all tasks of a process share: "
-            "remove this call, and pass random_streams=True and your seed= to the Job, or draw from ctx.rng"
-        )
-    elif kind_of(value) is None and not can_be_pickled(value, pack):
-        raise UsageError(
-            f"protect({name!r}) was given a {type(value).__name__}, which cannot be saved. If epochs do not change it, "
-            f"it needs no protection. Otherwise write framework.protect({name!r}, save=..., load=...) with functions "
-            "that return its state as bytes, and set it"
-        )
-    elif isinstance(value, (*ATOMS, frozenset)) or kind_of(value) is None:
-        raise UsageError(
-            f"protect({name!r}) was given a {type(value).__name__}, which cannot be restored in place: protect a dict "
-            f'that holds it, as in self.state = framework.protect({name!r}, {{"value": ...}})'
-        )
-    else:
-        yield value
+def samples_among(entries: Mapping[str, Entry]) -> dict[str, Sample]:
+    """Return what ``taskgraph check`` compares of each value, by path."""
+    # Whether a received array is a view depends on where its sender runs. Its base is no value of the program.
+    shown = (path for path, one in entries.items() if not (path.endswith(BASE) and _has_numbers(one)))
+    return {path: _sample(path, entries) for path in shown}
 
 
 def _has_numbers(entry: Entry) -> bool:

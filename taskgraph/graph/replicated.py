@@ -9,6 +9,7 @@ from typing import Any, cast
 
 import numpy as np
 
+from taskgraph._native.state.generators import Stream
 from taskgraph.config import Config
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.replicas import copy_of_part
@@ -52,6 +53,8 @@ class ReplicatedObject(ReplicatedState):
         The ids of the objects that the driver refers to.
     driver
         See `ObjectState`.
+    stream
+        The states of the global random generators for its updates. The snapshots of its tasks store them.
 
     Attributes
     ----------
@@ -71,8 +74,9 @@ class ReplicatedObject(ReplicatedState):
         config: Config,
         of_driver: Container[int],
         driver: DriverValues,
+        stream: Stream | None = None,
     ) -> None:
-        self.id, self._config = replicated, config
+        self.id, self._config, self.stream = replicated, config, stream
         self.value = call_apart((config.seed, replicated.name), build)
         if atoms := [part for part in self._roots() if isinstance(part, (*ATOMS, np.generic))]:
             raise UsageError(
@@ -112,7 +116,8 @@ class ReplicatedObject(ReplicatedState):
 
     def parts(self) -> dict[str, object]:
         """Return what a task's own objects may refer to, by path: the object, and what `build` has made within it."""
-        return {f"{self.id.name} now": self.value} | {path: value for path, (value, _) in self._state.found.items()}
+        now = {f"{self.id.name} now{at or ''}": root for at, root in enumerate(self._roots())}
+        return now | {path: value for path, (value, _) in self._state.found.items()}
 
     def add_task(self, task_id: TaskId, task: Task) -> None:
         """Note the attributes of a task that have to follow when the object is replaced."""
@@ -139,7 +144,9 @@ class ReplicatedObject(ReplicatedState):
         key = self._config.seed, self.id.name, call.epoch, call.number
         keywords = {"rng": np.random.default_rng(seed_of(key))} if call.rng else {}
         function = partial(call.function, self.value, *[end.get(call.copy) for end in ins[1:]], **keywords)
-        result = call_seeded(key, function) if self._config.random_streams else function()
+        if self._config.random_streams:
+            function = partial(call_seeded, key, function)
+        result = function() if self.stream is None else self.stream.call(function)
         self._last_update = call.epoch, call.number  # not earlier: an exception is that of each task, for its replay
         if result is not None and result is not self.value:
             if type(result) is not type(self.value):

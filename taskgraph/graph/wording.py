@@ -8,12 +8,10 @@ from taskgraph.state.gaps import Gap
 from taskgraph.state.walk import INSTEAD
 
 _PHRASES = {
-    re.escape(INSTEAD): (
-        "Create it within each epoch. If it has no state that changes, keep it in an attribute of the task that is not "
-        "protected"
-    ),
+    re.escape(INSTEAD): ("Create it within each epoch. If it has no state that changes, pass it to tg.scratch in init"),
     r"use comm\.open to write in several steps": "write with ctx.on_commit",
     r" \(with collective=True if the ranks share them\)": "",
+    r" Or store it in an object that is created before the loop\.": "",
     r"\bBefore the loop": "In init",
     r"\bbefore the loop": "in init",
     r"\bin the loop": "in an epoch",

@@ -21,7 +21,8 @@ from taskgraph.core.system.origin import add_package_of, is_of_program, package_
 from taskgraph.core.tasks.framework import Framework
 from taskgraph.core.tasks.task import Task
 from taskgraph.errors import TaskgraphError, UsageError
-from taskgraph.graph.job import GraphDefinition, Job
+from taskgraph.graph.base_definition import GraphDefinition
+from taskgraph.graph.job import Job
 from taskgraph.ids import Epoch, TaskId
 from taskgraph.pools.records import RecordedResults
 from taskgraph.pools.tasks import PoolRank
@@ -60,9 +61,6 @@ class PoolDefinition(GraphDefinition):
         """Tell the rank about its host."""
         if self._rank is not None:
             self._rank.join(ranks)
-
-    def audit(self) -> None:
-        """Look for no unprotected state, since no user code runs in these tasks."""
 
     def takes_tasks(self, tasks: Sequence[TaskId]) -> None:
         """Let the rank begin a generation."""

@@ -80,6 +80,10 @@ class Adapter(NamedTuple):
     is_given
         Whether the adapter alone defines an instance's state, as with `taskgraph.register`. No other code then inspects
         the instance or rejects it.
+    in_graphs
+        The `Kind` to use instead of the usual one in the state of a graph's task.
+    renew
+        For a handle that an epoch of a graph has made: returns a ``__reduce__`` result for a new one.
     """
 
     kind: Kind | None = None
@@ -100,6 +104,8 @@ class Adapter(NamedTuple):
     by_attributes: bool = False
     is_constant: bool = False
     is_given: bool = False
+    in_graphs: Kind | None = None
+    renew: Callable[[Any], Reduced] | None = None
 
 
 class Generators(Protocol):
@@ -132,6 +138,9 @@ class GeneratorsOfDevices(Protocol):
 
     def positions(self) -> dict[str, object]:
         """Return a value that changes with each draw, for each generator by its name."""
+
+    def take_marking(self) -> bytes:
+        """Return the state, and mark it in a way that affects no draw (`taskgraph.state.random_state.take_seeded`)."""
 
 
 class ThreadGenerators(NamedTuple):
@@ -268,6 +277,8 @@ class Libraries:
         Functions that return whether this process computes on devices, which ranks cannot share.
     select_device
         The `select` argument of `register_devices`, by library.
+    makers
+        The full names of functions whose results never change, and are saved as the call that made them.
     """
 
     adapted: set[str] = field(default_factory=set)
@@ -290,6 +301,7 @@ class Libraries:
     on_disk: list[Callable[[Any], bool]] = field(default_factory=list)
     uses_devices: list[Callable[[], bool]] = field(default_factory=list)
     select_device: dict[str, Callable[[int], Any]] = field(default_factory=dict)
+    makers: list[str] = field(default_factory=list)
 
 
 libraries = Libraries()
@@ -429,6 +441,15 @@ def _adapter_of(cls: type) -> Adapter:
 
 adapter_of = PerType(_adapter_of)
 """Returns the adapter of a class. For most classes, that is an empty `Adapter`."""
+
+
+@PerType
+def is_handle_class(cls: type) -> bool:
+    """Return whether an adapter has declared that the instances of a class are handles, which no snapshot stores."""
+    rules = (
+        key for key, adapter in _rules_of_steps if adapter.kind and adapter.kind.is_given and adapter.kind.is_fixed
+    )
+    return any(any(_is(base, key) for base in cls.__mro__) if isinstance(key, str) else key(cls) for key in rules)
 
 
 def within(package: str) -> Callable[[type], bool]:

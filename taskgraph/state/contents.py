@@ -110,7 +110,7 @@ class ContentReader:
     summary
         Returns a substitute digest (a *summary*) for an object that must not be inspected, and None for any other
         object.
-    summarized, summarized_arrays
+    summarized
         Collections with the ids of all objects that have a summary although other objects of their type have none. Fast
         paths and cached results bypass `summary`, and so are not used for these objects. Views, handles and files need
         not be listed.
@@ -133,14 +133,12 @@ class ContentReader:
         summary: Callable[[Any], int | None],
         summarized: Sequence[Collection[int]],
         cache: Cache,
-        summarized_arrays: Collection[int] = (),
         version: int = VERSION,
         marks_internals: bool = False,
         skips_noise: bool = False,
     ) -> None:
         self._version, self._marks_internals, self._skips_noise = version, marks_internals, skips_noise
         self._is_complete, self._summary, self._summarized, self._cache = complete, summary, summarized, cache
-        self._listed = [*summarized, summarized_arrays]
         self._seen: Seen = {}
         self._seen_in_cache: list[Seen] = []
         self._shortcuts: dict[type, Callable[[Any], _Digested | None] | None] = {}
@@ -151,7 +149,7 @@ class ContentReader:
     def parts(self, root: object) -> Sequence[Part]:
         """Return the results of `by_path` as a list. For a cached value, the same list object is returned again."""
         how = "parts", self._marks_internals, bool(self._summarized)
-        if (known := self._cache.walk(root, how)) is not None and known.avoids(self._listed):
+        if (known := self._cache.walk(root, how)) is not None and known.avoids(self._summarized):
             found: list[Part] = known.result
             return found
         found = list(self.by_path(root))
@@ -201,7 +199,7 @@ class ContentReader:
             self._seen, self._seen_in_cache = outer
             if self._num_uncacheable == num_uncacheable:
                 self._cache.add_walk(known, how)
-        elif not known.avoids(self._listed):
+        elif not known.avoids(self._summarized):
             return self._combine(digest, rest, is_internal)
         if not known.avoids([self._seen, *self._seen_in_cache]):
             return self._combine(digest, rest, is_internal)
@@ -217,7 +215,7 @@ class ContentReader:
         """
         digests = defaultdict(list, {is_internal: [digest]})
         todo, seen, shortcuts = deque([(rest, is_internal)]), self._seen, self._shortcuts
-        special = [ids for ids in (seen, *self._seen_in_cache, *self._listed) if ids or ids is seen]
+        special = [ids for ids in (seen, *self._seen_in_cache, *self._summarized) if ids or ids is seen]
         while todo:
             values, is_holder_internal = todo.popleft()
             for value in values:
@@ -418,11 +416,6 @@ def _is_plain_record(cls: type) -> bool:
         return False
     has_cache = any(isinstance(one, cached_property) for base in cls.__mro__ for one in vars(base).values())
     return adapter_of(cls) == Adapter() and not has_cache and not any(map(COMPARED_BY.get, cls.__mro__))
-
-
-def are_internal(paths: Iterable[str]) -> bool:
-    """Return True if all `paths` refer to the internals of libraries' objects."""
-    return all(path.endswith(INTERNAL) for path in paths)
 
 
 def is_internal_to_library(value: object, is_holder_internal: bool) -> bool:

@@ -52,8 +52,9 @@ class JobEvidence:
         jobs of this program are not kept after an interruption.
     """
 
-    def __init__(self, config: Config, code: UserCode) -> None:
+    def __init__(self, config: Config, code: UserCode, *, has_own_streams: bool = False) -> None:
         self._config, self._code = config, code
+        self._has_own_streams = has_own_streams or config.random_streams  # then the driver's generators stay unchanged
         self.mark: StoreMark | None = None
         if not (config.needs.calls_engine or config.check or invocation.is_interactive()):
             self.mark = series_mark(anchored(str(config.checkpoint), os.getcwd()), _command_id())
@@ -145,7 +146,7 @@ class JobEvidence:
 
     def _state_of_driver(self) -> dict[str, object]:
         values = {name: value.exact for name, value in self._read(complete=False).values.items()}
-        return {**values, **({} if self._config.random_streams else random_state.positions())}
+        return {**values, **({} if self._has_own_streams else random_state.positions())}
 
     def _read(self, *, complete: bool) -> ValueReader:
         return _add_code(ValueReader(self._code.restored, complete=complete), self._code)

@@ -15,6 +15,7 @@ import os
 import sqlite3
 import sys
 import threading
+from contextvars import ContextVar
 from functools import lru_cache
 from typing import Any
 
@@ -25,6 +26,9 @@ from taskgraph.state.locks import may_run_program
 
 Place = tuple[int, ...]
 """The position in a file, and the size of the file. Empty if the file is closed."""
+
+THREADS_REST = ContextVar("threads rest", default=False)
+"""Whether the program waits for its threads before each boundary, as the processors of a graph have to."""
 
 _AHEAD = 1 << 14
 """A number of characters that exceeds the read-ahead buffer of a text file, which holds at most 8 KiB."""
@@ -88,7 +92,7 @@ def place_in(file: Any) -> Place:
     """
     if file.closed:
         return ()
-    if any(map(may_run_program, threading.enumerate())):
+    if not THREADS_REST.get() and any(map(may_run_program, threading.enumerate())):
         raise UsageError(f"another thread may be reading {file.name}: open the file within each step")
     return _tell(file), os.fstat(file.fileno()).st_size
 

@@ -73,6 +73,9 @@ def declare(
     caller: bool = False,
     kind: Kind | None = None,
     outside: Kind | None = None,
+    in_graphs: Kind | None = None,
+    made_by: str | None = None,
+    renew: Callable[[Any], Reduced] | None = None,
     whole: bool = False,
     by_attributes: bool = False,
     restored: bool = True,
@@ -106,6 +109,13 @@ def declare(
         A `Kind` that lists the objects an instance references, and saves and restores the instance in place.
     outside
         Like `kind`, for instances that are reachable only from a module. Other instances are pickled.
+    in_graphs
+        Like `kind`, for the instances that the tasks of a graph hold.
+    made_by
+        The full name of the function that returns these objects. A graph saves each as the call that made it, and as
+        its content if it has `in_graphs`.
+    renew
+        Returns a ``__reduce__`` result for a new handle in place of one that an epoch of a graph has made.
     whole
         The objects are pickled with everything they reference. They are not compared, because their pickles are never
         identical.
@@ -174,7 +184,12 @@ def declare(
         by_attributes=by_attributes,
         is_constant=not restored,
         is_given=handle or bool(kind and kind.is_given),
+        in_graphs=in_graphs,
+        renew=renew,
     )
+    if made_by:
+        libraries.makers.append(made_by)
+        patches.TABLE[patches.When.GRAPH].setdefault(made_by)
     # Check the caller's module instead of `is_loading`, because unpickling may also import one of our adapters.
     is_ours = sys._getframe(1).f_globals.get("__name__", "").startswith("taskgraph.")
     add_rule(classes, adapter, steps_only=handle or steps_only, is_ours=is_ours)

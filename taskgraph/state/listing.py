@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import statistics
 import sys
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from itertools import islice
 from typing import Any
 
@@ -33,8 +33,10 @@ def listing(variables: Mapping[str, object], leave_out: tuple[type, ...]) -> str
     return "\n".join([f"{'bytes':>15}  object", *lines, f"{sum(sizes.values()):>15,}  all"])
 
 
-def sizes_of(variables: Mapping[str, object], leave_out: tuple[type, ...]) -> dict[str, int]:
-    """Estimate the bytes reachable from each variable. A shared object counts for the first variable to reach it."""
+def sizes_of(
+    variables: Mapping[str, object], leave_out: tuple[type, ...], known: Container[object] = ()
+) -> dict[str, int]:
+    """Estimate the bytes that each variable reaches, apart from `known` objects. Each counts for the first one."""
     found, sizes = dict.fromkeys(variables, 0), _sizes_of_atoms(variables)
 
     def estimate(path: str, container: Any, seen: dict[int, object]) -> Parts | None:
@@ -43,7 +45,7 @@ def sizes_of(variables: Mapping[str, object], leave_out: tuple[type, ...]) -> di
         sizes[path] = _size_of_long(container, leave_out, seen)
         return ()
 
-    for path, value, kind in walk(variables, Rules(parts_of_many=estimate), leave_out):
+    for path, value, kind in walk(variables, Rules(refuses=False, parts_of_many=estimate), leave_out, known=known):
         sizes[path] = _size(value, kind)
     for path, size in sizes.items():
         starts = (path[: end.start()] for end in _END_OF_NAME.finditer(path))
@@ -57,7 +59,9 @@ def _size_of_long(container: Any, leave_out: tuple[type, ...], seen: dict[int, o
     items = container.items() if isinstance(container, dict) else container
     sizes = []
     for item in list(islice(items, 0, None, len(container) // _SAMPLE)):
-        parts = list(walk({"": [*item] if type(item) is tuple else [item]}, Rules(), leave_out, known=Among(seen)))
+        parts = list(
+            walk({"": [*item] if type(item) is tuple else [item]}, Rules(refuses=False), leave_out, known=Among(seen))
+        )
         seen |= {id(value): value for _, value, _ in parts}
         sizes.append(sum(_size(value, kind) for _, value, kind in parts) - sys.getsizeof(parts[0][1]))
 

@@ -269,7 +269,7 @@ class StatePickler(SkipsAtoms, cloudpickle.Pickler):  # type: ignore[misc]
         if type(value) in _LIST_ITERATORS:
             return self._iterator(value)
         if type(value) is ArrayContent:
-            return ("content", *self._large(value.array)[1:])
+            return ("copy", value.array.copy("K")) if self.large is None else ("content", *self._large(value.array)[1:])
         if self.large is None or not is_large(value):
             return None
         is_shared = type(value) is not bytes and any(one.is_shared(value) for one in self._memory)
@@ -690,6 +690,8 @@ class StateUnpickler(Unpickler):
                 return made
             case ("nan", number):  # NaN is unequal to itself, so containers find it only by identity
                 return self._made.setdefault(number, float("nan"))
+            case ("copy", array):
+                return array
             case ("content", index, *_) if isinstance(self._large[index], DeviceMemory):
                 return self._large[index]
             case ("content", index, dtype, shape, order):

@@ -20,6 +20,8 @@ from itertools import starmap
 from typing import Any, NamedTuple, cast
 
 import numpy as np
+import xxhash
+from numpy.typing import NDArray
 
 from taskgraph._native.state.interpreter import exchange
 from taskgraph.core.tasks.pickled_names import THIRD_GENERATOR
@@ -170,7 +172,7 @@ def restore(states: States) -> None:
         one.restore(others.get(name))
 
 
-class _Global(NamedTuple):
+class GlobalGenerator(NamedTuple):
     """A uniform interface to a global generator, or to the global generators of one library.
 
     Attributes
@@ -181,29 +183,39 @@ class _Global(NamedTuple):
         Seeds the generator with a 128-bit number.
     positions
         Returns a value that changes with each draw, under the generator's name as users know it.
+    memory
+        Returns the memory that holds its state, apart from a spare variate. Empty if that is not known.
     """
 
     take: Callable[[], Any]
     restore: Callable[[Any], None]
     seed: Callable[[int], None]
     positions: Callable[[], dict[str, object]]
+    memory: Callable[[], list[ctypes.Array[Any]]] = list
 
 
 _BUILT_IN = (
-    _Global(  # this must come first, because `_seed_numpy` overwrites the state of `random`
+    GlobalGenerator(
         lambda: _numpy().take(),
         lambda state: _numpy().restore(state),
         # `random` is a Mersenne Twister too, so without the extra bit both would give the same numbers.
         lambda seed: _seed_numpy(seed | 1 << 128),
         lambda: {"np.random": pickle.dumps(_numpy().take())},
+        lambda: [memory] if (memory := _numpy().memory) else [],
     ),
-    _Global(_PYTHON.take, _PYTHON.restore, lambda seed: random.seed(seed), lambda: {"random": _PYTHON.take()}),
+    GlobalGenerator(
+        _PYTHON.take,
+        _PYTHON.restore,
+        lambda seed: random.seed(seed),
+        lambda: {"random": _PYTHON.take()},
+        lambda: [_PYTHON.memory],
+    ),
 )
 
 
-def _of_library(name: str, one: Generators) -> _Global:
+def _of_library(name: str, one: Generators) -> GlobalGenerator:
     several = cast(GeneratorsOfDevices, one)
-    return _Global(
+    return GlobalGenerator(
         one.take,
         one.restore,
         lambda seed: several.seed(seed >> 65) if hasattr(one, "seed") else one.restore(one.seeded(seed >> 96)),
@@ -211,7 +223,7 @@ def _of_library(name: str, one: Generators) -> _Global:
     )
 
 
-def _of_calling_thread(one: ThreadGenerators) -> _Global:
+def _of_calling_thread(one: ThreadGenerators) -> GlobalGenerator:
     def take() -> dict[str, object]:
         return {name: bytes(memory) for name, memory in one.memory().items()}
 
@@ -220,10 +232,43 @@ def _of_calling_thread(one: ThreadGenerators) -> _Global:
             if name in states:
                 ctypes.memmove(memory, states[name], len(states[name]))
 
-    return _Global(take, restore, lambda seed: one.seed(blake2b(seed.to_bytes(16, "little")).digest()), take)
+    def seed(number: int) -> None:
+        one.seed(blake2b(number.to_bytes(16, "little")).digest())
+
+    return GlobalGenerator(take, restore, seed, take, lambda: list(one.memory().values()))
 
 
-def _all() -> list[_Global]:
+def by_name() -> dict[str, GlobalGenerator]:
+    """Return the same as `_all`, each under a name that is the same in all processes."""
+    of_threads = (", ".join(one.memory()) for one in libraries.thread_generators)
+    return dict(zip(("np.random", "random", *libraries.generators, *of_threads), _all(), strict=True))
+
+
+def take_seeded(*, with_python: bool) -> list[int]:
+    """Return a checksum of the state of each generator that the script has seeded, and mark that state as taken.
+
+    The next call thus returns other numbers, unless the script seeds again. Yet the script's own draws stay the same:
+    the mark is in the lower bits of the first word, which a Mersenne Twister never reads again.
+    """
+    found = []
+    bits: Any = np.random.mtrand._rand._bit_generator
+    if bits.seed_seq is None:
+        found.append(pickle.dumps(_numpy().take()))
+        mark_word(np.frombuffer(memoryview(_numpy().memory), np.uint32)[:1])
+    if with_python:
+        found.append(bytes(_PYTHON.memory))
+        mark_word(np.frombuffer(memoryview(_PYTHON.memory), np.uint32, 1, 4))
+    for one in filter(lambda one: one.is_seeded(), libraries.generators.values()):
+        found.append(one.take_marking() if hasattr(one, "take_marking") else pickle.dumps(one.take()))
+    return list(map(xxhash.xxh3_64_intdigest, found))
+
+
+def mark_word(word: NDArray[np.uint32]) -> None:
+    """Count in the lower 31 bits of a word."""
+    word[:] = word & 0x80000000 | (word + 1) & 0x7FFFFFFF
+
+
+def _all() -> list[GlobalGenerator]:
     """Return all global generators that code in the calling thread can draw from."""
     return [
         *_BUILT_IN,
@@ -290,15 +335,15 @@ def preserved() -> Iterator[None]:
 
 
 def _seed_numpy(seed: int) -> None:
-    """Seed `np.random` with the five 32-bit words of `seed`. As a side effect, this overwrites the state of `random`.
+    """Seed `np.random` with the five 32-bit words of `seed`.
 
     NumPy takes longer to validate an array of words than to seed itself. `random` derives the same state from these
-    words, so it is seeded instead, and its state is copied.
+    words, so a generator of that module is seeded instead, and its state is copied.
     """
     if memory := _numpy().memory:
         np.random.seed(0)  # resets the position, and drops the spare normal variate
-        random.seed(seed)
-        ctypes.memmove(memory, ctypes.addressof(_PYTHON.memory) + 4, 4 * 624)  # CPython stores the position first
+        twin = _random.Random(seed)
+        ctypes.memmove(memory, id(twin) + object.__basicsize__ + 4, 4 * 624)  # CPython stores the position first
     else:
         np.random.seed(np.frombuffer(seed.to_bytes(20, "little"), "<u4"))
 

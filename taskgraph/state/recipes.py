@@ -12,7 +12,7 @@ import inspect
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
-from types import FrameType, FunctionType, ModuleType
+from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 from taskgraph.core.system.origin import is_of_program
@@ -74,15 +74,6 @@ class FirstUseRecipe(NamedTuple):
     def is_memo(self) -> bool:
         """Whether it makes one item of a dictionary."""
         return self.guard is not None and self.guard.key is not None
-
-
-def recipe_at(frame: FrameType, owner: object, attribute: str) -> FirstUseRecipe | None:
-    """Return the recipe of an attribute that a frame is loading, if the load is part of a guard, or follows one."""
-    if (source := source_of(frame.f_code)) is None:
-        return None
-    guards = guards_in(source.function, are_exact=False)
-    around = (one for one in guards if one.attribute == attribute and frame.f_lineno in one.lines)
-    return next(filter(None, (_recipe(source, one, owner, frame.f_locals, frame.f_globals) for one in around)), None)
 
 
 def recipes_of(owner: object) -> dict[str, FirstUseRecipe]:

@@ -234,8 +234,9 @@ def is_registered(name: str) -> bool:
 def scratch(obj: T) -> T:
     """Declare that the result does not depend on an object's contents, and return the object.
 
-    The object is neither saved nor rejected. After a failure, it has the value that the code before the loop gives it.
-    A module-level scratch object is shared by all tasks of a process.
+    The object is neither saved nor rejected. After a failure, it has the value that the code before the loop gives it,
+    or the `init` of a graph's task. A module-level scratch object is shared by all tasks of a process. In a graph, this
+    also spares a large constant the hash at each snapshot.
 
     Raises
     ------

@@ -13,11 +13,15 @@ from __future__ import annotations
 import _random
 import pickle
 import random
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from types import FrameType
 from typing import Any
 
 import numpy as np
 
-from taskgraph.core.system.origin import frame_of_program
+from taskgraph.core.system.origin import frame_of_program, is_of_program
 from taskgraph.state import patches
 from taskgraph.state.adapter import libraries
 from taskgraph.state.patches import When
@@ -28,7 +32,7 @@ _FIRST = _ORIGINAL["getstate"](random._inst)
 _RANDBITS = np.random.bit_generator.randbits  # type: ignore[attr-defined]
 
 _is_seeded = False
-_unseeded_generators = 0
+_unseeded_generators = _unseeded_of_python = 0
 _unseeded: set[int] = set()
 """Hashes of the states that were read while `random` was unseeded.
 
@@ -38,8 +42,13 @@ unseeded again.
 
 
 def _seed(self: object, n: object = None, /) -> None:
-    global _is_seeded
+    global _is_seeded, _unseeded_of_python
     _ORIGINAL["seed"](self, n)
+    if n is None:
+        frame: FrameType | None = sys._getframe(1)
+        while frame is not None and frame.f_globals is vars(random):
+            frame = frame.f_back
+        _unseeded_of_python += frame is not None and is_of_program(frame.f_globals.get("__name__", ""))
     if self is random._inst:
         _is_seeded = n is not None
 
@@ -63,6 +72,19 @@ def is_seeded() -> bool:
     return _is_seeded
 
 
+@contextmanager
+def kept() -> Iterator[None]:
+    """Forget the seeds that are given to `random` and `np.random` within this context: they are not the script's."""
+    global _is_seeded
+    bits: Any = np.random.mtrand._rand._bit_generator
+    was_seeded, sequence = _is_seeded, bits.seed_seq
+    try:
+        yield
+    finally:
+        _is_seeded = was_seeded
+        bits.__setstate__((bits.state, sequence))
+
+
 def _randbits(bits: int) -> int:
     """Count a request for entropy, which NumPy makes when it creates a generator without a seed."""
     global _unseeded_generators
@@ -79,6 +101,20 @@ def has_unseeded_generator() -> bool:
 def unseeded_generators() -> int:
     """Return how many NumPy generators the program has created without a seed."""
     return _unseeded_generators
+
+
+def requests_for_entropy() -> int:
+    """Return `unseeded_generators`, plus how often the program has seeded a generator of `random` from entropy."""
+    return _unseeded_generators + _unseeded_of_python
+
+
+def is_unused(value: object) -> bool:
+    """Return whether a value is a NumPy generator that was made without a seed, and has not been drawn from."""
+    bits: Any = value.bit_generator if type(value) is np.random.Generator else None
+    sequence = getattr(bits, "seed_seq", None)
+    if type(sequence) is not np.random.SeedSequence or not isinstance(sequence.entropy, int):
+        return False
+    return sequence.entropy > 1 << 64 and pickle.dumps(type(bits)(sequence).state) == pickle.dumps(bits.state)
 
 
 def has_drawn_unseeded() -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import bisect
 import collections
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 from weakref import ProxyTypes
 
@@ -18,6 +18,7 @@ from numpy.lib.array_utils import byte_bounds
 from numpy.lib.format import dtype_to_descr
 from numpy.typing import NDArray
 
+from taskgraph._native.state.checks import Tables
 from taskgraph._native.state.records import Form
 from taskgraph._native.state.table_writer import TableWriter, as_numbers
 from taskgraph.core.checkpoints.values import CUT_OFF, MASKED, Node, label_of
@@ -40,12 +41,22 @@ _ENDS = 64
 """The number of bytes at each end of an array that serve as a quick test of whether it may be a copy of another."""
 _PICKLED = "it is stored only as a pickle"
 _SCRATCH = "it is scratch"
-_UNCHANGED = "it is not stored, because the program recreates it"
+UNCHANGED = "it is not stored, because the program recreates it"
 
 
-def with_table(state: Packed, variables: Mapping[str, object]) -> Packed:
-    """Return `state` with a table of `variables` added."""
-    table = _Table(state.large)
+def with_table(
+    state: Packed, variables: Mapping[str, object], arrays: Sequence[Any] = (), nodes: Mapping[int, Node] = {}
+) -> Packed:
+    """Return `state` with a table of `variables` added.
+
+    Parameters
+    ----------
+    arrays
+        Arrays that are stored apart from the state. The table numbers them before its large values.
+    nodes
+        The nodes of the objects that the table must not look into, by id.
+    """
+    table = _Table((*arrays, *state.large), nodes, has_small_ones=bool(arrays))
     for name, value in variables.items():
         if not is_ours(value):
             table.add_variable(name, value)
@@ -63,16 +74,19 @@ class _Table(TableWriter):
         small arrays.
     """
 
-    def __init__(self, large: tuple[Large, ...]) -> None:
+    def __init__(self, large: tuple[Large, ...], nodes: Mapping[int, Node], *, has_small_ones: bool) -> None:
+        # An array that may lie within a large value is left to `_array`, so that its node points there.
+        self._nodes, self._least = nodes, 1 if has_small_ones else LARGE
+        special = Tables(SCRATCH_OBJECTS, nodes)
         super().__init__(
-            form_of_class, attributes_of, SCRATCH_OBJECTS, most_nodes=MOST_NODES, long_list=_MANY, large=LARGE
+            form_of_class, attributes_of, special, most_nodes=MOST_NODES, long_list=_MANY, large=self._least
         )
         self._num_large = len(large)
         arrays = {at: _bytes_in(one) for at, one in enumerate(large) if not isinstance(one, DeviceMemory)}
         self._on_devices = {
             (one.device, one.address): at for at, one in enumerate(large) if isinstance(one, DeviceMemory)
         }
-        self._bounds = sorted((*byte_bounds(one), at) for at, one in arrays.items())
+        self._bounds = sorted((*byte_bounds(one), at) for at, one in arrays.items() if one.size)
         self._by_ends: dict[tuple[int, bytes], list[tuple[int, NDArray[Any]]]] = collections.defaultdict(list)
         for at, one in arrays.items():
             self._by_ends[_ends(one)].append((at, one))
@@ -97,6 +111,8 @@ class _Table(TableWriter):
 
     def describe(self, path: str, value: Any) -> Node:
         """Return the node for `value`, or None for a container whose items the base class will visit (`_opened`)."""
+        if id(value) in self._nodes:
+            return self._nodes[id(value)]
         cls = type(value)
         if cls in (str, float, bool, type(None)) or (cls is int and value.bit_length() < 10_000):
             return value
@@ -128,6 +144,9 @@ class _Table(TableWriter):
             node = self._object(path, shard.local)
             node["whole"] = {"path": path, "shape": shard.shape, "indices": shard.indices, "tasks": shard.ranks}
             return node
+        if kind is None and hasattr(type(value), "__dlpack__"):  # an array of a library without an adapter
+            array = np.asarray(value)
+            return self._array(Memory(array), is_new=array.nbytes < LARGE or self._place(array, None) is None)
         if kind is SCRATCH:
             return {"absent": _SCRATCH, "type": type(value).__name__}
         named_state = adapter_of(type(value)).named_state
@@ -176,9 +195,12 @@ class _Table(TableWriter):
 
     def _array(self, memory: Memory, *, is_new: bool = False) -> Node:
         array = memory.array
-        place = None if is_new or array.nbytes < LARGE else self._place(array, memory.whole)
+        if array.dtype.kind == "V" and not issubclass(array.dtype.type, np.void):  # such as bfloat16
+            memory = memory._replace(element=array.dtype.name)
+            array = array.view(f"u{array.itemsize}")
+        place = None if is_new or array.nbytes < self._least else self._place(array, memory.whole)
         if place is None and array.nbytes >= LARGE and not is_new:
-            return {"absent": _UNCHANGED, "type": f"{memory.type} {array.dtype} {array.shape}"}
+            return {"absent": UNCHANGED, "type": f"{memory.type} {array.dtype} {array.shape}"}
         if place is None:
             array = np.asarray(array, order="C")
         node: Node = {"array": None, "offset": 0, "dtype": dtype_to_descr(array.dtype)}
@@ -202,7 +224,7 @@ class _Table(TableWriter):
         at = bisect.bisect_right(self._bounds, low, key=lambda one: one[0]) - 1
         if at >= 0 and high <= self._bounds[at][1]:
             return self._bounds[at][2], first - self._bounds[at][0]
-        for original in (array, whole):
+        for original in (array, whole) if array.nbytes >= LARGE else ():  # equal small ones may differ later
             if original is not None and (original.flags.c_contiguous or original.flags.f_contiguous):
                 data = _bytes_in(original)
                 for index, copy in self._by_ends.get(_ends(data), ()):

@@ -258,7 +258,7 @@ def walk(
             continue
         if depth > DEEPEST_STATE:  # even without `refuses`: a caller must not take a part of the objects for all
             root = max((name for name in roots if path.startswith(name[:100])), key=len)
-            raise Unkeepable(root, f"nested more than {DEEPEST_STATE:,} levels deep: keep its objects in a flat list")
+            raise too_deep(root)
         parts = None
         if rules.parts_of_many and cls in _WITH_RECORDS and kind in (SEQUENCE, DICT) and len(value) >= MANY:
             parts = rules.parts_of_many(path, value, seen)
@@ -270,6 +270,11 @@ def walk(
                 todo.append((start + label, part))
     if numbers and not rules.is_outside:
         _refuse_addresses(numbers, seen)
+
+
+def too_deep(root: str) -> Unkeepable:
+    """Return the error for a variable that leads to objects beyond `DEEPEST_STATE`."""
+    return Unkeepable(root, f"nested more than {DEEPEST_STATE:,} levels deep: keep its objects in a flat list")
 
 
 def shortened(path: str) -> str:
@@ -332,7 +337,7 @@ def _parts_of(value: Any, kind: Kind, rules: Rules) -> list[tuple[str, object]]:
     if rules.only_data:
         return [part for part in parts if type(part[1]).__module__.startswith(_DATA_MODULES)]
     if rules.is_outside and isinstance(value, dict | set):
-        parts += _keys(value)
+        parts += keys_of(value)
     if rules.is_outside and kind is REDUCED:
         parts.append((STATE, kind.content(value)))
     return parts
@@ -345,7 +350,7 @@ _EMPTY = types.CellType()
 _DATA_MODULES = "builtins", "collections", "itertools", "numpy", "random", "types"
 
 
-def _keys(container: Iterable[object]) -> list[tuple[str, object]]:
+def keys_of(container: Iterable[object]) -> list[tuple[str, object]]:
     """Return a set's elements or a dictionary's keys, except atoms, in the same order in every process."""
     objects = [one for one in container if not (issubclass(type(one), ATOMS) or checksum_of_atoms((one,)))]
     if isinstance(container, set):

@@ -15,14 +15,13 @@ _WAYS_OUT = """\
 A failure or a resume would change the result. The first value that differs depends on state that taskgraph cannot see,
 such as the random numbers of a compiled library, or an object that its pickle does not restore. Set that state in each
 step (for example, seed it with the step number), create the object in each step, or define how to save it with
-tg.register or tg.register_global. In a graph program, protect it, or pass random_streams=True to the Job if it is the
-global generator of NumPy, Python or PyTorch. Uninitialized memory from np.empty also differs, which is harmless:
+tg.register or tg.register_global. Uninitialized memory from np.empty also differs, which is harmless:
 exclude it with {ignore} PATH."""
 
 _UNREPEATABLE = """\
 These differ between two resumes too, so the program is not deterministic: it may measure a time, or draw random
 numbers without a seed. Seed them, and use {ignore} PATH for values that do not affect the result. In a graph program,
-pass random_streams=True to the Job to seed the global generators of NumPy, Python and PyTorch."""
+pass seed= to the Job to seed the global generators of NumPy, Python and PyTorch."""
 
 
 _PLACED = """\
@@ -33,7 +32,7 @@ Exclude values that do not affect the result with {ignore} PATH."""
 
 _FAILED = """\
 A failure would change the result. The first value that differs depends on state that a rollback does not restore, such
-as an attribute, a global variable or a library's state. Protect it, or set it in each epoch.
+as a scratch object, a file or a library's hidden state. Keep it in an attribute of the task, or set it in each epoch.
 Exclude values that do not affect the result with {ignore} PATH."""
 
 

@@ -39,12 +39,12 @@ class Comparison(Enum):
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """The protected state of a task when its `exit` was called.
+    """The state of a task when its `exit` was called.
 
     Attributes
     ----------
     digests
-        The digest of each protected name.
+        The digest of each value, by its path.
     values
         The file with the values.
     """
@@ -215,7 +215,7 @@ def _in_state(expected: State, found: State) -> Iterator[tuple[str, str, str]]:
     one, other = expected.content(), found.content()
     for name in differing(expected.digests, found.digests):
         if name not in one or name not in other:
-            yield name, f"{name} is protected only {'with' if name in other else 'without'} failures", ""
+            yield name, f"{name} exists only {'with' if name in other else 'without'} failures", ""
             continue
         yield name, in_values(one[name].leaves, other[name].leaves) or "", one[name].why or other[name].why
 

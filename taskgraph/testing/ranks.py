@@ -84,6 +84,7 @@ def run(
     layout = assign(config.num_tasks, [HERE] * ranks, config.backups, config.placement, primaries)
     decision = initial_decision(dict.fromkeys(range(ranks), HERE), layout)
     load_adapters()  # the threads would race for them
+    program.runs_in_threads()
     network = Loopback(ranks)
     results: dict[Rank, int] = {}
     errors: list[BaseException] = []
@@ -115,6 +116,7 @@ def run(
     run_rank(0)
     for thread in threads:
         thread.join()
+    program.ended()
     if errors:
         raise errors[0]
     return results[0]

@@ -22,7 +22,7 @@ import torch
 
 from taskgraph.core.protocol.paths import differing, listed
 from taskgraph.core.snapshots.replica import Replica
-from taskgraph.ids import Epoch
+from taskgraph.ids import Epoch, TaskId
 from taskgraph.state import seeds
 from taskgraph.state.gaps import MOST_FINDINGS, Gap, GapReporter
 from taskgraph.training.batches import Indices
@@ -90,7 +90,7 @@ class TrainerAudit:
 
     # ---- for the engine ----
 
-    def build(self, make: Callable[[], Replica]) -> Replica:
+    def build(self, task: TaskId, make: Callable[[], Replica]) -> Replica:
         """Build a task. Its `init` runs no code of the user."""
         return make()
 

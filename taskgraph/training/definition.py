@@ -20,7 +20,8 @@ from taskgraph.core.stored.trials import SavedTrial, TrialStart, choose_trial
 from taskgraph.core.stored.wording import why_trial_is_kept
 from taskgraph.core.tasks.framework import Framework, ReplicatedState
 from taskgraph.core.tasks.task import Task
-from taskgraph.graph.job import GraphDefinition, Job
+from taskgraph.graph.base_definition import GraphDefinition
+from taskgraph.graph.job import Job
 from taskgraph.ids import Epoch, ReplicatedId, TaskId
 from taskgraph.state import own_device
 from taskgraph.state.adapter import load_adapters

@@ -15,7 +15,8 @@ from taskgraph.core.system.launcher import Launched
 from taskgraph.core.system.origin import add_package_of
 from taskgraph.core.watch.console.reporter import Reporter
 from taskgraph.errors import UsageError
-from taskgraph.graph.job import GraphDefinition, Job
+from taskgraph.graph.base_definition import GraphDefinition
+from taskgraph.graph.job import Job
 from taskgraph.notices import say
 from taskgraph.state import random_state
 from taskgraph.state.adapter import load_adapters

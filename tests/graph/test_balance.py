@@ -200,7 +200,7 @@ def test_a_call_that_is_running_when_its_task_moves_to_another_host_is_not_made_
 
 def groups(ranks: int, num_tasks: int, **options) -> list[list[int]]:
     """Return the tasks that share a rank."""
-    found: dict[threading.Thread, list[int]] = {}
+    found: dict[threading.Thread, list[int]] = tg.scratch({})
 
     class Located(tg.Task):
         def init(self, framework):

@@ -13,7 +13,7 @@ EPOCHS = 6
     "chosen", [([3, 4], [3, 4, 5]), ([3, 4, 5], [3, 4]), ([3, 4], [3]), ([1, 3, 4], [3, 5], [4, 5, 3])], ids=str
 )
 def test_a_large_array_reaches_sets_of_receivers_that_come_back(chosen):
-    got = {task: [] for task in range(1, 6)}
+    got = tg.scratch({task: [] for task in range(1, 6)})
 
     def serve(ctx, epoch):
         ctx.compose(put(np.full(4096, epoch)), outs=ctx.outbound(chosen[epoch % len(chosen)], "model"))

@@ -26,7 +26,7 @@ def along_tree(values, combine=operator.add):
 
 def exchanged(make, value_of, *, ranks, puts_copy=True, gets_copy=True, tasks=TASKS):
     """Run one collective in each epoch. Return what each receiver has got in the last one."""
-    got = {}
+    got = tg.scratch({})
 
     def task(own):
         def take(ins, outs):
@@ -95,7 +95,7 @@ def test_those_with_a_root_reach_their_receivers_and_no_others(ranks, root, amon
 @pytest.mark.slow
 @on_any_ranks
 def test_groups_may_share_a_tag_and_tags_may_change(ranks):
-    got = {}
+    got = tg.scratch({})
 
     def task(own):
         def compose(ctx, epoch):
@@ -168,7 +168,7 @@ def test_each_task_owns_its_result_unless_it_asks_for_the_shared_one(ranks, kind
 
 @on_any_ranks
 def test_a_value_may_change_once_it_is_put(ranks):
-    got, buffer = [], [np.zeros(5000) for _ in range(4)]
+    got, buffer = tg.scratch([]), tg.scratch([np.zeros(5000) for _ in range(4)])
 
     def task(own):
         def give(ins, outs):
@@ -187,7 +187,7 @@ def test_a_value_may_change_once_it_is_put(ranks):
 
 
 def test_tasks_share_a_group_that_is_given_as_a_list_and_notice_a_change_of_it():
-    members, groups = [0, 2, 3], []
+    members, groups = tg.scratch([0, 2, 3]), tg.scratch([])
 
     def compose(ctx, epoch):
         if ctx.task_id == 0 and epoch == 1:

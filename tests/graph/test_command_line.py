@@ -16,7 +16,7 @@ def start(tmp_path, monkeypatch):
 
     def start(command_line, epochs, **options):
         monkeypatch.setattr(sys, "argv", ["driver.py", *command_line.split()])
-        ran = []
+        ran = tg.scratch([])
 
         def compose(ctx, epoch):
             ctx.compose(lambda ins, outs: ran.append(epoch))

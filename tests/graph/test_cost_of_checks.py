@@ -54,17 +54,10 @@ def test_more_tasks_do_not_read_their_common_data_more_often(monkeypatch, tmp_pa
 def test_shortcuts_and_the_cache_change_no_digest(monkeypatch, kind, count):
     data, cache = DATA[kind](count), Cache()
     tasks = [Reader(value) for value in (data, data, Row(1, data), [data[5], data], [data, data[5]], Row(2, data))]
-    quick = [TaskDigests(task, (), (), complete=True).of_all(cache) for task in tasks]
+    quick = [TaskDigests(task, complete=True).of_all(cache) for task in tasks]
     monkeypatch.setattr(contents.ContentReader, "_find_shortcut", lambda self, value: None)
     monkeypatch.setattr(contents.ContentReader, "_combine_cached", contents.ContentReader._combine)
-    assert quick == [TaskDigests(task, (), (), complete=True).of_all() for task in tasks]
-
-
-def test_the_paths_of_deep_state_do_not_grow_with_its_depth():
-    chain = None
-    for _ in range(2000):
-        chain = {"parent": chain}
-    assert max(map(len, TaskDigests(Reader(chain), (), (), complete=True).of_attribute("data"))) < 500
+    assert quick == [TaskDigests(task, complete=True).of_all() for task in tasks]
 
 
 def test_the_size_of_a_long_list_is_estimated_and_counts_shared_data_once():

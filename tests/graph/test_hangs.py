@@ -78,7 +78,7 @@ def test_a_lost_value_is_named_and_the_work_is_saved(mpirun, tmp_path, lookahead
 
 
 def test_a_value_raises_nothing_however_many_probes_overtake_it(monkeypatch):
-    post, judge, held, probes = LoopbackTransport._post, composing.Composing._judge, [], []
+    post, judge, held, probes = LoopbackTransport._post, composing.Composing._judge, tg.scratch([]), []
     is_under_way = threading.Event()
 
     def post_slowly(transport, peer, message):
@@ -98,7 +98,7 @@ def test_a_value_raises_nothing_however_many_probes_overtake_it(monkeypatch):
 
     monkeypatch.setattr(LoopbackTransport, "_post", post_slowly)
     monkeypatch.setattr(composing.Composing, "_judge", count)
-    got = []
+    got = tg.scratch([])
 
     def sends(ctx, epoch):
         ctx.compose(put(epoch), outs=ctx.outbound(2, "slow"))

@@ -1,7 +1,6 @@
 """Plain warnings about values that a failure, the placement or the pace of snapshots would change."""
 
 import re
-from functools import cached_property
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -9,14 +8,14 @@ import numpy as np
 import pytest
 
 import taskgraph as tg
+from taskgraph.graph.audit.audit import TIME_SHARE, next_look
 from taskgraph.graph.audit.driver_data import _digests_of
+from tests.helpers.graph_programs import Program, killed
 
 
 class Decaying(tg.Task):
     def init(self, framework):
-        self.u, self.fixed = framework.protect("u", np.ones(4)), framework.protect("fixed", np.ones(4))
-        self.state = framework.protect("state", {"rate": 0.5, "count": 0})
-        self.time, self.times = framework.protect("time", 0.0), framework.protect("times", [], copy=False)
+        self.u = np.ones(4)
 
     def set_epoch(self, ctx, epoch):
         ctx.compose(self.step)
@@ -24,11 +23,6 @@ class Decaying(tg.Task):
     def step(self, ins, outs):
         self.act()
         self.u *= 0.5
-        self.time += 1
-        self.state["count"] += 1
-
-    def energy(self):
-        return self.u @ self.u
 
 
 @pytest.fixture
@@ -45,25 +39,6 @@ def warnings_of(caplog):
     return run
 
 
-@pytest.mark.parametrize(
-    ("compute", "source"),
-    [
-        (lambda self: self.energy(), "self.u"),
-        (lambda self: [self.u[at] for at in range(2)], "self.u"),
-        (lambda self: self.state["count"], "self.state"),
-        (lambda self: self.fixed.sum(), None),
-        (lambda self: 2 * self.state["rate"], None),
-        (lambda self: (len(self.u), self.u.shape, np.zeros_like(self.u)), None),
-        (lambda self: self.u[1:], None),
-    ],
-)
-def test_a_cached_property_is_named_if_what_it_reads_changes(warnings_of, compute, source):
-    found = warnings_of({"first": cached_property(compute), "act": lambda self: self.first})
-    assert [text.partition(", which")[0] for text in found] == [
-        f"self.first of task 0 is a cached_property that is computed from {source}"
-    ] * bool(source)
-
-
 DEFERRED = """
     import sys
     import numpy as np
@@ -74,7 +49,9 @@ DEFERRED = """
 
     class Node(tg.Task):
         def init(self, framework):
-            self.u, self.fixed = framework.protect("u", np.ones(4)), framework.protect("fixed", np.ones(4))
+            self.u, self.fixed = np.ones(4), np.ones(4)
+            if sys.argv[2] == "protected":
+                self.u, self.fixed = framework.protect("u", self.u), framework.protect("fixed", self.fixed)
 
         def set_epoch(self, ctx, epoch):
             ctx.compose(lambda ins, outs: self.u.fill(epoch))
@@ -102,36 +79,18 @@ DEFERRED = """
     job.set_task_builder(lambda task_id: Node())
     sys.exit(job.start())
 """
+LATE_READERS = {"Node.method", "Node.set_epoch.<locals>.<lambda>", "of_task"}
 
 
 @pytest.mark.parametrize(
-    ("every", "named"), [(4, {"Node.method", "Node.set_epoch.<locals>.<lambda>", "of_task"}), (1, set())]
+    ("every", "how", "named"), [(4, "plain", LATE_READERS), (4, "protected", LATE_READERS), (1, "plain", set())]
 )
-def test_a_deferred_call_is_named_if_it_reads_a_later_epoch(mpirun, every, named):
-    done = mpirun.run(DEFERRED, ranks=1, args=[every])
+def test_a_deferred_call_is_named_if_it_reads_a_later_epoch(mpirun, every, how, named):
+    done = mpirun.run(DEFERRED, ranks=1, args=[every, how])
     assert (done.status, set(re.findall(r"on_commit\((\S+)\) of task 0 reads self.u,", done.stderr))) == (0, named), (
         done
     )
     assert done.stderr.count("which epochs change") == len(named)
-
-
-@pytest.mark.parametrize(
-    ("item", "is_named"),
-    [(lambda time: time, True), (lambda time: {"time": time}, True), (lambda time: time.item(), False)],
-)
-def test_a_list_that_holds_a_protected_number_is_named(warnings_of, item, is_named):
-    found = warnings_of({"act": lambda self: self.times.append(item(self.time))})
-    assert [bool(re.match(r"self.times\[0\]\S* of task 0 is self.time itself", text)) for text in found] == [
-        True
-    ] * is_named
-
-
-def test_unless_the_number_never_changes(warnings_of):
-    def init(self, framework):
-        Decaying.init(self, framework)
-        self.dt = framework.protect("dt", 0.1)
-
-    assert warnings_of({"init": init, "act": lambda self: self.times.append(self.dt)}) == []
 
 
 DRIVER = """
@@ -205,3 +164,45 @@ def test_a_seed_is_not_called_useless_if_init_seeds_again_and_draws(warnings_of)
 
     np.random.seed(5)
     assert warnings_of({"init": init, "act": lambda self: None}, random_streams=True) == []
+
+
+def test_looks_become_rarer_and_keep_to_their_share_of_the_time():
+    assert next_look(1000, running_s=1000, cost_s=0.001) == 1500
+    assert next_look(1000, running_s=0.01, cost_s=0.001) * 1e-5 * TIME_SHARE >= 0.001
+
+
+# ---- files that epochs write ----
+
+
+@pytest.mark.parametrize(("mode", "line"), [("w", "loss"), ("ab", b"loss")])
+def test_a_file_that_epochs_write_to_is_named_unless_it_is_scratch_or_unused(in_own_folder, caplog, mode, line):
+    members = "def exit(self): self.x.close()"
+    writing = Program(f"self.x = open(f'log{{self.id}}', {mode!r})", f"return self.x.write({line!r})", members=members)
+    writing.with_line("tg.scratch(self.x)").run()
+    writing.edited(f"write({line!r})", "closed").run()
+    assert caplog.messages == []
+    writing.run(strict=False)
+    assert re.search(r"NOT PROTECTED: self.x of task 0 is an open file (?s:.*) ctx.on_commit", caplog.text)
+
+
+WRITES_ON_ONE_RANK = Program("self.x = open(f'log{self.id}', 'w')", "return self.id and self.x.write('loss')")
+
+
+@pytest.mark.soak
+def test_a_finding_on_one_rank_ends_a_strict_job_on_all(in_own_folder, mpirun):
+    done = killed({"": WRITES_ON_ONE_RANK}, mpirun, faults="")
+    assert done.status == 1 and done.stderr.count("NOT PROTECTED (strict=True): self.x of task 1 is an open") == 1, done
+
+
+@pytest.mark.soak
+def test_the_record_has_the_findings_of_each_rank(in_own_folder, mpirun):
+    done = killed({"": WRITES_ON_ONE_RANK}, mpirun, faults="", strict=0, record="run.json")
+    assert done.status == 0 and "self.x of task 1 is an open" in Path("run.json").read_text(), done
+
+
+def test_a_generator_of_the_driver_from_which_init_draws_is_named_with_a_remedy_that_works(in_own_folder, caplog):
+    program = Program("self.x = RNG.random(9000)", "return self.x[epoch]", "RNG = np.random.default_rng(0)")
+    program.run(strict=False)
+    own = re.search(r"NOT PROTECTED: RNG is (?s:.*) or from (\S+\))", caplog.text)[1]
+    mended = program.edited("RNG.random", f"{own}.random")
+    assert mended.rehearsed() == mended.plain()

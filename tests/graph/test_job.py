@@ -32,7 +32,7 @@ def no_launcher(monkeypatch):
 
 
 def test_without_a_launcher_the_job_runs_here_in_one_process(capsys):
-    got = []
+    got = tg.scratch([])
     job = job_of(
         lambda ctx, epoch: ctx.compose(put(epoch), outs=ctx.outbound(1, "x")),
         lambda ctx, epoch: ctx.compose(get_into(got), ins=ctx.inbound(0, "x")),

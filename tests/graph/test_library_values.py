@@ -6,12 +6,13 @@ import numpy as np
 import pytest
 import scipy.sparse
 
+import taskgraph as tg
 from taskgraph.graph.values import GraphCodec
 from tests.helpers.jobs import get_into, put, run
 
 
 def sent(value, ranks):
-    got = []
+    got = tg.scratch([])
 
     def sender(ctx, epoch):
         ctx.compose(put(value), outs=ctx.outbound(1, "x"))

@@ -23,7 +23,7 @@ LONG = 40_000
 
 def collected(kind, values, *, place=None, copy=True, **arguments):
     """Run a collective in each epoch, into which `values[epoch][task]` are put. Return what each has got in each."""
-    got = [{} for _ in values]
+    got = tg.scratch([{} for _ in values])
 
     def compose(ctx, epoch):
         own, collective = ctx.task_id, getattr(ctx, kind)("x", **arguments)

@@ -96,8 +96,9 @@ def test_known_graphs_of_two_tasks_that_do_not_fit_together_end_the_job(ranks):
     assert raised.value.epoch == 7
 
 
+@pytest.mark.usefixtures("concurrent_ranks")
 def test_a_valid_graph_is_not_sent_to_the_root_because_a_task_is_slow(monkeypatch):
-    checked, asked = [], threading.Event()
+    checked, asked = tg.scratch([]), tg.scratch(threading.Event())
     monkeypatch.setattr(composing, "check", lambda graph, epoch: checked.append(epoch))
     ask = composing.Composing._ask
     monkeypatch.setattr(composing.Composing, "_ask", lambda *arguments: (ask(*arguments), asked.set()))
@@ -105,13 +106,13 @@ def test_a_valid_graph_is_not_sent_to_the_root_because_a_task_is_slow(monkeypatc
     def is_slow(ctx, epoch):
         ctx.compose(lambda ins, outs: outs[0].put(asked.wait(60)), outs=ctx.outbound(0, "late"))
 
-    got = []
+    got = tg.scratch([])
     assert run(lambda ctx, epoch: ctx.compose(get_into(got), ins=ctx.inbound(1, "late")), is_slow, ranks=2) == 0
     assert (got, checked) == ([True], [])
 
 
 def test_a_graph_that_comes_back_is_not_checked_again(monkeypatch):
-    checked = []
+    checked = tg.scratch([])
     monkeypatch.setattr(composing, "check", lambda graph, epoch: checked.append(epoch))
 
     def alternates(ctx, epoch):
@@ -134,7 +135,7 @@ def test_the_builder_has_to_return_tasks(ranks):
 @on_any_ranks
 @pytest.mark.parametrize("epoch", [0, 3])
 def test_a_wrong_graph_of_many_tasks_is_named_and_not_committed_though_some_of_them_have_run(ranks, epoch):
-    ran, committed = [], []
+    ran, committed = tg.scratch([]), []
 
     class Node(tg.Task):
         def init(self, framework):

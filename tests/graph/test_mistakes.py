@@ -33,7 +33,6 @@ NAMED = {
     "no message": r"rank 1, task 1, epoch 3: ValueError",
     "save": r"rank 1, task 1, epoch 3: OSError: nothing can be saved",
     "save of text": r"rank 1, task 1, epoch 3: save of 'notes' in task 1 returned str, not bytes",
-    "bound anew": r"rank 1, task 1, epoch 3: self.sums of task 1 .* Write into it, as in self.sums\[:\] = ...",
     "linkage": r"rank 1, task 1, epoch 3: linkage 'nobody' is unknown",
     "other tag": r"rank 1, task 1, epoch 3, channel 0 -> 1 'y': .*task 0 composed no out channel .* it has only 'x'",
     "no receiver": r"rank 0, task 0, epoch 3, channel 0 -> 1 'x': .*task 1 composed no in channel",
@@ -73,57 +72,6 @@ def test_the_traceback_of_user_code_is_shown_once_and_without_frames_of_the_fram
     assert done.stderr.count("Traceback (most recent call last)") == 1
     assert done.stderr.count("ValueError: a mistake of all") == 2  # the traceback's last line, and ours
     assert "worker.py" not in done.stderr
-
-
-TAKEN_OVER = """
-import sys
-import numpy as np
-import taskgraph as tg
-
-class Node(tg.Task):
-    def init(self, framework):
-        self.sum = framework.protect("sum", np.zeros(1))
-        self.mine = {}
-
-    def set_epoch(self, ctx, epoch):
-        self.epoch = epoch
-        ctx.compose(self.add)
-
-    def add(self, ins, outs):
-        self.sum += 1
-        self.mine["epochs"] = self.epoch + 1
-        if sys.argv[1] == "binds anew" and self.epoch > self.mine.setdefault("first", self.epoch) > 0:
-            self.sum = self.sum + 1
-
-    def exit(self):
-        print("result", self.sum[0], getattr(self, "epoch", None) if sys.argv[1] == "binds anew" else self.epoch)
-
-job = tg.Job("taken", 3, epochs=9, progress="off")
-job.set_task_builder(lambda task_id: Node())
-sys.exit(job.start())
-"""
-
-
-@pytest.mark.soak_except(0)
-@pytest.mark.parametrize(
-    ("mistake", "fault", "named"),
-    [
-        (
-            "reads",
-            "kill rank=1 epoch=8 phase=commit.exiting",
-            r"has no self\.epoch on this rank, which has run it only since epoch 9",
-        ),
-        (
-            "binds anew",
-            "kill rank=1 epoch=4 phase=compute",
-            r"self\.sum of task 1 .* after epoch 5 it is something else",
-        ),
-    ],
-)
-def test_a_rank_that_takes_over_a_task_names_what_the_task_counts_on_in_vain(mpirun, mistake, fault, named):
-    done = mpirun.run(TAKEN_OVER, ranks=3, args=[mistake], env={"TASKGRAPH_FAULTS": fault}, ulfm=True)
-    (line,) = [line for line in lines_of_ours(done.stderr) if "has no" in line or "something else" in line]
-    assert re.search(rf"rank [02], task 1, epoch \d: .*{named}", line), done
 
 
 @pytest.mark.soak

@@ -11,7 +11,7 @@ from tests.helpers.jobs import run
 
 
 def test_a_pipeline_fills_at_once_and_each_task_keeps_its_order():
-    ran = []
+    ran = tg.scratch([])
 
     def stage(own):
         def forward(ins, outs):

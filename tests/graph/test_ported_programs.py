@@ -30,49 +30,6 @@ class Stepping(tg.Task):
         ctx.compose(self.step)
 
 
-def learner(**options):
-    class Learner(Stepping):
-        def init(self, framework):
-            self.losses = framework.protect("losses", [], **options)
-
-        def step(self, ins, outs):
-            self.losses += [self.ctx.epoch]
-
-        def exit(self):
-            return list(self.losses)
-
-    return Learner
-
-
-def test_a_list_that_cannot_grow_is_named_once_with_a_remedy_that_works(caplog):
-    assert run(learner(copy=False)) == [0, 1, 2] and not caplog.text
-    assert run(learner(), num_tasks=2) == []
-    assert caplog.text.count("self.losses += [...] in") == 1 and "protect('losses', [], copy=False)" in caplog.text
-
-
-def test_a_task_without_rows_may_add_to_its_empty_array(caplog):
-    class Idle(Stepping):
-        def init(self, framework):
-            self.sums, self.pair = framework.protect("sums", []), framework.protect("pair", [0, 0])
-
-        def step(self, ins, outs):
-            self.sums += 1
-            self.sums += [2 * one for one in self.sums]
-            self.pair += [1, self.ctx.epoch]
-
-    run(Idle)
-    assert not caplog.text
-
-
-def test_appending_to_a_list_that_has_become_an_array_points_to_copy():
-    class Appending(learner()):
-        def step(self, ins, outs):
-            self.losses.append(1)
-
-    with pytest.raises(tg.UsageError, match=r"calls append on the protected 'losses'.*copy=False"):
-        run(Appending)
-
-
 def walker(in_init, draw):
     class Walker(Stepping):
         def init(self, framework):
@@ -120,15 +77,6 @@ def test_a_seed_for_initial_weights_or_for_an_unused_generator_is_not(in_init, c
     np.random.random()
     run(walker(in_init, np.random.random), random_streams=True)
     assert not caplog.text
-
-
-def test_protecting_a_module_of_random_numbers_points_to_the_streams():
-    class Protecting(Stepping):
-        def init(self, framework):
-            framework.protect("rng", np.random)
-
-    with pytest.raises(tg.UsageError, match=r"module numpy\.random.*random_streams=True and your seed="):
-        run(Protecting)
 
 
 def test_a_call_of_mpi_in_an_epoch_is_named_unless_it_stays_within_the_process(mpirun):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import collections
 import random
 import sqlite3
-from fractions import Fraction
 
 import numpy as np
 import pytest
@@ -14,7 +13,6 @@ import scipy.sparse
 import taskgraph as tg
 from taskgraph.core.snapshots.packs import as_piece
 from taskgraph.graph.objects import ProtectedObjects
-from tests.helpers.jobs import job_of
 
 
 def squares():
@@ -129,30 +127,6 @@ def test_an_object_is_rolled_back_over_later_epochs(case, before):
 
 def test_a_list_of_numbers_stays_a_list_without_a_copy():
     assert rehearsed(lambda: [7], grow_list, copy=False)[-1] == [7, 1, 2, 3, 4, 5, 6]
-
-
-@pytest.mark.parametrize("value", [Fraction(1, 2), ({}, 5), iter([1])])
-def test_what_cannot_be_restored_in_place_is_refused(value):
-    with pytest.raises(tg.UsageError, match=r"protect\('state'\) was given a \w+, .* protect a dict that holds it"):
-        rehearsed(lambda: value, print)
-
-
-def test_an_object_that_cannot_be_saved_is_named(tmp_path):
-    with (tmp_path / "log").open("w") as file, pytest.raises(tg.UsageError, match=r"state\['log'\] is an open file"):
-        rehearsed(lambda: {"log": file}, print)
-
-
-def test_a_new_object_under_the_name_of_a_protected_one_is_an_error():
-    class Rebinding(tg.Task):
-        def init(self, framework):
-            self.seen = framework.protect("seen", {})
-
-        def set_epoch(self, ctx, epoch):
-            self.seen = self.seen | {epoch: True}
-            ctx.compose(lambda ins, outs: None)
-
-    with pytest.raises(tg.UsageError, match=r"self\.seen of task 0 was a protected dict .* Change it in place"):
-        job_of(Rebinding(), epochs=3, rehearse=1).start()
 
 
 RING = """

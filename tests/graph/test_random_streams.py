@@ -14,7 +14,7 @@ TASKS, EPOCHS = 3, 4
 
 def drawn(draw, *, ranks=1, **options):
     """Return what each call of each task has drawn."""
-    numbers = {}
+    numbers = tg.scratch({})
 
     class Drawing(tg.Task):
         def __init__(self, task_id):

@@ -17,7 +17,7 @@ from tests.helpers.jobs import get_into, on_any_ranks, put, run
 
 
 def reduced(values, op="sum", ranks=1):
-    got = []
+    got = tg.scratch([])
 
     def task(value):
         def compose(ctx, epoch):
@@ -45,7 +45,7 @@ UFUNCS = {"sum": np.add, "max": np.maximum, "min": np.minimum}
 
 def reduced_pairs(pairs, op, ranks=1):
     """Return the result of one collective for each pair of values, in an epoch after the first."""
-    got = []
+    got = tg.scratch([])
 
     def task(side):
         def compose(ctx, epoch):
@@ -226,7 +226,7 @@ def test_dicts_with_a_default_are_summed_by_key_and_keep_negative_sums(kind, ran
 
 @pytest.mark.parametrize("form", [scipy.sparse.csr_array, np.ma.array, lambda array: array.astype(object)])
 def test_a_result_that_cannot_be_locked_is_not_shared(form):
-    means = []
+    means = tg.scratch([])
 
     def average(ins, outs):
         mean = ins[0].get(copy=False)["matrix"]

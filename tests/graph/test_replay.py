@@ -105,14 +105,14 @@ def test_the_replay_of_any_task_and_epoch_of_a_random_graph_has_the_real_bits(se
 
 class Ring(tg.Task):
     def __init__(self, task_id, error=0.0, size=2, tag="b"):
-        self.error, self.size, self.tag = error, size, tag
+        self.edit, self.size, self.tag = tg.scratch({"error": error}), size, tag  # like a literal in the code
 
     def init(self, framework):
         self.x = framework.protect("x", np.ones(self.size))
 
     def set_epoch(self, ctx, epoch):
         a, b = (ctx.outbound((ctx.task_id + 1) % TASKS, tag) for tag in "ab")
-        ctx.compose(lambda ins, outs: (a.put(self.x), b.put([self.x + self.error * (epoch > 2)])), outs=[a, b])
+        ctx.compose(lambda ins, outs: (a.put(self.x), b.put([self.x + self.edit["error"] * (epoch > 2)])), outs=[a, b])
         ctx.compose(lambda ins, outs: None, [ctx.inbound((ctx.task_id - 1) % TASKS, tag) for tag in ("a", self.tag)])
 
 
@@ -142,7 +142,7 @@ def test_a_difference_within_a_protected_object_is_named(tmp_path):
             self.state = framework.protect("state", {"sum": 0.0})
 
         def set_epoch(self, ctx, epoch):
-            ctx.compose(lambda ins, outs: self.state.update(sum=epoch + self.error))
+            ctx.compose(lambda ins, outs: self.state.update(sum=epoch + self.edit["error"]))
 
     replay = TaskReplay.read(record(Counter, tmp_path, "1:2"))
     assert "is the protected value state['sum'] in epoch 2" in play(partial(Counter, error=1.0), replay)

@@ -77,7 +77,7 @@ def test_what_a_thread_changes_after_its_put_does_not_arrive(ranks, size, delay,
     def receives(ctx, epoch):
         ctx.compose(get_into(got), ins=[ctx.inbound(0, tag, delay=delay) for tag in "ab"])
 
-    got = []
+    got = tg.scratch([])
     assert run(sends, receives, ranks=ranks, epochs=2) == 0
     assert [np.sum(value) for value in got[-2:]] == [size, size]
 
@@ -102,7 +102,7 @@ def test_a_thread_may_put_any_mapping_into_an_exchange(ranks):
         ctx.compose(lambda ins, outs: in_thread(outs[0].put, letters), outs=mail)
         ctx.compose(get_into(got if ctx.task_id == 0 else []), ins=mail)
 
-    got = []
+    got = tg.scratch([])
     assert run(compose, compose, ranks=ranks) == 0 and got == [{0: 0, 1: 1}]
 
 
@@ -120,7 +120,7 @@ def test_threads_that_get_a_result_together_get_one_copy_and_leave_the_original_
             ctx.compose(put([{"n": 1} for _ in range(2000)]), outs=news)
         ctx.compose(change, ins=news)
 
-    seen, interval = [], sys.getswitchinterval()
+    seen, interval = tg.scratch([]), sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
     try:
         assert run(*[compose] * 4, epochs=5) == 0
@@ -180,7 +180,7 @@ def test_a_slice_arrives_in_the_memory_order_of_its_array(ranks, call, array):
     def receives(ctx, epoch):
         ctx.compose(get_into(got), ins=[ctx.inbound(0, "a"), ctx.broadcast("b", among=[1])])
 
-    got, plain = [], array.copy(order="K")
+    got, plain = tg.scratch([]), array.copy(order="K")
     assert run(sends, receives, ranks=ranks) == 0
     assert [(value.tolist(), value.strides) for value in got] == [(plain.tolist(), plain.strides)] * 2
 
@@ -200,6 +200,6 @@ def test_so_does_an_item_of_a_scatter_or_an_exchange(ranks, call):
         ctx.compose(lambda ins, outs: outs[0].put({}), outs=ctx.exchange("e"))
         ctx.compose(get_into(got), ins=[ctx.scatter("s", among=[1]), ctx.exchange("e")])
 
-    got, plain = [], FORTRAN[1:].copy(order="K")
+    got, plain = tg.scratch([]), FORTRAN[1:].copy(order="K")
     assert run(sends, receives, ranks=ranks) == 0
     assert [(value.tolist(), value.strides) for value in (got[0], got[1][0])] == [(plain.tolist(), plain.strides)] * 2

@@ -48,7 +48,7 @@ def main(job):
 
 class Node(tg.Task):
     def __init__(self, job):
-        # Without this, the checks for lost state would spend longer on these constants than the job on its work.
+        # Without this, each task would spend longer on watching these constants than the job on its work.
         self.job, self.timeline = tg.scratch(job), tg.scratch(timeline(job.programs))
 
     def init(self, framework):
@@ -94,6 +94,8 @@ class CommittingNode(Node):
 
 
 def protected(state, program, name, framework):
+    if program.protection == "nothing":
+        return state
     if program.protection == "object":
         return framework.protect(name, state)
     if program.protection == "bytes":

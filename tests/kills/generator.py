@@ -3,9 +3,11 @@
 That is swarm testing (Groce and others, ISSTA 2012).
 """
 
+import random
 from dataclasses import dataclass, replace
 
 from tests.kills import values
+from tests.kills.habits import HABITS
 from tests.kills.program import CHANNELS, REDUCTIONS, STAGES, Flow, Program
 
 COLLECTIVES = ("allreduce", "reduce", "allgather", "gather", "broadcast", "scatter", "exchange")
@@ -66,7 +68,7 @@ def draw(rng, scope, epochs):
     )
     if scope.is_loop:
         return program
-    return replace(
+    program = replace(
         program,
         styles=tuple(rng.choice(STYLES) for _ in range(STAGES)),
         idlers=tuple(task for task in tasks[1:] if rng.random() < 0.15),
@@ -75,6 +77,15 @@ def draw(rng, scope, epochs):
         sharers=swarm.sharers,
         is_immutable=rng.random() < 0.3,
     )
+    return with_unprotected_state(random.Random(program.spelling), program)
+
+
+def with_unprotected_state(rng, program):
+    """Return a program that may protect nothing, and may have more state. A ``save`` function has to cover all."""
+    if rng.random() < 0.35:
+        program = replace(program, protection="nothing")
+    has_habits = program.protection != "bytes" and rng.random() < (0.8 if program.protection == "nothing" else 0.3)
+    return replace(program, habits=tuple(some(rng, HABITS, 4)) if has_habits else ())
 
 
 def with_long_transfers(rng, program, scope):

@@ -1,6 +1,7 @@
 """Run programs in plain NumPy, by the rules of the manual. This is where the right answers come from."""
 
 import pickle
+import random
 from copy import deepcopy
 from functools import partial
 from itertools import accumulate, product
@@ -31,6 +32,7 @@ def results_of(program, seed, start, calls, copy):
     tasks = range(program.tasks)
     states = [State(program, task) for task in tasks]
     replicas = {task: first_replica(program) for task in program.sharers}
+    generators = [(np.random.RandomState(), random.Random()) for _ in tasks]  # as if each task were a process
     mail = {}  # (epoch, flow, receiver) -> values
     for epoch in range(program.epochs):
         steps = [program.steps(task, epoch) for task in tasks]
@@ -53,7 +55,7 @@ def results_of(program, seed, start, calls, copy):
                         mail[epoch + flow.delay, flow, task] = [copy(value) for value in arrived]
         for task, state in enumerate(states):
             if task not in program.idlers:
-                state.advance(program, task, epoch)
+                state.advance(program, task, epoch, generators[task])
                 calls += [f"{start + epoch} {task} {state.seen[0]}"] * program.has_calls
     return [[*state.result(program), replicas.get(task)] for task, state in enumerate(states)]
 

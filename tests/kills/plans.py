@@ -251,6 +251,10 @@ def _job(rng, scope, programs):
     return Job(tuple(programs), seed=rng.randrange(100), shutdowns={task: rng.choice(statuses) for task in enders})
 
 
+def _without_global_generators(program):
+    return replace(program, habits=tuple(name for name in program.habits if name != "GlobalGenerators"))
+
+
 def _placed(rng, job, backups):
     """Return a job with a placement, options and thresholds, none of which may change its results."""
     tasks, epochs = job.programs[0].tasks, len(timeline(job.programs))
@@ -273,6 +277,8 @@ def _placed(rng, job, backups):
         "weights": tuple(rng.randrange(10) for _ in range(tasks)),
     }
     options = options | {name: value for name, value in rare.items() if rng.random() < 0.3}
+    if "random_streams" in options:  # each call gets a new seed
+        job = replace(job, programs=tuple(map(_without_global_generators, job.programs)))
     if not any(rare["weights"]):  # the job would refuse them
         options.pop("weights", None)
     if backups == 1 and rng.random() < 0.1:
@@ -328,7 +334,7 @@ def _with_small_state(job):
         tuple(flow for flow in graph if not flow.delay and flow.get not in ("keep", "update"))
         for graph in program.graphs
     )
-    program = replace(program, graphs=graphs, tables=(), width=3, protection="arrays", sharers=())
+    program = replace(program, graphs=graphs, tables=(), width=3, protection="arrays", habits=(), sharers=())
     low = {name: value for name, value in job.thresholds.items() if not name.startswith(("SMALL", "LARGE_STATE"))}
     options = {name: value for name, value in job.options.items() if name not in ("lookahead", "protect_every")}
     return replace(job, programs=(program,), options=options, thresholds=low, pace="uneven", counts_commits=False)

@@ -116,7 +116,9 @@ class Program:
         The length of the replicated array, and of the one that most tasks have in common.
     protection
         The tasks protect their state as ``arrays``, as one ``object``, or as ``bytes``. With ``shared``, they protect
-        arrays, and declare the common one as shared.
+        arrays, and declare the common one as shared. With ``nothing``, they only keep it in an attribute.
+    habits
+        The names of further kinds of state, from `habits.HABITS`.
     dissenters
         The tasks whose common array differs from that of the others.
     sharers, is_immutable
@@ -136,6 +138,7 @@ class Program:
     stride: int = 256
     width: int = 3
     protection: str = "arrays"
+    habits: tuple = ()
     dissenters: tuple = ()
     sharers: tuple = ()
     is_immutable: bool = False

@@ -1,10 +1,12 @@
 """What a task computes. Each value that it gets changes all that it puts afterwards, and its result."""
 
+import random
 import zlib
 
 import numpy as np
 
 from tests.kills import values
+from tests.kills.habits import HABITS
 from tests.kills.values import PRIME
 
 MOST_KEPT = 3
@@ -34,6 +36,7 @@ class State:
         self.table = np.arange(program.tables[task] if program.tables else 1) + task
         self.common = np.arange(program.width)
         self.kept = []
+        self.habits = [HABITS[name](task) for name in program.habits]
 
     def mix(self, *numbers):
         self.seen[0] = zlib.crc32(np.array([self.seen[0], *numbers], np.int64))
@@ -63,8 +66,10 @@ class State:
         items = [self.value(flow, task, other) for other in flow.group]
         return np.stack(items) if flow.as_rows else items
 
-    def advance(self, program, task, epoch):
+    def advance(self, program, task, epoch, generators=(np.random, random)):
         """End an epoch. The table changes everywhere, in many places, in one place, or not at all."""
+        for habit in self.habits:
+            self.mix(habit.advance(int(self.seen[0]), epoch, generators))
         self.mix(self.table[epoch % len(self.table)], self.common[-1], *map(values.digest, self.kept))
         stride = (1, program.stride, program.stride, len(self.table), None)[(epoch + program.spelling) % 5]
         if stride is not None:

@@ -34,7 +34,7 @@ def test_an_array_of_more_than_two_gibibytes_arrives_over_mpi(mpirun):
 
 
 def received(count: int, size: int) -> list[np.ndarray]:
-    got: list[np.ndarray] = []
+    got: list[np.ndarray] = tg.scratch([])
     job = carrying(
         [lambda n=n: np.full(size, n % 256, np.uint8) for n in range(count)], lambda _, array: got.append(array)
     )

@@ -25,7 +25,7 @@ def reduced(*values, op="sum", ranks=1):
         ctx.compose(put(values[ctx.task_id]), outs=total)
         ctx.compose(get_into(got), ins=total)
 
-    got = []
+    got = tg.scratch([])
     assert run(*[compose] * len(values), ranks=ranks) == 0
     return got[0]
 
@@ -59,7 +59,7 @@ def test_a_processor_and_a_collective_describe_themselves():
         ctx.compose(put(1), outs=total)
         ctx.compose(get_into([]), ins=total)
 
-    seen = []
+    seen = tg.scratch([])
     assert run(compose, compose) == 0
     assert "allreduce 'total'" in seen[0] and seen[1:3] == [min, None]
     assert repr(Processor(3, 1, print, (), ())) == "<processor 1 of task 3>"
@@ -84,7 +84,7 @@ def test_a_lent_slice_of_a_fortran_array_is_read_only_like_any_other():
         ctx.compose(lend, outs=ctx.outbound(0, "a"))
         ctx.compose(get_into(got), ins=ctx.inbound(0, "a"))
 
-    piece, got = FORTRAN[1:], []
+    piece, got = FORTRAN[1:], tg.scratch([])
     assert run(compose) == 0
     assert got[0].flags.f_contiguous and (got[0] == piece).all() and piece.flags.writeable
 
@@ -96,7 +96,7 @@ def test_the_letters_of_an_exchange_keep_their_memory_order(mapping):
         ctx.compose(put(mapping({0: FORTRAN[1:]})), outs=mail)
         ctx.compose(get_into(got), ins=mail)
 
-    got = []
+    got = tg.scratch([])
     assert run(compose) == 0
     assert got[0][0].flags.f_contiguous and (got[0][0] == FORTRAN[1:]).all()
 
@@ -129,7 +129,7 @@ def test_a_long_reduction_may_have_another_length_in_each_epoch_and_a_root_outsi
         else:
             ctx.compose(get_into(got), ins=total)
 
-    got = []
+    got = tg.scratch([])
     assert run(*[compose] * 4, ranks=4, epochs=20) == 0
     assert [(len(total), set(total)) for total in got] == [(LONG + epoch, {6}) for epoch in range(20)]
 
@@ -142,7 +142,7 @@ def test_one_tag_names_another_collective_with_another_operation_or_group():
         with pytest.raises(tg.UsageError, match="is a list"):
             ctx.allreduce(("x", [epoch]))
 
-    got = []
+    got = tg.scratch([])
     assert run(compose, compose, epochs=4) == 0
     assert got == [5, 3, 3] * 4
 
@@ -155,6 +155,6 @@ def test_collectives_with_a_new_tag_in_each_epoch_are_freed():
             gc.collect()
             alive.append(sum(type(one) is TreeCollective for one in gc.get_objects()))
 
-    got, alive = [], []
+    got, alive = tg.scratch([]), tg.scratch([])
     assert run(compose, compose, ranks=2, epochs=600) == 0
     assert [total[0] for total in got] == list(range(0, 1200, 2)) and alive[1] < 600

@@ -152,6 +152,6 @@ def test_outside_set_epoch_nothing_is_composed():
 
 
 def test_what_a_job_composes_with_is_compiled():
-    kinds = []
+    kinds = tg.scratch([])
     run(lambda ctx, epoch: kinds.append((type(ctx), isinstance(ctx, tg.Context))))
     assert kinds == [(QuickContext, True)]

@@ -16,7 +16,7 @@ from taskgraph.core.engine.host_snapshots import HostSnapshots
 from taskgraph.core.protocol import pacing
 
 KIND, EPOCHS, LENGTH, DAMAGED = sys.argv[1], 30, 17 << 17, 4
-MARK, POSITIONS = Path(f"launched.{os.environ['OMPI_COMM_WORLD_RANK']}"), itertools.count()
+MARK, POSITIONS = Path(f"launched.{os.environ['OMPI_COMM_WORLD_RANK']}"), tg.scratch(itertools.count())
 IS_FIRST_LAUNCH = not MARK.exists()
 MARK.touch()
 

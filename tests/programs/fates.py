@@ -140,7 +140,7 @@ def run() -> int:
     return status
 
 
-LEAVE = threading.Event()
+LEAVE = tg.scratch(threading.Event())
 if "leave" in [fate for (rank, _), fate in FATES.items() if rank == RANK]:
     threading.Thread(target=run, daemon=True).start()
     LEAVE.wait()

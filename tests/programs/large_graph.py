@@ -35,7 +35,7 @@ from taskgraph.core.system.memory import private_memory
 WAY, (TASKS, MIB, EPOCHS) = sys.argv[1], map(int, sys.argv[2:5])
 OPTIONS = os.environ
 HANG = list(map(int, OPTIONS.get("HANG", "-1 -1 -1").split()))
-store_responds = threading.Event()
+store_responds = tg.scratch(threading.Event())
 
 
 def initial(task):

@@ -7,8 +7,6 @@ import signal
 import sys
 import time
 
-import numpy as np
-
 import taskgraph as tg
 
 MISTAKE = sys.argv[1]
@@ -31,8 +29,6 @@ class Player(tg.Task):
         self.wrong = self.is_done = False
         if MISTAKE.startswith("save"):
             framework.protect("notes", save=self.save, load=lambda data: None)
-        if MISTAKE == "bound anew":
-            self.sums = framework.protect("sums", np.zeros(3))
 
     def save(self):
         if self.wrong and MISTAKE == "save":
@@ -109,8 +105,6 @@ class Player(tg.Task):
 
     def take(self, ins, outs):
         ins[0].get()
-        if self.wrong and MISTAKE == "bound anew":
-            self.sums = self.sums + 1
         if MISTAKE in ("raises beside C code", "stays in C code") and self.epoch == 3:
             if self.me == 0:
                 print("in C", flush=True)

@@ -93,7 +93,7 @@ class _Looks(tg.Task):
 
 
 def _of_a_graph(directory: str) -> list[str]:
-    lines: list[str] = []
+    lines: list[str] = tg.scratch([])
     job = tg.Job("interface", 1, epochs=1, checkpoint=directory, progress="off")
     job.set_task_builder(lambda task: _Looks(lines))
     job.start()

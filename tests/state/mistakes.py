@@ -109,11 +109,11 @@ COUNT = """
 
 def wrapped_by(wrapper: str) -> Row:
     source = f"import package.helper\nvalue = {wrapper}(package.helper.count)"
-    return Row(source, Question("package.helper.calls"), Gap("calls"), module=COUNT)
+    return Row(source, Refusal("package.helper.calls"), Gap("calls"), module=COUNT)
 
 
 MISTAKES = {
-    "global": Row(COUNT + "value = count", Gap("calls"), Gap("calls")),
+    "global": Row(COUNT + "value = count", Refusal("calls"), Gap("calls")),
     "item of a global": Row(
         """
         seen = {"calls": 0}
@@ -122,7 +122,7 @@ MISTAKES = {
             seen["calls"] += 1
             return seen["calls"]
         """,
-        Gap("seen"),
+        Refusal("seen"),
         Gap("seen['calls']"),
     ),
     "class attribute": Row(
@@ -134,11 +134,11 @@ MISTAKES = {
             Schedule.calls += 1
             return Schedule.calls
         """,
-        Gap("Schedule.calls"),
+        Refusal("Schedule.calls"),
         Gap("Schedule.calls"),
     ),
     "imported function": Row(
-        "from package.helper import count as value", Gap("package.helper.calls"), Gap("calls"), module=COUNT
+        "from package.helper import count as value", Refusal("package.helper.calls"), Gap("calls"), module=COUNT
     ),
     "module": Row(
         """
@@ -147,7 +147,7 @@ MISTAKES = {
         def value(step):
             return helper.count(step)
         """,
-        Question("package.helper.calls"),
+        Refusal("package.helper.calls"),
         Gap("calls"),
         module=COUNT,
     ),
@@ -158,7 +158,7 @@ MISTAKES = {
         def value(step):
             return package.helper.count(step)
         """,
-        Question("package.helper.calls"),
+        Refusal("package.helper.calls"),
         Gap("calls"),
         module=COUNT,
     ),
@@ -170,7 +170,7 @@ MISTAKES = {
             from package.helper import count
             return count(step)
         """,
-        Question("package.helper.calls"),
+        Refusal("package.helper.calls"),
         Gap("calls"),
         module=COUNT,
     ),
@@ -189,7 +189,7 @@ MISTAKES = {
         def value(step):
             return schedule.rate(step)
         """,
-        Question("calls"),
+        Refusal("calls"),
         Gap("calls"),
     ),
     "table of functions": Row(
@@ -200,7 +200,7 @@ MISTAKES = {
     def value(step):
         return functions["count"](step)
     """,
-        Question("calls"),
+        Refusal("calls"),
         Gap("calls"),
     ),
     "closure": Row(
@@ -217,7 +217,7 @@ MISTAKES = {
 
         value = counter()
         """,
-        Question("calls, a variable around counter.<locals>.count,"),
+        Refusal("calls, a variable around counter.<locals>.count,"),
         Gap("calls"),
     ),
     "default argument": Row(
@@ -226,7 +226,7 @@ MISTAKES = {
             seen.append(step)
             return len(seen)
         """,
-        Question("value.__defaults__"),
+        Refusal("value.__defaults__"),
         Gap("value.__defaults__[0]"),
     ),
     "function as a default argument": Row(
@@ -235,7 +235,7 @@ MISTAKES = {
     def value(step, function=count):
         return function(step)
     """,
-        Question("calls"),
+        Refusal("calls"),
         Gap("calls"),
     ),
     "function attribute": Row(
@@ -246,7 +246,7 @@ MISTAKES = {
 
         value.calls = 0
         """,
-        Question("value.__dict__"),
+        Refusal("value.__dict__"),
         Gap("value.calls"),
     ),
     "decorator": Row(
@@ -260,7 +260,7 @@ MISTAKES = {
 
     value = checked(count)
     """,
-        Question("calls"),
+        Refusal("calls"),
         Gap("calls"),
     ),
     "decorator of a library": wrapped_by("functools.singledispatch"),
@@ -269,7 +269,7 @@ MISTAKES = {
     "lru_cache": wrapped_by("functools.lru_cache")._replace(trainer=Question("calls"), run=Refusal("value")),
     "generator in a module": Row(
         "from package.helper import value",
-        Question("package.helper.rng"),
+        Refusal("package.helper.rng"),
         Gap("rng"),
         module="""
         import numpy as np
@@ -321,6 +321,7 @@ LOOK_ALIKES = {
                 table = np.arange(STEPS) ** 2
             return table[step]
         """,
+        Refusal("table"),
     ),
     "record array with objects": Row(
         """
@@ -349,7 +350,7 @@ LOOK_ALIKES = {
         def value(step):
             return step**2
         """,
-        Question("seconds, a variable around value,"),
+        Refusal("seconds, a variable around value,"),
     ),
     "memo": Row(
         """
@@ -358,7 +359,7 @@ LOOK_ALIKES = {
                 memo[step] = step**2
             return memo[step]
         """,
-        Question("value.__defaults__"),
+        Refusal("value.__defaults__"),
     ),
     "memo that is scratch": Row(
         """

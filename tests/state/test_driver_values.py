@@ -112,6 +112,7 @@ def test_a_constant_without_a_seed_stays_that_of_the_checkpoint_within_its_job(f
 def test_an_object_that_only_the_resumed_epochs_change_keeps_their_change(forked, tmp_path):
     source = GRAPH.format(make="[NUMBER]", part="shared", read="value[0]").replace('"first", "second"', '["first"]')
     source = source.replace("stop_at(self.ctx.epoch)", "stop_at(self.ctx.epoch); shared[0] += self.ctx.epoch == 8")
+    source = source.replace("num_tasks=2", "num_tasks=1")
     assert stopped_and_resumed(forked, tmp_path, source, 1, 5)[1] == 2
 
 

@@ -79,6 +79,10 @@ def test_the_outcome_is_that_of_the_table(run, kind, name):
         (warning,) = warnings_of(done)
         assert warning.startswith((f"taskgraph: possibly NOT PROTECTED: {expected} is", f"taskgraph: {expected} chang"))
         assert (done.status, done.result) == (0, run("plain").result)
+    elif kind == "graph":
+        done = run(kind)
+        assert done.status == 1
+        assert re.search(f"UsageError: .* has (assigned|changed) {re.escape(expected.rstrip(','))}", done.stderr), done
     else:
         done = run(kind, strict=int(isinstance(expected, Gap)))
         label = "NOT PROTECTED (strict=True):" if isinstance(expected, Gap) else "global"

@@ -4,6 +4,8 @@ from cpython.ref cimport PyObject
 from libc.stdint cimport int64_t, uint64_t
 from numpy cimport ndarray
 
+from taskgraph._native.state.generators cimport Stream
+
 cdef class Port:
     """A connection to one other rank. The transport implements it."""
     cpdef int send(self, uint64_t channel, uint64_t epoch, object value, bint copy) except -1
@@ -126,6 +128,7 @@ cdef class EpochRunner:
     cdef Pump transport
     cdef object codec
     cdef list tasks             # for each task the list of its processors, in order
+    cdef public list streams    # for each task its `Stream`; None: the tasks have none
     cdef readonly uint64_t balance      # the sums of all processors: see `taskgraph.core.protocol.commit.Contribution`
     cdef readonly uint64_t fingerprint
     cdef TaskGraph* graphs      # by task

@@ -11,6 +11,7 @@ from typing import Any, Protocol, TypeVar, final
 from numpy.typing import NDArray
 from typing_extensions import disjoint_base
 
+from taskgraph._native.state.generators import Stream
 from taskgraph.ids import ChannelId, CollectiveId, Rank, Tag, TaskId
 
 __pyx_capi__: dict[str, object]
@@ -144,6 +145,7 @@ class EpochRunner:
     """Gets the values for tasks, not channels (`taskgraph.core.tasks.task_messenger`)."""
     spent_ns: dict[TaskId, int] | None
     """The time of each processor is added to the entry of its task. None: processors are not timed."""
+    streams: list[Stream] | None
 
     def __init__(self, codec: _Copies, transport: Pump | None = None) -> None: ...
     def mark_in(self, words: memoryview) -> None: ...

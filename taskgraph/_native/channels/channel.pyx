@@ -936,6 +936,7 @@ cdef class EpochRunner:
         cdef InboundChannel inbound
         cdef OutboundChannel outbound
         cdef int64_t began_ns = 0 if self.spent_ns is None else now_ns()
+        cdef Stream stream = None if self.streams is None else self.streams[processor.task_index]
         self.running = processor
 
         # The mark is in shared memory, where the keeper reads it if this process crashes. That is how a task that kills
@@ -944,7 +945,14 @@ cdef class EpochRunner:
         try:
             if self.hook is not None:
                 self.hook("compute.begin", None)
-            processor.compute(processor.ins, processor.outs)
+            if stream is None:
+                processor.compute(processor.ins, processor.outs)
+            else:
+                stream.enter()
+                try:
+                    processor.compute(processor.ins, processor.outs)
+                finally:
+                    stream.exit()
             if self.deferred or self.deferring:
                 self.send_deferred(processor)
             if self.hook is not None:

@@ -5,6 +5,8 @@ from taskgraph.core.tasks.codec import Codec
 
 __pyx_capi__: dict[str, object]
 
+DEEPEST_VALUE: int
+
 def read_only(value: object, codec: Codec) -> object: ...
 
 @disjoint_base

@@ -15,7 +15,6 @@ from taskgraph._native.commits.fast_commit cimport LATER, FastCommit
 from taskgraph._native.epochs.gate cimport Gate
 from taskgraph._native.epochs.inbox cimport Inbox
 from taskgraph._native.epochs.pacer cimport Pacer
-from taskgraph._native.tasks.bindings cimport first_changed
 from taskgraph._native.tasks.repeats cimport ReplicasBase
 
 from taskgraph.core.protocol import inventory
@@ -182,7 +181,7 @@ cdef class EpochLoop:
         return 0
 
     cdef uint64_t check(self, int64_t epoch) except? 0:
-        """Make sure that a snapshot would hold the tasks' state. Return the balance of the epoch's `Contribution`."""
+        """Do what is due after an epoch, such as an audit. Return the balance of the epoch's `Contribution`."""
         cdef uint64_t balance = self.runner.balance
         PyErr_CheckSignals()    # the handler of a signal that has arrived during the epoch may discard it
         if self.control.discards_epoch:
@@ -190,10 +189,6 @@ cdef class EpochLoop:
         if self.replicas.has_delays:
             balance += <uint64_t>self.delays.finish(epoch)
 
-        # After `self.x = self.x + 1`, the protected array is no longer the one that the task uses. This has to be
-        # caught before the snapshot, which would save the stale one.
-        if first_changed(self.replicas.bindings) >= 0:
-            self.replicas.check_changed_tasks()
         if epoch >= self.replicas.next_audit:
             self.replicas.audit(epoch)
         if epoch >= <int64_t>self.balancing.due:

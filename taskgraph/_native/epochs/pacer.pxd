@@ -5,13 +5,13 @@ from libc.stdint cimport int64_t
 from taskgraph._native.tasks.repeats cimport ReplicasBase
 
 cdef class Pacer:
-    cdef object config, member, spent_s, warn, report
+    cdef object config, member, spent_s, report
     cdef ReplicasBase replicas
     cdef bint has_limit             # the job has `max_lost_s`
     cdef object limit               # its `LossLimit`
     cdef object pace                # the `GraphPace`; None: the clock has not decided the last vote
     cdef object small_pace
-    cdef bint is_needed             # each boundary needs a snapshot
+    cdef bint awaits_commits        # a task overrides `committed`, and no option sets the pace
     cdef bint is_small
     cdef bint delays_calls          # calls of `on_commit` wait until a snapshot is affordable
     cdef double each_epoch_until    # until this time, small state is saved in each epoch
@@ -21,12 +21,9 @@ cdef class Pacer:
     cdef int64_t saved_bytes, seen_bytes    # `call_bytes` at the last snapshot, and when `wanted_at` was set
     cdef object unwritten
     cdef double held_since          # since this time, a checkpoint holds the slot for the next snapshot
-    cdef int64_t next_review
-    cdef tuple reviewed             # the boundary, the time and `spent_s` of the last review
 
     cdef int weigh(self) except -1
     cpdef int vote(self, int64_t boundary, bint saves, bint is_wanted) except -1
-    cdef int review_cost(self, int64_t boundary, double now) except -1
     cdef int vote_for_small(self, double began, bint saves) except -1
     cdef int vote_for_calls(self, double now, bint saves) except -1
     cdef int vote_by_clock(self, double now, bint saves) except -1

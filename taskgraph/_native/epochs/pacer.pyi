@@ -1,4 +1,4 @@
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Protocol, final
 
 from taskgraph._native.commits.committer import Committer
@@ -7,15 +7,9 @@ from taskgraph.config import Config
 from taskgraph.core.protocol.member import Member
 from taskgraph.ids import Epoch
 
-class _Replica(Protocol):
-    @property
-    def overrides_committed(self) -> bool: ...
-
 class _Transport(Protocol):
     @property
     def copying_ns(self) -> int: ...
-
-def saves_each_epoch(config: Config, primaries: Iterable[_Replica]) -> bool: ...
 
 @final
 class SnapshotClock:
@@ -32,7 +26,6 @@ class Pacer:
         member: Member,
         replicas: ReplicasBase,
         spent_s: Callable[[], float],
-        warn: Callable[[str, str], None],
         report: Callable[[str], None],
     ) -> None: ...
     def adopted(self, unwritten: Callable[[], Epoch | None] | None = None) -> None: ...

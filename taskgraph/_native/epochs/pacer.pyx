@@ -20,12 +20,6 @@ cdef int CHEAP, SOON, OVERDUE, PAYS, LATER, WANTED, TOO_SOON, NEEDED
 CHEAP, SOON, OVERDUE, PAYS, LATER, WANTED, TOO_SOON, NEEDED = Vote
 
 
-def saves_each_epoch(config, primaries):
-    """Return True if some tasks need a snapshot after each epoch, because they override ``committed``."""
-    is_pace_given = config.protect_every is not None or config.max_lost_s is not None or config.lookahead
-    return not is_pace_given and any([replica.overrides_committed for replica in primaries])
-
-
 @cython.final
 cdef class SnapshotClock:
     """Adds up the time that a rank spends on snapshots: its own, their copies, and the copies of others.
@@ -57,15 +51,13 @@ cdef class Pacer:
     ----------
     spent_s : callable
         Returns how long this rank has spent on snapshots and their copies, since it began.
-    warn : callable
-        Takes the subject and the text of a warning, which the job prints once.
     report : callable
         Takes the message of `LossLimit.note`.
     """
 
-    def __init__(self, config, member, ReplicasBase replicas not None, spent_s, warn, report):
+    def __init__(self, config, member, ReplicasBase replicas not None, spent_s, report):
         self.config, self.member, self.replicas = config, member, replicas
-        self.spent_s, self.warn, self.report = spent_s, warn, report
+        self.spent_s, self.report = spent_s, report
         self.has_limit, self.held_since = config.max_lost_s is not None, INFINITY
 
     def adopted(self, unwritten=None):
@@ -83,8 +75,6 @@ cdef class Pacer:
         self.small_pace = SmallPace(now, self.spent_s())
         self.due_at, self.overdue_at = self.small_pace.due_at, self.small_pace.overdue_at
         self.weigh()
-        self.next_review = 0 if decision is None else decision.boundary
-        self.reviewed = self.next_review, now, self.spent_s()
 
         # Errors in different epochs have counts of retries of their own only if a snapshot lies between them. And a
         # fault that is injected into a snapshot names its epoch.
@@ -96,7 +86,8 @@ cdef class Pacer:
         config, primaries = self.config, self.replicas.primaries
         # Copying an array costs little more than its bytes. What pickling an object costs, only a measurement shows.
         has_only_arrays = all([replica.has_only_arrays for replica in primaries])
-        self.is_small = has_only_arrays and is_small(len(primaries), [replica.nbytes for replica in primaries])
+        sizes = [replica.nbytes for replica in primaries]
+        self.is_small = has_only_arrays and is_small(len(primaries), sizes, self.replicas.watched_bytes())
         # The time of a copy on the network is measured where it arrives, so a backup of much state has to vote too.
         backed_up = sum([replica.nbytes for replica in self.replicas if replica.context is None])
         backed_up += self.replicas.unbuilt_bytes
@@ -104,7 +95,8 @@ cdef class Pacer:
         # With little state, the calls themselves make the cost of a snapshot, and waiting would only raise it.
         self.delays_calls, self.allows_calls_at = not self.is_small, 0.0
         self.is_small = self.is_small and not (config.lookahead or config.log)
-        self.is_needed = saves_each_epoch(config, primaries)
+        is_pace_given = config.protect_every is not None or config.max_lost_s is not None or config.lookahead
+        self.awaits_commits = not is_pace_given and any([replica.overrides_committed for replica in primaries])
         return 0
 
     cpdef int vote(self, int64_t boundary, bint saves, bint is_wanted) except -1:
@@ -119,17 +111,15 @@ cdef class Pacer:
         """
         cdef double began = self.voted_at, now = monotonic()
 
-        # Values in flight, and the copies of a backup that is not built, appear only in the course of a generation.
-        if not self.delays_calls and (self.replicas.has_delays or self.replicas.unbuilt_bytes > SMALL_BACKUP_BYTES):
+        # Changed attributes, values in flight and the copies of an unbuilt backup appear in the course of a generation.
+        if not self.delays_calls and (self.replicas.has_objects or self.replicas.has_delays
+                                      or self.replicas.unbuilt_bytes > SMALL_BACKUP_BYTES):
             self.weigh()
         if is_wanted:
             self.vote_by_clock(now, saves)
             return NEEDED
-        if self.is_needed:
-            self.pace = None
-            if boundary >= self.next_review:
-                self.review_cost(boundary, now)
-            return NEEDED
+        if self.awaits_commits:     # `committed` wants each boundary, unless that is too soon for some rank
+            return max(self.vote_by_clock(now, saves), WANTED) if self.delays_calls else WANTED
         if not self.is_small:
             return self.vote_by_clock(now, saves)
         if self.replicas.call_bytes != self.saved_bytes:
@@ -139,23 +129,6 @@ cdef class Pacer:
         elif self.vote_by_clock(now, saves) == NEEDED:
             return NEEDED
         return self.vote_for_small(began, saves)
-
-    cdef int review_cost(self, int64_t boundary, double now) except -1:
-        """Warn if the snapshots that ``committed`` needs have been costly since the last review."""
-        spent_s = self.spent_s()
-        reviewed, then, spent_then_s = self.reviewed
-        self.next_review = boundary + max((boundary - reviewed) // 4, 1)
-        if now - then < pacing.REVIEW_S or boundary - reviewed < pacing.REPORT_AFTER:
-            return 0
-        self.reviewed, cost_s = (boundary, now, spent_s), (spent_s - spent_then_s) / (boundary - reviewed)
-        share = (spent_s - spent_then_s) / (now - then)
-        if cost_s > pacing.COSTLY_S and share > pacing.COSTLY_SHARE:
-            self.warn(
-                "committed",
-                f"snapshots take {100 * share:.0f} % of the time, {1e3 * cost_s:.2g} ms in each epoch, because tasks "
-                "override committed. If its calls may come later, several at a time, pass protect_every='auto'",
-            )
-        return 0
 
     cdef int vote_for_small(self, double began, bint saves) except -1:
         """Return the vote for small state without new calls. Its epoch has lasted from `began` to `voted_at`."""

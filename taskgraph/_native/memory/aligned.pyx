@@ -6,10 +6,12 @@ restart the array has another address. With this memory the offset is the same.
 Large memory begins with zeros. A large array that has not changed is not stored, but compared after a restart. Parts of
 it may never be written, as in one from `np.empty`, or between the fields of a structure. ``taskgraph check`` compares
 all arrays, so there all memory begins with zeros.
+
+A graph needs only the zeros. Alignment would change what libraries do: JAX shares an aligned array, and copies others.
 """
 
 from libc.stdint cimport uintptr_t
-from libc.stdlib cimport calloc, free, malloc
+from libc.stdlib cimport calloc, free, malloc, realloc
 from libc.string cimport memcpy
 cimport numpy as cnp
 
@@ -69,6 +71,28 @@ cdef void* aligned_realloc(void* ctx, void* old, size_t size) noexcept:
     return memory
 
 
+cdef void* zeroed_calloc(void* ctx, size_t count, size_t size) noexcept:
+    cdef uintptr_t address = <uintptr_t>calloc(count, size), page = (address + PAGE - 1) // PAGE * PAGE
+    if address and count * size >= HUGE:
+        madvise(<void*>page, address + count * size - page, MADV_HUGEPAGE)
+    return <void*>address
+
+
+cdef void* zeroed_malloc(void* ctx, size_t size) noexcept:
+    return zeroed_calloc(ctx, 1, size)
+
+
+cdef void* plain_realloc(void* ctx, void* old, size_t size) noexcept:
+    return realloc(old, size)
+
+
+cdef void plain_free(void* ctx, void* memory, size_t size) noexcept:
+    free(memory)
+
+
+cdef object zeroed = memory_handler(b"taskgraph_zeros", PyDataMemAllocator(
+    ctx=NULL, malloc=zeroed_malloc, calloc=zeroed_calloc, realloc=plain_realloc, free=plain_free,
+))
 cdef size_t large = LARGE, any_size = 0     # the context of a handler: from which size on memory is filled with zeros
 
 
@@ -92,7 +116,7 @@ def align_arrays(with_zeros):
 
 def call_with_zeros(function, *arguments):
     """Call a function, during which all new arrays of this thread begin with zeros, even those from `np.empty`."""
-    previous = PyDataMem_SetHandler(handlers[2])
+    previous = PyDataMem_SetHandler(zeroed)
     try:
         return function(*arguments)
     finally:

@@ -32,6 +32,7 @@ cdef class SlotWriter:
     cdef OwnSlot* newest                # NULL: none
     cdef OwnSlot* base                  # the slot that `newest` was compared with; NULL: unknown
     cdef PinnedBuffers state            # None: the state comes from another host
+    cdef object guard                   # returns False once `state` no longer is all of the task's state
     cdef list blocks
     cdef list others                    # (slot, cycle) of the snapshots of the task that others have left
     cdef OwnSlot own[MAX_SLOTS]

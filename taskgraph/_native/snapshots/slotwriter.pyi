@@ -1,4 +1,4 @@
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Self, final
 
 from numpy.typing import NDArray
@@ -24,6 +24,7 @@ class SlotWriter:
         cycle: int,
         boundary: int,
         checksum: int,
+        guard: Callable[[], bool] | None = None,
     ) -> None: ...
     def forget(self) -> None: ...
     def written(self) -> list[tuple[int, int, int, int, int]]: ...

@@ -44,7 +44,7 @@ cdef class SlotWriter:
         self.table, self.task, self.form, self.room = table, task, form, room
         self.generation = -1
 
-    def repeat(self, generation, arrays, slots, int newest, uint64_t cycle, boundary, checksum):
+    def repeat(self, generation, arrays, slots, int newest, uint64_t cycle, boundary, checksum, guard=None):
         """Set the snapshot that `write` repeats. The caller has just written it.
 
         Parameters
@@ -58,6 +58,8 @@ cdef class SlotWriter:
             The slots of this process for this task, each large enough for the snapshot.
         newest, cycle, boundary, checksum : int
             Index of the slot with the snapshot, its cycle, and the boundary and checksum of the snapshot.
+        guard : callable, optional
+            Returns False if the state is no longer what `arrays` hold.
         """
         cdef OwnSlot* own
         cdef Blocks blocks
@@ -74,7 +76,7 @@ cdef class SlotWriter:
                 self.newest = own
         own_slots = {index for index, _ in slots}
         self.others = [one[6:8] for one in self.table.whole(self.task) if one[6] not in own_slots]
-        self.generation = generation
+        self.generation, self.guard = generation, guard
 
     def written(self):
         """Return (index, boundary, note, checksum, cycle) of each slot written since `repeat`, the oldest first."""
@@ -87,7 +89,7 @@ cdef class SlotWriter:
         """Stop repeating. Call this before another snapshot is written to one of these slots."""
         self.generation, self.num_own = -1, 0
         self.newest = self.base = NULL
-        self.blocks, self.state = None, None
+        self.blocks, self.state, self.guard = None, None, None
 
     cpdef bint write(self, int64_t boundary, int64_t generation, int64_t note) except -1:
         """Write the current state to a slot, as the snapshot of a boundary with a note.
@@ -98,7 +100,7 @@ cdef class SlotWriter:
             False if nothing was written. The caller then uses the general path, which reports the reason.
         """
         cdef OwnSlot* own
-        if self.state is None or not self.state.is_still():
+        if self.state is None or not self.state.is_still() or (self.guard is not None and not self.guard()):
             return False
         own = self.begin(boundary, generation)
         if own == NULL:

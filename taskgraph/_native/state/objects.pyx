@@ -372,7 +372,8 @@ cdef class Seen:
             items = value.items() if type(value) is OrderedDict else dict.items(self.names())
             self.content = tuple([part for item in items for part in item])
             if isinstance(value, dict) and type(value) is not OrderedDict and self.cls.__dictoffset__:
-                self.attributes = Seen(PyObject_GenericGetDict(value, NULL))
+                own = PyObject_GenericGetDict(value, NULL)
+                self.attributes = None if own is value else Seen(own)
 
     cdef dict names(self):
         """Return the dictionary that contains the items."""

@@ -32,6 +32,7 @@ cnp.import_array()
 
 cdef enum:
     DEPTH = 8               # deeper values are left to the subclass, which limits the length of a path
+    SHORTEST_SECRET = 8     # a shorter text is not worth a lookup
     ALIGNMENT = 16          # of small arrays
     MOST_DECIMALS = 32      # 2**53 * 5**32 < 2**128
 
@@ -206,7 +207,9 @@ cdef class TableWriter:
         cdef int overflow = 0
         if cls is int:
             PyLong_AsLongLongAndOverflow(value, &overflow)
-        if cls is float or cls is str or (cls is int and not overflow) or cls is bool or value is None:
+        if cls is float or (cls is int and not overflow) or cls is bool or value is None:
+            return value
+        if cls is str and (len(value) < SHORTEST_SECRET or <size_t><void*>value not in self.scratch):
             return value
         cdef Place place = Place.__new__(Place)
         place.value, place.key, place.at, place.parent = value, key, at, self.current

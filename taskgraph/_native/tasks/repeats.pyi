@@ -8,10 +8,11 @@ from collections.abc import Callable
 from typing_extensions import disjoint_base
 
 from taskgraph._native.channels.channel import Port
-from taskgraph._native.tasks.bindings import Bindings
 from taskgraph.core.tasks.context import Context
 from taskgraph.core.tasks.task import Task
 from taskgraph.ids import Epoch, TaskId
+
+DEEPEST_VALUE: int
 
 class QuickContext(Context): ...
 
@@ -19,9 +20,9 @@ class QuickContext(Context): ...
 class ReplicasBase:
     _tasks: list[Task]
     _contexts: list[Context]
-    bindings: list[Bindings | None]
     has_calls: bool
     has_delays: bool
+    has_objects: bool
     call_bytes: int
     unbuilt_bytes: int
     next_audit: Epoch

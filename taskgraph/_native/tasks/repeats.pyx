@@ -15,6 +15,7 @@ from types import FunctionType, MethodType
 
 from taskgraph._native.channels.channel cimport EpochRunner, Processor
 from taskgraph._native.collectives.collective cimport CollectiveChannel
+from taskgraph._native.state.generators cimport Stream
 from taskgraph._native.thresholds cimport COMPOSED_TASKS, took
 
 from taskgraph._native.tasks.seeding import EpochGenerators
@@ -341,6 +342,7 @@ cdef class ReplicasBase:
         Returns whether a graph changed, and whether no task composed anything.
         """
         cdef _Repeats context
+        cdef Stream stream
         cdef Py_ssize_t at
         cdef list tasks = self._tasks, contexts = self._contexts
         cdef bint changed = False, idle = True
@@ -352,7 +354,15 @@ cdef class ReplicasBase:
             context = contexts[at]
             runner.set_caller(context._task)        # it remains set if the task raises an error
             context.start(epoch)
-            tasks[at].set_epoch(context, epoch)
+            if runner.streams is None:
+                tasks[at].set_epoch(context, epoch)
+            else:
+                stream = runner.streams[at]
+                stream.enter()
+                try:
+                    tasks[at].set_epoch(context, epoch)
+                finally:
+                    stream.exit()
             if context.stop():
                 runner.connect(at, context._processors, way)
                 changed = True

@@ -1,7 +1,7 @@
 """`Task.ctx`: how a task finds its own context.
 
 The contexts are kept in a table, and not among the attributes of the task. Those belong to the program, which may use
-the name ``ctx`` for something else, and the checks for unprotected state look at all of them.
+the name ``ctx`` for something else, and all of them are its state.
 """
 
 from cpython.long cimport PyLong_FromVoidPtr

@@ -5,7 +5,7 @@ Tested with 4.7.
 
 from __future__ import annotations
 
-from taskgraph.adapters import declare
+from taskgraph.adapters import Kind, declare
 
 
 def _refuse(value: object) -> str | None:
@@ -14,4 +14,6 @@ def _refuse(value: object) -> str | None:
     return "a booster, whose copies cannot be trained further: use lightgbm.train(..., init_model=booster)"
 
 
+# A data set builds its bins on first use, from data that never change.
+declare("lightgbm.basic.Dataset", in_graphs=Kind())
 declare(lambda cls: cls.__module__ == "lightgbm.basic", refuse=_refuse)

@@ -13,6 +13,8 @@ VERSION_KEY = "the version of its digests"
 """Checkpoints without this key have version 1, or 0 if they lack the linkages too."""
 POSITION = "its position"
 """The key of how many jobs of its name the program had started. That does not count as a difference."""
+ENTROPY = "its entropy"
+"""The key of the entropy from which an unseeded job has seeded the global generators. It is no difference either."""
 FILE = "the file "
 """Precedes the name of a file that `init` has read. Its version may explain a difference, but is none by itself."""
 STEADY, ANY_LENGTH, NOISELESS, OUTER = "steady ", "any length ", "noiseless ", "outer "
@@ -53,7 +55,9 @@ class TaskBeginning(dict[str, int]):
 def identity(began: Mapping[str, int]) -> dict[str, int]:
     """Return the digests that decide whether two tasks began alike."""
     keys = (
-        key for key in began if not key.startswith((FILE, STEADY, ANY_LENGTH, NOISELESS, OUTER)) and key != POSITION
+        key
+        for key in began
+        if not key.startswith((FILE, STEADY, ANY_LENGTH, NOISELESS, OUTER)) and key not in (POSITION, ENTROPY)
     )
     return {key: began.get(STEADY + key, began[key]) for key in keys}
 

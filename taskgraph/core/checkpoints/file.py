@@ -41,6 +41,7 @@ from taskgraph.core.checkpoints.blocks import (
     read_runs,
     read_shares,
 )
+from taskgraph.core.checkpoints.values import dtype_of
 from taskgraph.core.tasks.in_flight import without_calls
 from taskgraph.core.tasks.on_commit import CALLS
 from taskgraph.errors import CheckpointDamaged
@@ -89,6 +90,10 @@ class Part(NamedTuple):
     def describe(self) -> str:
         """Return a readable description."""
         return f"{self.name}: {f'{self.dtype} {self.shape}' if self.shape is not None else 'bytes'}"
+
+    def empty(self) -> np.ndarray[Any, Any]:
+        """Return an array with room for the part, which has to be an array."""
+        return np.empty(self.shape or (), dtype_of(self.dtype), order="F" if self.order == "F" else "C")
 
 
 WAITING = Part(CALLS)

@@ -35,8 +35,8 @@ class Checkpoint(Mapping[TaskId, Mapping[str, Any]]):
     """The state of all tasks after some step or epoch: ``checkpoint[task]["name"]``.
 
     For a loop, each task maps its variables, and paths within them, to their values (`Values`). For a graph, each task
-    does the same for the names passed to `protect`; state with a ``save`` function appears as the bytes that it
-    returned. Every access reads the file and returns new arrays.
+    does the same for its attributes and for the names passed to `protect`. State with a ``save`` function appears as
+    the bytes that it returned. Every access reads the file and returns new arrays.
 
     Attributes
     ----------
@@ -244,7 +244,6 @@ def _room(part: Part, length: int) -> NDArray[Any] | bytearray:
     """Allocate memory for a part."""
     if part.shape is None:
         return bytearray(length)
-    dtype = dtype_of(part.dtype)
-    if dtype.itemsize * math.prod(part.shape) != length:
+    if dtype_of(part.dtype).itemsize * math.prod(part.shape) != length:
         raise CheckpointDamaged(f"{part.describe()} does not have {length} bytes")
-    return np.empty(part.shape, dtype, order="F" if part.order == "F" else "C")
+    return part.empty()

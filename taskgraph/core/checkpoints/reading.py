@@ -5,13 +5,13 @@ from __future__ import annotations
 import importlib.util
 import json
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from taskgraph.core.checkpoints.file import LOOP, OBJECTS, WAITING, Reader
+from taskgraph.core.checkpoints.file import LOOP, OBJECTS, WAITING, Part, Reader
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.checkpoints.values import (
     MASKED,
@@ -29,6 +29,7 @@ from taskgraph.core.protocol.paths import listed
 from taskgraph.core.protocol.summary import Summary
 from taskgraph.core.snapshots.object_index import MARK, ObjectIndex
 from taskgraph.core.system.once import shared_logger
+from taskgraph.core.tasks.framework import ATTRIBUTES
 from taskgraph.errors import CheckpointDamaged, CheckpointError
 from taskgraph.ids import TaskId
 
@@ -56,11 +57,16 @@ def read_summary(store: CheckpointStore, manifest: Manifest, task: TaskId) -> Su
 
 
 def _table(reader: Reader, first: int, numbers: Sequence[int]) -> dict[str, Node]:
-    """Read a table. `numbers` are the parts that it refers to, counted from `first`, and last its own."""
+    """Read a table. `numbers` are the parts that it refers to, counted from `first`, and last its own.
+
+    A negative number stands for one of the first parts of the file: -1 for the first.
+    """
 
     def with_part(node: dict[str, Any]) -> dict[str, Any]:
         is_array = type(node.get("array")) is int and type(node.get("strides")) is list  # no variable's node is a list
-        return node | {"part": first + numbers[node["array"]]} if is_array else node
+        if not is_array:
+            return node
+        return node | {"part": first + number if (number := numbers[node["array"]]) >= 0 else -1 - number}
 
     return dict(json.loads(reader.read(first + numbers[-1]), object_hook=with_part))
 
@@ -108,7 +114,7 @@ class Values(Mapping[str, Any]):
 
     def __init__(self, store: CheckpointStore, manifest: Manifest, task: TaskId, reader: Reader) -> None:
         self._store, self._manifest, self._task = store, manifest, task
-        self._is_old = reader.head.format < 3
+        self._is_old, self._is_of_graph = reader.head.format < 3, Part(ATTRIBUTES) in reader.head.parts
         summary = summary_of(reader)
         self.step = summary and summary.step
         self.table: dict[str, Node] = {}
@@ -126,9 +132,10 @@ class Values(Mapping[str, Any]):
         return f"<task {self._task}{step}: {', '.join(self.table) or 'no values'}>"
 
     def __len__(self) -> int:
-        return sum(1 for _ in self)
+        return sum(form_of(self.node(name)) != "absent" for name in self.table)
 
     def __iter__(self) -> Iterator[str]:
+        self._warn_of_omissions("the task", [(name, self.node(name)) for name in self.table])
         return (name for name in self.table if form_of(self.node(name)) != "absent")
 
     def __contains__(self, path: object) -> bool:
@@ -141,8 +148,15 @@ class Values(Mapping[str, Any]):
         self._warn_if_cut_off(path, node)
         return self._reading(lambda reader: self._value(node, reader, _as_it_was, {}))
 
-    @staticmethod
-    def _warn_if_cut_off(path: str, node: Node) -> None:
+    def _warn_of_omissions(self, whole: str, nodes: Iterable[tuple[str, Node]]) -> None:
+        """Name the values of a graph's task that a reader does not get."""
+        absent = [(path, one) for path, one in nodes if form_of(one) == "absent" and not is_cut_off(one)]
+        if self._is_of_graph and absent:
+            reasons = [f"{path} ({one['absent']})" for path, one in absent]
+            log.warning("%s lacks what only the program can read or build: %s", whole, listed(reasons))
+
+    def _warn_if_cut_off(self, path: str, node: Node) -> None:
+        self._warn_of_omissions(path, leaves(path, node))
         if missing := [at for at, one in leaves(path, node) if is_cut_off(one)]:
             log.warning(
                 "%s is incomplete: %s lie beyond the values that other programs can read of one variable. They are "
@@ -260,8 +274,11 @@ def _as_it_was(array: NDArray[Any], node: Node) -> Any:
             import torch
 
             return torch.from_numpy(array).view(getattr(torch, node["element"]))
+        case "array" | "scalar" if node.get("element") and importlib.util.find_spec("ml_dtypes") is not None:
+            array = array.view(getattr(importlib.import_module("ml_dtypes"), node["element"]))
+            return array if node["type"] == "array" else array[()]
         case "scalar":
-            return array[()]
+            return _for_numpy(array, node)[()]
         case "list":
             return array.tolist()
         case "bytes":

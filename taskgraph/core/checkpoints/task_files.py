@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 
 from taskgraph import thresholds, trace
 from taskgraph.core.checkpoints.beginning import TaskBeginning, are_within_libraries, differences
 from taskgraph.core.checkpoints.blocks import Memory
 from taskgraph.core.checkpoints.descriptions import TaskDescription, encode_descriptions, kept_descriptions
-from taskgraph.core.checkpoints.file import LOOP, OBJECTS, WAITING, Head, describe, memory_of, parts_of_file
+from taskgraph.core.checkpoints.file import LOOP, OBJECTS, WAITING, Head, Part, describe, memory_of, parts_of_file
 from taskgraph.core.checkpoints.loan import Loan
 from taskgraph.core.checkpoints.reading import read_summary
 from taskgraph.core.checkpoints.sharing import Neighbors, TaskFile, write_tasks
@@ -27,7 +28,7 @@ from taskgraph.core.snapshots.slot_file import Form
 from taskgraph.core.snapshots.slots import Refusal, SlotDir
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.tasks.callbacks import ALL_CALLED, CallbackProgress
-from taskgraph.core.tasks.framework import SavedParts
+from taskgraph.core.tasks.framework import ATTRIBUTES, SavedParts
 from taskgraph.core.tasks.on_commit import CALLS
 from taskgraph.errors import CheckpointDamaged, CheckpointError, UsageError
 from taskgraph.ids import Epoch, TaskId
@@ -262,7 +263,7 @@ class CheckpointReader:
         if replica.read_checkpoint is not None:
             return replica.read_checkpoint(replica, self._store, self._store.patiently(lambda: self._manifest_of(name)))
         self._warn = None
-        head, strings = self._store.patiently(lambda: self._read(name, replica))
+        head, strings, replica = self._store.patiently(partial(self._read, name, replica))
         if WAITING not in head.parts:
             strings.insert(len(replica.state) - len(replica.arrays), bytearray())
         elif head.task != replica.id:  # the rank that has the number of this file makes its calls
@@ -321,17 +322,20 @@ class CheckpointReader:
             raise CheckpointDamaged(f"{self._store.url}: checkpoint {name} no longer has a manifest")
         return self._manifest
 
-    def _read(self, name: Name, replica: Replica) -> tuple[Head, list[bytearray]]:
-        """Fill the arrays of a task. Return the head of its file, and the other parts."""
+    def _read(self, name: Name, replica: Replica) -> tuple[Head, list[bytearray], Replica]:
+        """Fill the arrays of a task. Return the head of its file, the other parts, and the replica that takes them."""
         manifest = self._manifest_of(name)
         with self._store.open_task(manifest, template_of(replica.id, manifest.num_tasks)) as reader:
             head = reader.head
+            if replica.in_earlier_form is not None and Part(ATTRIBUTES) not in head.parts:
+                arrays_of_file = {part.name: part.empty() for part in head.parts if part.shape is not None}
+                replica = replica.in_earlier_form(replica, arrays_of_file)
             _compare(name, replica, head)
             # A second attempt to read must not compare again: it may find some arrays filled.
             if head.began and self._warn is None and len(self._warned) < _MOST_WARNINGS:
                 self._compare_beginnings(name, replica, dict(head.began))
             if head.num_tasks != self._num_tasks:  # a loop on other ranks reads by itself what it needs
-                return head, [reader.read(at) for at, part in enumerate(head.parts) if part == WAITING]
+                return head, [reader.read(at) for at, part in enumerate(head.parts) if part == WAITING], replica
             arrays = [memory_of(array) for array in replica.arrays]
             if tuple(array.nbytes for array in arrays) != head.lengths[: len(arrays)]:
                 raise CheckpointDamaged("the lengths of its parts do not match its header")
@@ -339,7 +343,7 @@ class CheckpointReader:
                 self._expect(replica.framework.parts, manifest, head)
             strings = [bytearray(length) for length in head.lengths[len(arrays) :]]
             reader.fill([*arrays, *strings])
-        return head, strings
+        return head, strings, replica
 
     def _expect(self, parts: SavedParts, manifest: Manifest, head: Head) -> None:
         """Tell a loop how much it is about to read, so that it can refuse what the host has no room for."""

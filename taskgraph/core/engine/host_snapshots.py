@@ -192,8 +192,10 @@ class HostSnapshots:
                     parts = without_pieces(parts, {at: stored[key][0] for at, key in shared.items()})
                     noted |= notes.REFERENCES
                 self._write(writer, snapshot, noted, parts)
-                if replica.has_only_arrays and not self._is_large:  # the fast path cannot send long copies
-                    writer.prepare(replica.arrays)
+                is_pending = replica.calls or replica.in_flight or replica.log
+                # The fast path cannot send long copies.
+                if replica.has_only_arrays and not (self._is_large or shared or is_pending):
+                    writer.prepare(parts, replica.attributes.guard if replica.attributes else None)
 
     def _free_held_back(self, task: TaskId) -> None:
         """Free a task's oldest snapshot if only a checkpoint still needs it, and the task has used up its slots."""

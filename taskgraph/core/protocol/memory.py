@@ -79,6 +79,10 @@ class RankSizes(NamedTuple):
         has released its slot.
     is_on_disk
         Whether an earlier generation has already switched to snapshots on disk.
+    possible
+        The bytes in `tasks` that snapshots store only once an epoch has changed them.
+    candidates
+        A sentence for messages that names the largest attributes.
     """
 
     rank: Rank
@@ -89,6 +93,8 @@ class RankSizes(NamedTuple):
     builds_backups: bool = False
     is_forced: bool = False
     is_on_disk: bool = False
+    possible: int = 0
+    candidates: str = ""
 
     @property
     def nbytes(self) -> int:
@@ -283,7 +289,7 @@ def choose(decision: Decision, reports: Sequence[RankSizes], place: SnapshotPlac
 
     if is_on_disk:
         return LevelChoice(Level(ON_DISK), usage(ON_DISK, ON_DISK).proven())
-    if max(report.nbytes for report in reports) <= thresholds.LARGE_STATE:
+    if max(report.nbytes - report.possible for report in reports) <= thresholds.LARGE_STATE:
         small = replace(few, slots=SLOTS + has_store, own_slots=SLOTS + has_store, builds_backups=True)
         if Usage.of(small, decision).fits:
             return LevelChoice(Level(), small)
@@ -294,11 +300,11 @@ def choose(decision: Decision, reports: Sequence[RankSizes], place: SnapshotPlac
     if needed.fits:
         return LevelChoice(level, needed.proven())
 
-    lack, remedy = needed.shortage()
+    (lack, remedy), candidates = needed.shortage(), max(reports, key=lambda report: report.nbytes).candidates
     if has_store and place == "auto":
         news = (
             f"snapshots do not fit into memory, so the job writes them to disk as its checkpoints: {lack}. A failure "
-            f"costs the work since the last one. To keep them in memory, {remedy} or use more hosts"
+            f"costs the work since the last one. To keep them in memory, {remedy} or use more hosts{candidates}"
         )
         return LevelChoice(Level(ON_DISK), usage(ON_DISK, ON_DISK).proven(), news=news)
     option = (
@@ -307,4 +313,4 @@ def choose(decision: Decision, reports: Sequence[RankSizes], place: SnapshotPlac
     warning = (
         f"the job may run out of memory: {lack}. Set {option} to keep snapshots on disk, {remedy}, or use more hosts"
     )
-    return LevelChoice(level, needed.proven(), warning=warning)
+    return LevelChoice(level, needed.proven(), warning=warning + candidates)

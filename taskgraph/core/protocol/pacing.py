@@ -30,25 +30,25 @@ WORK_PER_COST_OF_CALLS = 50
 """Replaces `WORK_PER_COST` for a snapshot of large state that ``on_commit`` calls ask for, however long they wait."""
 SMALL_INTERVAL_S = 0.004
 """Small state is saved at least this often, whatever the cost. After twice this time, its snapshot is overdue."""
+SMALL_WATCHED_BYTES = 512 << 10
+"""Hashing this many bytes takes about 1 % of `SMALL_INTERVAL_S`."""
 SHORTEST_INTERVAL_S = 0.001
 """Small state is saved at most this often, because the measured cost of a tiny snapshot omits the work to plan it."""
 CALLS_RECENT_S = 0.05
 """For this long after an ``on_commit`` call, small state is saved in every epoch, so that further calls do not wait."""
-COSTLY_S, COSTLY_SHARE, REVIEW_S = 2.5e-4, 0.25, 0.5
-"""Thresholds for the warning that snapshots in every epoch are expensive.
-
-It is given if each takes over `COSTLY_S`, and together they take over `COSTLY_SHARE` of a period of at least
-`REVIEW_S`.
-"""
 
 
 class LimitMissed(str):
     """The message that ``max_lost_s`` cannot be met. Its type marks it as a warning, unlike the other messages here."""
 
 
-def is_small(tasks: int, sizes: Iterable[int]) -> bool:
-    """Return True if `tasks` tasks with these `sizes` in bytes are few and small enough for a `SmallPace`."""
-    return tasks <= thresholds.SMALL_TASKS and all(total <= thresholds.SMALL_BYTES for total in accumulate(sizes))
+def is_small(tasks: int, sizes: Iterable[int], watched: int = 0) -> bool:
+    """Return True if `tasks` tasks with these `sizes` in bytes are few and small enough for a `SmallPace`.
+
+    `watched` is the number of further bytes that each snapshot reads, to see that they have not changed.
+    """
+    is_few = tasks <= thresholds.SMALL_TASKS and watched <= SMALL_WATCHED_BYTES
+    return is_few and all(total <= thresholds.SMALL_BYTES for total in accumulate(sizes))
 
 
 class Pace:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -12,14 +13,14 @@ from numpy.typing import NDArray
 from taskgraph import thresholds
 from taskgraph.core.snapshots.log import TaskLog
 from taskgraph.core.snapshots.object_index import ObjectIndex, parts_of_objects
-from taskgraph.core.snapshots.protected_names import ProtectedNames
 from taskgraph.core.tasks.context import Context
-from taskgraph.core.tasks.framework import Framework, Saved, SavedObjects, Stored, size_of_part
+from taskgraph.core.tasks.framework import Framework, Saved, SavedObjects, Stored, TaskAttributes, size_of_part
 from taskgraph.core.tasks.in_flight import InFlight, split_log, with_log
 from taskgraph.core.tasks.on_commit import CommitCalls
 from taskgraph.core.tasks.task import Task
 from taskgraph.errors import UsageError
 from taskgraph.ids import Epoch, TaskId
+from taskgraph.spelling import size
 
 
 @dataclass(slots=True)
@@ -38,10 +39,10 @@ class Replica:
         The size of each value of `saved` when it was last saved, by name.
     shared_parts
         The positions of the pieces of shared state in the latest result of `parts`.
-    names
-        The names by which the task refers to the arrays.
-    check_first_epoch
-        Set by the `Audit`. It is called after this rank's first epoch of the task, and then reset to None.
+    attributes
+        The `objects` of a task that the user has written.
+    in_earlier_form
+        Set for such a task. Returns what restores it from a file without attributes, given the arrays of that file.
     overrides_committed
         True if the task overrides `committed`.
     context
@@ -52,8 +53,6 @@ class Replica:
         The values that the task has put into delayed channels, and that are not due yet. They are in the same part.
     log
         The rows that the task has logged for the job's file. They are in the same part too.
-    since
-        The first epoch of the task that this rank has run. From earlier epochs, it has only the protected state.
     began
         A checksum of each attribute after `init`, for checkpoints.
     read_checkpoint
@@ -70,21 +69,21 @@ class Replica:
     arrays: list[NDArray[Any]] = field(init=False)
     saved: list[Saved] = field(init=False)
     saved_bytes: dict[str, int] = field(init=False, default_factory=dict)
-    names: ProtectedNames = field(init=False)
-    check_first_epoch: Callable[[], None] | None = field(init=False, default=None)
+    attributes: TaskAttributes | None = None
+    in_earlier_form: Callable[[Replica, Mapping[str, NDArray[Any]]], Replica] | None = field(init=False, default=None)
     overrides_committed: bool = field(init=False)
     context: Context | None = field(default=None)
     calls: CommitCalls = field(init=False)
     in_flight: InFlight = field(init=False)
     log: TaskLog = field(init=False)
-    since: Epoch = field(default=0)
     began: Mapping[str, int] = field(default_factory=dict)
     read_checkpoint: Callable[..., Epoch] | None = field(init=False, default=None)
 
     @property
     def has_only_arrays(self) -> bool:
-        """Whether the state consists of the same arrays at every boundary."""
-        return len(self.arrays) == len(self.state) and self.framework.parts is None
+        """Whether the same arrays are all that differs between the snapshots so far."""
+        is_constant = self.attributes is not None and self.attributes.is_constant
+        return len(self.arrays) + is_constant == len(self.state) and self.framework.parts is None
 
     @property
     def has_unnamed_parts(self) -> bool:
@@ -150,7 +149,7 @@ class Replica:
                 shared += [first + start + at for at in saved.shared]
                 named.append(ObjectIndex(start, len(unnamed), saved.numbers).encode())
             elif isinstance(value, Saved):
-                data = value.save()
+                data = value.save() if self.attributes is None else self.attributes.stream.switch.idle.call(value.save)
                 if not isinstance(data, bytes | bytearray | memoryview):
                     raise UsageError(f"save of {name!r} in task {self.id} returned {type(data).__name__}, not bytes")
                 if name in self.framework.shared:
@@ -176,9 +175,12 @@ class Replica:
         """Restore the parts of a snapshot after the arrays. The calls numbered below `calls_done` have been made."""
         named = [value for value in self.state.values() if not isinstance(value, np.ndarray)]
         calls, *more = strings[len(named) :]
-        for saved, data in zip(named, strings, strict=False):
-            if isinstance(saved, Saved):
+        stored = list(zip(named, strings, strict=False))
+        for saved, data in sorted(stored, key=lambda one: self.attributes is not None and isinstance(one[0], Saved)):
+            if isinstance(saved, Saved):  # after the attributes, which `load` may assign or use
                 saved.load(bytes(data))
+            elif isinstance(saved, TaskAttributes):
+                saved.load(parts_of_objects(data, more), from_file=from_file)
             else:
                 saved.load(parts_of_objects(data, more))
         self.load_pending(calls, calls_done)
@@ -190,3 +192,14 @@ class Replica:
         log, rest = split_log(bytes(part))
         self.log.load(log)
         self.calls.load(self.in_flight.load(rest), calls_done)
+
+
+def largest_attributes(replicas: Iterable[Replica]) -> str:
+    """Return a sentence with the largest attributes that snapshots read or store, or an empty text if none is large."""
+    sizes = Counter[str]()
+    for attributes in filter(None, (one.attributes for one in replicas)):
+        sizes.update(attributes.candidates())
+        sizes.update({f"self.{name}": nbytes for name, nbytes in attributes.sizes().items()})
+    if not (large := [f"{name} ({size(nbytes)})" for name, nbytes in sizes.most_common(3) if nbytes >= 1 << 20]):
+        return ""
+    return f". The largest attributes are {', '.join(large)}: pass a work buffer or a constant to tg.scratch"

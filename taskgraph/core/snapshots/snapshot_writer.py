@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
-from numpy.typing import NDArray
 
 from taskgraph import thresholds, trace
 from taskgraph._native.snapshots import slots as native
@@ -154,8 +153,8 @@ class SnapshotWriter:
             self.pool.note_parts(done.held.slot, parts)
         return done
 
-    def prepare(self, arrays: Sequence[NDArray[Any]] | None) -> None:
-        """Prepare `repeat` to write more snapshots like the last one, from these arrays and empty byte strings.
+    def prepare(self, parts: Sequence[Part] | None, guard: Callable[[], bool] | None = None) -> None:
+        """Prepare `repeat` to write more snapshots from the parts of the last one, for as long as `guard` returns True.
 
         With None, prepare `writer` to store the copies that follow the one that was just applied.
         """
@@ -163,12 +162,8 @@ class SnapshotWriter:
         if last is None:
             return
         lengths = self.pool.own[last.slot].blocks.lengths
-        is_opaque = self.form.is_open and not self.form.variable  # then any part but the last may be an array
-        if any(lengths[-1 if is_opaque else len(self.form.sizes) :]):
-            return
         slots = [(index, own.blocks) for index, own in self.pool.own.items() if own.blocks.fits(lengths)]
-        parts: list[Part] | None = None if arrays is None else [*arrays, *[b""] * self.form.variable]
-        self.writer.repeat(last.generation, parts, slots, last.slot, last.cycle, last.boundary, last.checksum)
+        self.writer.repeat(last.generation, parts, slots, last.slot, last.cycle, last.boundary, last.checksum, guard)
 
     def repeat(self, boundary: Epoch, generation: Generation, note: int) -> bool:
         """Write another snapshot of the arrays given to `prepare`, in the same generation. This is faster than `write`.

@@ -8,19 +8,17 @@ sequence of byte buffers, called its *parts*.
 from __future__ import annotations
 
 import logging
-import sys
 from abc import ABC, abstractmethod
-from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, Literal, NamedTuple, Protocol, TypeAlias, TypeVar, cast, overload
+from numbers import Number
+from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar, cast, overload
 
 import numpy as np
-from numpy.typing import ArrayLike, NDArray
+from numpy.typing import NDArray
 
 from taskgraph.core.tasks.collective import checked_group
-from taskgraph.core.tasks.deques import is_used_as_deque
 from taskgraph.core.tasks.device_memory import DeviceMemory
 from taskgraph.core.tasks.own_context import OutsideEpoch
 from taskgraph.core.tasks.replicated import UpdateCall
@@ -63,13 +61,9 @@ class SavedObjects(ABC):
     """A group of Python objects that are saved and restored together. `taskgraph.graph.objects` implements this."""
 
     @property
-    @abstractmethod
     def can_roll_back(self) -> bool:
         """Whether `load` can still restore the objects in place. If not, a rollback builds the task again."""
-
-    def restored_in_place(self) -> Iterable[object]:
-        """Return the objects, such as dicts and lists, whose items or attributes `load` resets to the saved ones."""
-        return ()
+        return True
 
     @abstractmethod
     def save(self) -> ObjectParts:
@@ -90,6 +84,51 @@ class SavedObjects(ABC):
     def samples(self) -> Mapping[str, tuple[object, str, bool]]:
         """Return the fields of a `taskgraph.core.snapshots.samples.Sample` of each value, by path."""
         return {path: (digest, "", False) for path, digest in self.digests().items()}
+
+
+ATTRIBUTES = "(attributes)"
+"""The name of a task's `TaskAttributes` in its state."""
+
+
+class TaskAttributes(SavedObjects):
+    """All that the attributes of a graph's task hold. `taskgraph.graph.attributes` implements this.
+
+    Attributes
+    ----------
+    stream
+        The task's states of the global random generators. All its code has to run with them.
+    guard
+        Returns True while `save` would return the same as the last time, given that the state `is_constant`.
+    """
+
+    stream: Any
+    guard: Callable[[], bool]
+
+    @property
+    @abstractmethod
+    def is_constant(self) -> bool:
+        """Whether no epoch is known to have changed anything but protected arrays."""
+
+    @property
+    @abstractmethod
+    def watched_bytes(self) -> int:
+        """How long `guard` takes, as the number of bytes that could be hashed meanwhile."""
+
+    @abstractmethod
+    def candidates(self) -> dict[str, int]:
+        """Return for each attribute the bytes that each snapshot checks, and would have to store once they change."""
+
+    @abstractmethod
+    def look(self) -> None:
+        """Find out what has changed. Raise `UsageError` if that belongs to more than this task."""
+
+    @abstractmethod
+    def load(self, parts: Sequence[Stored], *, from_file: bool = False) -> None:
+        """Restore the attributes, or raise `NeedsRebuild`. An edited program may have written a file."""
+
+    @abstractmethod
+    def discard(self) -> None:
+        """Give the task up."""
 
 
 class ReplicatedState(SavedObjects):
@@ -239,7 +278,7 @@ class SavedParts:
 
 
 class Framework:
-    """Passed to `Task.init` to identify the task and protect its state. The task may keep a reference to it.
+    """Passed to `Task.init` to identify the task. The task may keep a reference to it.
 
     Attributes
     ----------
@@ -256,8 +295,8 @@ class Framework:
     >>> import taskgraph as tg
     >>> class Walker(tg.Task):
     ...     def init(self, framework):
-    ...         self.speed = framework.task_id + 1  # constant, so it needs no protection
-    ...         self.position = framework.protect("position", np.zeros(1))
+    ...         self.speed = framework.task_id + 1
+    ...         self.position = np.zeros(1)
     ...
     ...     def set_epoch(self, ctx, epoch):
     ...         ctx.compose(self.move)
@@ -287,7 +326,10 @@ class Framework:
         self._shutdown = shutdown
         self._open = True
         self._state: dict[str, NDArray[Any] | Saved] = {}
-        self._given: dict[str, ArrayLike] = {}
+        self._returned: dict[str, tuple[object, int]] = {}  # with the number of attributes that the task had then
+        self._attribute_names: dict[str, str] | None = None
+        self.task: object = None  # set by the engine for the time of `init`
+        self.numbers: set[str] = set()  # the names under which numbers and texts were protected
         self._objects: dict[str, object] = {}
         self.shared: set[str] = set()  # the names that were protected with ``shared=True``
         self.parts: SavedParts | None = None  # set by `tg.steps` and `tg.run`
@@ -304,13 +346,7 @@ class Framework:
         return logging.getLogger(f"taskgraph.task.{self.task_id}")
 
     @overload
-    def protect(
-        self, name: str, array: NDArray[Any] | np.generic | complex, *, shared: bool = False
-    ) -> NDArray[Any]: ...
-    @overload
-    def protect(self, name: str, array: _Object, *, copy: Literal[False], shared: bool = False) -> _Object: ...
-    @overload
-    def protect(self, name: str, array: object, *, shared: bool = False) -> Any: ...
+    def protect(self, name: str, array: _Object, *, copy: bool = True, shared: bool = False) -> _Object: ...
     @overload
     def protect(
         self, name: str, *, save: Callable[[], bytes], load: Callable[[bytes], None], shared: bool = False
@@ -326,22 +362,21 @@ class Framework:
         load: Callable[[bytes], None] | None = None,
         shared: bool = False,
     ) -> Any:
-        """Protect state against failures. Call it in `init`.
+        """Give a name to a part of the state, and have it saved in each snapshot. Call it in `init`.
+
+        The attributes of a task are saved without this call. Use it for the fastest snapshots of small arrays, for
+        state that `init` does not reproduce, for an object of the driver that epochs change, and for ``save=``.
 
         Parameters
         ----------
         name
             Name of the state, unique within the task.
         array
-            The state to protect. Arrays, strings, and anything else that NumPy can convert to a numeric array (except
-            mappings and models) are copied into a new array with the same memory layout. Any other object that
-            `taskgraph.steps` can save, such as a model, a dict, or a tuple of these, is protected as it is, along with
-            everything it references. In both cases, keep the return value and modify it in place. A large array that
-            nothing else refers to, as in ``protect("u", np.ones(n))``, is not copied. A deque stays one if the
-            file of the call uses it as one, as in ``self.window.append(x)``.
+            The state to protect. A NumPy array is copied, in the same memory layout, unless it is large and nothing
+            else refers to it, as in ``protect("u", np.ones(n))``. Any other value is returned as it is, and saved along
+            with everything it references.
         copy
-            If False, protect the object itself even if NumPy could convert it to an array. Use this for a tensor, a
-            list of numbers, or an empty list.
+            If False, protect an array itself. A list of numbers needs this too, to show that it is meant as a list.
         save, load
             An alternative to `array`: ``save()`` returns the state as bytes for a snapshot, and ``load(data)`` restores
             it. Both may use only protected state and attributes set by `init`.
@@ -358,8 +393,8 @@ class Framework:
         Raises
         ------
         UsageError
-            The name is already in use, or `protect` was called outside `init`. An object that cannot be saved ends the
-            job after `init` returns.
+            The name is already in use, `protect` was called outside `init`, or the value is a list of numbers. An
+            object that cannot be saved ends the job after `init` returns.
         """
         self._check_name(name)
         if not isinstance(shared, bool | np.bool_):
@@ -374,17 +409,20 @@ class Framework:
         if save is not None or load is not None:
             raise UsageError(f"protect({name!r}) was given an array and save= or load=: use one or the other")
         is_ours = is_temporary(array)
-        stays = not copy or (isinstance(array, deque) and is_used_as_deque(sys._getframe(1)))
-        given = None if stays else _as_plain_array(array)
-        if given is None:
-            self._objects[name] = array
-            return array
-        if is_ours and (owner := owner_of(given)) is not None:
-            self._state[name] = owner
-            return owner
-        column_major = given.flags.f_contiguous and not given.flags.c_contiguous
-        state: NDArray[Any] = np.array(given, order="F" if column_major else "C", copy=True, subok=False)
-        self._state[name], self._given[name] = state, array
+        if copy and _is_list_of_numbers(array):
+            raise UsageError(
+                f"protect({name!r}) was given a list of numbers: pass np.array(..., float) if you compute with it as "
+                "an array, or copy=False to keep it a list"
+            )
+        if not copy or type(array) not in (np.ndarray, np.memmap) or array.dtype.hasobject:
+            self._objects[name] = state = array
+            self.numbers |= {name} if copy and isinstance(array, Number | np.generic | str) else set()
+        elif (state := owner_of(np.asarray(array)) if is_ours else None) is not None:
+            self._state[name] = state
+        else:
+            is_column_major = array.flags.f_contiguous and not array.flags.c_contiguous
+            self._state[name] = state = np.array(array, order="F" if is_column_major else "C", copy=True, subok=False)
+        self._returned[name] = state, len(getattr(self.task, "__dict__", ()))
         return state
 
     def replicated(self, name: str, build: Callable[[], _Object], *, among: Iterable[TaskId] | None = None) -> _Object:
@@ -443,48 +481,33 @@ class Framework:
         objects, self._objects = self._objects, {}
         return objects
 
+    def attribute_names(self) -> dict[str, str]:
+        """Return the attribute to which `init` has assigned the result of each call of `protect`, by name. Internal.
+
+        Equal numbers may be one object, so a number counts only under the same name, or in the next new attribute.
+        """
+        if self._attribute_names is None:
+            attributes, self._attribute_names = dict(getattr(self.task, "__dict__", ())), {}
+            for name, (value, count) in self._returned.items():
+                others = () if name in self.numbers else attributes
+                for one in (name, *list(attributes)[count : count + 1], *others):
+                    if attributes.get(one) is value:
+                        self._attribute_names.setdefault(name, one)
+            self.task, self._returned = None, {}
+        return self._attribute_names
+
     def close_init(self) -> dict[str, NDArray[Any] | Saved]:
         """End `init`, and return the protected state in the order of declaration, each array as a view. Internal.
 
-        The engine keeps only the views, so the reference count of an array shows whether the task still uses it.
+        A view keeps its shape and its type, whatever the task does to the array.
         """
         self._open = False
+        self.attribute_names()
         state, self._state = self._state, {}
         return {name: value if isinstance(value, Saved) else value.view() for name, value in state.items()}
 
-    def forget_given(self) -> dict[str, ArrayLike]:
-        """Return the values that `protect` has copied into arrays, by name, and forget them. Internal."""
-        given, self._given = self._given, {}
-        return given
 
-
-def _as_plain_array(value: Any) -> NDArray[Any] | None:
-    """Return `value` as an array, or None if an array would not capture all of its state."""
-    if isinstance(value, np.ndarray):
-        is_plain = type(value) in (np.ndarray, np.memmap, np.recarray) and not value.dtype.hasobject
-        return np.asarray(value) if is_plain else None
-    try:
-        array = np.asarray(value)
-    # The items differ in shape, or a library refuses the conversion, which it may do with any type of exception.
-    except Exception:
-        return None
-    # An empty container such as a deque is meant to be filled later, so it is protected as an object. An empty list
-    # still becomes an array, because it may be the numeric data of a task that was assigned no rows.
-    is_of_numbers = hasattr(value, "dtype") or isinstance(value, list | tuple | range)
-    is_empty_container = array.shape == (0,) and not is_of_numbers
-    if array.dtype.hasobject or is_empty_container or _array_loses_state(value, is_text=array.dtype.kind in "SU"):
-        return None
-    return array
-
-
-def _array_loses_state(value: object, *, is_text: bool) -> bool:
-    """Return whether converting `value` to an array loses state, in `value` itself or in a nested item.
-
-    NumPy converts anything that looks like a sequence, but keeps only the keys of a mapping, or only the parameters of
-    a model. `is_text` says that the resulting array holds strings.
-    """
-    if isinstance(value, str | bytes | complex | float | int | range | np.generic | np.ndarray):
-        return False
-    if isinstance(value, list | tuple | deque):
-        return any(_array_loses_state(item, is_text=is_text) for item in value)
-    return is_text or isinstance(value, Mapping) or hasattr(type(value), "state_dict")
+def _is_list_of_numbers(value: object) -> bool:
+    """Return whether a value is a list of numbers, or of such lists."""
+    is_filled = type(value) is list and bool(value)
+    return is_filled and all(isinstance(one, Number) or _is_list_of_numbers(one) for one in cast("list[Any]", value))

@@ -57,8 +57,6 @@ class CommitCalls:
     ----------
     is_open
         True while an epoch is composed or computed: only then can a call be registered.
-    methods
-        The names of the task's own methods that were registered.
     on_new_function, before_call
         For the audit. Both first get a key of the function. The former also gets the function and its arguments when
         it is first registered, and the latter the epoch of each call.
@@ -70,7 +68,6 @@ class CommitCalls:
         self._pickles: dict[Callable[..., object], bytes] = {}
         self._functions: dict[bytes, Callable[..., object]] = {}
         self.is_open = True
-        self.methods: set[str] = set()
         self.on_new_function: Callable[[object, Callable[..., object], tuple[Any, ...]], None] | None = None
         self.before_call: Callable[[object, Epoch], None] | None = None
         self._keys: set[object] = set()
@@ -121,8 +118,6 @@ class CommitCalls:
         return is_at_module_level(function)
 
     def _pickled(self, function: Callable[..., object], value: object) -> bytes:
-        if type(function) is MethodType and function.__self__ is self._task:
-            self.methods.add(function.__name__)
         try:
             return pickled_for(self._task, value)
         except Exception as error:
@@ -146,7 +141,7 @@ class CommitCalls:
             raise UsageError(
                 f"on_commit({describe(function)}) would change a copy of the "
                 f"{type(function.__self__).__name__}: on_commit is for effects outside the program, such as files or "
-                "a terminal; change protected state in the epoch itself"
+                "a terminal; change the task's state in the epoch itself"
             )
 
     def is_due(self, epoch: Epoch) -> bool:

@@ -32,6 +32,9 @@ TABLE: tuple[tuple[str, str, str], ...] = (
     ("cached result", "state.cached_results.Result", "loop.state.cached_results.Result"),
     ("message", "_native.messaging.mailbox.TaskMessage", "_native.mailbox.TaskMessage"),
     ("placeholder", "_native.messaging.comm.Placeholder", "_native.comm.Placeholder"),
+    ("view or absent", "graph.attributes.pickles.view_of", ""),
+    ("fill made", "graph.attributes.pickles.fill_made", ""),
+    ("call again", "state.makers.call_again", ""),
     # What a program may have in its variables
     ("Comm", "loops.run.comm.communicator.Comm", "loop.comm.Comm"),
     ("Grid", "loops.run.comm.communicator.Grid", "loop.comm.Grid"),

@@ -27,11 +27,10 @@ class Task(ABC):
 
     Examples
     --------
-    >>> import numpy as np
     >>> import taskgraph as tg
     >>> class Counter(tg.Task):
     ...     def init(self, framework):
-    ...         self.count = framework.protect("count", np.zeros(1))
+    ...         self.count = 0
     ...
     ...     def set_epoch(self, ctx, epoch):
     ...         ctx.compose(self.increment)
@@ -40,7 +39,7 @@ class Task(ABC):
     ...         self.count += 1
     ...
     ...     def exit(self):
-    ...         return int(self.count[0])
+    ...         return self.count
     >>> job = tg.Job("counter", num_tasks=2, epochs=3)
     >>> job.set_task_builder(lambda task_id: Counter())
     >>> job.start()
@@ -53,7 +52,7 @@ class Task(ABC):
     _belongs_to_one_task = True
 
     def init(self, framework: Framework) -> None:
-        """Set the task up before the first epoch. Protect state that must survive failures with `framework.protect`.
+        """Set the task up before the first epoch. Whatever its attributes hold is its state, and survives failures.
 
         `init` is called on every rank that becomes a primary or backup of the task, and must build the same state on
         all of them. It may depend on the task id, but not on the rank or the time.
@@ -64,10 +63,7 @@ class Task(ABC):
         """Compose the processors and channels of this epoch. Called on the primary at the start of each epoch."""
 
     def exit(self) -> object:
-        """Clean up, and return the result of the task for `Job.results`. Called on the primary after the last epoch.
-
-        This rank may not have run any epoch of the task, so use only protected state and attributes set by `init`.
-        """
+        """Clean up, and return the result of the task for `Job.results`. Called on the primary after the last epoch."""
         return None
 
     def committed(self, epoch: Epoch) -> None:

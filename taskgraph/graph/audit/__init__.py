@@ -1,4 +1,4 @@
-"""Look for state that the tasks of a graph need but do not protect.
+"""Look for what the snapshots of a graph cannot cover, such as files and calls of MPI.
 
 Read `audit.py` first.
 """

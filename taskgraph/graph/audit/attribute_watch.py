@@ -23,7 +23,6 @@ _MISSING = object()
 _lock = threading.Lock()  # `taskgraph.testing.run` runs ranks as threads, whose tasks share their classes
 _users: Counter[tuple[type, str]] = Counter()
 _callbacks: dict[int, OnAccess] = {}
-_overlooked: set[tuple[int, str]] = set()
 
 
 class _Spy:
@@ -62,19 +61,12 @@ class _Spy:
 
     def _report(self, owner: object, frame: FrameType | None) -> None:
         callback = _callbacks.get(id(owner))
-        if frame is None and (id(owner), self._name) in _overlooked:
-            _overlooked.remove((id(owner), self._name))
-        elif callback is not None:
+        if callback is not None:
             callback(self._name, frame)
 
     def _missing(self, owner: object) -> AttributeError:
         message = f"{self._cls.__name__!r} object has no attribute {self._name!r}"
         return AttributeError(message, name=self._name, obj=owner)
-
-
-def overlook_assignment(owner: object, name: str) -> None:
-    """Do not report the next assignment to a watched attribute, because it only assigns the current value."""
-    _overlooked.add((id(owner), name))
 
 
 def _of_class(cls: type, name: str) -> Any:
@@ -135,7 +127,6 @@ class AttributeWatch:
         with _lock:
             if name in self._names:
                 self._names.remove(name)
-                _overlooked.discard((id(self._owner), name))
                 _users[self._cls, name] -= 1
                 if not _users[self._cls, name]:
                     del _users[self._cls, name]

@@ -9,15 +9,25 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple
+from types import FrameType
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
 from taskgraph.core.protocol.paths import is_within
-from taskgraph.state.cpython.attribute_use import AttributeUse
+from taskgraph.core.snapshots.replica import Replica
+from taskgraph.graph.attributes.state import AttributeState
+from taskgraph.graph.audit.attribute_watch import AttributeWatch, attributes_of_task
+from taskgraph.graph.audit.calls import followed
+from taskgraph.graph.audit.task_digests import is_output
+from taskgraph.state.adapter import SCRATCH_OBJECTS
+from taskgraph.state.cpython.attribute_use import AttributeUse, use_of
+from taskgraph.state.entries import is_our_module
 from taskgraph.state.excerpts import some_of
 from taskgraph.state.gaps import Gap
+from taskgraph.state.kinds import BASE, SCRATCH
+from taskgraph.state.mapped import is_on_disk
 
 _SAMPLE = 4096
 _MOST_SAMPLES = 8
@@ -80,7 +90,7 @@ class DiskArrays:
         self._reported.update(found)
         why = "an array on disk that epochs accumulate into: after a failure, repeated epochs would count twice"
         remedy = (
-            "Accumulate into a protected array, and write that to the file in exit or with ctx.on_commit. If the "
+            "Accumulate into an array in memory, and write that to the file in exit or with ctx.on_commit. If the "
             "result does not depend on what it holds, pass it to tg.scratch"
         )
         return [(name, Gap(f"self.{name}{path} of task {task}", why, remedy)) for name, path in found.items()]
@@ -110,3 +120,63 @@ def _sample_of(array: Any) -> NDArray[np.uint8]:
         elements = array[tuple(slice(edge) for _ in array.shape)]
     elements = np.array(elements).reshape(-1)
     return elements.view(np.uint8).reshape(len(elements), elements.itemsize)
+
+
+class FilesOfTask:
+    """Watches the files that a task holds open for writing, and its arrays on disk, during some epochs."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica, self._watch = replica, cast("AttributeWatch | None", None)
+        self._arrays = DiskArrays(lambda name: self._held(name, is_on_disk))
+        self._names = [name for name in attributes_of_task(replica.task) if self._held(name, is_on_disk)]
+        outputs = ((name, self._held(name, is_output)) for name in attributes_of_task(replica.task))
+        self._outputs = {name + path: (one, one.tell()) for name, found in outputs for path, one in found.items()}
+
+    def _held(self, name: str, is_wanted: Callable[[Any], bool]) -> dict[str, Any]:
+        """Return the wanted objects that `init` has stored within an attribute, by path."""
+        objects, start = cast("AttributeState", self._replica.attributes).objects, f"self.{name}"
+        found = {
+            one.path: one.value for one in objects.watch.nodes.values() if one.root == start and one.kind is SCRATCH
+        }
+        if (own := objects.driver.paths.get(id(attributes_of_task(objects.task).get(name)))) is not None:
+            start = own
+            found = {
+                path: one
+                for path, one in objects.driver.objects.items()
+                if f"{path}.".startswith((f"{own}.", f"{own}["))
+            }
+        wanted = ((path, one) for path, one in found.items() if id(one) not in SCRATCH_OBJECTS and is_wanted(one))
+        return {path.removeprefix(start).removesuffix(BASE): one for path, one in wanted}
+
+    def watch(self) -> None:
+        """Await the next use of the arrays."""
+        self.close()
+        self._arrays.watch(self._names)
+        if self._arrays.watched:
+            self._watch = AttributeWatch(self._replica.task, self._arrays.watched, self._on_access)
+
+    def _on_access(self, name: str, frame: FrameType | None) -> None:
+        if frame is None or not self._replica.calls.is_open or is_our_module(frame.f_globals.get("__name__", "")):
+            return  # only epochs are repeated
+        use = use_of(frame.f_code, frame.f_lasti, name)
+        for inner in () if use is None else followed(use, attributes_of_task(self._replica.task).get(name), frame):
+            self._arrays.on_use(name, inner)
+
+    def findings(self) -> list[tuple[str, Gap]]:
+        """Return a gap for each file that a repeated epoch would spoil, once."""
+        self.close()
+        found = self._arrays.findings(self._replica.id)
+        for path in [path for path, (file, at) in self._outputs.items() if not file.closed and file.tell() != at]:
+            del self._outputs[path]
+            why = "an open file that the task writes to, and a failure would not roll it back"
+            found.append((path, Gap(f"self.{path} of task {self._replica.id}", why, _WRITE_LATER)))
+        return found
+
+    def close(self) -> None:
+        """Leave the task and its class as they were."""
+        if self._watch is not None:
+            self._watch.close()
+            self._watch = None
+
+
+_WRITE_LATER = "Open it within a function that you pass to ctx.on_commit. If it is only a log, pass it to tg.scratch"

@@ -22,7 +22,6 @@ import numpy as np
 from taskgraph.core.definition import Board, UserCode
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.system.origin import is_of_program
-from taskgraph.graph.audit.shared_generators import GENERATORS
 from taskgraph.graph.audit.task_digests import TaskDigests
 from taskgraph.state.clocks import is_name_of_time, is_reading
 from taskgraph.state.content_cache import Cache
@@ -30,6 +29,7 @@ from taskgraph.state.contents import INTERNAL, Part
 from taskgraph.state.cpython.flow import code_within
 from taskgraph.state.digest import checksum
 from taskgraph.state.globals import Globals, Way
+from taskgraph.state.random_state import GENERATOR_TYPES
 
 _SUBJECT, _FEW, _HOST = "driver", 16, os.uname().nodename
 _OWN_RANK = re.compile(r"Get_rank|get_rank|COMM_WORLD|[A-Z_]*(RANK|PROCID|LOCALID)")
@@ -90,7 +90,7 @@ class DriverData:
 
 def _is_data(value: object) -> bool:
     cls = type(value)
-    return not (isinstance(value, type | ModuleType) or cls in GENERATORS or hasattr(cls, "__get__"))
+    return not (isinstance(value, type | ModuleType) or cls in GENERATOR_TYPES or hasattr(cls, "__get__"))
 
 
 def _asks_for_rank(reached: Globals) -> bool:
@@ -105,7 +105,7 @@ def _asks_for_rank(reached: Globals) -> bool:
 
 def _digests_of(values: Mapping[str, object]) -> dict[str, int]:
     """Return a digest of each variable, leaving out the parts that naturally differ between processes."""
-    digests = TaskDigests(SimpleNamespace(**values), (), (), marks_internals=True)
+    digests = TaskDigests(SimpleNamespace(**values), marks_internals=True)
     return {name: _digest_of(name, parts) for name, parts in digests.with_values(Cache())}
 
 

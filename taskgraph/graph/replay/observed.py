@@ -104,8 +104,9 @@ class ObservedTask(Task):
         for name, value in self.replica.state.items():
             if isinstance(value, np.ndarray):
                 yield f"the protected array {name!r}", checksum(value)
-        if isinstance(objects := self.replica.objects, ProtectedObjects):
-            for path, digest in objects.comparable_digests().items():
-                yield f"the protected value {path}", digest
+        if (objects := self.replica.objects) is not None:
+            digests = objects.comparable_digests() if isinstance(objects, ProtectedObjects) else objects.digests()
+            for path, digest in digests.items():
+                yield path if path.startswith("self.") else f"the protected value {path}", digest
         for replicated in replicated_of(self.replica.framework):
             yield f"the replicated state {replicated.id.name!r}", checksum(sorted(replicated.digests().items()))

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import json
+import re
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NoReturn
+
+import numpy as np
+from numpy.typing import NDArray
 
 from taskgraph._native.channels.channel import (
     EpochRunner,
@@ -26,6 +31,7 @@ from taskgraph.core.replicas import HandedOver, Replicas
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.snapshots.shutdowns import Shutdowns
 from taskgraph.core.snapshots.snapshot_interface import NoSnapshots
+from taskgraph.core.tasks.framework import ATTRIBUTES
 from taskgraph.core.tasks.task import Task
 from taskgraph.errors import UsageError
 from taskgraph.graph.replay.file import RecordedEpoch, TaskReplay
@@ -35,12 +41,13 @@ from taskgraph.ids import ChannelId, CollectiveId, Epoch, TaskId, delay_of
 from taskgraph.state.digest import checksum
 
 
-def first_difference(real: RecordedEpoch, replayed: RecordedEpoch) -> str | None:
+def first_difference(real: RecordedEpoch, replayed: RecordedEpoch, only_common_state: bool = False) -> str | None:
     """Return the name of the first value that differs. One that a run lacks counts if that run has ended the epoch."""
     for one, other in ((replayed, real), (real, replayed)):
         digests = dict(other.digests)
         for name, digest in one.digests:
-            if digests.get(name, None if other.is_complete else digest) != digest:
+            is_expected = other.is_complete and (name.startswith("channel ") or not only_common_state)
+            if digests.get(name, None if is_expected else digest) != digest:
                 return name
     return None
 
@@ -52,14 +59,13 @@ class Player:
         index = replay.index
         self._replay, self._runner = replay, EpochRunner(definition.codec(), _NoRanks())
         self._played: list[tuple[Epoch, RecordedEpoch, RecordedEpoch]] = []
-        self._missing = ""
+        self._missing, self._is_earlier = "", ATTRIBUTES not in index.layout
         ends: Any = _Ends(self._runner)
-        state = {index.task: HandedOver([replay.blobs[number] for number in index.state], index.first, 0)}
+        state: Any = {index.task: _Recorded(replay)}
         self._replicas = Replicas(definition, self._runner, ends, Shutdowns(lambda kind, text: None), state)
         self._replicas.recorder = self
-        self._replicas.adopt(Restore(index.first, (), (index.task,), ()), 0, _SameLayout(replay))
+        self._replicas.adopt(Restore(index.first, (), (index.task,), ()), 0, NoSnapshots())
         self._replicas.stop_audit()  # it would show in a debugger and in a profile
-        self._task.replica.check_first_epoch = None
 
     def wrap(self, replica: Replica, task: Task, failed: object) -> Task:
         """Observe the task, as its `ReplayRecorder`."""
@@ -91,12 +97,11 @@ class Player:
                     ) from None
                 return
             runner.give_back()
-            self._replicas.check_changed_tasks()
 
     @property
     def difference(self) -> str | None:
         """Names the first value that differs from the real run, if any does."""
-        found = ((epoch, first_difference(real, replayed)) for epoch, real, replayed in self._played)
+        found = ((epoch, first_difference(real, replayed, self._is_earlier)) for epoch, real, replayed in self._played)
         return next((f"{name} in epoch {epoch}" for epoch, name in found if name is not None), None)
 
     def report(self) -> Iterator[str]:
@@ -119,20 +124,37 @@ class Player:
         if self.difference is not None or (replayed.error and real.error != replayed.error):
             here = Numerics(thread_limit.count or 1, loaded_libraries())
             found = differences({"in the job": self._replay.index.numerics, "here": here}, thread_setting="threads")
-            causes = "; ".join([*found, "different arguments or files, or unprotected state"])
+            causes = "; ".join([*found, "different arguments or files"])
             yield f"unless you have edited the task, possible causes are: {causes}"
 
 
-class _SameLayout(NoSnapshots):
-    def __init__(self, replay: TaskReplay) -> None:
-        self._layout = replay.index.layout
+class _Recorded:
+    """The state with which a replay begins."""
 
-    def declare(self, replica: Replica) -> None:
-        if list((layout := layout_of(replica)).items()) != list(self._layout.items()):
+    def __init__(self, replay: TaskReplay) -> None:
+        self._index, self._parts = replay.index, [replay.blobs[number] for number in replay.index.state]
+
+    def restore(self, replica: Replica) -> Epoch:
+        recorded = self._index.layout
+        if replica.in_earlier_form is not None and ATTRIBUTES not in recorded:
+            arrays = {name: _array_like(text) for name, text in recorded.items() if text != "object"}
+            replica = replica.in_earlier_form(replica, arrays)
+        if (layout := layout_of(replica)) != recorded or _arrays_in(layout) != _arrays_in(recorded):
             raise UsageError(
-                f"task {replica.id} protects {layout}, but the replay has {self._layout}: pass the arguments of the "
-                "real run, and protect the same state in init"
+                f"task {replica.id} protects {layout}, but the replay has {recorded}: pass the arguments of the real "
+                "run, and protect the same state in init"
             )
+        return HandedOver(self._parts, self._index.first, 0).restore(replica, from_file=True)
+
+
+def _arrays_in(layout: Mapping[str, str]) -> list[str]:
+    return [name for name, text in layout.items() if text != "object"]
+
+
+def _array_like(text: str) -> NDArray[Any]:
+    """Return an empty array, given its description by `layout_of`. Only its name matters if it has fields."""
+    found = re.fullmatch(r"([\w<>|]+)(\[[\d, ]*\])( in Fortran order)?", text)
+    return np.empty(0) if found is None else np.empty(json.loads(found[2]), found[1], "F" if found[3] else "C")
 
 
 # ---- channels without other tasks: a collective or a delay is just another channel here ----

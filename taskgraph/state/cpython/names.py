@@ -9,7 +9,6 @@ from __future__ import annotations
 import sys
 import types
 from collections.abc import Iterable, Iterator, Mapping
-from functools import cache
 from itertools import pairwise, takewhile
 from typing import Any
 
@@ -58,38 +57,6 @@ def globals_given_attributes(code: types.CodeType) -> set[str]:
 def attributes_assigned(code: types.CodeType) -> set[str]:
     """Return the names of the attributes that `code` assigns on any object."""
     return set(names_of(occurrences([code], "STORE_ATTR")))
-
-
-@cache
-def attributes_extended(code: types.CodeType) -> set[str]:
-    """Return the attributes that `code` extends with a list or tuple literal, as in ``self.losses += [x]``."""
-    found = instructions_of(code)
-    return {
-        store.argval
-        for items, operation, _, store in zip(found, found[1:], found[2:], found[3:], strict=False)
-        if items.opname in ("BUILD_LIST", "BUILD_TUPLE") and items.arg
-        if operation.argrepr == "+=" and store.opname == "STORE_ATTR"
-    }
-
-
-@cache
-def attributes_needed(method: types.CodeType) -> set[str]:
-    """Return the attributes of ``self`` that must exist before `method` runs.
-
-    These are the attributes that it reads, except those that it also assigns, or may pass as a string to `hasattr`,
-    `getattr` or `setattr`.
-    """
-    if not method.co_argcount:
-        return set()
-    pairs = pairwise(instructions_of(method))
-    of_self = [
-        then for load, then in pairs if load.opname.startswith("LOAD_FAST") and load.argval == method.co_varnames[0]
-    ]
-    read = {use.argval for use in of_self if use.opname in ATTRIBUTE_LOADS}
-    assigned = {use.argval for use in of_self if use.opname == "STORE_ATTR"}
-    if {"hasattr", "getattr", "setattr"}.isdisjoint(method.co_names):
-        return read - assigned
-    return read - assigned - {text for text in method.co_consts if isinstance(text, str)}
 
 
 def names_used(code: types.CodeType, names: Mapping[str, Any]) -> Iterator[str]:

@@ -67,7 +67,7 @@ class Node(tg.Task):
 
 
 RESULTS: dict[int, object] = {}
-COMMITTED: list[tuple[int, int]] = []
+COMMITTED: list[tuple[int, int]] = tg.scratch([])
 
 
 def job(url, fails_in=None, epochs=EPOCHS, **options) -> tg.Job:

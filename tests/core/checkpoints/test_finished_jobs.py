@@ -135,7 +135,6 @@ def test_a_job_returns_its_results_until_its_program_has_ended_in_order(driver, 
     [
         ({"step": "self.u += float(Path('data').read_text())"}, "data has changed"),
         ({"before": "Path('data').read_text()", "options": "inputs=1"}, "data has changed"),
-        ({"before": "seen = []", "step": "self.ctx.on_commit(lambda: seen.append(1))"}, "its epochs change seen"),
         ({"before": "began = time.time()", "step": "began"}, "began had another value"),
         (
             {"before": "open('out', 'w').close()", "step": "print(1, file=open('out', 'a'))"},

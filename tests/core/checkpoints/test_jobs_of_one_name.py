@@ -12,6 +12,7 @@ from scipy.spatial import KDTree
 from sklearn.preprocessing import OneHotEncoder
 
 import taskgraph as tg
+from taskgraph import Framework
 from taskgraph.graph.beginning import beginning_of
 from taskgraph.state.content_cache import Cache
 from tests.helpers.program_runs import end_program
@@ -26,7 +27,7 @@ class Fit(tg.Task):
         self.begun, self.stops = tg.scratch(begun), tg.scratch([stop_at])
 
     def init(self, framework):
-        self.w = framework.protect("w", 0)
+        self.w = framework.protect("w", np.array(0))
 
     def set_epoch(self, ctx, epoch):
         self.begun.append(epoch)
@@ -93,18 +94,18 @@ def test_a_longer_job_goes_on_from_the_one_that_began_alike_and_from_no_other(pr
 
 def test_checkpoints_without_checksums_go_by_their_position(program, monkeypatch, caplog):
     with monkeypatch.context() as patch:
-        patch.setattr("taskgraph.graph.audit.audit.beginning_of", lambda *arguments: {})
+        patch.setattr("taskgraph.graph.definition.beginning_of", lambda *arguments: {})
         program(1, 2, stop=2)
     assert program(1, 2) == [(RETURNED, 10), (5, 20)]
     assert DIFFERS not in caplog.text
 
 
 SWEEP = """
-import os, signal, sys, time, taskgraph as tg
+import os, signal, sys, time, numpy as np, taskgraph as tg
 
 class Fit(tg.Task):
     def init(self, framework):
-        self.rate, self.w = rate * framework.task_id, framework.protect("w", 0)
+        self.rate, self.w = rate * framework.task_id, framework.protect("w", np.array(0))
 
     def set_epoch(self, ctx, epoch):
         if (self.rate, epoch, sys.argv[2]) == (2, 4, "1"):
@@ -197,7 +198,7 @@ def test_a_strict_job_resumes_from_its_only_checkpoint_and_names_a_changed_file(
 def test_checkpoints_with_older_digests_are_still_told_apart(program, monkeypatch, caplog, version):
     with monkeypatch.context() as patch:
         patch.setattr(
-            "taskgraph.graph.audit.audit.beginning_of", lambda *arguments: beginning_of(*arguments).in_version(version)
+            "taskgraph.graph.definition.beginning_of", lambda *arguments: beginning_of(*arguments).in_version(version)
         )
         program(1, 2, stop=2)
     assert program(2, 3) == [(5, 20), (0, 30)]
@@ -217,7 +218,7 @@ def test_the_digests_that_releases_have_stored_stay_the_same():
     task.data = {"rate": 0.5, "rows": rows, "x": np.arange(3 << 20)[1:], "y": ({1}, np.eye(2)[0])}
     began = beginning_of(
         SimpleNamespace(linkages={}, config=SimpleNamespace(epochs=1)),
-        SimpleNamespace(task_id=0, replicated_states={}),
+        Framework(0, 1, True, print),
         task,
         {},
         Cache(),
@@ -233,5 +234,5 @@ def test_so_do_those_of_long_lists_and_deep_state():
         chain = {"parent": chain}
     task.data = [np.arange(at % 7) for at in range(2000)], chain
     definition = SimpleNamespace(linkages={}, config=SimpleNamespace(epochs=1))
-    began = beginning_of(definition, SimpleNamespace(task_id=0, replicated_states={}), task, {}, Cache(), 0.0)
+    began = beginning_of(definition, Framework(0, 1, True, print), task, {}, Cache(), 0.0)
     assert began.in_version(3)["data"] == 3564832328828345725

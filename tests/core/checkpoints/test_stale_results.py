@@ -160,7 +160,6 @@ def test_a_file_that_was_read_only_before_a_stop_counts(study, tmp_path):
     [
         READERS["thread"],
         {"before": "args.gain = int(open('gain.txt').read())"},
-        {"init": "self.gain = int(ctypes.CDLL(None).access(b'4.part', 0) == 0) * 4 + 1", "gain": "self.gain"},
     ],
 )
 @pytest.mark.parametrize(("resume", "later"), [("idempotent", ([2], [20, 40])), ("changed", ([], [20, 16]))])
@@ -172,6 +171,15 @@ def test_a_result_that_mixes_old_and_new_data_is_kept_only_if_confirmed(study, t
     assert study(TASKGRAPH_RESUME=resume) == ([1], [20, 16])
     assert resume == "changed" or "although" in study.said
     assert study() == later
+
+
+def test_a_small_attribute_from_an_unseen_source_keeps_its_saved_value_and_mixes_nothing(study, tmp_path):
+    study.write(init="self.gain = int(ctypes.CDLL(None).access(b'4.part', 0) == 0) * 4 + 1", gain="self.gain")
+    put_data(tmp_path, 1)
+    study.stopped(2)
+    put_data(tmp_path, 5)
+    assert study() == ([1], [20, 8])
+    assert "It uses the checkpoint's self.gain" in study.said
 
 
 def test_a_settings_file_that_the_driver_has_not_found_counts_once_it_is_there(study, tmp_path):

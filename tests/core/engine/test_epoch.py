@@ -65,7 +65,7 @@ def test_results_are_the_same_to_the_bit_on_any_number_of_ranks(num_tasks, edges
     forward = [(a, b, tag) for tag, (a, b) in enumerate(edges) if a < b < num_tasks]
 
     def result(ranks):
-        states = {}
+        states = tg.scratch({})
         job = job_of(*(Node(task, forward, states) for task in range(num_tasks)), epochs=4, seed=seed)
         assert tg.testing.run(job, ranks=ranks) == 0
         return states
@@ -98,7 +98,7 @@ def test_many_tasks_with_graphs_that_change_compute_the_same_under_mpi_also_afte
 
 def tree_of_sums(ranks: int, num_tasks: int = 15, epochs: int = 11) -> list[int]:
     """The root sends the epoch down; each task adds epoch times its id and the sums of its children."""
-    seen = []
+    seen = tg.scratch([])
 
     def compose_of(task):
         def compose(ctx, epoch):
@@ -117,7 +117,7 @@ def tree_of_sums(ranks: int, num_tasks: int = 15, epochs: int = 11) -> list[int]
             if not outs:
                 seen.append(total)
 
-        place = {}
+        place = tg.scratch({})
         return compose
 
     status = run(*map(compose_of, range(num_tasks)), ranks=ranks, epochs=epochs, topology=tg.topology.Tree(fanout=2))
@@ -133,7 +133,7 @@ def test_fewer_as_many_and_more_ranks_than_tasks_give_the_same(ranks):
 
 @on_any_ranks
 def test_tasks_that_compose_nothing_are_idle(ranks):
-    got = []
+    got = tg.scratch([])
     assert (
         run(
             None,
@@ -161,7 +161,7 @@ def test_the_last_epoch_may_be_empty(ranks):
 
 @on_any_ranks
 def test_an_empty_epoch_that_asks_for_the_end_is_the_last(ranks):
-    seen = []
+    seen = tg.scratch([])
 
     def compose(ctx, epoch):
         seen.append(epoch)
@@ -177,7 +177,7 @@ def test_an_empty_epoch_that_asks_for_the_end_is_the_last(ranks):
 @on_any_ranks
 def test_a_graph_may_change_every_epoch(ranks):
     """A token moves along a ring whose direction and length change."""
-    got = []
+    got = tg.scratch([])
 
     def compose_of(task):
         def compose(ctx, epoch):
@@ -191,9 +191,10 @@ def test_a_graph_may_change_every_epoch(ranks):
     assert got == [(3, 0), (2, 1), (1, 2), (3, 3), (2, 4), (1, 5), (3, 6)]
 
 
+@pytest.mark.usefixtures("concurrent_ranks")
 def test_a_value_of_the_next_epoch_may_come_early():
     """Rank 1 composes epoch 1 late, so that what rank 0 puts in it comes before."""
-    sent, got = threading.Event(), []
+    sent, got = tg.scratch(threading.Event()), tg.scratch([])
 
     def sender(ctx, epoch):
         ctx.compose(send_of(epoch), outs=ctx.outbound(1, "x"))
@@ -217,7 +218,7 @@ def test_a_value_of_the_next_epoch_may_come_early():
 
 @on_any_ranks
 def test_committed_is_called_in_order_without_gaps_after_its_epoch_and_before_exit(ranks):
-    told = defaultdict(list)
+    told = tg.scratch(defaultdict(list))
 
     class Witness(Composed):
         def __init__(self, task):
@@ -238,7 +239,7 @@ def test_committed_is_called_in_order_without_gaps_after_its_epoch_and_before_ex
 
 
 def test_an_epoch_is_committed_only_when_all_have_finished_it():
-    finished, checked = set(), []
+    finished, checked = tg.scratch(set()), tg.scratch([])
 
     class Slow(Composed):
         def __init__(self, task):
@@ -253,7 +254,7 @@ def test_an_epoch_is_committed_only_when_all_have_finished_it():
 
 @on_any_ranks
 def test_exit_comes_when_nothing_will_run_again(ranks):
-    running, exited = set(), []
+    running, exited = tg.scratch(set()), tg.scratch([])
 
     class Leaver(Composed):
         def __init__(self, task):

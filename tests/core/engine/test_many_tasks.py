@@ -38,7 +38,7 @@ def test_committed_of_one_task_does_not_look_at_the_waiting_calls_of_all_others(
 
 
 def test_full_collections_are_put_off_only_until_the_first_commit():
-    before, seen = gc.get_threshold(), {}
+    before, seen = gc.get_threshold(), tg.scratch({})
     run(lambda epoch: seen.setdefault(epoch, gc.get_threshold()))
     assert seen[EPOCHS - 1] == gc.get_threshold() == before
 

@@ -24,6 +24,9 @@ class Replicas(ReplicasBase):
     def __iter__(self):
         return iter(self.all)
 
+    def watched_bytes(self):
+        return 0
+
 
 @pytest.fixture
 def run(monkeypatch):
@@ -43,7 +46,6 @@ def run(monkeypatch):
         others=Vote.CHEAP,
         decision=None,
         committed=False,
-        warn=None,
         **options,
     ):
         now = spent_s = 0.0
@@ -55,7 +57,7 @@ def run(monkeypatch):
             SimpleNamespace(has_backups=False, decision=decision),
         )
         config = Config(name="paced", num_tasks=tasks, **options)
-        voter = pacer.Pacer(config, member, replicas, lambda: spent_s, warn, report_pace)
+        voter = pacer.Pacer(config, member, replicas, lambda: spent_s, report_pace)
         voter.adopted()
         plan, snapshots = SnapshotPlan(None).resumed(-1, 0), {}
         for epoch in range(epochs):
@@ -148,13 +150,12 @@ def test_calls_in_each_epoch_let_a_large_state_take_two_percent_of_the_time(run,
     assert 98 <= len(run(10_000, 0.25, 0.5, **who)) <= 105
 
 
-@pytest.mark.parametrize(("epoch_s", "cost_s", "warns"), [(1e-3, 1e-3, True), (1e-5, 3e-5, False), (0.1, 1e-3, False)])
-def test_a_job_warns_if_committed_forces_costly_snapshots(run, epoch_s, cost_s, warns):
-    said = []
-    run(20_000, epoch_s, cost_s, committed=True, warn=lambda subject, text: said.append(text))
-    assert (
-        any("take 50 % of the time" in text and "protect_every='auto'" in text for text in said) == warns == bool(said)
-    )
+def test_so_does_a_task_that_overrides_committed(run):
+    assert 98 <= len(run(10_000, 0.25, 0.5, committed=True)) <= 105
+
+
+def test_with_small_state_it_gets_each_epoch(run):
+    assert list(run(100, 1e-3, 1e-5, nbytes=8, committed=True)) == list(range(1, 101))
 
 
 def test_large_calls_do_not_wait(run):

@@ -91,11 +91,11 @@ def test_the_status_of_the_program_is_not_lost(mpirun, fault, end, status):
 
 
 SWEEP = """
-import os, sys, time, taskgraph as tg
+import os, sys, time, numpy as np, taskgraph as tg
 
 class Fit(tg.Task):
     def init(self, framework):
-        self.rate, self.w = rate, framework.protect("w", 0)
+        self.rate, self.w = rate, framework.protect("w", np.array(0))
 
     def set_epoch(self, ctx, epoch):
         if (rate, epoch, ctx.task_id) == (2, 5, 0) and not os.path.exists("killed"):

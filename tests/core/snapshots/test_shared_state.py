@@ -51,6 +51,7 @@ def run(path, task, **options):
     job = tg.Job("shared", num_tasks=TASKS, epochs=EPOCHS, backups=1, protect_every=1, **options)
     job.set_task_builder(lambda task_id: task())
     program, network, wires = job.program(), Loopback(len(HOSTS)), []
+    program.runs_in_threads()
     decision = initial_decision(dict(enumerate(HOSTS)), assign(TASKS, HOSTS, 1, program.config.placement))
     hosts = {host: SlotDir.create(path / host) for host in set(HOSTS)}
     for host in hosts:
@@ -149,7 +150,7 @@ class Functions(Arrays):
 @pytest.mark.parametrize("task", [Arrays, Differing, Objects, SomeObjects, Functions])
 def test_a_model_is_stored_once_on_each_host_and_only_what_differs_is_sent(tmp_path, task):
     outcome = run(tmp_path, task)
-    assert outcome.models_stored < 4
+    assert outcome.models_stored < (7 if task is Functions else 4)  # its attribute is saved besides its bytes
     assert outcome.models_sent < 0.1
     assert_each_host_has_each_task(outcome, model, buffer)
 

@@ -261,14 +261,12 @@ def test_an_array_that_was_resized_is_not_read_where_it_was(repeated):
         repeated.write(1)
 
 
-def test_a_byte_string_is_repeated_only_where_it_is_empty(host):
-    snapshots = host.snapshots()
+def test_a_snapshot_is_repeated_only_while_its_guard_passes(host):
+    snapshots, answers = host.snapshots(), iter([True, False])
     snapshots.write(0, 0, host.parts)
-    snapshots.prepare([host.w])
+    snapshots.prepare(host.parts, answers.__next__)
     assert snapshots.repeat(1, 0, -1)
-    snapshots.write(2, 0, [host.w, b"text"])
-    snapshots.prepare([host.w])
-    assert not snapshots.repeat(3, 0, -1)
+    assert not snapshots.repeat(2, 0, -1)
 
 
 def test_the_calls_made_are_noted_in_the_snapshots_of_a_task_that_older_generations_wrote(host):

@@ -18,7 +18,7 @@ def nothing(ins, outs):
 
 def asks(question, num_tasks: int = 4, **options):
     """Return what `question(ctx)` gives in the only epoch of task 1."""
-    answers = []
+    answers = tg.scratch([])
 
     def compose(ctx, epoch):
         answers.append(question(ctx))
@@ -44,7 +44,8 @@ def test_one_task_gives_a_channel_and_several_give_a_list_in_the_order_given():
     ids=lambda tasks: type(tasks).__name__,
 )
 def test_several_tasks_may_come_in_any_kind_of_sequence(tasks):
-    assert [channel.task for channel in asks(lambda ctx: ctx.inbound(tasks, "a"))] == [2, 3]
+    given = tg.scratch([tasks])
+    assert [channel.task for channel in asks(lambda ctx: ctx.inbound(given[0], "a"))] == [2, 3]
 
 
 @pytest.mark.parametrize("task", [np.int64(2), np.uint8(2), np.array(2)])
@@ -97,7 +98,7 @@ class Number(enum.IntEnum):
 @pytest.mark.parametrize(("one", "other"), [(np.str_("w"), "w"), (Text.W, "w"), (Number.ONE, 1)])
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_tags_that_are_equal_name_the_same_channel(one, other, ranks):
-    got = []
+    got = tg.scratch([])
     sender = lambda ctx, epoch: ctx.compose(put("value"), outs=ctx.outbound(1, one))  # noqa: E731
     receiver = lambda ctx, epoch: ctx.compose(get_into(got), ins=ctx.inbound(0, other))  # noqa: E731
     assert run(sender, receiver, ranks=ranks) == 0
@@ -112,7 +113,7 @@ def test_neighbors_come_from_the_linkage_in_its_order():
 
 
 def test_a_linkage_is_asked_in_every_epoch():
-    seen = []
+    seen = tg.scratch([])
 
     def compose(ctx, epoch):
         seen.append((ctx.neighbors("moving"), ctx.neighbors("moving")))
@@ -142,7 +143,7 @@ def test_a_linkage_that_returns_no_task_ids_is_named(returned, said):
 
 def test_random_numbers_are_the_same_on_any_rank_and_differ_by_task_and_epoch_and_seed():
     def drawn(ranks, seed):
-        numbers = {}
+        numbers = tg.scratch({})
 
         def compose_of(task):
             def compose(ctx, epoch):
@@ -162,7 +163,7 @@ def test_random_numbers_are_the_same_on_any_rank_and_differ_by_task_and_epoch_an
 
 
 def test_compose_belongs_into_set_epoch():
-    contexts = []
+    contexts = tg.scratch([])
 
     def compose(ctx, epoch):
         contexts.append(ctx)
@@ -245,7 +246,7 @@ def test_a_processor_has_a_channel_end_once():
 
 
 def test_tags_that_change_every_epoch_do_not_pile_up():
-    contexts = []
+    contexts = tg.scratch([])
 
     def compose(ctx, epoch):
         contexts.append(ctx)
@@ -265,13 +266,13 @@ def test_a_channel_may_be_kept_and_composed_again():
             ctx.compose(put(epoch), outs=self.channels[0])
             ctx.compose(get_into(got), ins=self.channels[1])
 
-    got = []
+    got = tg.scratch([])
     assert run(Keeps(), epochs=3) == 0
     assert got == [0, 1, 2]
 
 
 def test_one_channel_needs_no_list():
-    got = []
+    got = tg.scratch([])
 
     def compose(ctx, epoch):
         ctx.compose(put(7), outs=ctx.outbound(0, "a"))

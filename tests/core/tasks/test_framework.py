@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis.extra import numpy as hnp
 
+import taskgraph as tg
 from taskgraph import Framework, Task, UsageError
 from taskgraph.testing import run as run_job
 from tests.helpers.jobs import Composed, job_of, run
@@ -51,9 +52,16 @@ def test_a_protected_array_is_contiguous_and_writable_whatever_was_given():
     assert np.array_equal(state, given_array)
 
 
-@pytest.mark.parametrize("value", [5, 2.5, [1, 2, 3], [[1.0, 2.0]], np.float32(3)])
-def test_anything_that_makes_an_array_may_be_protected(value):
-    assert np.array_equal(framework().protect("state", value), np.asarray(value))
+@pytest.mark.parametrize("value", [5, 2.5, np.float32(3), (1, 2), [], [["a", "b"]]])
+def test_any_other_value_comes_back_as_it_is(value):
+    assert framework().protect("state", value) is value
+
+
+@pytest.mark.parametrize("numbers", [[0, 0, 0], [[1.0, 2.0]]])
+def test_a_list_of_numbers_has_to_be_declared_as_a_list(numbers):
+    with pytest.raises(UsageError, match="list of numbers: pass np.array"):
+        framework().protect("state", numbers)
+    assert framework().protect("state", numbers, copy=False) is numbers
 
 
 @pytest.mark.parametrize("array", [np.array([None]), np.array([{}, 1]), np.zeros(2, [("a", "O")])])
@@ -72,14 +80,6 @@ class Names:
 @pytest.mark.parametrize("value", [UserDict({1: 2}), ChainMap({"a": 1}), Names(), (Names(), Names())])
 def test_what_numpy_would_reduce_to_its_keys_is_protected_as_an_object(value):
     assert framework().protect("state", value) is value
-
-
-def test_strings_become_an_array():
-    assert framework().protect("state", [["a", "b"]]).tolist() == [["a", "b"]]
-
-
-def test_an_empty_list_becomes_an_array_as_a_longer_one_does():
-    assert framework().protect("rows", []).shape == (0,)
 
 
 class WithUnit(np.ndarray):
@@ -172,7 +172,7 @@ def test_replicas_are_made_and_set_up_and_only_the_primary_runs(backups):
 
 
 def test_only_the_primary_is_told_of_commits_and_of_the_end():
-    told = []
+    told = tg.scratch([])
 
     class Witness(Composed):
         def init(self, framework):

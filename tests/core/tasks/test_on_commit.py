@@ -11,12 +11,11 @@ import numpy as np
 import pytest
 
 import taskgraph as tg
-from taskgraph.errors import UsageError
 from tests.helpers import scripts
 from tests.helpers.jobs import job_of, on_any_ranks, run
 from tests.helpers.supervised import LIMIT_S, supervised
 
-MADE: list[object] = []
+MADE: list[object] = tg.scratch([])
 
 
 def note(*things, **named):
@@ -86,17 +85,8 @@ class Saying(tg.Task):
         ctx.on_commit(getattr(self, self.method))
         ctx.compose(lambda ins, outs: None)
 
-    def says_the_epoch(self):
-        note(self.epoch)
-
     def counts(self):
         self.count += 1
-
-
-def test_a_method_that_reads_what_epochs_set_is_refused_before_it_is_called():
-    with pytest.raises(UsageError, match=r"reads self.epoch.* as in ctx.on_commit\(self.says_the_epoch, self.epoch"):
-        run(Saying("says_the_epoch"), epochs=3)
-    assert not MADE
 
 
 def test_a_function_cannot_change_the_state_of_the_task():
@@ -152,30 +142,20 @@ def test_what_cannot_wait_for_a_commit_is_refused_with_the_way_out(tmp_path):
     with (tmp_path / "log.txt").open("w") as file, pytest.raises(tg.UsageError) as refused:
         run(asks_for(file.write, "a line"))
     assert re.search(r"on_commit\(TextIOWrapper.write\) .* open file '.*log.txt'.* open files", str(refused.value))
-    with pytest.raises(tg.UsageError, match=r"list.append\) would change a copy of the list: .* protected state"):
+    with pytest.raises(tg.UsageError, match=r"list.append\) would change a copy of the list: .* the task.s state"):
         run(asks_for([].append, 1))
     with pytest.raises(tg.UsageError, match="was given None, which is not a function: .* without calling"):
         run(asks_for(print("x")))
 
 
 @pytest.mark.parametrize("method", ["committed", "exit"])
-@pytest.mark.parametrize(
-    ("get", "why"),
-    [
-        (lambda self: self.ctx, "between two epochs or after the last: .* call the function directly"),
-        (None, "reads self.ctx, a context.* Call functions directly"),
-    ],
-)
-def test_it_is_refused_where_nothing_can_be_undone(method, get, why):
+def test_it_is_refused_where_nothing_can_be_undone(method):
     class Late(Counting):
         def late(self, epoch=None):
-            get(self).on_commit(note)
-
-        def openly(self, epoch=None):
             self.ctx.on_commit(note)
 
-    setattr(Late, method, Late.late if get else Late.openly)
-    with pytest.raises(tg.UsageError, match=why):
+    setattr(Late, method, Late.late)
+    with pytest.raises(tg.UsageError, match="between two epochs or after the last: .* call the function directly"):
         run(Late())
 
 

@@ -26,7 +26,7 @@ def notes(order: list, name: object):
 
 
 def test_processors_of_a_task_fire_in_the_order_composed():
-    order = []
+    order = tg.scratch([])
 
     def compose(ctx, epoch):
         for name in "abcde":
@@ -37,7 +37,7 @@ def test_processors_of_a_task_fire_in_the_order_composed():
 
 
 def test_one_that_waits_holds_up_those_composed_after_it():
-    order = []
+    order = tg.scratch([])
 
     def first(ctx, epoch):
         ctx.compose(notes(order, "waits"), ins=ctx.inbound(1, "x"))
@@ -52,7 +52,7 @@ def test_one_that_waits_holds_up_those_composed_after_it():
 
 @on_any_ranks
 def test_a_processor_gets_every_value_and_puts_every_value(ranks):
-    got = []
+    got = tg.scratch([])
 
     def source(ctx, epoch):
         ctx.compose(put(epoch), outs=ctx.outbound([1, 2], "x"))
@@ -69,7 +69,7 @@ def test_a_processor_gets_every_value_and_puts_every_value(ranks):
 
 @on_any_ranks
 def test_a_task_may_have_a_channel_to_itself(ranks):
-    got = []
+    got = tg.scratch([])
 
     def compose(ctx, epoch):
         ctx.compose(put(epoch), outs=ctx.outbound(0, "x"))
@@ -89,7 +89,7 @@ def test_an_object_with_a_compute_method_is_a_processor():
             for out in outs:
                 out.put(self.total)
 
-    adder, got = Adder(), []
+    adder, got = tg.scratch(Adder()), tg.scratch([])
 
     def compose(ctx, epoch):
         ctx.compose(put(epoch), outs=ctx.outbound(0, "x"))
@@ -101,7 +101,7 @@ def test_an_object_with_a_compute_method_is_a_processor():
 
 
 def test_the_same_object_composed_twice_is_two_processors():
-    order = []
+    order = tg.scratch([])
     same = notes(order, "same")
 
     def compose(ctx, epoch):
@@ -113,7 +113,7 @@ def test_the_same_object_composed_twice_is_two_processors():
 
 
 def test_another_object_each_epoch_is_the_same_processor():
-    seen = []
+    seen = tg.scratch([])
 
     def compose(ctx, epoch):
         ctx.compose(lambda ins, outs: seen.append(epoch))
@@ -123,7 +123,7 @@ def test_another_object_each_epoch_is_the_same_processor():
 
 
 def test_ends_come_as_tuples_in_the_order_composed():
-    seen = []
+    seen = tg.scratch([])
 
     def compose(ctx, epoch):
         ctx.compose(put(1), outs=[ctx.outbound(0, "a"), ctx.outbound(0, "b")])
@@ -206,7 +206,7 @@ def test_a_value_never_put_is_an_error(ranks):
 
 
 def test_a_put_that_failed_may_be_tried_again():
-    got = []
+    got = tg.scratch([])
 
     def tries(ins, outs):
         with pytest.raises((TypeError, AttributeError, ValueError)):
@@ -277,7 +277,7 @@ def test_a_channel_that_was_not_composed_does_not_work():
 
 @pytest.mark.parametrize("call", ["get", "put"])
 def test_channels_of_a_graph_that_is_gone_refuse_work(call):
-    old = {}
+    old = tg.scratch({})
 
     def compose(ctx, epoch):
         if epoch == 0:
@@ -293,7 +293,7 @@ def test_channels_of_a_graph_that_is_gone_refuse_work(call):
 
 @pytest.mark.parametrize("call", ["get", "put"])
 def test_channels_of_a_job_that_is_over_refuse_work(call):
-    kept = []
+    kept = tg.scratch([])
 
     def compose(ctx, epoch):
         kept.append({"get": ctx.inbound(0, "x").get, "put": lambda: ctx.outbound(0, "x").put(1)})
@@ -352,7 +352,7 @@ def test_a_processor_whose_call_would_not_run_its_body_is_refused(processor):
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_each_tuple_is_a_tag_of_its_own(ranks):
     tags = [("halo", 1), ("halo", "1"), ("halo", (1,)), "('halo', 1)"]
-    received = []
+    received = tg.scratch([])
 
     def send(ctx, epoch):
         for number, tag in enumerate(tags):

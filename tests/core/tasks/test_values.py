@@ -70,7 +70,7 @@ recipes = st.builds(
 
 def carried(values: Sequence[object], ranks: int) -> list[object]:
     """Send values from task 0 to task 1, and return what came out."""
-    got: list[object] = []
+    got: list[object] = tg.scratch([])
     job = carrying([lambda value=value: value for value in values], lambda epoch, value: got.append(value))
     assert tg.testing.run(job, ranks=ranks) == 0
     return got
@@ -148,7 +148,7 @@ def test_a_dtype_too_long_for_a_header_arrives_and_the_array_is_still_the_receiv
 @by_both_ways
 def test_a_dtype_whose_fields_were_renamed_in_place_arrives_with_the_new_names(ranks):
     dtype = np.dtype([("a", "<i4"), ("b", "<f8")])
-    got = []
+    got = tg.scratch([])
 
     def renamed():
         dtype.names = ("x", "b")
@@ -229,7 +229,7 @@ def test_an_object_that_cannot_be_pickled_is_refused_at_the_put(ranks):
 
 @by_both_ways
 def test_an_array_that_is_lent_to_another_channel_arrives_writable_within_an_object(ranks):
-    got = []
+    got = tg.scratch([])
     array = np.arange(100_000.0)
 
     def give(ctx, epoch):
@@ -254,7 +254,7 @@ class Named:
 
 @by_both_ways
 def test_what_a_value_refers_to_is_let_go_when_its_processor_has_computed(ranks):
-    seen, still_there = [], []
+    seen, still_there = tg.scratch([]), []
 
     def compose(ctx, epoch):
         still_there.extend(ref for ref in seen if ref() is not None)

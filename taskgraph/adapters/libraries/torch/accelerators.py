@@ -89,6 +89,10 @@ may pass the GIL to another thread, such as a rank of `taskgraph.testing.run`, w
 the mutex. A thread that waits for this lock gives the GIL back."""
 
 
+_FIRST_WORD = 24
+"""The offset of the Mersenne Twister's words in the state of the CPU's generator."""
+
+
 class DefaultGenerators:
     """The generators of the CPU and of all devices, and the id of the next hook, by which a restart finds it."""
 
@@ -131,6 +135,16 @@ class DefaultGenerators:
     def is_seeded(self) -> bool:
         """Return whether the script has seeded PyTorch."""
         return bool(torch.initial_seed() < _LONGEST_SEED)
+
+    def take_marking(self) -> bytes:
+        """Return the state of the CPU's generator, and change bits of it that no draw reads (the first word's)."""
+        with _READING:
+            state = torch.get_rng_state()
+        found = bytes(state.numpy().tobytes())
+        word = state.numpy()[_FIRST_WORD : _FIRST_WORD + 4].view("u4")
+        word[:] = word & 0x80000000 | (word + 1) & 0x7FFFFFFF
+        torch.set_rng_state(state)
+        return found
 
     def is_just_seeded(self) -> bool:
         """Return whether nothing has been drawn on the CPU since the last seed."""

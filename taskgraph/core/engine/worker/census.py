@@ -13,7 +13,6 @@ import json
 import logging
 from collections.abc import Mapping, Sequence
 
-from taskgraph._native.epochs.pacer import saves_each_epoch
 from taskgraph.config import Config
 from taskgraph.core.engine.worker.control import Control
 from taskgraph.core.protocol.decision import Decision
@@ -22,7 +21,7 @@ from taskgraph.core.protocol.messages import Topic
 from taskgraph.core.protocol.snapshot_plan import ON_DISK
 from taskgraph.core.protocol.task_ranges import counted
 from taskgraph.core.protocol.tree import tree_place
-from taskgraph.core.snapshots.replica import Replica
+from taskgraph.core.snapshots.replica import Replica, largest_attributes
 from taskgraph.core.snapshots.takeover import any_overrides_became_backup
 from taskgraph.core.system.memory import private_memory
 from taskgraph.core.system.transport import Transport
@@ -155,8 +154,11 @@ class Census:
             rest = max(private - self._private_before - protected, 0)
             self._unprotected.update(dict.fromkeys(new, rest // len(new)))
 
+        # Data that no epoch has changed yet needs room too: it may be a buffer that is first written much later.
+        possible = {one.id: sum(one.attributes.candidates().values()) if one.attributes else 0 for one in primaries}
         tasks = [
-            TaskSize(own + shared + self._unprotected[task], own) for task, (own, shared, _) in sorted(sizes.items())
+            TaskSize(own + shared + self._unprotected[task], own + possible[task])
+            for task, (own, shared, _) in sorted(sizes.items())
         ]
         return RankSizes(
             self._rank,
@@ -165,6 +167,8 @@ class Census:
             shared=replicated + max((one[1] for one in sizes.values()), default=0),
             replicated=replicated,
             builds_backups=config.lazy_backups == 0 or any_overrides_became_backup(),
-            is_forced=bool(config.snapshot_grid or config.max_lost_s or saves_each_epoch(config, primaries)),
+            is_forced=bool(config.snapshot_grid or config.max_lost_s),
             is_on_disk=self.level.slots == ON_DISK,
+            possible=sum(possible.values()),
+            candidates=largest_attributes(primaries),
         )

@@ -11,7 +11,6 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from taskgraph import thresholds, trace
-from taskgraph._native.epochs.pacer import saves_each_epoch
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.blocks import Memory
 from taskgraph.core.checkpoints.loan import LentTask, borrowed
@@ -68,9 +67,9 @@ class DiskSnapshots:
         self._writer.adopt(decision)
         self._is_root, self._has_effects = decision.live[0] == self._rank, has_effects(decision.recording)
         # A loop takes a snapshot at each boundary in memory, but that is no reason to write each one to disk.
-        every = 1 if saves_each_epoch(config, self._replicas.primaries) else config.snapshot_grid
-        self._every = None if config.needs.saves_process else every
+        self._every = None if config.needs.saves_process else config.snapshot_grid
         self._saved_bytes, self._calls_since = self._replicas.call_bytes, math.inf
+        self._has_callbacks = any(replica.overrides_committed for replica in self._replicas.primaries)
         self._resumed_at, self._crawled_s, self._is_own_wish = time.monotonic(), 0.0, False
 
     def vote(self, boundary: Epoch, *, is_wanted: bool) -> Vote:
@@ -85,13 +84,13 @@ class DiskSnapshots:
         return max(vote, Vote.WANTED) if is_wanted or is_due or has_many_calls else vote
 
     def _watch_calls(self) -> None:
-        if self._replicas.call_bytes != self._saved_bytes:
+        if self._replicas.call_bytes != self._saved_bytes or self._has_callbacks:
             self._calls_since = min(self._calls_since, now := time.monotonic())
             if now - self._calls_since > CALLS_NOTICE_S:
                 self._warn(
                     "calls wait for the disk",
-                    "on_commit calls wait for the next checkpoint, because the snapshots of this job are on disk. "
-                    "To have them made sooner, set max_lost_s= or checkpoint_every=",
+                    "on_commit calls and committed wait for the next checkpoint, because the snapshots of this "
+                    "job are on disk. To have them made sooner, set max_lost_s= or checkpoint_every=",
                 )
 
     @counts_as("saving")
@@ -136,13 +135,13 @@ class DiskSnapshots:
             self._warn(
                 "max_lost_s on disk",
                 f"max_lost_s={config.max_lost_s:g} cannot be met: a failure may cost {period_s:.2g} s, since a "
-                f"snapshot on disk takes {paused_s:.2g} s",
+                f"snapshot on disk takes {paused_s:.2g} s{self._replicas.candidates()}",
             )
         elif crawled_s and self._crawled_s > _CRAWL_S and (cause := self._cause()):
             self._warn(
                 "crawl on disk",
                 f"the job spends {100 * paused_s / period_s:.0f} % of its time writing snapshots to disk, "
-                f"because {cause}",
+                f"because {cause}{self._replicas.candidates()}",
             )
 
     def _cause(self) -> str:
@@ -150,7 +149,7 @@ class DiskSnapshots:
         if self._every is not None and config.snapshot_grid is not None:
             return f"of protect_every={config.snapshot_grid}: leave it out"
         if not self._is_own_wish:
-            return "tasks override committed (set protect_every='auto' to let it wait), or have large on_commit calls"
+            return "tasks have large on_commit calls"
         if config.max_lost_s is not None:
             return f"of max_lost_s={config.max_lost_s:g}: allow more"
         if config.checkpoint_every != "auto" or config.checkpoint_every_s is not None:

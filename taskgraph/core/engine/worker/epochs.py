@@ -8,6 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 from types import CodeType
 from typing import NoReturn
 
@@ -85,7 +86,9 @@ class Epochs(EpochLoop):
         self.composing = Composing(rank, member, replicas, runner, transport, delays, control)
         self.balancing = Balancing(config, rank, member, replicas, runner, transport, control, self._waited_s)
         if config.snapshot_grid is None:
-            self.pacer = Pacer(config, member, replicas, copying.clock.spent_s, warn, report_pace)
+            self.pacer = Pacer(
+                config, member, replicas, copying.clock.spent_s, partial(report_pace, candidates=replicas.candidates)
+            )
         self._saves_always = config.snapshot_grid == 1
         self._waiting_s = 0.0
         self._until_first_commit = ExitStack()

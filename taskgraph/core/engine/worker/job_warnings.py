@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+from collections.abc import Callable
 
 from taskgraph.core.protocol.decision import Decision
 from taskgraph.core.protocol.member import Member
@@ -17,12 +18,12 @@ from taskgraph.notices import say
 log = logging.getLogger(__name__)
 
 
-def report_pace(news: str) -> None:
+def report_pace(news: str, candidates: Callable[[], str] = str) -> None:
     """Print what ``max_lost_s`` costs, or warn that it cannot be met. Only one rank calls this."""
     if isinstance(news, LimitMissed):
-        log.warning("%s", news)
+        log.warning("%s", news + candidates())
     else:
-        say(news)
+        say(news + candidates())
 
 
 class JobWarnings:

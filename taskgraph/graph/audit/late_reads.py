@@ -1,8 +1,7 @@
-"""Find code that reads changing protected state at a time that depends on failures or on the pace of snapshots.
+"""Find ``on_commit`` calls that read changing state of their task. They may run several epochs after their request.
 
-A ``cached_property`` is computed again after a failure, from the state at that time. An ``on_commit`` call may run
-several epochs after it was requested. Both are correct as long as what they read does not change. So we find out from
-the bytecode what they read, and use digests to see whether it changes. None of the user's code is called.
+That is correct as long as what they read does not change. So we find out from the bytecode what they read, and use
+digests to see whether it changes. None of the user's code is called.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ from __future__ import annotations
 import inspect
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from functools import cached_property, partial
+from functools import partial
 from types import FunctionType, MethodType
 from typing import Any
 
@@ -18,37 +17,23 @@ from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.system.origin import is_of_program
 from taskgraph.core.tasks.on_commit import describe
 from taskgraph.graph.audit.attribute_watch import attributes_of_task
-from taskgraph.graph.audit.task_digests import TaskDigests
 from taskgraph.ids import Epoch
-from taskgraph.state.adapter import SCRATCH_OBJECTS
 from taskgraph.state.attributes import attributes_of, named
 from taskgraph.state.content_cache import Cache
 from taskgraph.state.contents import ContentReader
 from taskgraph.state.cpython.attribute_use import AttributeUse, uses_of_variable
 from taskgraph.state.recipes import OF_FORM
+from taskgraph.state.roles import is_handle
 
 _Labels = tuple[str, ...]
 """The attributes and items that lead from a task to a value, as in `AttributeUse`."""
 
 
-class ProtectedReads:
-    """Watches the cached properties and the deferred calls of one task.
+class LateReads:
+    """Watches the deferred calls of one task."""
 
-    Parameters
-    ----------
-    digests
-        Knows which objects are protected.
-    """
-
-    def __init__(self, replica: Replica, digests: TaskDigests) -> None:
-        self._replica, self._task, self._digests = replica, replica.task, digests
-        cls, has = type(self._task), attributes_of_task(self._task)
-        members = {name: one for base in reversed(cls.__mro__) for name, one in vars(base).items()}
-        self._cached = {
-            name: self._watch(self._reads(one.func, (self._task,)))
-            for name, one in members.items()
-            if isinstance(one, cached_property) and name not in has  # otherwise init has computed it
-        }
+    def __init__(self, replica: Replica) -> None:
+        self._replica, self._task = replica, replica.task
         self._calls: dict[object, tuple[str, dict[_Labels, int]]] = {}
         self._late_calls = Counter[object]()
         self._found: list[tuple[object, str]] = []
@@ -56,18 +41,6 @@ class ProtectedReads:
 
     def findings(self) -> list[tuple[object, str]]:
         """Return ``(key, warning)`` for each new finding. The key is the same for all tasks of a class."""
-        has = attributes_of_task(self._task)
-        for name in [name for name in self._cached if name in has]:
-            if self._digests.is_protected(has[name]) or id(has[name]) in SCRATCH_OBJECTS:  # such as a view
-                del self._cached[name]
-            elif changed := self._changed(self._cached[name]):
-                del self._cached[name]
-                warning = (
-                    f"self.{name} of task {self._replica.id} is a cached_property that is computed from {changed}, "
-                    "which epochs change: after a failure it would be computed again, from a later value. Compute it "
-                    "in init, or keep it in protected state"
-                )
-                self._found.append(((type(self._task), name), warning))
         found, self._found = self._found, []
         return found
 
@@ -119,7 +92,7 @@ class ProtectedReads:
             yield use.labels
 
     def _watch(self, reads: Iterator[_Labels]) -> dict[_Labels, int]:
-        """Return the digests of those values that are protected."""
+        """Return the digests of those values that are state."""
         return {labels: digest for labels in reads if (digest := self._digest(labels)) is not None}
 
     def _changed(self, watched: dict[_Labels, int]) -> str:
@@ -128,22 +101,21 @@ class ProtectedReads:
         return next((f"self{labels[0]}" for labels in changed), "")
 
     def _digest(self, labels: _Labels) -> int | None:
-        """Follow `labels` as far as possible, and return a digest of that value, or None if it is not protected."""
+        """Follow `labels` as far as possible, and return a digest of that value, or None if it is no state."""
         value: object = self._task
-        is_protected = False
         for label in labels:
             parts = dict(named(attributes_of_task(value))) if value is self._task else _parts_by_label(value)
             if label not in parts:  # a method, or an element of an array
                 break
-            value = parts[label]
-            is_protected = is_protected or self._digests.is_protected(value)
-        if not is_protected:
+            if is_handle(value := parts[label]):
+                return None
+        if value is self._task:
             return None
         reader = ContentReader(complete=False, summary=self._without_task, summarized=(), cache=Cache())
         return hash(tuple(digest for _, _, digest in reader.by_path(value)))
 
     def _without_task(self, value: object) -> int | None:
-        return 0 if value is self._task else None
+        return 0 if value is self._task or is_handle(value) else None
 
 
 def _parts_by_label(value: Any) -> dict[str, object]:

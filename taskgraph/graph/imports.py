@@ -1,4 +1,4 @@
-"""Temporarily run each import of a new module within a context manager.
+"""Temporarily pass each import of a new module through a function.
 
 A finder or an audit hook sees only the beginning of an import. So this module wraps the internal function of
 `importlib` that both the ``import`` statement and `importlib.import_module` call.
@@ -10,10 +10,10 @@ import importlib
 import sys
 import threading
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any
 
-Around = Callable[[], AbstractContextManager[object]]
+Around = Callable[[Callable[[], object]], object]
 
 _bootstrap: Any = importlib.import_module("importlib._bootstrap")
 _find_and_load = _bootstrap._find_and_load
@@ -23,24 +23,23 @@ _of_thread: dict[int, Around | None] = {}
 
 
 def around_imports(around: Around | None) -> None:
-    """Run each outermost import of the calling thread within the context ``around()``. Pass None to stop."""
+    """Leave each outermost import of the calling thread to ``around(load)``. Pass None to stop."""
     with _lock:
         if around is None:
             _of_thread.pop(threading.get_ident(), None)
         else:
             _of_thread[threading.get_ident()] = around
-        if _bootstrap._find_and_load in (_find_and_load, _within_context):  # else another tool has replaced it
-            _bootstrap._find_and_load = _within_context if _of_thread else _find_and_load
+        if _bootstrap._find_and_load in (_find_and_load, _passed_on):  # else another tool has replaced it
+            _bootstrap._find_and_load = _passed_on if _of_thread else _find_and_load
 
 
-def _within_context(name: str, *arguments: object) -> object:
+def _passed_on(name: str, *arguments: object) -> object:
     thread = threading.get_ident()
     around = _of_thread.get(thread)
     if around is None or name in sys.modules:
         return _find_and_load(name, *arguments)
     _of_thread[thread] = None
     try:
-        with around():
-            return _find_and_load(name, *arguments)
+        return around(partial(_find_and_load, name, *arguments))
     finally:
         _of_thread[thread] = around

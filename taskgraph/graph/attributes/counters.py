@@ -1,0 +1,66 @@
+"""Save the counters with which the classes of libraries number their instances, as in ``self.id = next(cls._ids)``.
+
+Such a counter belongs to the process, and a new process would give out the same numbers again. So a restore moves it
+past the saved value, which keeps the numbers unique and in order. A class may also have a dictionary with a counter for
+each object, such as a model. That counter belongs to the object's task, and is restored exactly.
+"""
+
+from __future__ import annotations
+
+import pkgutil
+from collections import deque
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from itertools import count, islice
+from typing import Any
+
+from taskgraph._native.state.objects import PerType
+from taskgraph.core.system.origin import is_of_program, is_standard
+
+Counters = dict[tuple[str, str], int]
+"""The next number of each counter, by the name of the class attribute and by the path of its key, if it has one."""
+
+
+@PerType
+def _attributes_of(cls: type) -> dict[str, Any]:
+    """Return the class attributes that are counters or dictionaries, by a name that `pkgutil` can resolve."""
+    bases = (one for one in cls.__mro__ if not (is_standard(one) or is_of_program(one.__module__)))
+    return {
+        f"{base.__module__}:{base.__qualname__}.{name}": value
+        for base in bases
+        for name, value in vars(base).items()
+        if type(value) is count or (isinstance(value, dict) and not name.startswith("__"))
+    }
+
+
+def attributes_among(classes: Iterable[type]) -> dict[str, Any]:
+    """Return the attributes of some classes in which `read` may find counters."""
+    return {name: value for cls in classes for name, value in _attributes_of(cls).items()}
+
+
+def read(attributes: Mapping[str, Any], paths: Mapping[int, str]) -> Counters:
+    """Return the counters of the process, and those whose keys are objects with the `paths` of a task."""
+    found = {}
+    for name, value in attributes.items():
+        if type(value) is count:
+            found[name, ""] = value
+        elif type(next(iter(dict.values(value)), None)) is count:
+            found |= {(name, paths[id(key)]): one for key, one in dict.items(value) if id(key) in paths}
+    return {key: number for key, one in found.items() if (number := _next_of(one)) is not None}
+
+
+def restore(counters: Counters, objects: Mapping[str, object]) -> None:
+    """Set the counters, given the task's objects by path."""
+    for (name, path), number in counters.items():
+        with suppress(ImportError, AttributeError, ValueError):  # another version of the library has no such counter
+            value = pkgutil.resolve_name(name)
+            if path in objects:
+                value[objects[path]] = count(number)
+            elif not path and (now := _next_of(value)) is not None:
+                deque(islice(value, max(number - now, 0)), 0)
+
+
+def _next_of(counter: object) -> int | None:
+    """Return the next number of a counter with the step 1. Only its ``repr`` shows that."""
+    text = repr(counter).removeprefix("count(").removesuffix(")")
+    return int(text) if text.isdigit() else None

@@ -1,0 +1,252 @@
+"""Fill the objects of a task from a snapshot, or say why that would not give the saved state."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from contextlib import suppress
+from types import CellType, GeneratorType
+from typing import Any, NamedTuple
+from weakref import WeakSet
+
+from taskgraph._native.state.checks import Tables
+from taskgraph.core.system.origin import is_standard
+from taskgraph.errors import TaskgraphError, UsageError
+from taskgraph.graph.attributes.counters import Counters
+from taskgraph.graph.attributes.merge import Named, merged, named_in, with_named
+from taskgraph.graph.attributes.pickles import Unbuilt
+from taskgraph.graph.attributes.tracking import GONE, Content, TaskObjects
+from taskgraph.state import kinds
+from taskgraph.state.adapter import adapter_of
+from taskgraph.state.attributes import attributes_of
+from taskgraph.state.packed import Packed
+from taskgraph.state.pickling import StateUnpickler
+from taskgraph.state.roles import is_handle
+from taskgraph.state.watch import Node
+
+_SAME_INIT = "init must build the same objects in every process. After an edit, start from scratch with resume='never'"
+
+
+class Preamble(NamedTuple):
+    """What a restore has to know before it unpickles anything. It is stored as a plain tuple.
+
+    Attributes
+    ----------
+    key, is_entropy, has_drawn
+        The `JobKey`, and whether `init` has drawn from the global generators.
+    program
+        See `ProcessState`.
+    changed, dropped, digests
+        See `TaskObjects`, where the digests are the `totals`.
+    unreadable, lost
+        The paths of the objects that cannot be read: those of `init`, and those that epochs have made.
+    origins
+        See `taskgraph.state.driver_values`.
+    counters
+        See `taskgraph.graph.attributes.counters`.
+    """
+
+    key: int
+    is_entropy: bool
+    has_drawn: bool
+    program: int
+    changed: list[str]
+    dropped: list[str]
+    digests: dict[str, int]
+    unreadable: list[str]
+    lost: list[str]
+    origins: Mapping[str, int]
+    counters: Counters
+
+
+def can_go_back(objects: TaskObjects, preamble: Preamble, in_start: Container[str]) -> bool:
+    """Return whether the snapshot has what undoes the changes that a task has made since it was taken."""
+    nodes = objects.watch.nodes.values()
+    if any(type(one.value) is GeneratorType and one.value.gi_frame is None for one in nodes):
+        return False
+    if any(map(_only_goes_forward, objects.changed.values())):
+        return False
+    forced = {node.path for node in objects.forced if node.kind and not node.records}
+    later = objects.changed.keys() - preamble.changed
+    return all(path in in_start or path in forced for path in later) and set(objects.dropped) <= set(preamble.dropped)
+
+
+def _only_goes_forward(node: Node) -> bool:
+    """Return whether an object is a library's iterator, which its adapter may restore by skipping items."""
+    is_adapted = node.kind not in (None, kinds.OBJECT) and not is_standard(type(node.value))
+    return is_adapted and isinstance(node.value, Iterator)
+
+
+def check_complete(objects: TaskObjects, preamble: Preamble, *, accepts: bool) -> None:
+    """Raise `UsageError` if the snapshot and `init` together lack some of the state, unless the user `accepts` that."""
+    given = [one for one in objects.watch.nodes.values() if preamble.unreadable and one.kind and one.kind.is_given]
+    for path in preamble.unreadable:
+        node = objects.watch.nodes.get(path) or next((one for one in given if _is_within(path, one.path)), None)
+        if node is not None and (node.is_unreadable or node.kind is not kinds.SCRATCH):
+            shown = objects.shown(node.path)
+            raise _refusal(
+                objects,
+                f"{shown} is a {type(node.value).__name__}, which no snapshot could read",
+                f"If epochs do not change it, write tg.scratch({shown}) in init, and resume. Otherwise use "
+                "tg.register, and start from scratch with resume='never'",
+            )
+    if accepts:
+        return
+    for path in preamble.lost:
+        raise _refusal(
+            objects,
+            f"an epoch has stored an object in {path} that no snapshot could read",
+            "If the task makes it again when it is missing, pass it to tg.scratch, and resume with "
+            "resume='changed'. Otherwise use tg.register, and start from scratch with resume='never'",
+        )
+    saved = {*preamble.changed, *preamble.dropped}
+    for root, digest in objects.sums(node for node in objects.digests if node.path not in saved).items():
+        if digest != preamble.digests.get(root, digest):
+            raise _refusal(
+                objects,
+                f"init has built {root} differently than before, and no snapshot has it, since it never changed",
+                "Build it from a seed and from constant files, or protect it. If the result does not depend on "
+                f"it, write tg.scratch({root}). To go on with the new data, resume with resume='changed'",
+            )
+
+
+def _is_within(path: str, outer: str) -> bool:
+    return path.startswith(outer) and not f"_{path[len(outer) :][:1] or '.'}".isidentifier()
+
+
+def _refusal(objects: TaskObjects, why: str, remedy: str) -> UsageError:
+    return UsageError(f"task {objects.id} cannot be restored: {why}. {remedy}")
+
+
+class Filling:
+    """One restore of a task.
+
+    Parameters
+    ----------
+    own_start
+        The start that this copy of the task has had.
+    has_run, is_edited
+        Whether this copy has run since `init`, and whether another version of the program has taken the snapshot.
+    """
+
+    def __init__(self, objects: TaskObjects, own_start: bytes, *, has_run: bool, is_edited: bool) -> None:
+        self._objects, self._own_start, self._has_run, self._is_edited = objects, own_start, has_run, is_edited
+        self._absent = WeakSet[Unbuilt]()
+
+    def _unpickler(self, state: Packed | tuple[bytes, Any], find: Callable[[str], object]) -> StateUnpickler:
+        objects = self._objects
+        known: Any = Tables(objects.borrowed(), objects.watch.objects, objects.driver.objects)
+        return StateUnpickler(state, known, objects.task, find=find)
+
+    def fill(
+        self, preamble: Preamble, start: bytes, changes: Any, origins: Mapping[str, int], *, has_this_start: bool
+    ) -> tuple[Any, Any, Mapping[str, int]]:
+        """Fill the objects. Return the generators' states in the changes and in the start, and the new origins.
+
+        `has_this_start` says that the unchanged objects have the contents of the saved `start` already.
+        """
+        objects, nodes, changed = self._objects, self._objects.watch.nodes, set(preamble.changed)
+        for path in changed & nodes.keys():
+            objects.mark(nodes[path])
+        stand_ins: dict[str, Unbuilt] = {}
+
+        def find(path: str) -> Unbuilt:
+            self._absent.add(one := stand_ins.setdefault(path, Unbuilt(path)))
+            return one
+
+        try:
+            contents, states = (unpickler := self._unpickler(changes, find)).load()
+        except (TaskgraphError, MemoryError):
+            raise
+        except Exception as error:  # a class may raise anything
+            remedy = "Use the same versions of the libraries. If they are the same, use tg.register for that object"
+            raise _refusal(objects, f"an object of the saved state cannot be unpickled: {error!r}", remedy) from error
+        objects.forced += {nodes[path] for path in contents.keys() - changed if path in nodes} - set(objects.forced)
+        saved_start, first_states = self._unpickler((start, ()), find).load()
+        own_start = saved_start if start == self._own_start else self._unpickler((self._own_start, ()), find).load()[0]
+        takes_start = not (has_this_start or self._is_edited)
+        for path, content in (own_start if self._is_edited else own_start | saved_start).items():
+            node = nodes.get(path)
+            if node and path not in changed and (node.is_changed or (takes_start and objects.is_own(node))):
+                contents.setdefault(path, content)
+        for path in sorted(changed - nodes.keys()):
+            if not (objects.process.accepts_changes or self._is_in_scratch(path)):
+                raise _refusal(objects, f"epochs have changed {path}, which init no longer builds", _SAME_INIT)
+        filled = [nodes[path] for path in contents if path in nodes and nodes[path].kind is not kinds.SCRATCH]
+        with objects.process.driver_values.restoring(objects.protected(), origins, preamble.origins) as origins:
+            for node in sorted(filled, key=lambda node: node.kind.order if node.kind else 0):
+                self._fill_node(node, contents[node.path], saved_start.get(node.path), own_start.get(node.path))
+        for iterator, index in unpickler.iterators:
+            iterator.__setstate__(index)
+        watch_again(objects, filled)
+        return states, first_states, origins
+
+    def check_references(self) -> None:
+        """Raise `UsageError` if the restored state refers to an object that this process does not have."""
+        if self._absent:
+            gc.collect()  # most stand-ins were only in values that the task has not taken
+        if path := min((one.path for one in self._absent), default=""):
+            raise _refusal(self._objects, f"the saved state refers to {path}, which init no longer builds", _SAME_INIT)
+
+    def _is_in_scratch(self, path: str) -> bool:
+        scratch = (node.path for node in self._objects.watch.nodes.values() if node.kind is kinds.SCRATCH)
+        return any(_is_within(path, one) for one in scratch)
+
+    def _fill_node(self, node: Node, saved: Content, saved_start: Content | None, own_start: Content | None) -> None:
+        (content, cls, hooks), value, kind = saved, node.value, node.kind
+        try:
+            assert kind is not None
+            if type(value) is not (cls := cls or self._objects.classes.get(node.path, type(value))):
+                value.__class__ = cls
+            if (named := named_in(kind, content)) is not None:
+                first, own = (None if one is None else named_in(kind, one[0]) for one in (saved_start, own_start))
+                if first is not None and own is not None and first is not own:
+                    named = merged(named, first, own, is_edited=self._is_edited)
+                content = with_named(kind, content, self._with_handles(node, named, own or {}))
+            if (content is not None or type(value) is CellType) and not adapter_of(type(value)).is_constant:
+                kind.fill(value, content)
+            if hooks or kind.hooks(value):
+                kind.set_hooks(value, hooks)
+        except (TaskgraphError, MemoryError):
+            raise
+        except Exception as error:
+            why = f"the saved content of {node.path} does not fit its {type(value).__name__}: {error!r}"
+            raise _refusal(self._objects, why, _SAME_INIT) from error
+
+    def _with_handles(self, node: Node, named: Named, own_start: Named) -> Named:
+        """Replace each `GONE` by the handle that the task has now, or else by what `init` had assigned."""
+        gone = [key for key, one in named.items() if one is GONE]
+        now = (attributes_of(node.value) if node.kind is kinds.OBJECT else node.value) if gone else {}
+        for key in gone:
+            is_of_init = not node.is_changed or not (key in own_start or self._has_run)
+            if (node.path, key) in self._objects.texts:
+                named[key] = self._objects.texts[node.path, key]
+            elif key in now and (is_handle(now[key]) or is_of_init):
+                named[key] = now[key]
+            elif own_start.get(key, GONE) is not GONE and not isinstance(own_start[key], Unbuilt):
+                named[key] = own_start[key]
+            else:
+                del named[key]
+        return named
+
+    def undo(self) -> None:
+        """Undo all changes as far as possible, since a cache or the driver may give the objects to another `init`."""
+        objects = self._objects
+        with suppress(Exception), objects.working():
+            objects.note_changes(objects.watch.changed())
+            start = self._unpickler((self._own_start, ()), Unbuilt).load()[0]
+            for node in objects.changed.values():
+                if node.path in start and node.kind is not None:
+                    self._fill_node(node, start[node.path], None, None)
+                elif node.path not in objects.protected_paths and node.is_data:
+                    objects.process.spoil(node.value)
+            for value, kind, content in objects.of_driver:
+                if (one := objects.watch.node_of(value)) is not None and one.is_changed and content is not None:
+                    kind.fill(value, content)
+
+
+def watch_again(objects: TaskObjects, filled: Iterable[Node]) -> None:
+    """Let no task take a restore for a change by an epoch."""
+    nodes = [other for node in filled for _, other in objects.process.holders(node) if other.checks]
+    for watch in {node.watch for node in nodes}:
+        watch.arm(node for node in nodes if node.watch is watch)

@@ -1,0 +1,180 @@
+"""What the engine needs of any graph: the user's own, or a ready-made one."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, suppress
+from functools import partial
+from typing import Any
+
+from numpy.typing import NDArray
+
+from taskgraph.config import Inputs
+from taskgraph.core.base_job import BaseJob
+from taskgraph.core.checkpoints.inputs import describe
+from taskgraph.core.definition import (
+    Audit,
+    Board,
+    Encoded,
+    FactSource,
+    JobDefinition,
+    JoinedRanks,
+    ReplayRecorder,
+    UserCode,
+)
+from taskgraph.core.protocol.placement import Placed
+from taskgraph.core.snapshots.replica import Replica
+from taskgraph.core.system.file_use import FILE_USE
+from taskgraph.core.system.fingerprints import MOST_HASHED, fingerprints_of
+from taskgraph.core.system.origin import add_package_of
+from taskgraph.core.tasks.framework import Framework, ReplicatedState, Saved, SavedObjects
+from taskgraph.core.tasks.linkage import Linkage
+from taskgraph.core.tasks.task import Task
+from taskgraph.graph.driver import DriverVariables
+from taskgraph.graph.objects import ProtectedObjects
+from taskgraph.graph.placing import Placing
+from taskgraph.graph.random_streams import SeededTask, UnusedSeeds, build_seeded
+from taskgraph.graph.replay.recorder import TaskRecorder
+from taskgraph.graph.replicated import ReplicatedObject, replicated_of
+from taskgraph.graph.values import GraphCodec
+from taskgraph.ids import ReplicatedId, TaskId
+from taskgraph.state import own_device
+from taskgraph.state.driver_values import DriverValues, reached_from
+
+started: list[str] = []
+"""The names of the jobs that this program has started."""
+
+
+class GraphJob(BaseJob):
+    """What a `taskgraph.Job` shares with its runs: they read its settings, and leave their results in it."""
+
+    _has_seed: bool
+    _linkages: dict[str, Linkage]
+    _placing: Placing | None
+    _encoded: Mapping[TaskId, Encoded] | None = None
+    _results: list[Any] | None = None
+    _is_main: bool | None = None
+    _refusal = ""
+    _position = 0
+
+
+class GraphDefinition(JobDefinition):
+    """One run of a graph whose tasks have no state but what they protect. It is also its own `UserTasks`."""
+
+    codec = GraphCodec
+    has_own_streams = False
+
+    def __init__(
+        self, job: GraphJob, build: Callable[[TaskId], object], unused_seeds: UnusedSeeds | None = None
+    ) -> None:
+        job._encoded, job._results, job._is_main = None, None, False
+        job._refusal = ""
+        config = job.config
+        for cls in _subclasses(Task):
+            add_package_of(cls)
+        self._unused_seeds = unused_seeds
+        seeded = partial(build_seeded, config.seed, build, self._unused_seeds)
+        super().__init__(config, seeded if config.random_streams else build)
+        self._job, self.linkages = job, dict(job._linkages)
+        module = sys.modules.get(getattr(build, "__module__", None) or "__main__")
+        self._variables = {} if module is None else vars(module)
+        self._board: Board | None = None
+        self.user_tasks = self
+        may_be_restored = config.checkpoint is not None or config.supervised is not None or config.backups
+        self._driver_values = self._values_of_driver(build) if may_be_restored else DriverValues()
+
+    def _values_of_driver(self, build: object) -> DriverValues:
+        return DriverValues(lambda: reached_from([build, *self._variables.values(), *_subclasses(Task)]))
+
+    def with_driver_values(self) -> AbstractContextManager[None]:
+        return self._driver_values.of_this_run()
+
+    def ended(self) -> None:
+        self._driver_values.put_back()
+
+    def user_code(self) -> UserCode:
+        linkages = {f"the linkage {name}": linkage for name, linkage in self.linkages.items()}
+        return UserCode({"the task builder": self._job._build, **linkages}, task_classes=_subclasses(Task))
+
+    def evidence(self) -> FactSource:
+        from taskgraph.state.evidence import JobEvidence  # only jobs with checkpoints pay for this import
+
+        return JobEvidence(self.config, self.user_code(), has_own_streams=self.has_own_streams)
+
+    def files(self) -> dict[str, str]:
+        return fingerprints_of(FILE_USE.inputs(), MOST_HASHED) | super().files()
+
+    def identity(self) -> Inputs:
+        """Add the driver's lists of files: with a fixed number of tasks, one more file changes their shares."""
+        identity = super().identity()
+        with suppress(Exception):  # the search meets objects of any library
+            for name, paths in DriverVariables(self._variables, self._job._build).lists_of_files().items():
+                identity += describe(paths, name)
+        return identity
+
+    def place(self, workers: int) -> Placed:
+        return Placed() if self._job._placing is None else self._job._placing(workers)
+
+    def joined(self, ranks: JoinedRanks) -> None:
+        self._board = ranks.board
+
+    def takes_tasks(self, tasks: Sequence[TaskId]) -> None:
+        if self._job._stored is not None:
+            with self.with_driver_values():
+                self._job._stored.evidence.watch_driver()
+
+    def audit(self) -> Audit | None:
+        return None
+
+    def recorder(self) -> ReplayRecorder:
+        return TaskRecorder(self.config, [*started[: self._job._position], self._job.config.name])
+
+    def wrap(self, task_id: TaskId, task: Task) -> Task:
+        return SeededTask(self.config.seed, task_id, task, self._unused_seeds) if self.config.random_streams else task
+
+    def device(self) -> Any:
+        return own_device.device()
+
+    def uses_devices(self) -> bool:
+        return own_device.uses_devices()
+
+    def replicate(self, replicated: ReplicatedId, build: Callable[[], object]) -> ReplicatedState:
+        of_driver = DriverVariables(self._variables, self.build).objects()
+        return ReplicatedObject(replicated, build, self.config, of_driver, self._driver_values)
+
+    def replica_of(self, task: Task, framework: Framework) -> Replica:
+        own, replicated = framework.close_init(), replicated_of(framework)
+        state: dict[str, NDArray[Any] | Saved | SavedObjects] = {**own, **framework.replicated_states}
+        for one in replicated:
+            one.add_task(framework.task_id, task)
+
+        saved = None
+        if objects := framework.take_objects():
+            saved = state[", ".join(objects)] = self.protected_objects(task, framework, own, objects)
+        return Replica(framework.task_id, task, framework, state, saved)
+
+    def protected_objects(
+        self, task: Task, framework: Framework, own: Mapping[str, NDArray[Any] | Saved], objects: Mapping[str, object]
+    ) -> ProtectedObjects:
+        """Return what saves the objects that a task has protected. `own` is the rest of its protected state."""
+
+        def beside() -> dict[str, object]:
+            arrays = {f"(array) {name}": view.base for name, view in own.items() if not isinstance(view, Saved)}
+            parts = (one.parts().items() for one in replicated_of(framework))
+            return {f"(replicated) {path}": part for items in parts for path, part in items} | arrays
+
+        is_readable = self.config.checkpoint is not None
+        return ProtectedObjects(task, framework, objects, beside, driver=self._driver_values, is_readable=is_readable)
+
+    def accepts_results(self, size: int, free: int) -> bool:
+        return size <= free
+
+    def take_results(self, results: Mapping[TaskId, Encoded], *, is_main: bool, refusal: str = "") -> None:
+        self._job._encoded, self._job._refusal = results, refusal
+        if is_main:  # `taskgraph.testing.run` has all ranks in one process
+            self._job._is_main = True
+
+
+def _subclasses(cls: type[object]) -> list[type]:
+    return [one for child in cls.__subclasses__() for one in (child, *_subclasses(child))]
