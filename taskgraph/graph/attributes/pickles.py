@@ -8,6 +8,7 @@ import pickle
 import threading
 from collections.abc import Callable, Container, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from types import BuiltinMethodType, MethodType
 from typing import Any
 
 import numpy as np
@@ -51,6 +52,8 @@ class _Pickler(StatePickler):
             made = super().reduce(value)
             is_view = made is not NotImplemented and value.base is not None and isinstance(made[1][0], np.ndarray)
             return (view_of, (made[0], *made[1])) if is_view and len(made) == 2 else made
+        if is_method_of_lost_handle(value, self.paths):
+            return _NOTHING
         if _is_code_or_value(value):
             return self._reduce_readable(value)
         if is_handle(value):
@@ -95,6 +98,12 @@ def is_renewed(handle: object) -> bool:
     """Return whether a restore gives a task a handle that is as good as this one, such as a new lock."""
     is_known = isinstance(handle, (*LOCKS, logging.Logger, ThreadPoolExecutor)) or adapter_of(type(handle)).renew
     return bool(is_known) and id(handle) not in SCRATCH_OBJECTS
+
+
+def is_method_of_lost_handle(value: object, known: Container[int]) -> bool:
+    """Return whether a value is a method of a handle that a restore lacks, such as ``ctx.shutdown``."""
+    owner = value.__self__ if isinstance(value, MethodType | BuiltinMethodType) else None
+    return owner is not None and id(owner) not in known and is_handle(owner) and not is_renewed(owner)
 
 
 def _reduce_handle(value: Any) -> Any:
