@@ -194,7 +194,9 @@ class Mine(tg.Task):
         self.x = framework.protect("x", np.zeros((2, 3)))
         self.seen = {"calls": 0}
         framework.protect("seen", save=lambda: pickle.dumps(self.seen), load=self.load)
-        self.calls = 0  # not protected: a task that is made anew counts from 0 again
+        self.counted = tg.scratch([])  # so a task that is made anew counts from 0 again
+
+    calls = property(lambda self: len(self.counted))
 
     def load(self, data):
         self.seen = pickle.loads(data)
@@ -205,7 +207,7 @@ class Mine(tg.Task):
 
     def step(self, ins, outs):
         self.x += 1
-        self.calls += 1
+        self.counted.append(1)
         STEP
 
     def exit(self):

@@ -507,7 +507,8 @@ class Framework:
         return {name: value if isinstance(value, Saved) else value.view() for name, value in state.items()}
 
 
-def _is_list_of_numbers(value: object) -> bool:
+def _is_list_of_numbers(value: object, levels: int = 8) -> bool:
     """Return whether a value is a list of numbers, or of such lists."""
     is_filled = type(value) is list and bool(value)
-    return is_filled and all(isinstance(one, Number) or _is_list_of_numbers(one) for one in cast("list[Any]", value))
+    items = cast("list[Any]", value)
+    return is_filled and levels > 0 and all(isinstance(x, Number) or _is_list_of_numbers(x, levels - 1) for x in items)

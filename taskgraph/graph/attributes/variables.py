@@ -91,13 +91,12 @@ def shared_among(objects: TaskObjects, state: Packed) -> list[int]:
 
 
 def entries_in(objects: TaskObjects, *, digests: bool = True) -> dict[str, Entry]:
-    """Return each value of the state by its path. Large constants have the digest that they had after `init`."""
+    """Return each value of the state by its path."""
     borrowed, watch = objects.borrowed_paths(), objects.watch
-    constants = {id(node.value): digest for node, digest in objects.digests.items() if node.size > SMALL_OBJECT}
 
     def summary(value: object) -> int | None:
         is_apart = id(value) in borrowed or _is_of_driver(objects, value)
-        return 0 if is_apart or isinstance(value, Task) or is_handle(value) else constants.get(id(value))
+        return 0 if is_apart or isinstance(value, Task) or is_handle(value) else None
 
     variables = {name: one for name, one in variables_of(objects).items() if id(one) not in borrowed}
     protected = {*objects.attribute_of, *objects.roots, *objects.tuples}
