@@ -54,9 +54,11 @@ def test_random_streams_make_the_draws_independent_of_the_ranks(caplog):
     assert not caplog.text
 
 
-def test_without_them_a_draw_is_named_but_ends_no_job(caplog):
-    walk()
-    assert "possibly NOT PROTECTED: np.random of numba is a random number generator" in caplog.text
+def test_so_does_the_state_that_each_task_has_without_them(caplog):
+    alone = walk(seed=1)
+    assert len(set(alone)) == 3
+    assert walk(ranks=3, seed=1) == walk(rehearse=True, seed=1) == alone
+    assert not caplog.text
 
 
 @pytest.mark.soak
