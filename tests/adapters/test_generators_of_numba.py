@@ -55,9 +55,14 @@ def test_random_streams_make_the_draws_independent_of_the_ranks(caplog):
 
 
 def test_so_does_the_state_that_each_task_has_without_them(caplog):
-    alone = walk(seed=1)
+    def seeded_walk(**options):
+        np.random.seed(1)
+        random.seed(1)
+        return walk(**options)
+
+    alone = seeded_walk()
     assert len(set(alone)) == 3
-    assert walk(ranks=3, seed=1) == walk(rehearse=True, seed=1) == alone
+    assert seeded_walk(ranks=3) == seeded_walk(rehearse=True) == alone
     assert not caplog.text
 
 

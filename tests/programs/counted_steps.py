@@ -9,7 +9,7 @@ import numpy as np
 import taskgraph as tg
 
 MIB = 1 << 20
-COUNTERS = [ctypes.c_long.in_dll(ctypes.CDLL(None), name) for name in ("messages", "copied_bytes")]
+COUNTERS = tg.scratch([ctypes.c_long.in_dll(ctypes.CDLL(None), name) for name in ("messages", "copied_bytes")])
 
 
 def ones(nbytes):

@@ -146,7 +146,11 @@ cdef class Stream:
         self.calls += 1
         turn += self is not self.switch.idle
         if self.switch.lock is not None:
-            self.switch.lock.release()
+            try:
+                if not self.switch.depth:   # only this thread can read the generators that each thread has for itself
+                    self.switch.idle.install()
+            finally:
+                self.switch.lock.release()
         return 0
 
     cdef int install(self) except -1:

@@ -67,6 +67,7 @@ class GraphAudit:
         The objects from which the tasks' code can be reached.
     """
 
+    reasons: tuple[str, ...] = ()
     doubts: tuple[str, ...] = ()
 
     def __init__(
@@ -95,11 +96,6 @@ class GraphAudit:
                 load_adapters()
                 self._driver_data = DriverData(code, str(variables.get("__name__")), board)
 
-    @property
-    def reasons(self) -> tuple[str, ...]:
-        """Why the job is not protected."""
-        return self._reporter.reasons
-
     def build(self, task: TaskId, make: Callable[[], Replica]) -> Replica:
         """Build a task."""
         self._patch()
@@ -122,7 +118,7 @@ class GraphAudit:
             f"If the result does not depend on what epochs do to it, write tg.scratch({path}) where it is made. "
             "Otherwise use tg.register to define how it is saved",
         )
-        self._reporter.report(gap, cls, may_raise=False)
+        self._tell(gap, cls, may_raise=False)
 
     def begin(self, primaries: Sequence[Replica], boundary: Epoch) -> Epoch:
         """Take note of the tasks before their first epoch in a generation. Return the epoch of the first look."""
@@ -236,7 +232,7 @@ class GraphAudit:
         self._mpi_calls.close()
         self._files.close()
         for gap in self._files.findings():  # the job may be stopping, and there may be no further look
-            self._reporter.report(gap, may_raise=False)
+            self._tell(gap, None, may_raise=False)
         for _, _, files in self._watched.values():
             files.close()
 
@@ -259,7 +255,11 @@ class GraphAudit:
     def _report(self) -> None:
         gaps, self._unreported = self._unreported | {gap.subject: gap for gap in self._files.findings()}, {}
         for key, gap in gaps.items():
-            self._reporter.report(gap, key)
+            self._tell(gap, key, may_raise=True)
+
+    def _tell(self, gap: Gap, key: object, *, may_raise: bool) -> None:
+        self._reporter.report(gap, key, may_raise=may_raise)
+        self.reasons = self._reporter.reasons  # compiled code reads this in each epoch of a lookahead
 
     @contextmanager
     def _harmless(self) -> Iterator[None]:
