@@ -489,13 +489,13 @@ JOB = """
 import sys, numpy as np, taskgraph as tg
 from taskgraph.core.protocol.fast_member import FastMember
 
-asked = []
+asked = tg.scratch([])
 finished = FastMember.finished
 FastMember.finished = lambda self, *how: asked.append(self.boundary) or finished(self, *how)
-copied = []
+copied = tg.scratch([])
 copies = FastMember.copies
 FastMember.copies = lambda self, boundary: copied.append(boundary) or copies(self, boundary)
-stored = []
+stored = tg.scratch([])
 arrived = FastMember.copy_arrived
 FastMember.copy_arrived = lambda self, *what: stored.append(what[1]) or arrived(self, *what)
 EPOCHS = int(sys.argv[1])
@@ -504,7 +504,7 @@ class Node(tg.Task):
     def init(self, framework):
         self.id = framework.task_id
         self.x = framework.protect("x", np.zeros(3))
-        self.heard = []
+        self.heard = tg.scratch([])
 
     def set_epoch(self, ctx, epoch):
         ctx.compose(self.give, outs=ctx.outbound(1 - self.id, "x"))

@@ -26,7 +26,8 @@ class _Bar(Kind):
 
 def _renew(bar: Any) -> tuple[Any, ...]:
     options = {name: getattr(bar, name) for name in ("total", "desc", "leave", "disable") if hasattr(bar, name)}
-    return partial(type(bar), initial=bar.n, **options), (bar.iterable,)
+    cls: Any = type(bar)
+    return partial(cls, initial=bar.n, **options), (bar.iterable,)
 
 
 def _is_of_tqdm(cls: type) -> bool:

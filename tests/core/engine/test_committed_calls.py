@@ -32,7 +32,7 @@ class Node(tg.Task):
             time.sleep(1)
             print("the other rank is dead", flush=True)
 
-job = tg.Job("floor", num_tasks=3, epochs=14, progress="off")
+job = tg.Job("floor", num_tasks=3, epochs=14, protect_every=1, progress="off")
 job.set_task_builder(lambda task: Node())
 sys.exit(job.start())
 """
