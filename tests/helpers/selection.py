@@ -44,9 +44,8 @@ def mark(cases: list[pytest.Function]) -> None:
         used = _used_by(item)
         if any(thing is launcher for thing in used for launcher in LAUNCHERS):
             item.add_marker(pytest.mark.processes)
-        if imports_torch(item.path) or any(
-            "torch" in _names_in(thing.__code__) for thing in used if _is_function(thing)
-        ):
+        names = (name for thing in used if _is_function(thing) for name in _names_in(thing.__code__))
+        if imports_torch(item.path) or any("torch" in name.split(".") for name in names):  # or our adapter for it
             item.add_marker(pytest.mark.torch)
         if _is_quick(item, position):
             item.add_marker(pytest.mark.quick)
