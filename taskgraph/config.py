@@ -210,7 +210,7 @@ class Config:
     """Whether each task of a job array is a separate job, or
     [continues the previous one](clusters.md#arrays-and-chains)."""
     inputs: Annotated[Inputs, _INPUTS] = ()
-    """[What the results depend on](resuming.md#other-inputs); keyword only."""
+    """[What the results depend on](resuming.md#the-same-computation); keyword only."""
     code_version: Annotated[str | None, takes.VERSION, ProgramKind.GRAPH, ProgramKind.RUN] = None
     """A text or a number. While it stays the same, [finished jobs are kept](stored-jobs.md#what-counts) through edits
     outside the code of their tasks."""
@@ -307,8 +307,6 @@ class Config:
             )
         if self.snapshots == "disk" and self.checkpoint is None:
             raise UsageError("snapshots='disk' needs a place for them: set checkpoint= to a directory or URL")
-        if self.resume == "require" and self.checkpoint is None:
-            raise UsageError("resume='require' needs a checkpoint to resume from: set checkpoint= to its URL")
 
     def _check_etcd(self) -> None:
         for endpoint in self.etcd:

@@ -90,15 +90,6 @@ def test_ddp_and_fsdp2_go_on_from_two_ranks_of_a_release_with_any_number(tmp_pat
     assert json.loads(done.result) == pytest.approx(json.loads(right.result), rel=1e-4)
 
 
-def test_an_object_of_the_driver_is_named_if_a_checkpoint_cannot_tell_whether_epochs_changed_it(forked, tmp_path):
-    samples.unpack("52a1836", "graph_shared", tmp_path)
-    alias = samples.prepare(tmp_path, "graph_shared")
-    done = forked.run(str(tmp_path / "graph_shared.py"), alias=alias, RATE=0.25, **samples.ENVIRON)
-    assert samples.Outcome.of(done.stdout) == expected("52a1836", "graph_shared")
-    assert "have replaced those of this run in model['config'], which the driver" in done.stderr
-    assert "the driver has 0.5" in done.stdout
-
-
 def test_a_study_of_a_release_keeps_its_finished_jobs_once_it_has_adopted_a_code_version(tmp_path):
     right = expected("45fb7a9", "study")
     samples.unpack("45fb7a9", "study", tmp_path)
@@ -121,7 +112,7 @@ def test_checkpoints_of_this_version_follow_those_of_format_1_and_replace_them(t
     samples.unpack("fb009ce", "graph", tmp_path)
     old = set(tmp_path.glob("checkpoints/graph/*"))
     assert samples.run(tmp_path, "graph", STOP_AT="12").steps == [12]
-    assert samples.run(tmp_path, "graph") == (list(range(13, 20)), expected("fb009ce", "graph").result)
+    assert samples.run(tmp_path, "graph", STOP_AT="12") == (list(range(13, 20)), expected("fb009ce", "graph").result)
     assert not old & set(tmp_path.glob("checkpoints/graph/*"))
 
 

@@ -99,9 +99,10 @@ def test_a_graph_compares_texts_that_it_does_not_store(tmp_path, monkeypatch, ca
             lambda ctx, epoch: ctx.compose(lambda ins, outs: None), epochs=epochs, checkpoint=tmp_path / name, **options
         ).start()
 
-    start("command", "SECRET-1", 2), start("command", "SECRET-1", 3)
+    for key in "SECRET-1", "SECRET-1":
+        start("command", key, 2, resume="idempotent")
     assert "the command line" not in caplog.text
-    start("command", "SECRET-2", 4)
+    start("command", "SECRET-2", 2, resume="idempotent")
     assert "the command line is '--key <another text>' and was '--key <a text>'" in caplog.text
     start("inputs", "", 2, inputs={"key": "SECRET-1"})
     start("inputs", "", 4, inputs={"key": "SECRET-2"})

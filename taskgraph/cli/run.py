@@ -223,9 +223,9 @@ def run(
             return
         config = shown_config(words, os.environ)
         if config is not None and _has_heartbeat(config):
-            from taskgraph.core.checkpoints.heartbeat import refuse_second_run  # imports NumPy, as below
+            from taskgraph.core.checkpoints.claims import refuse_same_command  # imports NumPy, as below
 
-            refuse_second_run(config)
+            refuse_same_command(config, words)
         idempotent = _idempotent(words, config)
         if idempotent is not None and (finished := idempotent.finished_run()) is not None:
             say(finished.describe())

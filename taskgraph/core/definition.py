@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
+from types import FrameType
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, Protocol
 
 from taskgraph.config import Config, Inputs
@@ -46,16 +47,20 @@ class UserCode(NamedTuple):
         Functions, classes and objects, by their names in messages.
     restored
         Objects that the kind of program compares and restores by itself.
-    has_parameters
-        Whether these values also tell the job from others of its name.
     task_classes
         The classes that count too if the roots lead to none of them, as when the builder finds one by its name.
+    loop
+        The frame that is at the ``for`` statement of a `taskgraph.steps` loop, and the names that are scratch there.
+    seeds, is_unseeded
+        A digest of the global generators that the script has seeded, and whether it may have drawn without a seed.
     """
 
     roots: Mapping[str, object] = {}
     restored: Collection[object] = ()
-    has_parameters: bool = True
     task_classes: Collection[type] = ()
+    loop: tuple[FrameType, Collection[str]] | None = None
+    seeds: str = ""
+    is_unseeded: bool = False
 
 
 class JobDefinition:
@@ -100,10 +105,6 @@ class JobDefinition:
 
     def while_meeting(self) -> AbstractContextManager[None]:
         """Return the context in which this rank starts MPI, and waits for the other ranks."""
-        return nullcontext()
-
-    def with_driver_values(self) -> AbstractContextManager[None]:
-        """Return a context in which the driver's objects have this run's values, and not those of a restore."""
         return nullcontext()
 
     def ended(self) -> None:
@@ -181,6 +182,13 @@ class FactSource(Protocol):
 
     def moved_outputs(self, values: Mapping[str, ReadValue], outputs: Collection[str]) -> list[tuple[str, str, str]]:
         """Return the path, the old and the new text of each value with a stamp after which outputs were named."""
+
+    @property
+    def settings(self) -> Collection[int]:
+        """The ids of the driver's namespaces whose attributes `facts` describes one by one."""
+
+    def objects_at(self, names: Collection[str]) -> Iterable[tuple[str, object, bool]]:
+        """Yield the name and the object of some `JobFacts.values`, and whether code other than `init` names it."""
 
     def mappings_read(self) -> set[str]:
         """Return the real paths of the files that the driver has mapped as arrays, and that the tasks may read."""

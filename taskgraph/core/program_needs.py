@@ -23,8 +23,8 @@ class ProgramNeeds:
     takes_other_task_count
         When the tasks take their state from a checkpoint with another number of tasks. "if changed": if the user
         accepts that with ``resume="changed"``. "if other_ranks": if the job has that option.
-    applies_edits
-        Whether a resume gives the tasks their edited settings, so that the result is not a mixture by accident.
+    continues_own
+        Whether a job with more epochs continues one that the same process has finished, without being told to.
     declines_replacement
         Whether the job keeps its remaining ranks after a death, since they have work under way that no snapshot holds.
     has_movable_tasks
@@ -39,7 +39,7 @@ class ProgramNeeds:
     calls_engine: bool = False
     saves_process: bool = False
     takes_other_task_count: Literal["never", "if changed", "if other_ranks", "always"] = "never"
-    applies_edits: bool = False
+    continues_own: bool = True
     declines_replacement: bool = False
     has_movable_tasks: bool = True
     results_from: Literal["exit", "loops", "records"] = "exit"

@@ -389,8 +389,7 @@ class Replicas(ReplicasBase):
         """Build a task and run its `init`, and declare it to the snapshots."""
         build = partial(self._build, task_id, is_primary)
         audited = build if self.auditor is None else partial(self.auditor.build, task_id, build)
-        with self._definition.with_driver_values():
-            replica = self._attempt(task_id, audited, snapshots)
+        replica = self._attempt(task_id, audited, snapshots)
         self._runner.caller = task_id
         snapshots.declare(replica)
         self._runner.caller = None

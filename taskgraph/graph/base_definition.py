@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -40,7 +40,6 @@ from taskgraph.graph.replicated import ReplicatedObject, replicated_of
 from taskgraph.graph.values import GraphCodec
 from taskgraph.ids import ReplicatedId, TaskId
 from taskgraph.state import own_device
-from taskgraph.state.driver_values import DriverValues, reached_from
 
 started: list[str] = []
 """The names of the jobs that this program has started."""
@@ -81,17 +80,6 @@ class GraphDefinition(JobDefinition):
         self._variables = {} if module is None else vars(module)
         self._board: Board | None = None
         self.user_tasks = self
-        may_be_restored = config.checkpoint is not None or config.supervised is not None or config.backups
-        self._driver_values = self._values_of_driver(build) if may_be_restored else DriverValues()
-
-    def _values_of_driver(self, build: object) -> DriverValues:
-        return DriverValues(lambda: reached_from([build, *self._variables.values(), *_subclasses(Task)]))
-
-    def with_driver_values(self) -> AbstractContextManager[None]:
-        return self._driver_values.of_this_run()
-
-    def ended(self) -> None:
-        self._driver_values.put_back()
 
     def user_code(self) -> UserCode:
         linkages = {f"the linkage {name}": linkage for name, linkage in self.linkages.items()}
@@ -121,8 +109,7 @@ class GraphDefinition(JobDefinition):
 
     def takes_tasks(self, tasks: Sequence[TaskId]) -> None:
         if self._job._stored is not None:
-            with self.with_driver_values():
-                self._job._stored.evidence.watch_driver()
+            self._job._stored.evidence.watch_driver()
 
     def audit(self) -> Audit | None:
         return None
@@ -141,7 +128,7 @@ class GraphDefinition(JobDefinition):
 
     def replicate(self, replicated: ReplicatedId, build: Callable[[], object]) -> ReplicatedState:
         of_driver = DriverVariables(self._variables, self.build).objects()
-        return ReplicatedObject(replicated, build, self.config, of_driver, self._driver_values)
+        return ReplicatedObject(replicated, build, self.config, of_driver)
 
     def replica_of(self, task: Task, framework: Framework) -> Replica:
         own, replicated = framework.close_init(), replicated_of(framework)
@@ -165,7 +152,7 @@ class GraphDefinition(JobDefinition):
             return {f"(replicated) {path}": part for items in parts for path, part in items} | arrays
 
         is_readable = self.config.checkpoint is not None
-        return ProtectedObjects(task, framework, objects, beside, driver=self._driver_values, is_readable=is_readable)
+        return ProtectedObjects(task, framework, objects, beside, is_readable=is_readable)
 
     def accepts_results(self, size: int, free: int) -> bool:
         return size <= free

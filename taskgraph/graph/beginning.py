@@ -9,10 +9,10 @@ Some values differ between two runs of the same job. An attribute that holds one
 ===========================================  ==========================================================
 value                                        two tasks that differ only in it
 ===========================================  ==========================================================
-the time, the host's name, a scratch folder  are the same
-the job's number of epochs                   are the same, with a warning: the job is now longer
+the time, the host's name, a credential      are the same
 padding and addresses in a library's object  are the same in an interrupted series, or with ``inputs=``
-anything else within a library's object      differ, but a resume does not blame an edit
+anything else within a library's object,     differ only if the program, its command or a file does
+a rank, or a whole second
 ===========================================  ==========================================================
 """
 
@@ -20,10 +20,9 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
-from functools import partial
 from pathlib import PurePath
 from types import SimpleNamespace
 from typing import Any
@@ -31,8 +30,6 @@ from typing import Any
 import numpy as np
 
 from taskgraph.core.checkpoints.beginning import (
-    ANY_LENGTH,
-    FILE,
     LINKAGES,
     NOISELESS,
     OUTER,
@@ -41,14 +38,14 @@ from taskgraph.core.checkpoints.beginning import (
     TaskBeginning,
 )
 from taskgraph.core.definition import JobDefinition
-from taskgraph.core.system.invocation import without_scratch
+from taskgraph.core.system.volatile import SteadyTexts, is_credential, is_volatile_number
 from taskgraph.core.tasks.framework import Framework
 from taskgraph.core.tasks.task import Task
 from taskgraph.graph.audit.attribute_watch import attributes_of_task
 from taskgraph.graph.audit.task_digests import Digests, TaskDigests, sampled_digests
-from taskgraph.graph.edited_values import ValueSource, combined, watch_restore
 from taskgraph.graph.replicated import replicated_of
-from taskgraph.state.clocks import is_reading
+from taskgraph.state.attributes import ATOMS
+from taskgraph.state.clocks import is_name_of_time, is_reading
 from taskgraph.state.content_cache import Cache
 from taskgraph.state.contents import INTERNAL, VERSION, Part, is_internal_to_library
 from taskgraph.state.digest import checksum
@@ -59,30 +56,39 @@ _HOST_NAMES = os.uname().nodename, os.uname().nodename.partition(".")[0]
 
 
 def beginning_of(
-    definition: JobDefinition, framework: Framework, task: Task, files: Mapping[str, int], cache: Cache, since: float
+    definition: JobDefinition,
+    framework: Framework,
+    task: Task,
+    cache: Cache,
+    since: float,
+    settings: Container[int] = (),
 ) -> TaskBeginning:
     """Describe a task whose `init` has just returned.
 
     Parameters
     ----------
-    files
-        The versions of the files that it has read.
     since
         What `time.monotonic` showed before it was built.
+    settings
+        The ids of the driver's namespaces. The job compares those of their attributes that its code reads.
     """
-    replicated, names_of_attributes = replicated_of(framework), list(attributes_of_task(task))
-    cls, own, task = type(task), task, _with_numbers_as_arrays(task, framework)
+    replicated, attributes = replicated_of(framework), attributes_of_task(task)
+    plain = [name for name, value in attributes.items() if isinstance(value, (*ATOMS, np.generic))]
+    of_process = [name for name, value in attributes.items() if _is_of_process(name, value)]
+    cls, task = type(task), _with_numbers_as_arrays(task, framework)
     surroundings = {one.id.name: combined(one.built) for one in replicated}
     surroundings[LINKAGES] = checksum(_neighbors(definition, framework))
-    surroundings |= {FILE + path: version for path, version in files.items()}
+    steady_text = SteadyTexts()
 
     def digests_of(parts: Sequence[Part]) -> dict[str, int]:
         """Return the digests of an attribute, by what precedes its name in their keys."""
         exact = {path: digest for path, _, digest in parts}
-        steady = exact | {path: checksum(text) for path, value, _ in parts if (text := _steady(value, since))}
-        lengths = {path: 0 for path, value, _ in parts if type(value) is int and value == definition.config.epochs}
+        steady = exact | {
+            path: checksum(text) for path, value, _ in parts if (text := _steady(path, value, since, steady_text))
+        }
+        for outer in (path for path, value, _ in parts if id(value) in settings):
+            steady = {path: one for path, one in steady.items() if path != outer and not path.startswith(f"{outer}.")}
         further = {STEADY: steady} if steady != exact else {}
-        further |= {ANY_LENGTH: steady | lengths} if lengths else {}
         return {prefix: combined(one) for prefix, one in {"": exact, **further}.items()}
 
     def described(version: int, cache: Cache) -> dict[str, int]:
@@ -90,6 +96,7 @@ def beginning_of(
         for name, parts in TaskDigests(task, replicated, complete=True, version=version).with_values(cache):
             found |= {prefix + name: one for prefix, one in cache.once(parts, "beginning", digests_of).items()}
             with_libraries += [name] if cache.once(parts, "has libraries", _has_libraries) else []
+        found |= {OUTER + name: 0 for name in of_process}
         marking = TaskDigests(task, replicated, complete=True, version=version, marks_internals=True)
         for name in with_libraries:
             outer = [part for part in marking.parts_of(name, cache) if not part[0].endswith(INTERNAL)]
@@ -111,17 +118,12 @@ def beginning_of(
         older = TaskDigests(task, replicated, complete=True, version=version).of_all()
         return _by_attribute(cls, older) | surroundings | ({VERSION_KEY: version} if version > 1 else {})
 
-    def parts_of(name: str) -> list[tuple[str, object, int]]:
-        now = _with_numbers_as_arrays(own, framework)
-        return list(TaskDigests(now, replicated, complete=True).parts_of(name))
+    return TaskBeginning(described(VERSION, cache), in_older_version, plain)
 
-    def before_restore(saved: Mapping[str, int], names: Collection[str]) -> Callable[[], str]:
-        sources = {name: ValueSource(f"self.{name}", partial(parts_of, name)) for name in names_of_attributes}
-        sources |= {one.id.name: ValueSource("", one.comparable_parts) for one in replicated}
-        return watch_restore({name: one for name, one in sources.items() if f"self.{name}" in names}, current, saved)
 
-    current = described(VERSION, cache)
-    return TaskBeginning(current, in_older_version, before_restore)
+def combined(digests: Mapping[str, int]) -> int:
+    """Return the one digest that a checkpoint stores for those of some paths."""
+    return checksum(sorted(digests.items()))
 
 
 def _with_numbers_as_arrays(task: Task, framework: Framework) -> Any:
@@ -144,12 +146,19 @@ def _neighbors(definition: JobDefinition, framework: Framework) -> list[tuple[st
     return found
 
 
-def _steady(value: object, since: float) -> str:
+def _steady(path: str, value: object, since: float, steady_text: SteadyTexts) -> str:
     """Return what stands for a value that differs in each run, or an empty text for any other value."""
     if type(value) is str or issubclass(type(value), PurePath):
-        text = without_scratch(str(value)) if "/" in str(value) else str(value)
-        return "the host" if text in _HOST_NAMES else text if text != str(value) else ""
-    return "the time" if _is_time(value, since) else ""
+        text = "the host" if str(value) in _HOST_NAMES else steady_text(path, str(value))
+        return text if text != str(value) else ""
+    return "the time" if _is_time(value, since) or (type(value) is int and value == os.getpid() > 1000) else ""
+
+
+def _is_of_process(name: str, value: object) -> bool:
+    """Return whether an attribute may be a rank, a time or a credential, although its value does not show that."""
+    if type(value) not in (int, float):
+        return type(value) is str and is_credential(name, value)
+    return "rank" in name or is_name_of_time(name) or is_volatile_number(value)  # type: ignore[arg-type]
 
 
 def _is_time(value: object, since: float) -> bool:

@@ -11,14 +11,10 @@ from typing import TYPE_CHECKING, Any
 from taskgraph._native.memory.aligned import call_with_zeros
 from taskgraph._native.state.generators import Stream
 from taskgraph.core.checkpoints.beginning import ENTROPY
-from taskgraph.core.definition import Audit
+from taskgraph.core.definition import Audit, UserCode
 from taskgraph.core.engine.site import conclude
-from taskgraph.core.protocol.checkpoints import inputs_of
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.snapshots.replica import Replica
-from taskgraph.core.stored.same_name import JobNumber
-from taskgraph.core.system import invocation
-from taskgraph.core.system.file_use import FILE_USE
 from taskgraph.core.tasks.framework import ATTRIBUTES, Framework, ReplicatedState
 from taskgraph.core.tasks.task import Task
 from taskgraph.graph.attributes.earlier import in_earlier_form
@@ -32,11 +28,10 @@ from taskgraph.graph.driver import DriverVariables
 from taskgraph.graph.generators import JobKey, Streams, key_of_script
 from taskgraph.graph.random_streams import UnusedSeeds
 from taskgraph.graph.replicated import ReplicatedObject, replicated_of
-from taskgraph.graph.stored_choice import TaskCopies
+from taskgraph.graph.stored_choice import ComparedRestores, TaskCopies
 from taskgraph.ids import ReplicatedId, TaskId
-from taskgraph.state import makers, seeds
+from taskgraph.state import makers, random_state, seeds
 from taskgraph.state.adapter import load_adapters
-from taskgraph.state.digest import checksum
 from taskgraph.state.emptied_files import building
 from taskgraph.state.gaps import Gap
 from taskgraph.state.watch import Node
@@ -57,9 +52,11 @@ class UserGraph(GraphDefinition):
         super().__init__(job, build, unused_seeds)
         key = JobKey(0, False) if config.random_streams else key_of_script(config.seed if job._has_seed else None)
         self._generators = Streams(key, has_states=not config.random_streams)
-        self._process = ProcessState(build, self._generators, self._driver_values)
+        self._process = ProcessState(build, self._generators)
         self._process.is_readable = config.checkpoint is not None
         self._process.accepts_changes = config.resume == "changed"
+        self._settings: Collection[int] = ()
+        self._restores: ComparedRestores | None = None
         self._building: dict[int, _Build] = {}  # by thread
         self._build_task, self.build = self.build, self._call_builder
 
@@ -67,38 +64,32 @@ class UserGraph(GraphDefinition):
         """Let the threads take turns with the global generators."""
         self._generators.share_among_threads()
 
+    def user_code(self) -> UserCode:
+        """Add the script's seeds, from which the tasks' generators follow."""
+        of_script = "" if self.config.random_streams else random_state.digest_of_seeded(with_python=seeds.is_seeded())
+        return super().user_code()._replace(seeds=of_script, is_unseeded=seeds.may_have_drawn())
+
     def agree(self, communicator: Intracomm | None) -> None:
         """Take the key of rank 0, and choose among the checkpoints of the job's name."""
         agreed, own = partial(conclude, communicator), self._generators.key
         self._generators.key = key = agreed(None, lambda _: own)
         if (stored := self._job._stored) is None:
             return
-        number = stored.number
-        entropies = agreed(None, lambda _: _stored_entropies(number)) if key.is_entropy else {}
-        if entropies:  # the tasks can begin like those of a stored job only with its entropy
-            self._generators.key = JobKey(entropies[min(entropies)], is_entropy=True)
-        copies = TaskCopies(self, self._variables, self._job._build, self._generators)
+        number, self._settings = stored.number, stored.evidence.settings
+        copies = TaskCopies(self, self._variables, self._job._build, self._generators, self._settings)
         share = slice(None) if communicator is None else slice(communicator.rank, None, communicator.size)
-        self.config = number.choose(agreed, copies.beginning, share)
+        self.config = number.choose(agreed, copies.compare, share, builds_tasks=True)
         copies.warn_of_effects()
-        of_stored = (entropy for one, entropy in entropies.items() if number.name(one) == self.config.name)
-        self._generators.key = key._replace(number=next(of_stored, key.number))
-        self._process.program = agreed(None, lambda _: self._program_digest(number))
-
-    def _program_digest(self, number: JobNumber) -> int:
-        """Return a checksum of the code, the command, the files and the values that a job's tasks may depend on."""
-        if (facts := number.facts) is None or invocation.is_interactive():  # nothing shows the edits of a notebook
-            return time.time_ns()
-        values = {name: value.stable for name, value in facts.values.items()}
-        code = {name: one.digest for name, one in facts.code.items()}
-        tables = facts.command, facts.sources, facts.files, values, code, dict(inputs_of(self.config))
-        return checksum([sorted(table.items()) for table in tables])
+        if key.is_entropy:  # the tasks can begin like those of the stored job only with its entropy
+            self._generators.key = key._replace(number=agreed(None, lambda _: number.entropy() or key.number))
+        self._restores = ComparedRestores(stored, copies, self._process)
+        self._process.is_stored = True
+        self._process.edit = int(number.facts.began * 1e6) if number.facts and number.is_edited else 0
 
     def ended(self) -> None:
-        """Give the driver its generators and its values back."""
+        """Give the driver its generators back."""
         self._generators.close()
         makers.forget_unused()
-        super().ended()
 
     def audit(self) -> Audit:
         """Return what builds and watches the tasks of a rank."""
@@ -110,7 +101,7 @@ class UserGraph(GraphDefinition):
             DriverVariables(self._variables, self._job._build).objects(),
             self._generators.stream(replicated.name),
         )
-        return ReplicatedObject(replicated, build, self.config, of_driver, self._driver_values, stream)
+        return ReplicatedObject(replicated, build, self.config, of_driver, stream, is_edited=bool(self._process.edit))
 
     # ---- building a task ----
 
@@ -118,17 +109,19 @@ class UserGraph(GraphDefinition):
         """Build a task with its own stream, and describe how it begins if a later run may compare that."""
         is_stored = self.config.checkpoint is not None or self.config.supervised is not None
         stream, since = self._generators.stream(task_id), time.monotonic()
-        with FILE_USE.versions_read() as files, building(keeps=has_begun or is_stored):
+        with building(keeps=has_begun or is_stored):
             # Without zeros, `np.empty` would differ between the copies of a task.
             replica: Replica = stream.call(call_with_zeros, self._make, stream, make)
         assert isinstance(replica.attributes, AttributeState)
-        replica.attributes.built(checksum(sorted(files.items())))
+        replica.attributes.built()
         if is_stored:  # under a supervisor, `began` tells this job from the program's other jobs after a relaunch
             replica.began = began = beginning_of(
-                self, replica.framework, replica.task, files, self._process.read_by_builds, since
+                self, replica.framework, replica.task, self._process.read_by_builds, since, self._settings
             )
             if self._generators.key.is_entropy:
                 began[ENTROPY] = self._generators.key.number
+            if self._restores is not None:
+                replica.compare_beginning = partial(self._restores.compare, began, replica.attributes)
         return replica
 
     def _make(self, stream: Stream, make: Callable[[], Replica]) -> Replica:
@@ -175,13 +168,6 @@ class _Build:
     def is_repeatable(self, nodes: Collection[Node]) -> bool:
         """Return False if `init` has made a generator without a seed, unless the task holds that, still unused."""
         return seeds.requests_for_entropy() - self._unseeded <= sum(seeds.is_unused(node.value) for node in nodes)
-
-
-def _stored_entropies(number: JobNumber) -> dict[int, int]:
-    """Return the entropy of each stored job that this one might continue, by its number."""
-    jobs = {one: job for one, job in number.stored_jobs().items() if job.is_of_use and job.config.resume != "never"}
-    found = {one: number.beginning(one, job.manifest, 0).get(ENTROPY) for one, job in jobs.items()}
-    return {one: entropy for one, entropy in found.items() if entropy is not None}
 
 
 def _drawn_in_init(name: str) -> Gap:

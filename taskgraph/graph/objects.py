@@ -23,7 +23,6 @@ from taskgraph.graph.wording import for_graph
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.clocks import is_reading
 from taskgraph.state.digest import checksum
-from taskgraph.state.driver_values import DriverValues
 from taskgraph.state.dry_run import DryRun, views_among
 from taskgraph.state.entries import Entry, Shortcuts, Slot, digest_of_registered, entries_of, is_within_library
 from taskgraph.state.gaps import Gap
@@ -47,8 +46,11 @@ class ObjectState(LoopState):
     beside
         Returns the task's other protected state by path. That is restored first, and these objects may refer to it.
         It is asked each time, because a lasting reference to an array would hide that the task has dropped it.
-    driver
-        Keeps the values of the driver that a restore overwrites.
+
+    Attributes
+    ----------
+    start
+        The encoded `taskgraph.state.edits.Start` of the objects, which snapshots then store. Empty if nothing needs it.
     """
 
     def __init__(
@@ -57,7 +59,6 @@ class ObjectState(LoopState):
         framework: Framework | None,
         objects: Mapping[str, object],
         beside: Callable[[], dict[str, object]] = dict,
-        driver: DriverValues | None = None,
     ) -> None:
         self._objects, self._beside, self._dropped = dict(objects), beside, set[str]()
         self._places, self._nbytes, self.last_sizes = Places(), 0, dict.fromkeys(objects, 0)
@@ -66,8 +67,7 @@ class ObjectState(LoopState):
             self.outside.objects["(framework)"] = framework
         super().__init__((), task)
         self._first = {path: known for path, known in self._first.items() if not self._found[path][0].flags.writeable}
-        self._driver = DriverValues() if driver is None else driver
-        self._origins = self._driver.origins(self._found)
+        self.start = b""
 
     @property
     def found(self) -> Found:
@@ -149,8 +149,7 @@ class ObjectState(LoopState):
                 value.__class__ = cls
         self._hooks.reset()
         self._dropped.clear()
-        with self._driver.restoring(self._found, self._origins, saved.settings or {}) as self._origins:
-            super().apply(saved)
+        super().apply(saved)
 
     def _is_same(self, path: str, value: object) -> bool:
         return path in self._dropped or super()._is_same(path, value)
@@ -174,11 +173,11 @@ class ObjectState(LoopState):
     def _release_unreferenced_arrays(self) -> None:
         """Keep all arrays: the snapshot of an earlier boundary may still refer to one that the task has dropped."""
 
-    # The settings of the thread and what libraries hold belong to the process, not to one of its tasks. The origins
-    # of the driver's objects are stored in place of the settings.
+    # The settings of the thread and what libraries hold belong to the process, not to one of its tasks. The start
+    # is stored in place of the settings.
 
     def _take_outside(self) -> SavedOutside:
-        return [], [], self._origins or None
+        return [], [], self.start or None
 
     def _restore_outside(self, saved: SavedState) -> None:
         pass
@@ -198,7 +197,7 @@ class ProtectedObjects(SavedObjects):
 
     Parameters
     ----------
-    beside, driver
+    beside
         See `ObjectState`.
 
     Raises
@@ -214,14 +213,13 @@ class ProtectedObjects(SavedObjects):
         objects: Mapping[str, object],
         beside: Callable[[], dict[str, object]] = dict,
         *,
-        driver: DriverValues | None = None,
         is_readable: bool = False,
     ) -> None:
         self._task_id, self._is_readable = framework.task_id, is_readable
         self._shared_names = framework.shared & objects.keys()
         load_adapters()
         with self._explained():
-            self._state = ObjectState(task, framework, objects, beside, driver)
+            self._state = ObjectState(task, framework, objects, beside)
 
     @property
     def can_roll_back(self) -> bool:

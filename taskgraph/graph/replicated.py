@@ -23,8 +23,8 @@ from taskgraph.graph.random_streams import call_apart, call_seeded, seed_of
 from taskgraph.graph.wording import for_graph, gap_for_graph
 from taskgraph.ids import Epoch, ReplicatedId, TaskId
 from taskgraph.state.attributes import ATOMS, attributes_of
-from taskgraph.state.driver_values import DriverValues
-from taskgraph.state.entries import assign
+from taskgraph.state.edits import Merge, Start
+from taskgraph.state.entries import Missing, assign
 from taskgraph.state.gaps import Gap
 from taskgraph.state.kinds import is_data
 from taskgraph.state.pickling import NO_TASK
@@ -35,8 +35,8 @@ from taskgraph.state.walk import Unkeepable
 class _Replaceable(ObjectState):
     """The state of one name, to which an update may assign another object."""
 
-    def __init__(self, name: str, value: object, driver: DriverValues) -> None:
-        super().__init__(NO_TASK, None, {name: value}, driver=driver)
+    def __init__(self, name: str, value: object) -> None:
+        super().__init__(NO_TASK, None, {name: value})
         self.variables = self._objects
 
     def apply(self, saved: SavedState) -> None:
@@ -51,15 +51,17 @@ class ReplicatedObject(ReplicatedState):
     ----------
     of_driver
         The ids of the objects that the driver refers to.
-    driver
-        See `ObjectState`.
     stream
         The states of the global random generators for its updates. The snapshots of its tasks store them.
+    is_edited
+        Whether the checkpoint is of another version of the program. What no update has changed then stays as built.
 
     Attributes
     ----------
     built
         The digests of the object as `build` has returned it.
+    conflicts
+        The edited values that a restore has replaced, since updates had changed them.
 
     Raises
     ------
@@ -73,8 +75,9 @@ class ReplicatedObject(ReplicatedState):
         build: Callable[[], object],
         config: Config,
         of_driver: Container[int],
-        driver: DriverValues,
         stream: Stream | None = None,
+        *,
+        is_edited: bool = False,
     ) -> None:
         self.id, self._config, self.stream = replicated, config, stream
         self.value = call_apart((config.seed, replicated.name), build)
@@ -84,10 +87,12 @@ class ReplicatedObject(ReplicatedState):
                 "return an array, or a dict that holds it"
             )
         with self._explained():
-            self._state = _Replaceable(replicated.name, self.value, driver)
+            self._state = _Replaceable(replicated.name, self.value)
+            self._state.start = b"" if config.checkpoint is None else Start.of((), self._state).encode()
+        self.conflicts: list[str] = []
         self._attributes: dict[TaskId, list[tuple[Task, str, int]]] = {}
         self._saved: ObjectParts | None = None
-        self._is_restored = False
+        self._is_restored, self._is_edited = False, is_edited
         self._last_update: tuple[Epoch, int] | None = None
         self._gaps = list(map(gap_for_graph, self._state.gaps()))
         entries = self._state.entries()
@@ -95,14 +100,9 @@ class ReplicatedObject(ReplicatedState):
         self._expected: dict[str, int] | None = {path: entry.digest for path, entry in entries.items()}
         self._as_built: list[bytearray] | None = None
         data = (value for value, _ in self._state.found.values() if is_data(value))
-        if any(id(value) in of_driver for value in (*self._roots(), *data)):
+        if is_edited or any(id(value) in of_driver for value in (*self._roots(), *data)):
             with self._explained():
                 self._as_built = list(map(copy_of_part, self._state.to_parts(frozenset(), is_readable=False).parts))
-
-    def comparable_parts(self) -> list[tuple[str, object, int]]:
-        """Return the path, the value and the digest that the parts in `built` have now."""
-        entries = self._state.entries()
-        return [(path, entries[path].slot.value, digest) for path, digest in comparable_digests(entries).items()]
 
     # ---- the tasks' references ----
 
@@ -225,9 +225,19 @@ class ReplicatedObject(ReplicatedState):
         if not self._is_restored:
             self._saved = self._expected = None
             with self._explained():
-                self._state.from_parts(parts)
+                self._restore(parts)
             self._replace(self._state.variables[self.id.name])
             self._is_restored = True
+
+    def _restore(self, parts: Sequence[Stored]) -> None:
+        state = self._state
+        start = state.load(state.packed(parts), Missing).settings if self._is_edited else None
+        if type(start) is not bytes or start == state.start:  # earlier releases have stored no start
+            state.from_parts(parts)
+        else:
+            self.discard()
+            (merge := Merge(state, Start.decode(start))).restore(state.packed(parts), may_rename=True)
+            self.conflicts = merge.conflicts
 
     @contextmanager
     def _explained(self) -> Iterator[None]:

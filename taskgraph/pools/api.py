@@ -131,6 +131,7 @@ def pool(
         seed=job.config.seed,
         has_seed=options.get("seed") is not None or from_environment("seed", os.environ) is not None,
         array_task=array_task(os.environ) if job.config.array == "sweep" else "",
+        is_stored=job.config.checkpoint is not None,
         keeps_outdated=job.config.resume == "keep",
         is_strict=bool(job.config.strict),
         salt=digest_of(repr((job.config.seed, job.config.inputs, packed and packed.key[: KEY_DIGEST.stop]))),

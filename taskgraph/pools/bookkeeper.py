@@ -8,9 +8,10 @@ from collections.abc import Iterable, Sequence
 
 from taskgraph.core.protocol.paths import listed
 from taskgraph.core.record.words import counted
-from taskgraph.core.system.invocation import temporary_directories
+from taskgraph.core.system.invocation import shown, temporary_directories
 from taskgraph.notices import say
 from taskgraph.pools import messages, sources
+from taskgraph.pools.input_files import changed_file
 from taskgraph.pools.program import PoolProgram
 from taskgraph.pools.records import BOUND, FAILED, OUTDATED, SEEDED, CallRecord, RecordedResults
 from taskgraph.pools.traits import differences, names_in
@@ -113,6 +114,13 @@ class Bookkeeper:
                 self._moved.add(key[messages.KEY_DIGEST])
             self._explain_miss(key)
             return None
+        if (inputs := records.inputs_of(record)) and (path := changed_file(inputs, records.files)):
+            name = self._name(key)
+            self._findings.ask(
+                f"a call of {name} differs from the recorded one in the file {shown(path)}", ("miss", name)
+            )
+            records.remove(record)
+            return None
         outcome = messages.CallOutcome(key, "returned", records.read(record), is_reused=True)
         if record.flags & FAILED:
             kind, value, text, limits = pickle.loads(outcome.value)
@@ -183,7 +191,7 @@ class Bookkeeper:
             return False
         if effects.drew or outcome.kind == "crashed":
             flags |= BOUND | SEEDED if self._drawn_from_seed(outcome) else BOUND
-        if not self.records.add(outcome.key, value, flags):
+        if not self.records.add(outcome.key, value, flags, effects.inputs):
             return False
         for path in effects.files:
             if path not in self._written and (path in self.records.files or len(self.records.files) < MOST_FILES):

@@ -65,7 +65,7 @@ def _run_calls(
 
     with sequential_joblib():
         imports, blobs, host = ImportWatch(), BlobCache(), HostBlobs(setup.blob_directory)
-        runner = CallRunner(setup.seed, setup.initializer)
+        runner = CallRunner(setup.seed, setup.initializer, is_stored=setup.is_stored)
         for calls, expires in batches:
             for call in list(map(blobs.fill, calls)):
                 outcome = _run_call(runner, host, call, begins)

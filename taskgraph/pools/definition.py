@@ -53,9 +53,13 @@ class PoolDefinition(GraphDefinition):
         return UserCode()
 
     def agree(self, communicator: Intracomm | None) -> None:
-        """Take the checkpoint with this job's ``inputs=``, or else that at its position in the program."""
+        """Take the checkpoint with this job's command line and ``inputs=``, or else begin with a copy of another."""
         if (stored := self._job._stored) is not None:
             self.config = stored.number.choose(partial(conclude, communicator))
+            if (kept := stored.number.kept) is not None:  # their keys tell which of its records apply
+                log.warning("job %r begins with a copy of the records of job %r", self.config.name, kept[0].job)
+                with suppress(TaskgraphError):
+                    self._load(*kept)
 
     def joined(self, ranks: JoinedRanks) -> None:
         """Tell the rank about its host."""
@@ -79,10 +83,13 @@ class PoolDefinition(GraphDefinition):
 
     def _read_checkpoint(self, replica: Replica, store: CheckpointStore, manifest: Manifest) -> Epoch:
         if replica.id == 0:
-            header, _, *rest = store.patiently(partial(_parts_in, store, manifest))
-            self._records.load([header, b"", *rest])  # no key vouches for the result of main, which may be edited
-            self._records.resume()
+            self._load(store, manifest)
         return manifest.name.boundary
+
+    def _load(self, store: CheckpointStore, manifest: Manifest) -> None:
+        header, _, *rest = store.patiently(partial(_parts_in, store, manifest))
+        self._records.load([header, b"", *rest])  # no key vouches for the result of main, which may be edited
+        self._records.resume()
 
 
 def claim_package(main: object, config: Config) -> None:

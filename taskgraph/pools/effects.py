@@ -13,6 +13,7 @@ from typing import Any
 
 from taskgraph.pools.calls import name_of
 from taskgraph.pools.generators import codes_within, is_own_generator, state_of
+from taskgraph.pools.input_files import ReadFiles
 from taskgraph.pools.messages import CallEffects
 from taskgraph.pools.pickling import CACHED_FUNCTION, CallContents, digest_of_array
 from taskgraph.pools.sources import own_modules
@@ -37,14 +38,16 @@ _CONTAINERS = list, dict, set
 class EffectWatch:
     """Watches the calls of one process, given the script's variables that the initializer has set.
 
+    `files` is None if no later run can use the results.
+
     Attributes
     ----------
     effects
         Those of the last call, or None if it had none.
     """
 
-    def __init__(self, initialized: Mapping[str, Any]) -> None:
-        self._initialized = initialized
+    def __init__(self, initialized: Mapping[str, Any], files: ReadFiles | None) -> None:
+        self._initialized, self._files = initialized, files
         self._lasting: dict[str, tuple[Any, object]] = {}
         """The generators that outlive a call, with their states."""
         self._modules = 0
@@ -64,7 +67,10 @@ class EffectWatch:
         written: set[str] = set()
         collect_writes(written)
         try:
-            return function()
+            if self._files is None:
+                return function()
+            with self._files.watching():
+                return function()
         finally:
             collect_writes(None)
             advanced, named, losses = [], {}, list(self._losses(contents, variables))
@@ -73,13 +79,16 @@ class EffectWatch:
                 named = _names_of([contents.generators[at] for at in advanced], namespaces)
                 losses += [("copied generator", name) for name in named.values()]
             drew = _drawn_since(positions)
-            if drew or advanced or written or losses or contents.mapped:
+            inputs = {} if self._files is None else self._files.inputs
+            written.update(() if self._files is None else self._files.outputs)  # such as those of a subprocess
+            if drew or advanced or inputs or written or losses or contents.mapped:
                 self.effects = CallEffects(
                     drew,
                     tuple(at for at in advanced if id(contents.generators[at]) not in named),
                     tuple(path for path in written if "__pycache__" not in path and os.path.isfile(path)),
                     tuple(self._warnings(losses, name_of(function))),
                     any(one.flags.writeable and digest_of_array(one) != digest for one, digest in contents.mapped),
+                    inputs,
                 )
 
     def _look_at_lasting_generators(self) -> None:

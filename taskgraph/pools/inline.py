@@ -35,7 +35,10 @@ class InlineExecutor(PoolExecutor):
     def __init__(self, program: PoolProgram, books: Bookkeeper) -> None:
         setup = books.begin()
         with sequential_joblib():
-            self._imports, self._runner = ImportWatch(), CallRunner(program.seed, program.initializer)
+            self._imports, self._runner = (
+                ImportWatch(),
+                CallRunner(program.seed, program.initializer, is_stored=program.is_stored),
+            )
         super().__init__(setup, baseline=self._runner.baseline)
         self._books, self._main, self._lock = books, getcurrent(), threading.RLock()
 

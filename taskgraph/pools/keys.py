@@ -29,6 +29,7 @@ import xxhash
 
 from taskgraph.core.system.invocation import without_scratch
 from taskgraph.core.system.origin import is_of_program
+from taskgraph.core.system.volatile import is_start_time
 from taskgraph.old_paths import name_in_digests
 from taskgraph.pools.adapters.identities import CONTENTS
 from taskgraph.pools.generators import codes_within, seeded_by
@@ -225,6 +226,7 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def _variables(self, namespace: dict[str, Any], names: Collection[str]) -> dict[str, Any]:
         found = {name: namespace[name] for name in names if name in namespace}
+        found |= {name: "the time" for name, one in found.items() if type(one) is float and is_start_time(one)}
         self.variables |= found
         if (module := namespace.get("__name__", "__main__")) != "__main__" and is_of_program(module):
             self.settings |= {(module, name): value for name, value in found.items() if type(value) in SCALARS}

@@ -77,6 +77,8 @@ class CallEffects(NamedTuple):
         The subject and the text of each warning.
     wrote_to_map
         Whether a mapped file that it shares with ``main`` has changed.
+    inputs
+        The fingerprints of the files that it has read, by path.
     """
 
     drew: tuple[str, ...] = ()
@@ -84,6 +86,7 @@ class CallEffects(NamedTuple):
     files: tuple[str, ...] = ()
     warnings: tuple[tuple[str, str], ...] = ()
     wrote_to_map: bool = False
+    inputs: Mapping[str, str] = {}
 
 
 class CallOutcome(NamedTuple):
@@ -195,6 +198,7 @@ class WorkerSetup(NamedTuple):
     seed: int
     initializer: PackedCall | None
     is_timed: bool
+    is_stored: bool
 
 
 class CallBatch(NamedTuple):

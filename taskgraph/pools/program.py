@@ -35,6 +35,8 @@ class PoolProgram:
         The job's number in an array of separate jobs, or empty.
     keeps_outdated
         Whether records stay valid when their sources change.
+    is_stored
+        Whether the job has checkpoints.
     salt
         A digest of what all calls depend on: the seed, the inputs and the initializer.
     generators
@@ -52,6 +54,7 @@ class PoolProgram:
     array_task: str
     keeps_outdated: bool
     is_strict: bool
+    is_stored: bool
     salt: bytes
     generators: random_state.States
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import json
 import logging
 import struct
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -43,8 +43,10 @@ FAILED = 4
 OUTDATED = 8
 """The sources have changed since. The record answers no call, but the user may still ask to keep it."""
 _REMOVED = 16
+_WITH_FILES = 32
+"""The pickle is preceded by a line of JSON with the files that the call has read."""
 
-_FORMAT = 2
+_FORMAT = 3
 _ENTRY = struct.Struct(f"<{KEY_BYTES}sBIQ")
 _ENTRY_OF_FORMAT_1 = struct.Struct("<32sQ")
 _BLOCK = 64 << 10
@@ -143,6 +145,13 @@ class RecordedResults(SavedObjects):
 
     def read(self, record: CallRecord) -> bytes:
         """Return the pickle of a record."""
+        return self._content(record).partition(b"\n")[2] if record.flags & _WITH_FILES else self._content(record)
+
+    def inputs_of(self, record: CallRecord) -> dict[str, str]:
+        """Return the `CallEffects.inputs` of a record."""
+        return json.loads(self._content(record).partition(b"\n")[0]) if record.flags & _WITH_FILES else {}
+
+    def _content(self, record: CallRecord) -> bytes:
         start = record.offset + _ENTRY.size
         return self._array[start : start + record.length].tobytes()
 
@@ -157,8 +166,10 @@ class RecordedResults(SavedObjects):
         self.update(record._replace(flags=_REMOVED))
         self._obsolete += _ENTRY.size + record.length
 
-    def add(self, key: CallKey, value: bytes, flags: int = 0) -> bool:
+    def add(self, key: CallKey, value: bytes, flags: int = 0, inputs: Mapping[str, str] | None = None) -> bool:
         """Record an outcome in place of any other of its call. Return False if it exceeds the budget."""
+        if inputs:
+            value, flags = b"%s\n%s" % (json.dumps(inputs).encode(), value), flags | _WITH_FILES
         for kind in BOUND, 0:
             if (offset := self._offsets.get(_identity(key, kind))) is not None:
                 self.remove(self._record(offset))

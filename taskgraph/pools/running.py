@@ -19,6 +19,7 @@ from taskgraph.errors import CallFailed
 from taskgraph.graph.random_streams import call_seeded
 from taskgraph.pools.calls import digest_of, unpack
 from taskgraph.pools.effects import EffectWatch
+from taskgraph.pools.input_files import ReadFiles
 from taskgraph.pools.memmaps import explain_write
 from taskgraph.pools.messages import POSITION, CallKey, CallOutcome, PackedCall
 from taskgraph.pools.pickling import SCALARS, ResultPickler, classes_among, load_result
@@ -53,6 +54,8 @@ def sequential_joblib() -> AbstractContextManager[object]:
 class CallRunner:
     """Runs the initializer, and then calls. Each call gets fresh copies, so it cannot affect later ones.
 
+    `is_stored` says whether the job has checkpoints, so that a later run may use the results.
+
     Attributes
     ----------
     error
@@ -61,20 +64,24 @@ class CallRunner:
         The state of the process after the initializer.
     """
 
-    def __init__(self, seed: int, initializer: PackedCall | None) -> None:
-        self._seed = seed
+    def __init__(self, seed: int, initializer: PackedCall | None, *, is_stored: bool) -> None:
+        self._seed, files = seed, ReadFiles()
         self._initialized: dict[str, dict[str, Any]] = {}
         self._mapped: list[tuple[Any, int]] = []  # those of the initializer, which may keep them for the calls
         self._failure: CallOutcome | None = None
         self.error: BaseException | None = None
         if initializer is not None:
             try:
-                self._initialize(initializer)
+                with files.watching(is_lasting=True) if is_stored else nullcontext():
+                    self._initialize(initializer)
             except Exception as error:
                 explain_write(error, self._mapped)
                 self._failure = outcome_of_error(b"", error, ())
         self.baseline = ProcessBaseline()
-        self._watch = EffectWatch({name: one for each in self._initialized.values() for name, one in each.items()})
+        self._watch = EffectWatch(
+            {name: one for each in self._initialized.values() for name, one in each.items()},
+            files if is_stored else None,
+        )
 
     def _initialize(self, call: PackedCall) -> None:
         """Note the script's variables that the initializer changes. Calls get these in place of their own copies."""

@@ -114,7 +114,9 @@ class Station:
     def _started_child(self) -> PoolChild[messages.CallBatch, messages.FromWorker]:
         if self.child is None:
             program, is_timed = self._program, self._program.call_timeout_s is not None
-            setup = messages.WorkerSetup(sys.argv, self._blobs.directory, program.seed, program.initializer, is_timed)
+            setup = messages.WorkerSetup(
+                sys.argv, self._blobs.directory, program.seed, program.initializer, is_timed, program.is_stored
+            )
             self.child, self._to_child, self._served = PoolChild(setup), BlobCache(), 0
         return self.child
 

@@ -6,22 +6,19 @@ A later run may return a stored job's results, or resume it, only if it is the s
 
 from __future__ import annotations
 
-import hashlib
 import logging
 import os
 import re
 import sys
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
-from functools import cache
+from functools import cache, cached_property
 
 from taskgraph.config import Config, array_task, from_environment
 from taskgraph.core.checkpoints.place import anchored
 from taskgraph.core.checkpoints.series import StoreMark, series_mark
-from taskgraph.core.checkpoints.stamped_paths import stamp_of_today
 from taskgraph.core.definition import UserCode
-from taskgraph.core.protocol.job_facts import OPTION, JobFacts, ReadValue
+from taskgraph.core.protocol.job_facts import COMMAND_LINE, OPTION, SEEDS, JobFacts, ReadValue
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.stored import file_notes
@@ -30,14 +27,18 @@ from taskgraph.core.system.file_use import FILE_USE, mapped_files, open_files
 from taskgraph.core.system.libraries import imported_libraries
 from taskgraph.core.system.origin import is_of_program, own_work
 from taskgraph.core.system.surroundings import environment_of, versions
+from taskgraph.core.system.volatile import is_credential, stamp_of_today
 from taskgraph.state import random_state
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.attributes import dict_of
 from taskgraph.state.read_code import compiled_code, describe_code
 from taskgraph.state.read_values import ValueReader
+from taskgraph.state.step_counts import path_of
 
 log = logging.getLogger(__name__)
 
+VERSION = f"2 in {sys.implementation.cache_tag}"
+"""The version of the digests in `JobFacts`. Those of code depend on the version of Python too."""
 _OPTIONS = ("epochs", "random_streams", "threads", "log")
 """The options that change what a job computes or writes, besides its parameters."""
 
@@ -65,26 +66,51 @@ class JobEvidence:
         """Describe the start of the job."""
         batch_job = slurm.job_id(os.environ) if slurm.in_batch_job(os.environ) else ""
         sources = _sources()
-        facts = JobFacts(command=_command(sources), batch_job=batch_job, restarts=slurm.restarts(os.environ))
-        if self._config.needs.calls_engine:  # `taskgraph.steps` compares its variables when it restores them
-            return facts
         surroundings = {f"the version of {name}": version for name, version in versions().items()}
-        surroundings |= {OPTION + name: _digest(getattr(self._config, name)) for name in _OPTIONS}
-        surroundings["the working directory"] = _digest(os.getcwd())
-        reader = self._read(complete=True)
+        surroundings |= {OPTION + name: invocation.digest(getattr(self._config, name)) for name in _OPTIONS}
+        surroundings["the working directory"] = invocation.digest(os.getcwd())
+        reader, is_loop = self._read(complete=True), self._config.needs.saves_process
         read = FILE_USE.earlier.inputs(path for path in FILE_USE.of_driver.read if path not in sources)
-        return replace(
-            facts,
+        seeds = {SEEDS: ReadValue(self._code.seeds, self._code.seeds, False)}
+        return JobFacts(
+            version=VERSION,
+            command=_command(sources),
+            batch_job=batch_job,
+            restarts=slurm.restarts(os.environ),
             directory=invocation.without_scratch(os.getcwd()),
             code_version=self._config.code_version,
-            values=reader.values | reader.aspects | dict(_command_as_values(reader.mentioned, sources)),
+            values=reader.values | reader.aspects | dict(_command_as_values(reader, sources)) | seeds,
+            outer=reader.outer,
             unread=frozenset(reader.unread),
-            code=describe_code(reader.reached),
+            restored=frozenset(self._restored(reader)),
+            dated=frozenset(path for path, date in reader.dates() if _is_given(date)),
+            unreadable=(*reader.unreadable, *reader.incomparable),
+            is_unseeded=self._code.is_unseeded or is_loop,
+            code=describe_code(reader.reached, reader.counts.texts),
             surroundings=surroundings,
             libraries=imported_libraries(),
             sources=_stored(sources),
             files=_stored(file_notes.fingerprints_of_read(read, file_notes.HASHED_BY_ONE)),
         )
+
+    def _restored(self, reader: ValueReader) -> Iterable[str]:
+        """Return the values that may have been drawn anew without harm. A graph's restore makes sure of that."""
+        times = (path for path in reader.outer if path not in reader.objects)
+        if self._config.needs.calls_engine:  # it also restores texts, such as a random name for the run
+            drawn = reader.assigned if self._code.is_unseeded else ()
+            return *times, *drawn, *(path for path, one in reader.values.items() if one.number is None)
+        return *times, *(reader.objects if self._config.needs.continues_own else ())
+
+    @cached_property
+    def settings(self) -> Collection[int]:
+        """See `FactSource`."""
+        return self._read(complete=False).settings
+
+    def objects_at(self, names: Collection[str]) -> Iterator[tuple[str, object, bool]]:
+        """See `FactSource`."""
+        reader, builder = self._read(complete=False), next(iter(self._code.roots.values()), None)
+        for name in filter(reader.objects.__contains__, names):
+            yield name, reader.objects[name], reader.is_named_by_epochs(name, builder)
 
     def inherit_files(self) -> list[str]:
         """Find the files that were opened before the job, and are still open, mapped or cached. See `FactSource`."""
@@ -117,13 +143,7 @@ class JobEvidence:
 
     def has_dated_place(self) -> bool:
         """See `FactSource`."""
-        if (found := self._stamp) is None:
-            return False
-        given = (*sys.orig_argv, *invocation.inherited_environment().values(), invocation.command_directory())
-        if any(found[0] in text for text in given):
-            return False
-        with own_work():
-            return not any(_contains(path, found[0]) for path in (*_sources(), *FILE_USE.inputs()))
+        return self._stamp is not None and not _is_given(self._stamp[0])
 
     def watch_driver(self) -> None:
         """Record the driver's variables after the tasks were built. What `init` changes, a resume changes too."""
@@ -149,7 +169,9 @@ class JobEvidence:
         return {**values, **({} if self._has_own_streams else random_state.positions())}
 
     def _read(self, *, complete: bool) -> ValueReader:
-        return _add_code(ValueReader(self._code.restored, complete=complete), self._code)
+        return _add_code(
+            ValueReader(self._code.restored, complete=complete, has_loops=self._config.needs.saves_process), self._code
+        )
 
 
 def mappings_read(code: UserCode, tasks: Iterable[Replica]) -> set[str]:
@@ -160,10 +182,39 @@ def mappings_read(code: UserCode, tasks: Iterable[Replica]) -> set[str]:
         return reader.mappings_read()
 
 
+def digests_of_loop(code: UserCode) -> dict[str, str]:
+    """Return a digest of a loop over `taskgraph.steps`, and of each function that it reaches, by version and name."""
+    reader = _read_loop(code)
+    return {
+        f"{VERSION}: {name}": one.digest for name, one in describe_code(reader.reached, reader.counts.texts).items()
+    }
+
+
+def reads_of_loop(code: UserCode) -> Callable[[str], bool]:
+    """Return a test of whether such a loop reads the variable at a path, unless that differs in each run."""
+    reader = _read_loop(code)
+    volatile = (name for name, one in reader.values.items() if one.is_plain and one.exact != one.stable)
+    ignored, read = [path_of(name) for name in (*reader.unread, *volatile)], set(map(path_of, reader.values))
+
+    def is_read(text: str) -> bool:
+        path = path_of(text.removeprefix("global "))
+        starts = {path[:end] for end in range(1, len(path) + 1)}
+        return not starts.isdisjoint(read) and starts.isdisjoint(ignored)
+
+    return is_read
+
+
+def _read_loop(code: UserCode) -> ValueReader:
+    with own_work():
+        return _add_code(ValueReader((), complete=False, has_loops=True), code)
+
+
 def _add_code(reader: ValueReader, code: UserCode) -> ValueReader:
     load_adapters()
     try:
-        reader.add_reached(code.roots, are_parameters=code.has_parameters)
+        if code.loop is not None:
+            reader.add_loop(*code.loop)
+        reader.add_reached(code.roots)
         reader.add_indirect(code.task_classes)
     except Exception as error:  # the reader meets objects of any library
         reader.incomparable[f"what the tasks read ({type(error).__name__}: {error})"] = None
@@ -181,21 +232,38 @@ def _add_attributes(reader: ValueReader, tasks: Iterable[Replica]) -> None:
 def _command_id() -> str:
     name = from_environment("name", invocation.inherited_environment())
     command = _command(_sources(), invocation.inherited_environment())
-    return _digest((invocation.command_directory(), name, array_task(os.environ), command))
+    return invocation.digest((invocation.command_directory(), name, array_task(os.environ), command))
 
 
 def _command(sources: Iterable[str], environ: Mapping[str, str] = os.environ) -> dict[str, str]:
-    variables = {f"the environment variable {name}": one for name, one in environment_of(sources, "", environ).items()}
-    return {"the command line": _digest(sys.orig_argv[1:]), **variables}
+    variables = {f"the environment variable {name}": one for name, one in _variables(sources, environ).items()}
+    return {COMMAND_LINE: invocation.digest(sys.orig_argv[1:]), **variables}
 
 
-def _command_as_values(mentioned: set[object], sources: Iterable[str]) -> Iterator[tuple[str, ReadValue]]:
-    """Yield the parts of the command that the tasks read by themselves, given the names and texts in their code."""
+def _variables(sources: Iterable[str], environ: Mapping[str, str]) -> dict[str, str]:
+    found = environment_of(sources, "", environ)
+    return {name: digest for name, digest in found.items() if not is_credential(name, environ[name])}
+
+
+def _command_as_values(reader: ValueReader, sources: Iterable[str]) -> Iterator[tuple[str, ReadValue]]:
+    """Yield the parts of the command that the tasks read by themselves, judging by the words in their code."""
+    mentioned = reader.mentioned
     if not mentioned.isdisjoint(("argv", "parse_args", "parse_known_args")):
-        yield "sys.argv", ReadValue(digest := f"#{_digest(sys.argv[1:])}", digest, False)
-    if not mentioned.isdisjoint(("environ", "getenv")):
-        named = [item for item in environment_of(sources, "").items() if item[0] in mentioned]
-        yield "os.environ", ReadValue(digest := f"#{_digest(named)}", digest, False)
+        yield "sys.argv", ReadValue(digest := f"#{invocation.digest(sys.argv[1:])}", digest, False)
+    if reader.has_environ or not mentioned.isdisjoint(("environ", "getenv")):
+        found = _variables(sources, os.environ)
+        # A variable that is not set counts too. Only its form tells its name from other texts.
+        for name in sorted(one for one in map(str, mentioned) if one in found or re.fullmatch(r"[A-Z][A-Z0-9_]*", one)):
+            yield f"the environment variable {name}", ReadValue(digest := f"#{found.get(name, '')}", digest, False)
+
+
+def _is_given(date: str) -> bool:
+    """Return whether a date comes from the command, the source or an input file, and not from a clock."""
+    given = (*sys.orig_argv, *invocation.inherited_environment().values(), invocation.command_directory())
+    with own_work():
+        return any(date in text for text in given) or any(
+            _contains(path, date) for path in (*_sources(), *FILE_USE.inputs())
+        )
 
 
 def _contains(path: str, text: str) -> bool:
@@ -211,7 +279,3 @@ def _sources() -> dict[str, str]:
 def _stored(digests: Mapping[str, str]) -> dict[str, str]:
     """Name files in the batch job's temporary directory by its variable, since the next batch job has another."""
     return {invocation.without_scratch(path): digest for path, digest in digests.items()}
-
-
-def _digest(value: object) -> str:
-    return hashlib.blake2b(invocation.without_scratch(ascii(value)).encode(), digest_size=8).hexdigest()

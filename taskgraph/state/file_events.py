@@ -3,7 +3,7 @@
 One audit hook sees the accesses of the program, of libraries and of taskgraph. The call stack tells them apart. Going
 outward from the access, the first of these frames decides:
 
-- A function of the program, or our code that runs its `on_commit` calls: the access is the program's.
+- A function of the program, or our code that runs its deferred or pooled calls: the access is the program's.
 - Any other code of ours, or an import: the access is ignored.
 - Neither, as in a thread pool or an event loop: a library's thread makes the access on behalf of the program.
 
@@ -14,6 +14,7 @@ program has passed it that path.
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -32,7 +33,7 @@ listeners: list[Callable[[str, tuple[Any, ...]], None]] = []
 _STORING = "core.system", "core.etcd", "core.snapshots", "core.replicas", "core.checkpoints", "core.stored", "notices"
 _WITH_ONLY_OWN_FILES = tuple(f"taskgraph.{name}" for name in _STORING)
 """The modules that open only taskgraph's files, whoever has called them."""
-_FOR_PROGRAM = "taskgraph.core.tasks.on_commit", "taskgraph.loops.run.logs"
+_FOR_PROGRAM = "taskgraph.core.tasks.on_commit", "taskgraph.loops.run.logs", "taskgraph.pools.effects"
 _JOURNALS = "taskgraph.loops.outputs.", "taskgraph.state.emptied_files"
 """These keep copies of the program's files. They run within its calls, but their own accesses are not the program's."""
 _PASSING_ON = "importlib.resources", "multiprocessing.pool", "taskgraph."
@@ -40,6 +41,8 @@ _PASSING_ON = "importlib.resources", "multiprocessing.pool", "taskgraph."
 _NO_FILES = "/proc/", "/sys/", "/dev/"
 _OF_SYSTEM = "/etc/", "/usr/", "/run/", os.path.expanduser("~/.")
 """Here a library's thread finds settings, certificates and credentials, which change without any effect on results."""
+
+_WORD = re.compile(r"""(?<=")[^"]+(?=")|(?<=')[^']+(?=')|[^\s=<>|;&"'()]+""")
 
 _shared_caller = lru_cache(256)(Caller)
 
@@ -85,6 +88,8 @@ def hear(event: str, arguments: tuple[Any, ...]) -> None:
         _opened(_absolute(arguments[0]), os.O_WRONLY | os.O_TRUNC)
     elif event == "os.rename":
         _renamed(_absolute(*arguments[::2]), _absolute(*arguments[1::2]))
+    elif event in ("subprocess.Popen", "os.system"):
+        _passed_on(*(arguments[1:3] if event == "subprocess.Popen" else (arguments[0], None)))
     elif event in ("os.listdir", "os.scandir"):
         directory = _absolute("." if arguments[0] is None else arguments[0])
         if _caller(directory) is not None:
@@ -99,6 +104,17 @@ def _opened(path: str, flags: int) -> None:
         FILE_USE.reads(path, caller)
     if may_write:
         FILE_USE.writes(path, flags)
+
+
+def _passed_on(command: Any, directory: Any) -> None:
+    """Count the files on a command line as opened for an update: as inputs, unless they turn out to change."""
+    with suppress(TypeError, ValueError):  # the call will say what is wrong
+        words = list(map(os.fsdecode, [command] if isinstance(command, str | bytes | os.PathLike) else command))
+        # A word may itself be the command of a shell, or an option with a value.
+        for name in {*words, *(part for word in words for part in _WORD.findall(word))}:
+            path = _absolute(os.path.join(os.fsdecode(directory or ""), name))
+            if not path.startswith(_OF_SYSTEM) and os.path.isfile(path) and path != sys.executable:
+                _opened(path, os.O_RDWR)
 
 
 def _renamed(old: str, new: str) -> None:

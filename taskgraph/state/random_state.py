@@ -250,7 +250,7 @@ def take_seeded(*, with_python: bool) -> list[int]:
     The next call thus returns other numbers, unless the script seeds again. Yet the script's own draws stay the same:
     the mark is in the lower bits of the first word, which a Mersenne Twister never reads again.
     """
-    found = []
+    found, unmarked = [], digest_of_seeded(with_python=with_python)
     bits: Any = np.random.mtrand._rand._bit_generator
     if bits.seed_seq is None:
         found.append(pickle.dumps(_numpy().take()))
@@ -260,7 +260,22 @@ def take_seeded(*, with_python: bool) -> list[int]:
         mark_word(np.frombuffer(memoryview(_PYTHON.memory), np.uint32, 1, 4))
     for one in filter(lambda one: one.is_seeded(), libraries.generators.values()):
         found.append(one.take_marking() if hasattr(one, "take_marking") else pickle.dumps(one.take()))
+    _unmarked.clear()
+    _unmarked[digest_of_seeded(with_python=with_python)] = unmarked
     return list(map(xxhash.xxh3_64_intdigest, found))
+
+
+_unmarked: dict[str, str] = {}
+"""The digest that the states had before `take_seeded` marked them, by their digest since."""
+
+
+def digest_of_seeded(*, with_python: bool) -> str:
+    """Return a digest of the generators that the script has seeded, in which no mark counts. Empty if there is none."""
+    states = [_numpy().take()] if np.random.mtrand._rand._bit_generator.seed_seq is None else []
+    states += [bytes(_PYTHON.memory)] if with_python else []
+    states += [one.take() for one in libraries.generators.values() if one.is_seeded()]
+    digest = f"#{xxhash.xxh3_64_hexdigest(pickle.dumps(states))}" if states else ""
+    return _unmarked.get(digest, digest)
 
 
 def mark_word(word: NDArray[np.uint32]) -> None:

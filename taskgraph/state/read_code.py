@@ -1,8 +1,8 @@
 """Describe the code that a job's tasks can reach.
 
-With ``code_version=``, a finished job is kept although the program has been edited, unless the edit affects the code of
-its tasks. A job therefore stores a digest of each function and class that its tasks reach, and lists the user's shared
-objects among its input files.
+A stored job applies although the program has been edited, unless the edit affects the code of its tasks. A job
+therefore stores a digest of each function and class that its tasks reach, and lists the user's shared objects among its
+input files.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import os
 import sys
 import tempfile
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from types import CodeType
 
 from taskgraph.core.protocol.job_facts import ReadCode
@@ -24,11 +24,14 @@ from taskgraph.state.globals import Globals
 _OURS = os.path.dirname(os.path.dirname(os.path.realpath(__file__)))
 
 
-def describe_code(reached: Globals) -> dict[str, ReadCode]:
-    """Return a digest of each function and class by its name. Comments and line numbers do not count."""
+def describe_code(reached: Globals, texts: Mapping[CodeType, str]) -> dict[str, ReadCode]:
+    """Return a digest of each function and class by its name. `texts` stand for the code of some functions.
+
+    Comments and line numbers do not count.
+    """
     parts = defaultdict[tuple[str, str], set[str]](set)  # several lambdas have one name
     for code, names in reached.functions.items():
-        parts[str(names.get("__name__")), code.co_qualname].add(ascii(_content(code)))
+        parts[str(names.get("__name__")), code.co_qualname].add(texts.get(code) or ascii(_content(code)))
     for cls in reached.classes.values():  # the names of the methods count, since a new one may override a base's
         methods = sorted(name for name, one in vars(cls).items() if callable(one) or type(one) is property)
         parts[cls.__module__, cls.__qualname__].add(ascii(([base.__name__ for base in cls.__mro__], methods)))

@@ -1,7 +1,7 @@
 """Describe the values of the driver that some code can reach: global variables, closures and default arguments.
 
-A job's result depends on these values, so a job stores a `ReadValue` for each, and a later run compares them. The
-digests are stored without a version, so a change to how a value is digested would make stored jobs compute again.
+A job's result depends on these values, so a job stores a `ReadValue` for each, and a later run compares them. A change
+to how a value is digested needs another `taskgraph.state.evidence.VERSION`.
 """
 
 from __future__ import annotations
@@ -10,30 +10,34 @@ import datetime
 import io
 import os
 import re
-import time
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Future
+from dataclasses import fields, is_dataclass
 from enum import Enum
 from pathlib import PurePath
-from types import CellType, CodeType, FunctionType, MethodType, ModuleType
+from types import CellType, CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 import numpy as np
 
-from taskgraph.core.checkpoints.stamped_paths import earlier_text, stamp_of_today
+from taskgraph.core.base_job import BaseJob
+from taskgraph.core.checkpoints.stamped_paths import earlier_text
 from taskgraph.core.protocol.job_facts import NOISY, ORDER, ReadValue
 from taskgraph.core.protocol.paths import is_within
-from taskgraph.core.system.invocation import batch_job_ids, without_scratch
+from taskgraph.core.system.file_use import FILE_USE
+from taskgraph.core.system.invocation import without_scratch
 from taskgraph.core.system.origin import is_generated, is_of_program, is_standard
+from taskgraph.core.system.volatile import SteadyTexts, is_volatile_number, stamp_of_run, stamp_of_today
 from taskgraph.core.tasks.task import Task
 from taskgraph.state.adapter import SCRATCH_OBJECTS, Adapter, adapter_of
 from taskgraph.state.attributes import builtin_type, class_data, lasting_attributes
-from taskgraph.state.clocks import is_reading
+from taskgraph.state.clocks import is_name_of_time, is_reading
 from taskgraph.state.content_cache import Cache
-from taskgraph.state.contents import INTERNAL, VERSION, ContentReader
+from taskgraph.state.contents import INTERNAL, VERSION, ContentReader, is_internal_to_library
 from taskgraph.state.cpython.attribute_use import uses_of_name
 from taskgraph.state.cpython.flow import code_within, sets_in
+from taskgraph.state.cpython.names import globals_assigned
 from taskgraph.state.digest import checksum
 from taskgraph.state.entries import is_ours
 from taskgraph.state.globals import Globals, Way, variables_used
@@ -41,11 +45,14 @@ from taskgraph.state.internals import compiled_bytes
 from taskgraph.state.kinds import is_data, reduced
 from taskgraph.state.mapped import mapped_file
 from taskgraph.state.reopened import can_be_reopened
+from taskgraph.state.roles import is_handle
+from taskgraph.state.step_counts import StepCounts, as_function, loop_at, path_of
 
 _MOST_VALUES, _MOST_ITEMS, _DEEPEST = 300, 32, 3
 """Beyond these limits, containers are described as a whole."""
+_SEE_ALL = "vars", "getattr", "__dict__", "asdict", "astuple"
+"""Code with one of these names may read any attribute."""
 _TEXTS = str, PurePath, Enum, datetime.date, datetime.time, datetime.timedelta, range, complex, type(None)
-_WEEK_S = 7 * 86400
 
 
 class ValueReader:
@@ -57,13 +64,23 @@ class ValueReader:
         Objects that are compared or restored in another way.
     complete
         Whether to read every element of large objects, and not a sample.
-    finds_mappings
-        Whether to prepare `mappings_read`.
+    finds_mappings, has_loops
+        Whether to prepare `mappings_read`, and whether the code has loops over ``steps``.
 
     Attributes
     ----------
     values
         What has been read, by the expression that leads to it.
+    objects
+        The objects behind those `values` that are not plain.
+    settings
+        The ids of the namespaces and data classes whose attributes are among the `values`.
+    outer
+        See `JobFacts`. It also covers the numbers that are named like a measured time.
+    has_environ
+        Whether `os.environ` is among the values. Only the variables that the code names count.
+    counts
+        What the code does with its numbers of steps. Only for a loop.
     aspects
         Further entries like `values`, for what their digests omit: the order of a dict, and the sets in a lambda.
     incomparable, unreadable
@@ -74,8 +91,15 @@ class ValueReader:
         The code of the functions that remember their results.
     """
 
-    def __init__(self, ignored: Iterable[object], *, complete: bool, finds_mappings: bool = False) -> None:
+    def __init__(
+        self, ignored: Iterable[object], *, complete: bool, finds_mappings: bool = False, has_loops: bool = False
+    ) -> None:
         self.values: dict[str, ReadValue] = {}
+        self.objects: dict[str, object] = {}
+        self.settings: set[int] = set()
+        self.outer: dict[str, str] = {}
+        self.counts, self._has_loops, self._steady = StepCounts(), has_loops, SteadyTexts()
+        self._has_libraries = self.has_environ = False
         self.aspects: dict[str, ReadValue] = {}
         self.incomparable: dict[str, None] = {}
         self.unreadable: dict[str, None] = {}
@@ -88,16 +112,26 @@ class ValueReader:
         self._met: dict[int, object] = {}
         self._cache = Cache()
         self._path = ""
+        self._loop: CodeType | None = None
         self._finds_mappings = finds_mappings
         self._mapped: list[tuple[str, str]] = []
 
-    def add_reached(self, roots: Mapping[str, Any], *, are_parameters: bool) -> None:
+    def add_reached(self, roots: Mapping[str, Any]) -> None:
         """Read the roots, and the variables that their code uses."""
         reached = self.reached
         reached.add(*roots.values(), *(one.__self__ for one in roots.values() if type(one) is MethodType))
-        self._add_variables(are_parameters=are_parameters)
+        self._add_variables()
         for path, root in roots.items():
-            self.add(path, root, is_parameter=False)
+            self.add(path, root)
+
+    def add_loop(self, frame: FrameType, scratch: Collection[str]) -> None:
+        """Read the variables that the ``for`` statement of a frame uses, apart from the ones named in `scratch`."""
+        if (statement := loop_at(frame)) is not None:
+            variables = {
+                name: one for name, one in {**frame.f_globals, **frame.f_locals}.items() if name not in scratch
+            }
+            self._loop = as_function(self.counts.add(statement))
+            self.reached.add_code(self._loop, variables | {"__name__": "__main__"})  # its paths name no module
 
     def add_indirect(self, task_classes: Collection[type]) -> None:
         """Follow the functions and classes within the values, and `task_classes` if none of them has been reached."""
@@ -107,15 +141,49 @@ class ValueReader:
         while met := list(self._met.values())[followed:]:
             followed += len(met)
             self.reached.add(*met)
-            self._add_variables(are_parameters=False)
+            self._add_variables()
 
     @property
     def unread(self) -> list[str]:
-        """The values that are attributes of a namespace, and that the code does not mention."""
-        if not self.mentioned.isdisjoint(("vars", "getattr", "__dict__", "asdict", "astuple", "format")):
+        """The attributes of namespaces that the code does not mention, and the values that only count its steps."""
+        if not self.mentioned.isdisjoint(_SEE_ALL):
             return []
-        options = [path for path, name in self._options.items() if name not in self.mentioned]
+        options = (
+            [] if self._formats_names else [path for path, name in self._options.items() if name not in self.mentioned]
+        )
+        if self._has_loops:
+            others = _words_in(code for code in self.reached.functions if code not in (*self.counts.texts, self._loop))
+            options += self.counts.counts_among(self.values, others)
         return [path for path in self.values | self.aspects if any(is_within(path, option) for option in options)]
+
+    @property
+    def _formats_names(self) -> bool:
+        """Whether a template may name an attribute, as in ``"{0.rate}".format(args)``."""
+        return "format" in self.mentioned and any(re.search(r"\{\w*\.", str(word)) for word in self.mentioned)
+
+    @property
+    def assigned(self) -> set[str]:
+        """The variables that the loop of `add_loop` assigns."""
+        return set() if self._loop is None else set(globals_assigned(self._loop))
+
+    def dates(self) -> Iterator[tuple[str, str]]:
+        """Yield the path of each value that has today's date or the time, and that part of it."""
+        for path, value in self.values.items():
+            if found := re.search(stamp_of_today(), self._texts.get(path, "")):
+                yield path, found[0]
+            elif value.stable == "varies" and abs(float(value.exact)) > 1e9:
+                yield path, value.exact
+
+    def is_named_by_epochs(self, path: str, builder: object) -> bool:
+        """Return whether any code may read a value, other than that which builds the tasks."""
+        words: set[object] = set()
+        for code in self.reached.functions:
+            if code.co_name not in ("init", "__init__") and code is not getattr(builder, "__code__", None):
+                words |= _words_in([code])
+            elif "replicated" not in code.co_names:  # its own functions may be called later
+                words |= _words_in(one for one in code_within(code) if one.co_name[-5:] not in ("comp>", "expr>"))
+        name = path_of(path.partition("[")[0])[-1]
+        return name in words or name.startswith("__")
 
     def mappings_read(self) -> set[str]:
         """Return the real paths of the mapped files that the code may read, as opposed to only assigning to them."""
@@ -134,16 +202,25 @@ class ValueReader:
             is_in_path = old.stable == "varies" and any(old.exact in one for one in outputs)
             return (path, old.exact, self.values[path].exact) if is_in_path else None
         text = self._texts[path]
-        earlier = earlier_text(text, _stamp(), outputs, lambda one: _digest(without_scratch(one)) == old.exact)
-        return None if earlier in (None, text) else (path, repr(earlier), repr(text))
+        earlier = earlier_text(text, stamp_of_run(), outputs, lambda one: _digest(without_scratch(one)) == old.exact)
+        return None if earlier in (None, text) else (path, earlier, text)
 
-    def _add_variables(self, *, are_parameters: bool) -> None:
-        functions = *self.reached.functions, *(one.__code__ for one in self.reached.generated)
-        codes = [code for function in functions for code in (function, *code_within(function))]
-        self.mentioned = {name for code in codes for name in (*code.co_names, *code.co_consts) if type(name) is str}
+    def _add_variables(self) -> None:
+        # The methods that a data class gets name all its fields, and have their defaults.
+        for code in [code for code in self.reached.functions if code.co_qualname.startswith("__create_fn__")]:
+            del self.reached.functions[code]
+        self.mentioned = _words_in([*self.reached.functions, *(one.__code__ for one in self.reached.generated)])
+        for code, names in self.reached.functions.items() if self._has_loops else ():
+            if code not in self.counts.texts and code is not self._loop:
+                self.counts.add_function(code, names)
+        for path, cls in self.reached.classes.items():
+            if is_dataclass(cls):
+                start = path.removeprefix("global ")
+                self._options |= {f"{start}.{field.name}": field.name for field in fields(cls)}
+                self._options[f"{start}.__init__.__defaults__"] = "__defaults__"
         for path, value in dict(_variables(self.reached)).items():
             if path not in self.values:
-                self.add(path, value, is_parameter=are_parameters)
+                self.add(path, value)
 
     def _meet(self, value: Any) -> None:
         """Queue the function or class of a value for `add_indirect`, if the program defines or generates it."""
@@ -155,7 +232,7 @@ class ValueReader:
         if is_of_program(code.__module__) or is_generated(code):
             self._met[id(code)] = code
 
-    def add(self, path: str, value: Any, *, is_parameter: bool = True, depth: int = 0) -> None:
+    def add(self, path: str, value: Any, depth: int = 0) -> None:
         """Read one value. Small containers and namespaces are read item by item, so that messages can name one."""
         cls = type(value)
         if self._is_left_out(value):
@@ -163,40 +240,59 @@ class ValueReader:
         self._meet(value)
         if issubclass(cls, int | float | np.integer | np.floating | np.bool_) and not issubclass(cls, Enum):
             text = repr(float(value)) if isinstance(value, float | np.floating) else str(int(value))
-            self.values[path] = ReadValue(text, "varies" if _varies(value) else text, is_parameter)
+            is_volatile = is_volatile_number(value) or (is_reading(value) and value % 1)
+            self.values[path] = ReadValue(text, "varies" if is_volatile else text, True)
+            if cls is float and is_name_of_time(path):
+                self.outer[path] = "a time"
         elif issubclass(cls, _TEXTS):
-            self._texts[path] = str(value)
-            self.values[path] = ReadValue(
-                _digest(without_scratch(str(value))), _digest(_stable_text(str(value))), is_parameter
-            )
+            text = self._texts[path] = FILE_USE.behind_links(str(value))
+            self.values[path] = ReadValue(_digest(without_scratch(text)), _digest(self._steady(path, text)), True)
         elif (name := _name_of_code(value)) is not None:
-            self._note(path, name, is_parameter)
+            self._note(path, name)
             if cls is FunctionType and value.__name__ == "<lambda>" and (sets := sets_in(value.__code__)):
-                self.aspects[f"{path}.__code__"] = ReadValue(_digest(sets), _digest(sets), is_parameter)
+                self.aspects[f"{path}.__code__"] = ReadValue(_digest(sets), _digest(sets), True)
         elif depth < _DEEPEST and len(self.values) < _MOST_VALUES and (parts := _parts(value)) is not None:
-            self._note(path, (cls.__name__, sorted(parts)), is_parameter and cls in (list, tuple, dict))
+            # An option that is new in a namespace matters only if the code mentions it.
+            labels = [
+                label for label in parts if label[0] == "[" or label[1:] in self.mentioned or not _is_namespace(cls)
+            ]
+            self._note(path, (cls.__name__, sorted(labels)))
             if cls is dict and len(parts) > 1:
                 self.aspects[path + ORDER] = ReadValue(order := _digest(list(parts)), order, False)
+            # A library reads the attributes of its subclasses, such as those of a model, without our seeing it.
+            has_options = not isinstance(value, list | tuple | dict) and all(
+                is_standard(base) or is_of_program(base.__module__) for base in cls.__mro__
+            )
+            if _is_namespace(cls) or (has_options and is_dataclass(cls)):
+                self.settings.add(id(value))
             for label, part in parts.items():
-                is_read = label[0] == "[" or label[1:] in self.mentioned  # the tasks may use few of the options
-                if not is_read:
+                if has_options and label[1:] not in self.mentioned:  # the tasks may use few of them
                     self._options[path + label] = label[1:]
-                self.add(path + label, part, is_parameter=is_parameter and is_read, depth=depth + 1)
+                self.add(path + label, part, depth + 1)
         else:
-            is_parameter = is_parameter and (is_data(value) or cls in (list, tuple, set))
-            exact = stable = self._contents(path, value, self._cache)
-            if self._cache.without_noise and (quiet := self._contents(path, value, self._cache.without_noise)) != exact:
-                stable = NOISY + quiet
-            self.values[path] = ReadValue(exact, stable, is_parameter)
+            self._add_whole(path, value)
 
-    def _note(self, path: str, description: object, is_parameter: bool) -> None:
-        self.values[path] = ReadValue(_digest(description), _digest(description), is_parameter)
+    def _add_whole(self, path: str, value: object) -> None:
+        self._has_libraries, self.objects[path] = False, value
+        exact, stable = self._contents(path, value, self._cache)
+        if self._cache.without_noise and (quiet := self._contents(path, value, self._cache.without_noise))[0] != exact:
+            stable = NOISY + quiet[1]
+        if self._is_complete and self._has_libraries:
+            self.outer[path] = self._contents(path, value, self._cache, marks_internals=True)[1]
+        self.values[path] = ReadValue(exact, stable, False)
+
+    def _note(self, path: str, description: object) -> None:
+        self.values[path] = ReadValue(_digest(description), _digest(description), True)
 
     def _is_left_out(self, value: object) -> bool:
-        is_listed = id(value) in SCRATCH_OBJECTS or id(value) in self._ignored
-        return is_listed or issubclass(type(value), Task | Future) or is_ours(value)
+        self.has_environ |= value is os.environ
+        is_listed = id(value) in SCRATCH_OBJECTS or id(value) in self._ignored or value is os.environ
+        if is_listed or issubclass(type(value), Task | Future | BaseJob) or is_ours(value):
+            return True
+        return is_handle(value) and not (isinstance(value, io.IOBase) or _is_handle_of_data(value))
 
-    def _contents(self, path: str, value: object, cache: Cache) -> str:
+    def _contents(self, path: str, value: object, cache: Cache, *, marks_internals: bool = False) -> tuple[str, str]:
+        """Return a digest of an object, and one without what differs in each run or is an option that nobody reads."""
         self._path, tables = path, [ids for ids in (SCRATCH_OBJECTS, self._ignored) if ids]
         version = 3 if self._is_complete else VERSION  # complete digests are stored, and must stay comparable
         reader = ContentReader(
@@ -205,21 +301,36 @@ class ValueReader:
             summarized=tables,
             cache=cache,
             version=version,
+            marks_internals=marks_internals,
             skips_noise=cache is not self._cache,
         )
-        return _digest([(label, one) for label, _, one in reader.by_path(value) if not label.endswith(INTERNAL)])
+        exact, stable, unread = list[tuple[str, object]](), list[tuple[str, object]](), list[str]()
+        for label, part, digest in reader.by_path(value):
+            if label.endswith(INTERNAL):
+                continue
+            text = str(part) if issubclass(type(part), str | PurePath) else ""
+            exact.append(
+                (label, digest if (lasting := without_scratch(text) if "/" in text else text) == text else lasting)
+            )
+            if _is_namespace(type(part)) and self.mentioned.isdisjoint(_SEE_ALL):
+                unread += (f"{label}.{name}" for name in vars(part) if name not in self.mentioned)
+            if not any(is_within(label, option) for option in unread):
+                stable.append((label, digest if not text or (steady := self._steady(label, text)) == text else steady))
+        return _digest(exact), _digest(stable)
 
     def _summary(self, value: Any) -> int | None:
         if self._is_left_out(value):
             return 0
         self._meet(value)
+        self._has_libraries = self._has_libraries or is_internal_to_library(value, False)
         if self._finds_mappings and isinstance(value, np.ndarray) and (mapping := mapped_file(value)):
             self._mapped.append((self._path, mapping[0]))
         if isinstance(value, io.IOBase) and can_be_reopened(value):
             return checksum(value.tell())
         if _is_handle_of_data(value):
             self.incomparable[self._path] = None
-        elif _is_unreadable(value):
+            return 0  # its attributes are those of this process
+        if _is_unreadable(value):
             self.unreadable[self._path] = None
         return None
 
@@ -297,9 +408,18 @@ def _parts(value: Any) -> dict[str, object] | None:
     if cls is dict and len(value) <= _MOST_ITEMS and all(type(key) in (str, int) for key in value):
         return {f"[{key!r}]": item for key, item in value.items()}
     is_plain_object = is_of_program(cls.__module__) and builtin_type(cls) is object
-    if is_plain_object or (is_standard(cls) and cls.__name__.endswith("Namespace")):
+    if is_plain_object or _is_namespace(cls):
         return {f".{name}": part for name, part in lasting_attributes(value).items()}
     return None
+
+
+def _is_namespace(cls: type) -> bool:
+    return is_standard(cls) and cls.__name__.endswith("Namespace")
+
+
+def _words_in(functions: Iterable[CodeType]) -> set[object]:
+    codes = (code for function in functions for code in (function, *code_within(function)))
+    return {one for code in codes for one in (*code.co_names, *code.co_freevars, *code.co_consts) if type(one) is str}
 
 
 def _name_of_code(value: Any) -> str | None:
@@ -314,23 +434,6 @@ def _name_of_code(value: Any) -> str | None:
         return str(value.__name__)
     is_wrapper = callable(value) and cls is not MethodType and "__wrapped__" in getattr(value, "__dict__", ())
     return _name_of_code(value.__wrapped__) if is_wrapper else None  # the wrapper's own state is only a cache
-
-
-def _varies(number: Any) -> bool:
-    """Return whether a number is the time, a deadline, or the id of this process or batch job."""
-    is_now = any(abs(number / unit - time.time()) < _WEEK_S for unit in (1, 10**9)) if abs(number) < 1e30 else False
-    is_id = number > 1000 and str(number) in (str(os.getpid()), *batch_job_ids(os.environ))
-    return bool(is_now or is_id or (is_reading(number) and number % 1))
-
-
-def _stable_text(text: str) -> str:
-    """Replace today's date with the time after it, the id of the batch job, and the names of temporary directories."""
-    return re.sub(rf"{_stamp()}|/tmp\w{{8}}\b", "*", without_scratch(text))
-
-
-def _stamp() -> str:
-    ids = [rf"(?<![\d.]){re.escape(job)}(?!\d)" for job in batch_job_ids(os.environ)]
-    return "|".join([stamp_of_today(), *ids])
 
 
 def _digest(value: object) -> str:

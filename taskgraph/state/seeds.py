@@ -125,6 +125,11 @@ def has_drawn_unseeded() -> bool:
     return of_numpy or of_python or not all(one.is_seeded() for one in libraries.generators.values())
 
 
+def may_have_drawn() -> bool:
+    """Return whether the program may have drawn from any generator that has no seed."""
+    return requests_for_entropy() > 0 or has_drawn_unseeded()
+
+
 def watch() -> None:
     """Start intercepting the calls that seed generators."""
     functions = {"seed": _seed, "getstate": _getstate, "setstate": _setstate}

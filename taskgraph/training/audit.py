@@ -27,7 +27,7 @@ from taskgraph.state import seeds
 from taskgraph.state.gaps import MOST_FINDINGS, Gap, GapReporter
 from taskgraph.training.batches import Indices
 from taskgraph.training.buffers import differs_only_at_end, digests_of
-from taskgraph.training.holders import PLAIN, UNSET, ArrayCopy, ChangedValue, StreamPosition, digest_of
+from taskgraph.training.holders import UNSET, ArrayCopy, ChangedValue, StreamPosition, digest_of
 from taskgraph.training.loading import load, seed_micro_batch
 from taskgraph.training.loss_check import LossCheck
 from taskgraph.training.losses import split_weight
@@ -81,12 +81,6 @@ class TrainerAudit:
     def unsaved_values(self) -> list[Any]:
         """Return what the micro-batches use outside the saved objects, as it was at the start."""
         return [value for holder in self._of_tasks.holders for value in holder.found.values()]
-
-    def constants(self) -> dict[str, object]:
-        """Return the numbers and texts outside the saved objects that the micro-batches use, by path."""
-        holders = (holder for holder in self._of_tasks.digested if not holder.is_saved)
-        found = ((holder.path_of(key), one) for holder in holders for key, one in holder.found.items())
-        return {path: value for path, value in found if isinstance(value, PLAIN)}
 
     # ---- for the engine ----
 

@@ -3,39 +3,37 @@
 from __future__ import annotations
 
 import logging
-from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakKeyDictionary
 
-from taskgraph.core.checkpoints.beginning import POSITION, TaskDifferences
+from taskgraph.core.checkpoints.beginning import TaskDifferences
 from taskgraph.core.definition import Audit, Encoded, JoinedRanks, ReplayRecorder, UserCode
 from taskgraph.core.engine.site import conclude
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.stored.after_job import PROGRAM_END
-from taskgraph.core.stored.same_name import JobNumber, identity_of
-from taskgraph.core.stored.trials import SavedTrial, TrialStart, choose_trial
-from taskgraph.core.stored.wording import why_trial_is_kept
+from taskgraph.core.stored.same_name import identity_of
 from taskgraph.core.tasks.framework import Framework, ReplicatedState
 from taskgraph.core.tasks.task import Task
 from taskgraph.graph.base_definition import GraphDefinition
 from taskgraph.graph.job import Job
 from taskgraph.ids import Epoch, ReplicatedId, TaskId
-from taskgraph.state import own_device
+from taskgraph.state import own_device, seeds
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.digest import checksum
-from taskgraph.state.driver_values import DriverValues, reached_from
 from taskgraph.training.audit import TrainerAudit
+from taskgraph.training.buffers import digests_of
 from taskgraph.training.environment import advice_on_devices, advice_on_hooks, advice_on_modes, device_use
 from taskgraph.training.handover import Handover
 from taskgraph.training.holders import digest_of
 from taskgraph.training.learner import Learner
-from taskgraph.training.loop_variables import variables_of_callers
-from taskgraph.training.objective import CALLBACKS, Objective
+from taskgraph.training.objective import Objective
 from taskgraph.training.process import TrainingProcess
-from taskgraph.training.resuming import Resumer, beginning_in
+from taskgraph.training.resuming import Resumer, TrialStart, beginning_in
 from taskgraph.training.saved import SavedTraining
 from taskgraph.training.settings import ScriptSettings
 
@@ -53,22 +51,15 @@ class _Attempt(NamedTuple):
     objective: Objective | None
 
 
-_started = defaultdict[object, list[int]](list)
-"""The numbers of the trainers that this program has started, by their place and name."""
+_NO_DIFFERENCE = "steps", "workers", "shard_optimizer", "check_loss"
+"""The arguments that leave the steps so far as they were."""
+_SETTING = "the setting "
+"""Precedes the keys of single settings, which only serve to name a difference."""
+_BUFFERS = "its buffers"
+_LENGTHS = "lengths outside the model"
+"""`Objective` covers those of the model, which may hold all options of the script, and reads few of them."""
 _interrupted = WeakKeyDictionary[Any, _Attempt]()
 """The jobs that have not finished, by their first optimizer."""
-
-
-def _values_beside(process: TrainingProcess) -> DriverValues:
-    """Return what keeps the script's values.
-
-    The model, its optimizers and its schedules are the result of the job, and their parts only fit together as they
-    were trained. So their tensors, and what the script reaches only through them, keep the restored values.
-    """
-    recipe, training = process.recipe, process.training
-    results = [*recipe.model.modules(), *recipe.optimizers, *recipe.schedules]
-    results += [*training.parameters.by_name.values(), *recipe.model.parameters(), *recipe.model.buffers()]
-    return DriverValues(lambda: reached_from([*variables_of_callers(), *vars(recipe).values()], apart=results))
 
 
 class TrainerDefinition(GraphDefinition):
@@ -82,14 +73,12 @@ class TrainerDefinition(GraphDefinition):
         settings = ScriptSettings(training, trainer)
         training.progress.settings = settings.recorded
         self._process = process
-        self._saved = SavedTraining(
-            process, trainer, _values_beside(process), is_readable=config.checkpoint is not None
-        )
+        self._saved = SavedTraining(process, trainer, is_readable=config.checkpoint is not None)
         self._audit = TrainerAudit(process, self._saved, trainer, is_strict=bool(config.strict))
         self._handover = Handover(process, self._saved)
         self._resumer = Resumer(training, self._saved, settings)
         super().__init__(trainer, self._build_learner)
-        needs = replace(config.needs, takes_other_task_count="if changed", applies_edits=True)
+        needs = replace(config.needs, takes_other_task_count="if changed", continues_own=False)
         self.config = replace(config, needs=needs)
 
         self._began: dict[str, int] = {}
@@ -99,22 +88,25 @@ class TrainerDefinition(GraphDefinition):
             self._began, self._objective, self._resumer.applies_edits = attempt.began, attempt.objective, False
         elif config.checkpoint is not None or config.supervised is not None:
             weights = digest_of(training.parameters.by_name)
-            constants = checksum(repr(sorted(self._audit.constants().items())))
-            self._began = TrialStart(weights, digest_of(process.recipe.data), constants, *settings.digests())._asdict()
+            self._began = TrialStart(weights, *settings.digests())._asdict()
+            self._began[_LENGTHS] = settings.digests(without="model")[1]
+            self._began |= {_SETTING + path: digest for path, digest in settings.of_optimizers().items()}
+            self._began[_BUFFERS] = checksum(sorted(digests_of(training.buffers.of_model()).items()))
             self._objective = Objective(process.recipe, trainer, weights)
             self._began |= self._objective.digests()
-
-    def _values_of_driver(self, build: object) -> DriverValues:
-        return self._saved.driver
 
     def _build_learner(self, task_id: TaskId) -> Learner:
         return Learner(self._process, self._saved, self._audit, self._handover)
 
     def user_code(self) -> UserCode:
-        """Return the functions, the data and the settings. Finer rules tell trials apart (`trials`)."""
+        """Return the functions, the data and the settings. `Objective` describes the objects that are restored."""
         recipe = self._process.recipe
         roots = vars(recipe) | {"batches": repr(replace(recipe.batches, sampler=None)), "the model": type(recipe.model)}
-        return UserCode(roots, [*recipe.saved_objects().values(), *recipe.model.parameters()], has_parameters=False)
+        roots = {name: one for name, one in roots.items() if name not in _NO_DIFFERENCE}
+        # As with any namespace, its attributes count only if the code mentions them.
+        roots["the trainer"] = SimpleNamespace(steps=recipe.steps)
+        restored = [*recipe.saved_objects().values(), *recipe.model.parameters()]
+        return UserCode(roots, restored, is_unseeded=seeds.may_have_drawn())
 
     def agree(self, communicator: Intracomm | None) -> None:
         """Choose among the checkpoints of the job's name, and print what the user should know before the start."""
@@ -126,27 +118,24 @@ class TrainerDefinition(GraphDefinition):
             for text in advice + self._handover.advice():
                 log.warning("%s", text)
         if (stored := self._job._stored) is not None:
-            number = stored.number
-            used = _started[identity_of(self._job.config)]
-            self._began[POSITION] = len(used) + 1
-            used.append(conclude(communicator, None, lambda _: self._choose(number, used)))
-            self.config = number.take(used[-1])
+            share = slice(1 if communicator is None or communicator.rank == 0 else 0)
+            self.config = stored.number.choose(partial(conclude, communicator), self._compare, share)
+            self._resumer.is_edited = stored.number.is_edited
             attempt = _Attempt(identity_of(self._job.config), self._began, self._objective)
             _interrupted[self._process.recipe.optimizers[0]] = attempt
 
-    def _choose(self, number: JobNumber, used: list[int]) -> int:
-        own, objective, trials = beginning_in(self._began), self._objective, {}
-        assert own is not None and objective is not None
-        for one, job in number.stored_jobs().items():
-            saved = number.beginning(one, job.manifest, 0)
-            parts, began = objective.differences(saved), beginning_in(saved)
-            number.with_tasks(job, TaskDifferences((*parts, *differing(own._asdict(), (began or own)._asdict()))))
-            parts = [part for part in parts if job.is_finished or part != CALLBACKS]
-            trials[one] = SavedTrial(job, began, saved.get(POSITION, one), parts, objective.has_same_item(saved))
-        choice = choose_trial(own, len(used) + 1, trials, used, insists=self.config.resume in ("require", "changed"))
-        if (kept := choice.kept) is not None:
-            log.warning("%s", why_trial_is_kept(trials[kept], number.name(kept), number.name(choice.number)))
-        return choice.number
+    def _compare(self, task: TaskId, saved: Mapping[str, int], counts_noise: bool) -> TaskDifferences:
+        own, began = beginning_in(self._began), beginning_in(saved)
+        if own is None or began is None or self._objective is None:
+            return TaskDifferences()
+        parts = [f"its {part}" for part in self._objective.differences(saved)]
+        lengths = _LENGTHS if _LENGTHS in saved else "lengths"
+        if (own.rates, self._began[lengths]) != (began.rates, saved[lengths]):
+            named = [key for key in differing(saved, self._began, only_common=True) if key.startswith(_SETTING)]
+            parts += named or ["a setting of its model or its state"]
+        drawn = ["its first weights"] if own.weights != began.weights else []
+        drawn += [_BUFFERS] if saved.get(_BUFFERS, self._began[_BUFFERS]) != self._began[_BUFFERS] else []
+        return TaskDifferences(tuple(parts), tuple(drawn))
 
     def joined(self, ranks: JoinedRanks) -> None:
         """Take note of the other ranks."""

@@ -1,4 +1,4 @@
-"""Digests of the code and the plain values that some of the user's objects lead to, in which lengths may grow.
+"""Digests of the code and the plain values that some of the user's objects lead to.
 
 They are the same in each run of one experiment, so they leave out what differs between such runs: readings of a clock,
 hashes, and the options that only other parts of the script read.
@@ -23,6 +23,7 @@ import torch
 from taskgraph.core.system.invocation import without_scratch
 from taskgraph.core.system.origin import is_of_program
 from taskgraph.core.system.processes import Process
+from taskgraph.core.system.volatile import SteadyTexts
 from taskgraph.state.cpython.flow import code_within, digest_of_code, sets_in
 from taskgraph.state.digest import checksum
 from taskgraph.training.holders import ArrayCopy, Elements, GlobalVariable, Holder, StreamPosition
@@ -33,7 +34,7 @@ _CODE = f"code in Python {sys.version_info.major}.{sys.version_info.minor}"
 """The bytecode of another version cannot be compared."""
 _SETS = f"sets of the {_CODE}"
 _LENGTH = "length "
-"""Precedes the path of an integer that may grow with the job."""
+"""Precedes the path of an integer that is stored by itself."""
 _LARGEST_NUMBER = 1e9
 """A larger number is taken for a time stamp or a hash."""
 _STARTED = time.monotonic() - Process.current().age_s()
@@ -61,20 +62,6 @@ class FingerprintRules(NamedTuple):
     has_code: bool = True
 
 
-class MoreSteps(NamedTuple):
-    """The steps of an earlier job and of this one."""
-
-    old: int
-    new: int
-    steps_per_pass: int
-
-    def explains(self, old: int, new: int) -> bool:
-        """Return whether an integer is unchanged, or has grown with the job: by its factor, its steps or its passes."""
-        factor, added = self.new / self.old, self.new - self.old
-        is_scaled = factor > 1 and old < new and abs(new - factor * old) < factor  # as with ``steps // 10``
-        return is_scaled or new - old in (0, added, added / self.steps_per_pass)
-
-
 class Fingerprint:
     """The values that some objects lead to at this moment.
 
@@ -90,7 +77,7 @@ class Fingerprint:
 
     def __init__(self, roots: Mapping[str, object], scan: Scan, rules: FingerprintRules, extra: object = None) -> None:
         functions = [function for function in scan.functions if function.__name__ not in _NOT_OF_STEPS]
-        self._rules, self._words = rules, _words_in(functions)
+        self._rules, self._words, self._steady = rules, _words_in(functions), SteadyTexts()
         self._code = checksum(sorted({digest_of_code(one.__code__) for one in functions if rules.has_code}))
         self._sets = checksum(sorted(sets for one in functions if rules.has_code and (sets := sets_in(one.__code__))))
         self._texts = {("", repr(extra))}
@@ -118,6 +105,7 @@ class Fingerprint:
 
     def _add(self, path: str, value: object) -> None:
         for leaf_path, leaf in _leaves(path, value):
+            leaf = self._steady(leaf_path, leaf) if type(leaf) is str and os.sep not in leaf else leaf
             if not self._rules.counts(leaf_path, leaf) or not (text := _text_of(leaf)):
                 continue
             if type(leaf) is int and self._rules.may_be_length(leaf_path):
@@ -131,13 +119,9 @@ class Fingerprint:
         digests[_SETS] = self._sets
         return digests | {_LENGTH + path: value for path, value in self._lengths.items()}
 
-    def matches(self, saved: Mapping[str, int], more_steps: MoreSteps) -> bool:
+    def matches(self, saved: Mapping[str, int]) -> bool:
         """Return whether the `digests` of an earlier job are those of the same experiment."""
-        return all(
-            more_steps.explains(saved[key], own) if key.startswith(_LENGTH) else saved[key] == own
-            for key, own in self.digests().items()
-            if key in saved
-        )
+        return all(saved.get(key, own) == own for key, own in self.digests().items())
 
 
 def _words_in(functions: Iterable[FunctionType]) -> Collection[str]:

@@ -1,8 +1,7 @@
 """Tell trials apart by what they train: their model and loss, their data, their schedule and their callbacks.
 
-A sweep that skips its finished trials looks just like a finished program that is run again with more steps, so only
-these can tell whether the new job is meant to continue the old one. They are compared strictly, because a job that
-wrongly starts afresh says so and keeps the old checkpoint, whereas one that wrongly continues has a wrong result.
+A job continues a stored one only if all of these are the same. So more steps continue a job only if none of them
+depends on that number, as the length of a schedule may.
 """
 
 from __future__ import annotations
@@ -14,17 +13,14 @@ from types import FunctionType, MethodType
 
 from taskgraph.state.adapter import libraries
 from taskgraph.state.digest import checksum
-from taskgraph.training.fingerprint import Fingerprint, FingerprintRules, MoreSteps
+from taskgraph.training.fingerprint import Fingerprint, FingerprintRules
 from taskgraph.training.holders import ArrayCopy, digest_of
-from taskgraph.training.loop_variables import digest_of_loop_variables
 from taskgraph.training.recipe import Recipe
 from taskgraph.training.scan import Scan
 
-CALLBACKS = "callbacks"
-"""The part that may read what earlier trials of the same program have left."""
-_STEPS, _ITEM = "its steps", "its item"
+_STEPS = "its steps"
 _IS_LENGTH = re.compile(r"(steps?|epochs?|passes|iter\w*|total\w*|warm\w*|every|interval)['\]]*$", re.IGNORECASE).search
-"""Outside a schedule, only its name tells a length from a hyperparameter that happens to grow with it."""
+"""Checkpoints have the integers with such names apart from the other values, as they have those of a schedule."""
 _IS_DERIVED = re.compile(r"\._(?!schedulers)|\.base_lrs").search
 """A schedule computes these attributes from its others."""
 
@@ -55,8 +51,7 @@ class Objective:
     """
 
     def __init__(self, recipe: Recipe, trainer: object, weights: int) -> None:
-        self._steps, self._steps_per_pass = recipe.steps, recipe.batches.steps_per_pass
-        self._item = digest_of_loop_variables()
+        self._steps = recipe.steps
         stops = {id(one) for one in (trainer, recipe.model, recipe.data, *recipe.optimizers, *recipe.schedules)}
 
         def part(roots: Mapping[str, object], rules: FingerprintRules, extra: object = None) -> Fingerprint:
@@ -76,25 +71,20 @@ class Objective:
             "model or loss": Fingerprint(model | loss, scan, _OF_LOSS, arrays),
             "data": part(data, _OF_DATA, (recipe.batches.samples, samples)),
             "schedule": part(schedules, _OF_SCHEDULES),
-            CALLBACKS: part(callbacks, _OF_CALLBACKS),
+            "callbacks": part(callbacks, _OF_CALLBACKS),
         }
 
     def digests(self) -> dict[str, int]:
         """Return what a checkpoint stores."""
         digests = {f"{name}: {key}": one for name, part in self._parts.items() for key, one in part.digests().items()}
-        return digests | {_STEPS: self._steps, _ITEM: self._item}
-
-    def has_same_item(self, saved: Mapping[str, int]) -> bool:
-        """Return whether the loops of the program were at the same items. An older checkpoint does not tell."""
-        return saved.get(_ITEM, self._item) == self._item
+        return digests | {_STEPS: self._steps}
 
     def differences(self, saved: Mapping[str, int]) -> list[str]:
         """Return the parts that differ from the `digests` of a checkpoint. An older checkpoint does not tell."""
         if _STEPS not in saved:
             return []
-        more_steps = MoreSteps(saved[_STEPS], self._steps, self._steps_per_pass)
         return [
             name
             for name, part in self._parts.items()
-            if not part.matches({key.removeprefix(f"{name}: "): one for key, one in saved.items()}, more_steps)
+            if not part.matches({key.removeprefix(f"{name}: "): one for key, one in saved.items()})
         ]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from taskgraph.core.checkpoints.file import OBJECTS, WAITING, Head
 from taskgraph.core.checkpoints.loading import Checkpoint
@@ -17,7 +17,6 @@ from taskgraph.core.protocol.checkpoints import Manifest, share_of, template_of
 from taskgraph.core.protocol.paths import listed
 from taskgraph.core.snapshots.object_index import ObjectIndex
 from taskgraph.core.snapshots.replica import Replica
-from taskgraph.core.stored.trials import TrialStart
 from taskgraph.errors import UsageError
 from taskgraph.graph.objects import ObjectState
 from taskgraph.ids import Epoch, TaskId
@@ -31,6 +30,14 @@ from taskgraph.training.slices import Slices
 from taskgraph.training.training import Training, TrainingProgress
 
 log = logging.getLogger(__name__)
+
+
+class TrialStart(NamedTuple):
+    """Digests of how a trainer began: of its weights, and the two of `ScriptSettings.digests`."""
+
+    weights: int
+    rates: int
+    lengths: int
 
 
 def beginning_in(began: Mapping[str, int]) -> TrialStart | None:
@@ -67,7 +74,7 @@ class Resumer:
 
     def __init__(self, training: Training, saved: SavedTraining, settings: ScriptSettings) -> None:
         self._training, self._saved, self._settings = training, saved, settings
-        self.applies_edits = True
+        self.applies_edits, self.is_edited = True, False
         self._notes: list[str] = []
         self._first_state: ObjectState | None = None
         self._first_layout = first_layout(training)
@@ -101,6 +108,8 @@ class Resumer:
         state = self._saved.read(file.objects(0))
         self._settings.check_fit(dict(state.contents)["progress"]["settings"])
         self._saved.apply(state)
+        if not self.is_edited:
+            return []
         if not self.applies_edits:
             return ["keeps the saved settings, because its optimizer was already in use. To edit them, use a new one"]
         notes = []
@@ -126,16 +135,8 @@ class Resumer:
                 f"it has {tasks} tasks instead of {manifest.num_tasks}. The batches stay the same, but the bits and "
                 "the random numbers change, and every task takes the buffers of task 0"
             )
-        if (
-            began
-            and own
-            and (names := [name for name in ("weights", "data") if getattr(began, name) != getattr(own, name)])
-        ):
-            notes.append(
-                f"the saved run began with other values for the {' and the '.join(names)}. The saved weights "
-                "replace the script's, including frozen ones. If this is a new experiment, use another name=, or "
-                "start from scratch with resume='never'"
-            )
+        if self.is_edited and began and own and began.weights != own.weights:
+            notes.append("the saved weights replace the script's new ones, including frozen ones")
         for note in notes:
             log.warning("job %r resumes after step %d, and %s", manifest.job, manifest.name.boundary, note)
 
@@ -145,7 +146,7 @@ class Resumer:
         recipe, progress = self._training.recipe, self._training.progress
         if self._first_state is None:  # its paths must be those of the untrained objects
             objects = first_objects(recipe)
-            self._first_state = ObjectState(NO_TASK, None, {"training": objects}, driver=self._saved.driver)
+            self._first_state = ObjectState(NO_TASK, None, {"training": objects})
             self._first_objects = objects
         self._first_state.from_parts(file.objects(0))
         if (copy := self._first_objects.model) is not recipe.model:  # a compiled model comes back as a copy

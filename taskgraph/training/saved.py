@@ -20,7 +20,6 @@ from taskgraph.core.tasks.task import Task
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.graph.objects import ObjectState, comparable_digests
 from taskgraph.ids import Epoch, ReplicatedId, TaskId
-from taskgraph.state.driver_values import DriverValues
 from taskgraph.state.entries import Missing, Shortcuts, Slot, entries_of
 from taskgraph.state.gaps import Gap
 from taskgraph.state.opaque import opaque_among
@@ -39,7 +38,7 @@ class _Objects(ObjectState):
     A module that a compiler has generated cannot be filled in place. Only its tensors and its mode are saved.
     """
 
-    def __init__(self, training: Training, trainer: object, driver: DriverValues) -> None:
+    def __init__(self, training: Training, trainer: object) -> None:
         self._training, self._trainer = training, trainer
         modules = modules_of(training.recipe)
         self._generated = {name: module for name, module in modules.items() if _is_generated(module)}
@@ -49,7 +48,7 @@ class _Objects(ObjectState):
         roots = training.parameters.by_name | training.buffers.of_model() | modules | others | own
         roots |= _hooks_of(modules | others)
         roots = {name: one for name, one in roots.items() if name not in self._generated}
-        super().__init__(NO_TASK, None, roots, driver=driver)
+        super().__init__(NO_TASK, None, roots)
 
     def _find(self, roots: Mapping[str, object]) -> Found:
         by_name = self._generated | {"trainer": self._trainer}
@@ -108,12 +107,11 @@ class SavedTraining(ReplicatedState):
 
     can_roll_back = True
 
-    def __init__(self, process: TrainingProcess, trainer: object, driver: DriverValues, *, is_readable: bool) -> None:
-        self.driver = driver
+    def __init__(self, process: TrainingProcess, trainer: object, *, is_readable: bool) -> None:
         self.id, self.value = ReplicatedId("training", range(process.recipe.tasks)), process.training
         self._process, self._training, self._is_readable = process, process.training, is_readable
         with _explained():
-            self._objects = _Objects(process.training, trainer, driver)
+            self._objects = _Objects(process.training, trainer)
         self.is_restored, self._is_untouched = False, True
         self._start: Sequence[Stored] | None = None
         self._saved: ObjectParts | None = None

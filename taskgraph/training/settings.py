@@ -22,6 +22,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from taskgraph.core.protocol.paths import listed
 from taskgraph.errors import UsageError
+from taskgraph.state.clocks import is_reading
 from taskgraph.state.digest import checksum
 from taskgraph.state.entries import Missing
 from taskgraph.texts import shown_change
@@ -127,15 +128,27 @@ class ScriptSettings:
             return type(getattr(value, "_orig_mod", value)).__name__
         return self._names.get(value, "Tensor") if torch.is_tensor(value) else type(value).__name__
 
-    def digests(self) -> tuple[int, int]:
-        """Return a digest of the settings that tell two trials apart, and one of the others, such as lengths."""
+    def of_optimizers(self) -> dict[str, int]:
+        """Return a digest of each setting of the optimizers, by path."""
+        own = (
+            path for path, one in self._settings.items() if one.root.startswith("optimizer") and "param_groups" in path
+        )
+        return {path: checksum(self._settings[path].text) for path in own if not _DERIVED.search(path)}
+
+    def digests(self, *, without: str | None = None) -> tuple[int, int]:
+        """Return a digest of the settings that tell two trials apart, and one of the others, such as lengths.
+
+        The second leaves out the saved object that `without` names.
+        """
         rates, others = {}, {}
         for path, (text, root, holder, key) in self._settings.items():
+            if holder is not None and type(value := holder.found[key]) is float and is_reading(value) and value % 1:
+                continue
             is_scheduled = holder is not None and key == "lr" and "initial_lr" in holder.found
             is_rate = holder is None or root.startswith("optimizer") or isinstance(holder.found[key], float)
             if is_rate and not is_scheduled and root not in self._schedules:
                 rates[path] = text
-            else:
+            elif root != without:
                 others[path] = text
         return checksum(sorted(rates.items())), checksum(sorted(others.items()))
 

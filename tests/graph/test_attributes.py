@@ -331,10 +331,10 @@ def test_an_edited_setting_applies_unless_an_epoch_has_assigned_it():
 
 
 def test_state_that_an_edited_init_no_longer_builds_is_named():
-    program = Program("self.x = np.zeros(3)", "self.x += 1; return self.x[0]")
+    program = Program("self.x = np.zeros(3)", "self.x += 1; self.held = [self.x]; return self.x[0]")
     program.stop()
     with pytest.raises(tg.TaskgraphError, match=r"self\.x"):
-        program.edited("self.x", "self.y").resume()
+        program.edited("self.x", "self.y").resume(resume="changed")
 
 
 def test_the_task_of_a_finished_job_gives_its_result_again():

@@ -79,7 +79,7 @@ def test_one_other_number_in_a_file_is_refused_until_the_user_accepts_it():
     write_data(changed=0)
     FROM_FILE.stop()
     write_data(changed=0.5)
-    with pytest.raises(tg.TaskgraphError, match=r"self\.x.*resume='changed'"):
+    with pytest.raises(tg.TaskgraphError, match=r"data\.npy has changed.*resume='changed'"):
         FROM_FILE.resume()
     assert FROM_FILE.resume(resume="changed") == [[1, 2, 3, 4, 5, 6, 7, 8.5, 9.5, 10.5]] * 2
 
@@ -92,7 +92,7 @@ def test_each_remedy_for_data_that_differs():
     exempt = FROM_CLOCK.with_line(re.search(r"write (tg\.scratch\(.*?\))", str(refused.value))[1])
     assert [len(set(one)) for one in exempt.rehearsed()] == [10, 10]
     FROM_CLOCK.stop()
-    assert [len(set(one)) for one in exempt.resume()] == [2, 2]
+    assert [len(set(one)) for one in exempt.resume(resume="changed")] == [2, 2]
 
 
 def test_an_heir_refuses_data_that_differs(mpirun):

@@ -157,12 +157,12 @@ def writer(folder, stops, title=""):
 
 
 @pytest.mark.parametrize("is_in_path", [True, False])
-def test_a_resume_names_a_folder_that_has_another_time_but_no_other_text(is_in_path, tmp_path, caplog):
+def test_a_folder_with_the_time_in_its_name_keeps_its_first_name(is_in_path, tmp_path, caplog):
     first, second = (f"{tmp_path}/{time.strftime('%Y%m%d')}_{clock}" for clock in ("0101", "0102"))
     folders = (first, second) if is_in_path else (tmp_path / "frames",) * 2
     run(writer(folders[0], True, first), epochs=5, status=75, checkpoint=tmp_path / "saved")
     run(writer(folders[1], False, second), epochs=5, checkpoint=tmp_path / "saved")
-    assert (f"is {second!r} and was {first!r}, and the files" in caplog.text) == is_in_path
+    assert (f"goes on writing into {first}" in caplog.text) == is_in_path and len(os.listdir(folders[0])) == 5
     assert is_in_path or not caplog.text
 
 
@@ -215,18 +215,18 @@ def box(how, temperature, stops):
 @pytest.mark.parametrize(
     ("how", "result", "said"),
     [
-        ("protected", 300, "the checkpoint's self.model.temperature = 300 (not 350). To apply a new value"),
-        ("assigned", 350, "assign it in an epoch"),
-        ("replicated", 300, "the checkpoint's model.temperature = 300 (not 350). To apply a new value"),
-        ("scheduled", 295, "the checkpoint's self.model.temperature = 298 (not 350), self.model.steps = 2 (not 0)"),
-        ("unprotected", 350, "It uses the new values in the rest of self.model. To keep an old value"),
+        ("protected", 350, ""),
+        ("assigned", 350, ""),
+        ("replicated", 350, ""),
+        ("scheduled", 295, "or protect has copied them: self.model.temperature = 298 (not 350). To replace"),
+        ("unprotected", 350, ""),
     ],
 )
 def test_a_resume_says_whether_an_edited_setting_applies(how, result, said, tmp_path, caplog):
     options = {"epochs": 5, "num_tasks": 2, "checkpoint": tmp_path}
     run(box(how, 300, stops=True), status=75, inputs=300, **options)
     assert run(box(how, 350, stops=False), inputs=350, resume="changed", **options) == result
-    assert caplog.text.count(said) == 1, caplog.text
+    assert said in caplog.text and caplog.text.count("do not apply") == bool(said), caplog.text
 
 
 def puts(task, ins, outs):

@@ -46,7 +46,7 @@ def test_a_resume_fails_with_the_work_kept_until_the_object_is_scratch(path, cap
     assert tg.load_checkpoint("saved").epoch == STOP + 1
     caplog.clear()
     mended = program.with_line(re.search(r"write (.*) in init, and resume", str(refused.value))[1])
-    assert mended.resume() == program.plain() and "PROTECTED" not in caplog.text
+    assert mended.resume(resume="changed") == program.plain() and "PROTECTED" not in caplog.text
 
 
 @pytest.mark.parametrize("path", OF_INIT)

@@ -40,7 +40,7 @@ def check_against_loop(make, tolerance):
 def check_resume(make, folder):
     first, second = built(make, 0.2), built(make, 0.2)
     assert trainer_of(first, checkpoint=folder, after_step=stopping_after(7, first)).start() == STOPPED_EARLY
-    assert trainer_of(second, checkpoint=folder, resume="require").start() == 0
+    assert trainer_of(second, checkpoint=folder, after_step=stopping_after(None, second), resume="require").start() == 0
     assert digest(second.result) == undisturbed(make)
 
 

@@ -323,11 +323,12 @@ def trainer_of(found, **options):
 
 
 def stopping_after(step, found):
-    """Return an ``after_step`` that also asks the job to stop, as at a time limit."""
+    """Return an ``after_step`` that also asks the job to stop, as at a time limit, unless `step` is None."""
+    stops, inner = tg.scratch([step]), found.arguments.get("after_step", id)
 
     def after_step(trainer):
-        found.arguments.get("after_step", id)(trainer)
-        if trainer.step == step:
+        inner(trainer)
+        if trainer.step in stops:
             os.kill(os.getpid(), signal.SIGUSR1)
 
     return after_step

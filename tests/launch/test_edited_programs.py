@@ -167,4 +167,3 @@ def test_the_advice_after_a_failure_gives_the_result_without_any_work(tmp_path, 
     fixed = alone(script, TASKGRAPH_CHECKPOINT="saved", TASKGRAPH_RESUME=resume)
     assert (fixed.returncode, fixed.stdout) == (0, "6\n"), fixed.stderr
     assert "failed after" not in fixed.stderr
-    assert kind == "pool" or "changed since its checkpoint: sum.py" in fixed.stderr

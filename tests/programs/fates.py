@@ -25,8 +25,9 @@ import taskgraph as tg
 
 NAME = os.environ.get("JOB", f"fates-{os.getppid()}")
 RANK = int(os.environ.get("OMPI_COMM_WORLD_RANK", "0"))
-EPOCHS, PAUSE_S = int(sys.argv[1]), float(sys.argv[2])
+EPOCHS, PAUSE_S = int(sys.argv[1]), tg.scratch([float(sys.argv[2])])  # the pause and the fates change no result
 FATES = {(int(rank), int(epoch)): fate for rank, epoch, fate in (word.split(":") for word in sys.argv[3:])}
+tg.scratch(FATES)
 TASKS = 4
 
 logging.basicConfig(format="%(created).4f %(message)s")
@@ -119,7 +120,7 @@ class Node(tg.Task):
     def give(self, ins, outs):
         if (fate := FATES.pop((RANK, self.epoch), None)) is not None:
             meet(fate)
-        time.sleep(PAUSE_S)
+        time.sleep(*PAUSE_S)
         outs[0].put(self.state)
 
     def take(self, ins, outs):

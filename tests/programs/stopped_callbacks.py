@@ -9,7 +9,7 @@ import numpy as np
 
 import taskgraph as tg
 
-WHEN = "".join(sys.argv[1:])
+WHEN = tg.scratch(["".join(sys.argv[1:])])  # it is no part of the computation
 
 
 def append(path, text):
@@ -19,10 +19,10 @@ def append(path, text):
 
 def write(epoch, part):
     append("calls", f"{epoch}{part}")
-    if epoch >= 3 and WHEN in ("in a call", "in an endless call"):
+    if epoch >= 3 and WHEN[0] in ("in a call", "in an endless call"):
         if (epoch, part) == (3, "b"):
             os.kill(os.getpid(), signal.SIGUSR1)
-            time.sleep(30 if "endless" in WHEN else 3)  # longer than a rank may stay in a job that has ended
+            time.sleep(30 if "endless" in WHEN[0] else 3)  # longer than a rank may stay in a job that has ended
         time.sleep(0.2)
 
 
@@ -39,7 +39,7 @@ class Cell(tg.Task):
         if self.task_id == 1:
             for part in "abc":
                 self.ctx.on_commit(write, self.ctx.epoch, part)
-            if self.ctx.epoch == 4 and WHEN == "in an endless epoch":
+            if self.ctx.epoch == 4 and WHEN[0] == "in an endless epoch":
                 os.kill(os.getpid(), signal.SIGUSR1)
                 time.sleep(30)
 
@@ -48,7 +48,7 @@ class Cell(tg.Task):
             append("committed", epoch)
 
 
-options = {"stop_timeout_s": 1, "checkpoint_every": 4} if "endless" in WHEN else {}
+options = {"stop_timeout_s": 1, "checkpoint_every": 4} if "endless" in WHEN[0] else {}
 job = tg.Job(
     "lines", num_tasks=2, epochs=8, checkpoint="saved", inputs={"n": 8}, protect_every=1, abort_grace_s=1, **options
 )

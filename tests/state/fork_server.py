@@ -191,6 +191,7 @@ def run_script(
     for number, name in enumerate(["stdout", "stderr"], 1):
         os.dup2(os.open(name, os.O_WRONLY | os.O_APPEND), number)
     os.environ.update(environ)
+    os.environ.pop("PYTHONHASHSEED", None)  # it has had its effect, and this file would make it an input
     if stop_after is not None:
         signal_after(stop_after)
     if repeats:
@@ -201,7 +202,7 @@ def run_script(
         for seed in (random.seed, sys.modules["numpy.random"].seed):
             seed(as_rank)
     module = types.ModuleType("__main__" if as_rank is None else "program")
-    module.__file__, sys.argv = script, [script]
+    module.__file__, sys.argv, sys.orig_argv = script, [script], ["python", script]
     sys.modules[module.__name__] = module
     exec(compile(Path(script).read_text(encoding="utf-8"), script, "exec", dont_inherit=True), vars(module))
     result = module.result if as_rank is None else module.main(PlainComm(as_rank, module.TASKS))

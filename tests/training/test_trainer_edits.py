@@ -1,7 +1,9 @@
-"""A resume after an edit does what a plain loop would with that edit, and the trials of a sweep stay apart."""
+"""`resume="changed"` does what a plain loop would with that edit, and the trials of a sweep stay apart."""
 
 import os
+import re
 import signal
+import sys
 import weakref
 from unittest import mock
 
@@ -12,8 +14,7 @@ from torch.optim import lr_scheduler
 
 import taskgraph as tg
 from taskgraph.core.protocol.ending import STOPPED_EARLY
-from taskgraph.training import definition, gradients, handover, tensors
-from taskgraph.training.loop_variables import digest_of_loop_variables
+from taskgraph.training import gradients, handover, tensors
 from tests.helpers.program_runs import end_program
 
 DATA = torch.linspace(-1, 2, 60).double().sin().view(12, 5)
@@ -25,6 +26,17 @@ SCHEDULES = {
 }
 
 
+@pytest.fixture(autouse=True)
+def own_command(monkeypatch):
+    monkeypatch.setattr(sys, "orig_argv", ["python", "train.py"])
+
+
+def new_program(*arguments):
+    """Go on as a new run of the script would."""
+    end_program()
+    sys.orig_argv[2:] = map(repr, arguments)
+
+
 def loss(model, x):
     return (model(x) - x.cos()).square().mean()
 
@@ -34,6 +46,7 @@ class Script:
         self, lr=0.02, steps=10, schedule="none", slope=0.1, frozen=(), order=1, decay=0.0, width=7, **options
     ):
         torch.manual_seed(0)
+        self.arguments = lr, steps, schedule, slope, frozen, order, decay, width
         self.model = nn.Sequential(nn.Linear(5, width), nn.LeakyReLU(slope), nn.Linear(width, 5)).double()
         self.model.checksum = hash(os.urandom(8)) | 1 << 60  # no edit; transformers keeps such a hash
         for layer in frozen:
@@ -44,13 +57,13 @@ class Script:
 
     def train(self, folder, stop_at=None, *, is_new_program=True, **options):
         if is_new_program:
-            end_program()
-            definition._started.clear()
+            new_program(*self.arguments)
+        stops = tg.scratch([stop_at])
         made = self.made = tg.scratch([])
 
         def after_step(trainer):
             made.append(trainer.step)
-            if trainer.step == stop_at:
+            if trainer.step in stops:
                 os.kill(os.getpid(), signal.SIGUSR1)
 
         options = (
@@ -98,8 +111,8 @@ def assert_same(one, other):
         ({}, {"slope": 0.5}, "model.1.negative_slope: 0.1 -> 0.5"),
         ({}, {"frozen": [0]}, "model.0.bias.requires_grad: True -> False"),
         ({"frozen": [0]}, {"frozen": []}, "model.0.bias.requires_grad: False -> True"),
-        ({}, {"tasks": 5, "resume": "changed"}, "5 tasks instead of 3"),
-        ({}, {"tasks": 2, "resume": "changed"}, "2 tasks instead of 3"),
+        ({}, {"tasks": 5}, "5 tasks instead of 3"),
+        ({}, {"tasks": 2}, "2 tasks instead of 3"),
         ({}, {"order": -1}, None),
         ({"shard_optimizer": False}, {"order": -1}, None),
         ({"shard_optimizer": False}, {"shard_optimizer": True}, None),
@@ -108,7 +121,7 @@ def assert_same(one, other):
 )
 def test_an_edit_applies_from_the_step_of_the_checkpoint_and_is_listed(tmp_path, caplog, first, edit, message):
     Script(**first).train(tmp_path, stop_at=4)
-    Script(**first | edit).train(tmp_path, stop_at=7)
+    Script(**first | edit).train(tmp_path, stop_at=7, resume="changed")
     assert message in caplog.text if message else "resumes after" not in caplog.text
     caplog.clear()
     assert_same(Script(**first | edit).train(tmp_path), Script(**first | edit).continuing(Script(**first), 4))
@@ -119,13 +132,16 @@ def test_an_edited_rate_keeps_the_reductions_of_a_plateau(tmp_path, caplog):
     for lr, stop_at in (0.02, 3), (0.2, None):
         script = Script(lr, steps=4)
         plateau = lr_scheduler.ReduceLROnPlateau(script.optimizer, factor=0.5, patience=0)
-        script.train(tmp_path, stop_at, schedule=plateau, eval_data=DATA, metrics=lambda model, x: 1.0)
+        script.train(
+            tmp_path, stop_at, schedule=plateau, eval_data=DATA, metrics=lambda model, x: 1.0, resume="changed"
+        )
     assert "that training applied, so it is now 0.05" in caplog.text
     assert script.optimizer.param_groups[0]["lr"] == pytest.approx(0.025)
 
 
 @pytest.mark.parametrize(
-    ("edit", "message"), [({"width": 8}, r"model.0.weight is .*\[8, 5\]"), ({"tasks": 4}, "changed")]
+    ("edit", "message"),
+    [({"width": 8, "resume": "changed"}, r"model.0.weight is .*\[8, 5\]"), ({"tasks": 4}, "changed")],
 )
 def test_an_edit_that_does_not_fit_is_refused_and_the_checkpoint_stays(tmp_path, edit, message):
     Script().train(tmp_path, stop_at=4)
@@ -134,8 +150,8 @@ def test_an_edit_that_does_not_fit_is_refused_and_the_checkpoint_stays(tmp_path,
     assert Script().train(tmp_path).made[0] == 5
 
 
-@pytest.mark.parametrize("edit", [{}, {"lr": 0.005, "resume": "require"}, {"lr": 0.005, "resume": "changed"}])
-def test_a_finished_job_goes_on_with_more_steps_and_with_another_rate_on_request(tmp_path, edit):
+@pytest.mark.parametrize("edit", [{"resume": "changed"}, {"lr": 0.005, "resume": "changed"}])
+def test_a_finished_job_goes_on_with_a_longer_schedule_and_with_another_rate_on_request(tmp_path, edit):
     Script(schedule="cosine").train(tmp_path)
     edit = edit | {"schedule": "cosine", "steps": 15}
     assert_same(Script(**edit).train(tmp_path), Script(**edit).continuing(Script(schedule="cosine"), 10))
@@ -144,7 +160,7 @@ def test_a_finished_job_goes_on_with_more_steps_and_with_another_rate_on_request
 def test_otherwise_a_job_with_another_rate_starts_afresh_and_keeps_the_old_checkpoint(tmp_path, caplog):
     old = Script().train(tmp_path)
     assert_same(Script(0.005, 15).train(tmp_path), Script(0.005).loop(15))
-    assert "resume='require'" in caplog.text
+    assert "optimizer.param_groups[0]['lr'] had another value" in caplog.text and "resume='changed'" in caplog.text
     torch.testing.assert_close(
         tg.load_checkpoint(tmp_path / "training")[0]["training.model"], dict(old.model.state_dict())
     )
@@ -233,8 +249,7 @@ def trial(folder, criterion, activation, steps):
 def test_a_longer_trial_with_another_loss_or_activation_starts_afresh(tmp_path, second, skips_finished):
     trial(tmp_path, nn.MSELoss(), nn.Tanh, 2)
     if skips_finished:
-        end_program()
-        definition._started.clear()
+        new_program()
     assert trial(tmp_path, *second, 4) == trial(None, *second, 4)
 
 
@@ -242,7 +257,7 @@ TRIAL = """
 import argparse, functools, os, time, torch, taskgraph as tg
 torch.manual_seed({seed})
 args = argparse.Namespace(power={power}, passes={passes}, workers={workers})
-MODE, CONFIG, LOG = {mode!r}, dict(squash={squash}), os.path.join({folder!r}, os.urandom(4).hex())
+MODE, CONFIG, LOG = {mode!r}, dict(squash={squash}), os.path.join({folder!r}, time.strftime("%Y%m%d-%H%M%S"))
 WEIGHTS, STARTED = torch.tensor({weights}), time.time()
 
 class Net(torch.nn.Linear):
@@ -258,7 +273,7 @@ class Net(torch.nn.Linear):
 def loss(model, x, shift, scale={scale}):
     error = (model(x) - shift * x).abs() ** args.power * WEIGHTS * scale
     error = error.tanh() if CONFIG["squash"] else error
-    assert trainer.step < 2 * args.passes and LOG and STARTED
+    assert trainer.step < 1000 and LOG and STARTED
     return error.mean() if MODE == "mean" else error.amax(1).mean()
 
 class Rows(torch.utils.data.Dataset):
@@ -270,7 +285,7 @@ class Rows(torch.utils.data.Dataset):
         return self.root and self.transform(self.rows[index])
 
 def after_step(trainer, began=time.perf_counter()):
-    steps.append(trainer.step)
+    made.append(trainer.step)
     model.bias.data.clamp_(-LIMIT, LIMIT)
 
 model, LIMIT, total = Net(), {limit}, 2 * args.passes
@@ -289,12 +304,11 @@ FIRST_TRIAL |= {"root": "/a", "transform": "torch.sin", "sampler": None, "schedu
 
 def first_step_of_program(folder, **edits):
     """Run `TRIAL` as a new program, such as a sweep that has skipped its finished trials."""
-    end_program()
-    definition._started.clear()
-    script = {"__name__": "__main__", "steps": tg.scratch([])}
+    new_program(edits)
+    script = {"__name__": "__main__", "made": tg.scratch([])}
     with mock.patch.dict(os.environ, SLURM_TMPDIR=f"/scratch/{os.urandom(4).hex()}"):
         exec(TRIAL.format(**FIRST_TRIAL | edits, folder=str(folder), checkpoint=str(folder)), script)
-    return script["steps"][0]
+    return script["made"][0]
 
 
 OF_LOSS = {"power": 3, "mode": "max", "squash": True, "repeats": 2, "activation": "sin", "scale": 2, "shift": 2}
@@ -316,15 +330,21 @@ OTHER_TRIALS = {
 def test_a_longer_trial_does_not_continue_a_skipped_one_and_says_what_differs(tmp_path, caplog, part, name, value):
     first_step_of_program(tmp_path)
     assert first_step_of_program(tmp_path, passes=3, **{name: value}) == 1
-    assert f"differs in its {part}." in caplog.text
+    assert re.search(
+        f"because .*({part if part == 'schedule' else ''} had another value| and was |changed)", caplog.text
+    )
+
+
+def test_paths_times_and_unread_options_do_not_keep_a_finished_job_from_going_on(tmp_path, caplog):
+    first_step_of_program(tmp_path)
+    assert first_step_of_program(tmp_path, passes=5, workers=7) == 5, caplog.text
 
 
 @pytest.mark.filterwarnings("ignore:The epoch parameter in")  # SequentialLR of PyTorch 2.6 warns about its own call
-@pytest.mark.soak_except(3, 4, 5)
+@pytest.mark.soak_except(2, 3, 4)
 @pytest.mark.parametrize(
     "schedule",
     [
-        "StepLR(optimizer, 2, 0.5)",
         "CosineAnnealingLR(optimizer, total - 1)",
         "OneCycleLR(optimizer, 0.1, total + 1)",
         "MultiStepLR(optimizer, [total // 2, total * 3 // 4])",
@@ -332,9 +352,9 @@ def test_a_longer_trial_does_not_continue_a_skipped_one_and_says_what_differs(tm
         "SequentialLR(optimizer, [schedules.LinearLR(optimizer), schedules.CosineAnnealingLR(optimizer, total)], [1])",
     ],
 )
-def test_lengths_paths_times_and_unread_options_do_not_keep_a_finished_job_from_going_on(tmp_path, caplog, schedule):
+def test_a_schedule_that_depends_on_the_length_makes_a_longer_job_another_computation(tmp_path, caplog, schedule):
     first_step_of_program(tmp_path, schedule=schedule)
-    assert first_step_of_program(tmp_path, schedule=schedule, passes=5, workers=7) == 5, caplog.text
+    assert first_step_of_program(tmp_path, schedule=schedule, passes=5) == 1, caplog.text
 
 
 def test_a_log_uniform_value_is_not_taken_for_a_clock_reading(tmp_path):
@@ -344,8 +364,7 @@ def test_a_log_uniform_value_is_not_taken_for_a_clock_reading(tmp_path):
 
 def sweep(folder, grid, steps=3, stop_at=None, **options):
     """Train each item of a grid in a new program, and return the first step of each."""
-    end_program()
-    definition._started.clear()
+    new_program(grid)
     first_steps = []
     for item in grid:
         script = Script(**{"steps": steps} | item)
@@ -353,11 +372,15 @@ def sweep(folder, grid, steps=3, stop_at=None, **options):
     return first_steps
 
 
-@pytest.mark.parametrize(("options", "first_step"), [({}, 1), ({"resume": "require"}, 4)])
-def test_a_sweep_over_lengths_does_not_continue_a_skipped_trial(tmp_path, caplog, options, first_step):
-    sweep(tmp_path, [{"steps": 3}])
-    assert sweep(tmp_path, [{"steps": 6}], **options) == [first_step]
-    assert ("differs in its loop variables." in caplog.text) == (first_step == 1)
+def test_a_callback_that_reads_the_number_of_steps_makes_a_longer_job_another_computation(tmp_path):
+    for steps in 2, 4:
+        new_program(steps)
+        script, left = Script(), tg.scratch([])
+        trainer = tg.Trainer(
+            script.model, script.optimizer, DATA, loss, batch_size=12, tasks=1, steps=steps, checkpoint=tmp_path,
+            after_step=lambda trainer, left=left: left.append(trainer.steps - trainer.step),
+        )  # fmt: skip
+        assert trainer.start() == 0 and len(left) == steps
 
 
 def test_a_trial_does_not_take_an_unfinished_one_of_another_item_for_its_own(tmp_path):
@@ -371,29 +394,12 @@ def test_each_trial_of_a_sweep_goes_on_when_all_get_more_steps(tmp_path):
     assert sweep(tmp_path, grid, steps=5) == [4, 4]
 
 
-def test_reading_the_loop_variables_keeps_nothing_alive_and_leaves_the_result_of_locals_alone():
-    def trials():
-        for _first, _second in [(1, 2), (1, 3)]:
-            model = nn.Linear(1, 1)
-            digest, reference = digest_of_loop_variables(), weakref.ref(model)
-            del model
-            yield digest, reference()
-
-    def with_locals(rate):
-        options = locals()
-        for _ in range(1):
-            digest_of_loop_variables()
-        return options
-
-    digests, models = zip(*trials(), strict=True)
-    assert digests[0] != digests[1] and models == (None, None)
-    assert with_locals(0.1) == {"rate": 0.1}
-
-
-def test_a_finished_job_without_a_seed_goes_on_although_its_initial_weights_differ(tmp_path):
+@pytest.mark.parametrize(("resume", "first_step"), [("auto", 1), ("keep", 5)])
+def test_a_longer_job_without_a_seed_goes_on_only_with_keep(tmp_path, monkeypatch, resume, first_step):
+    monkeypatch.setenv("TASKGRAPH_RESUME", resume)
     seed = "torch.seed()"
     first_step_of_program(tmp_path, seed=seed)
-    assert first_step_of_program(tmp_path, seed=seed, passes=3) == 5
+    assert first_step_of_program(tmp_path, seed=seed, passes=3) == first_step
 
 
 @pytest.mark.parametrize(("options", "first_step"), [({}, 1), ({"resume": "require"}, 4)])
@@ -406,7 +412,8 @@ def test_an_edited_buffer_is_named(tmp_path, caplog):
     for value, stop_at in (1.0, 2), (1.0, 4), (2.0, None):
         assert "saved buffers" not in caplog.text
         script = Script()
+        script.arguments += (value,)
         script.model.register_buffer("temperature", torch.tensor(value))
-        script.train(tmp_path, stop_at)
+        script.train(tmp_path, stop_at, resume="changed")
     assert "the saved buffers replace the script's new values of model.temperature" in caplog.text
     assert script.model.temperature == 1

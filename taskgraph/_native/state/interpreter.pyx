@@ -204,9 +204,9 @@ cdef bint concerns_files(const char* event) noexcept:
             strcmp(event, "open") and strcmp(event, "os.remove") and strcmp(event, "os.rename")
             and strcmp(event, "os.truncate") and strcmp(event, "os.listdir") and strcmp(event, "os.scandir")
             and strcmp(event, "os.mkdir") and strcmp(event, "os.rmdir") and strcmp(event, "os.link")
-            and strcmp(event, "os.symlink")
+            and strcmp(event, "os.symlink") and strcmp(event, "os.system")
         )
-    return event[0] == b"s" and not strcmp(event, "sqlite3.connect")
+    return event[0] == b"s" and not (strcmp(event, "sqlite3.connect") and strcmp(event, "subprocess.Popen"))
 
 
 cdef int audit_hook(const char* event, PyObject* arguments, void* interpreter) except -1:

@@ -5,10 +5,9 @@ from __future__ import annotations
 import datetime
 import os
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from enum import Enum
-from itertools import zip_longest
 from pathlib import PurePath
 from types import SimpleNamespace
 
@@ -75,19 +74,6 @@ def command_line(config: Config) -> tuple[str, ...] | None:
     if config.inputs:
         return None
     return tuple(recorded_arguments(sys.argv[1:], temporary_directories(os.environ)))
-
-
-def is_only_longer(before: Sequence[str], now: Sequence[str], old_epochs: int, new_epochs: int) -> bool:
-    """Return whether two command lines differ only in one integer, which has grown as the job's epochs have.
-
-    It may count in other units, as ``--passes 4`` does.
-    """
-    old_words, new_words = ("=".join(words).split("=") for words in (before, now))
-    changed = [(old, new) for old, new in zip_longest(old_words, new_words, fillvalue="") if old != new]
-    if len(changed) != 1 or not all(word.isdecimal() for word in changed[0]):
-        return False
-    old, new = map(int, changed[0])
-    return old < new and old * new_epochs == new * old_epochs
 
 
 def declares_inputs(inputs: Inputs) -> bool:

@@ -3,18 +3,12 @@
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Callable, Iterable
 from itertools import islice
 
 _MOST_PATHS = 100
 _MAY_BE_STAMP = re.compile(r"(?<!\d)(?=(\d{4}[\d\W_T]{0,28}))")
 """The beginning of this is the stamp. Its end cannot be told from a number that follows it."""
-
-
-def stamp_of_today() -> str:
-    """Return a pattern for today's date, with the time after it."""
-    return time.strftime(r"%Y\W?%m\W?%d") + r"(\D?\d\d\D?\d\d(\D?\d\d(\.\d+)?)?)?"
 
 
 def earlier_text(text: str, stamp: str, paths: Iterable[str], is_earlier: Callable[[str], bool]) -> str | None:

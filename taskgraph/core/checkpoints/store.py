@@ -14,7 +14,6 @@
     <url>/<job>/rescue.<run>/                               notes of the hosts of a dead run (`engine.host.rescue`)
     <url>/<job>/ending.<run>                                Slurm is ending the batch job of that run
     <url>/<job>/notes.<run>/                                what the ranks have seen of that job (`protocol.job_facts`)
-    <url>/<job>/history.json                                the parameters of finished jobs, which outlive their files
     <url>/<job>/latest.json                                 which stored jobs the latest run has meant by this name
 
 The store uses only names that it has made, and never touches other files of the directory.

@@ -1,10 +1,10 @@
-"""What a store records about a job beside its checkpoints: notes, earlier parameters, a check's result, replays."""
+"""What a store records about a job beside its checkpoints: notes, a check's result, replays."""
 
 from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container
 from typing import Any
 
 from taskgraph.core.checkpoints.store_files import MOST_BYTES, StoreFiles
@@ -14,7 +14,6 @@ from taskgraph.ids import TaskId
 
 _LATEST = "latest.json"
 _VERDICT = "verdict.json"
-_HISTORY, _MOST_HISTORY = "history.json", 1000
 _RUN = re.compile(r"[0-9a-f]{16}")
 
 
@@ -47,20 +46,6 @@ class JobRecords:
             if kind == "notes" and _RUN.fullmatch(origin) and origin not in origins:
                 with self._files.converted_errors("remove old notes"), contextlib.suppress(FileNotFoundError):
                     self._files.remove_directory(f"{self._path}/notes.{origin}")
-
-    def history(self) -> list[Mapping[str, int]]:
-        """Return what `add_to_history` was given."""
-        with self._files.converted_errors("read the history"), contextlib.suppress(ValueError, FileNotFoundError):
-            return typed_json.loads(list[Mapping[str, int]], self._files.read(f"{self._path}/{_HISTORY}", MOST_BYTES))
-        return []
-
-    def add_to_history(self, parameters: Mapping[str, int]) -> None:
-        """Remember the parameters of a job that has reached its end."""
-        if parameters not in (known := self.history()):
-            with self._files.converted_errors("write the history"):
-                self._files.put_bytes(
-                    f"{self._path}/{_HISTORY}", typed_json.dumps([*known, parameters][-_MOST_HISTORY:])
-                )
 
     def latest_run(self) -> LatestRun:
         """Return what `put_latest_run` was given last."""

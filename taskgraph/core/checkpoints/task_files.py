@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
+from dataclasses import replace
 from functools import partial
+from typing import Any
 
 from taskgraph import thresholds, trace
-from taskgraph.core.checkpoints.beginning import TaskBeginning, are_within_libraries, differences
 from taskgraph.core.checkpoints.blocks import Memory
 from taskgraph.core.checkpoints.descriptions import TaskDescription, encode_descriptions, kept_descriptions
 from taskgraph.core.checkpoints.file import LOOP, OBJECTS, WAITING, Head, Part, describe, memory_of, parts_of_file
@@ -16,8 +16,7 @@ from taskgraph.core.checkpoints.reading import read_summary
 from taskgraph.core.checkpoints.sharing import Neighbors, TaskFile, write_tasks
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.protocol.attempts import generations_before
-from taskgraph.core.protocol.checkpoints import Manifest, Name, few, template_of
-from taskgraph.core.protocol.job_facts import EDITED, MIXED, JobNote
+from taskgraph.core.protocol.checkpoints import Manifest, Name, template_of
 from taskgraph.core.protocol.shared_pieces import Digest
 from taskgraph.core.replicas import HandedOver
 from taskgraph.core.snapshots.notes import committed_called_of
@@ -28,7 +27,7 @@ from taskgraph.core.snapshots.slot_file import Form
 from taskgraph.core.snapshots.slots import Refusal, SlotDir
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.tasks.callbacks import ALL_CALLED, CallbackProgress
-from taskgraph.core.tasks.framework import ATTRIBUTES, SavedParts
+from taskgraph.core.tasks.framework import ATTRIBUTES, Saved, SavedParts
 from taskgraph.core.tasks.on_commit import CALLS
 from taskgraph.errors import CheckpointDamaged, CheckpointError, UsageError
 from taskgraph.ids import Epoch, TaskId
@@ -237,8 +236,7 @@ class CheckpointReader:
         self._store = store
         self._num_tasks = num_tasks
         self._manifest: Manifest | None = None
-        self._warned: set[tuple[str, ...]] = set()
-        self._warn: Callable[[], None] | None = None
+        self._report: Callable[[], None] | None = None
         self.called: set[tuple[Name, TaskId]] = set()
 
     def restore(self, name: Name, replica: Replica) -> Epoch:
@@ -262,58 +260,16 @@ class CheckpointReader:
     def _restore(self, name: Name, replica: Replica) -> Epoch:
         if replica.read_checkpoint is not None:
             return replica.read_checkpoint(replica, self._store, self._store.patiently(lambda: self._manifest_of(name)))
-        self._warn = None
         head, strings, replica = self._store.patiently(partial(self._read, name, replica))
         if WAITING not in head.parts:
             strings.insert(len(replica.state) - len(replica.arrays), bytearray())
         elif head.task != replica.id:  # the rank that has the number of this file makes its calls
             strings[len(replica.state) - len(replica.arrays)] = bytearray()
         replica.load(strings, head.made, from_file=True)
-        self._warn_of_beginning()
+        report, self._report = self._report, None
+        if report is not None:
+            report()
         return head.delivered
-
-    def _warn_of_beginning(self) -> None:
-        warn, self._warn = self._warn, None
-        if warn is not None:
-            warn()
-
-    def _compare_beginnings(self, name: Name, replica: Replica, saved: Mapping[str, int]) -> None:
-        """Prepare a warning if the task began otherwise in the job that wrote the checkpoint."""
-        manifest, (others, lengths) = self._manifest_of(name), differences(replica.began, saved)
-        if others and not (self._accepts_edits or manifest.final):  # the root has compared a finished job
-            with suppress(CheckpointError):
-                self._store.records.put_note(manifest.origin, EDITED, JobNote(incomparable=(MIXED,)))
-        differing = others + lengths
-        if not differing or differing in self._warned:
-            return
-        outcome: Callable[[], str] = str
-        if isinstance(replica.began, TaskBeginning):
-            outcome = replica.began.before_restore(saved, differing)
-
-        if are_within_libraries(differing, replica.began, saved):
-            finding = (
-                f". In task {replica.id}, {few(differing)} differs from that run only inside a library's object. That "
-                "is harmless if it was built with the same arguments: a library may lay it out differently each time"
-            )
-        else:
-            finding = (
-                f", although task {replica.id} began with other values there: {few(differing)}. That is expected after "
-                "an edit, or without a seed"
-            )
-
-        def warn() -> None:
-            self._warned.add(differing)
-            log.warning(
-                "job %r resumes from checkpoint %s%s. %sIf this is a different computation, give it another name=, or "
-                "start from scratch with resume='never'",
-                self._store.job,
-                name,
-                finding,
-                outcome(),
-                extra={"subject": f"other values in {name}: {differing}"},
-            )
-
-        self._warn = warn
 
     def _manifest_of(self, name: Name) -> Manifest:
         if self._manifest is None or self._manifest.name != name:
@@ -327,13 +283,15 @@ class CheckpointReader:
         manifest = self._manifest_of(name)
         with self._store.open_task(manifest, template_of(replica.id, manifest.num_tasks)) as reader:
             head = reader.head
+            # A second attempt to read must not compare again: it may find some arrays filled.
+            if head.began and self._report is None and replica.compare_beginning is not None:
+                self._report = replica.compare_beginning(dict(head.began))
             if replica.in_earlier_form is not None and Part(ATTRIBUTES) not in head.parts:
                 arrays_of_file = {part.name: part.empty() for part in head.parts if part.shape is not None}
                 replica = replica.in_earlier_form(replica, arrays_of_file)
+            elif self._accepts_edits and replica.attributes is not None:
+                replica = _with_parts_of(head, replica)
             _compare(name, replica, head)
-            # A second attempt to read must not compare again: it may find some arrays filled.
-            if head.began and self._warn is None and len(self._warned) < _MOST_WARNINGS:
-                self._compare_beginnings(name, replica, dict(head.began))
             if head.num_tasks != self._num_tasks:  # a loop on other ranks reads by itself what it needs
                 return head, [reader.read(at) for at, part in enumerate(head.parts) if part == WAITING], replica
             arrays = [memory_of(array) for array in replica.arrays]
@@ -370,6 +328,19 @@ def record_callbacks(
             store.mark_called(name, task, called)
     except CheckpointError as error:
         log.warning("%s; the next run may repeat the last calls of on_commit and committed", error)
+
+
+def _with_parts_of(head: Head, replica: Replica) -> Replica:
+    """Return the task with the protected values of a file. It leaves out new ones, and discards those that are gone."""
+    named = (part for part in head.parts if part not in (WAITING, LOOP, OBJECTS))
+    state = {part.name: _discarding(part) for part in named}
+    view = replace(replica, state=state | {name: one for name, one in replica.state.items() if name in state})
+    view.calls, view.in_flight, view.log = replica.calls, replica.in_flight, replica.log
+    return view
+
+
+def _discarding(part: Part) -> Any:
+    return Saved(bytes, lambda content: None) if part.shape is None else part.empty()
 
 
 def _compare(name: Name, replica: Replica, head: Head) -> None:

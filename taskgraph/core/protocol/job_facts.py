@@ -7,18 +7,21 @@ run that began a job; all runs that resume the job store their notes under that 
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
-EDITED, MIXED = "edited", "its work before an edit"
-"""A job that resumes across a change stores a note named `EDITED`, with `MIXED` in its `JobNote.incomparable`."""
+MIXED = "its work before an edit"
+"""Releases that resumed across an edit by default have put this into `JobNote.incomparable`."""
+SEEDS = "the seed of the global generators"
+"""The name of that value in `JobFacts.values`."""
 NOISY = "~"
 """The prefix of `ReadValue.stable` for a value that contains padding or addresses of a library's object."""
 ORDER = ".keys()"
 """The suffix of the name under which the order of a dict is stored."""
+COMMAND_LINE = "the command line"
+"""Its name in `JobFacts.command`."""
 OPTION = "the option "
 """The prefix of an option's name in `JobFacts.surroundings`."""
 
@@ -46,14 +49,14 @@ class ReadValue(NamedTuple):
     exact
         A number as text. Any other value is stored as a digest, since it may be large or secret.
     stable
-        Like `exact`, but without what differs in each run: time stamps, job ids, temporary directories and noise.
-    is_parameter
-        Whether it tells jobs apart. Other values only keep a finished job from returning its results.
+        Like `exact`, but without what differs in each run, such as time stamps, credentials and noise.
+    is_plain
+        Whether it is a number, a text, a function, or the outline of a small container.
     """
 
     exact: str
     stable: str
-    is_parameter: bool
+    is_plain: bool
 
     @property
     def number(self) -> float | None:
@@ -73,12 +76,24 @@ class JobFacts:
 
     Attributes
     ----------
+    version
+        How the digests were computed. Those of another version may differ without any cause. Early releases have none.
     position
         The job's position among the jobs of its name in its program, from 1.
     values
         The driver's values that the tasks can reach, each under the expression that leads to it, such as ``args.rate``.
+    outer
+        For the `values` that contain objects of libraries, a digest without the internals of these.
     unread
-        The names in `values` that are attributes of a namespace, and that the tasks' code does not mention.
+        The names in `values` that the tasks' code does not mention, or uses only as its number of steps.
+    restored
+        The names in `values` whose content the checkpoint replaces, or from which only `init` builds state.
+    dated
+        The names in `values` that have today's date or the time from the command, and not from a clock.
+    unreadable
+        The driver's objects that the tasks can reach, and that no digest covers.
+    is_unseeded
+        Whether the driver may have drawn random numbers without a seed.
     code, code_version
         The functions and classes that the tasks can reach, by name, and the job's ``code_version=``.
     directory
@@ -95,11 +110,21 @@ class JobFacts:
         The id that the runs of a command share until one of them ends in order (`taskgraph.core.checkpoints.series`).
     batch_job, restarts
         The id of the Slurm job, and how often it had been restarted.
+    began, worked_s
+        The time at which this run has started, and for how long the runs before it had worked on the job.
+    is_repeat
+        Whether this run has started afresh although its command and its source had an unfinished job.
     """
 
+    version: str = ""
     position: int = 1
     values: Mapping[str, ReadValue] = field(default_factory=dict)
+    outer: Mapping[str, str] = field(default_factory=dict)
     unread: frozenset[str] = frozenset()
+    restored: frozenset[str] = frozenset()
+    dated: frozenset[str] = frozenset()
+    unreadable: tuple[str, ...] = ()
+    is_unseeded: bool = False
     code: Mapping[str, ReadCode] = field(default_factory=dict)
     code_version: str | None = None
     directory: str = ""
@@ -111,6 +136,9 @@ class JobFacts:
     series: str = ""
     batch_job: str = ""
     restarts: int = 0
+    began: float = 0.0
+    worked_s: float = 0.0
+    is_repeat: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -144,10 +172,10 @@ class JobNote:
         compared, so they count as changed only if any of these has changed.
     missing
         A phrase for each output that was lost when the job resumed or returned without computing it again.
+    has_drawn
+        Whether the tasks of a finished job may have drawn from the global generators.
     is_passed
         Whether the job has failed, and its program has gone on to another job of its name.
-    resumed_by
-        The Slurm job that has resumed it last, and its restarts. That run may have failed without a checkpoint.
     is_after, next
         Whether this note describes what the driver did after the job; if so, the job that the program ran next.
     time, directory
@@ -169,8 +197,8 @@ class JobNote:
     incomparable: tuple[str, ...] = ()
     unreadable: tuple[str, ...] = ()
     missing: tuple[str, ...] = ()
+    has_drawn: bool = False
     is_passed: bool = False
-    resumed_by: tuple[str, int] | None = None
     is_after: bool = False
     next: JobLink | None = None
     time: float = 0.0
@@ -202,6 +230,7 @@ def merged(notes: Iterable[JobNote]) -> JobNote:
     for name in ("effects", "incomparable", "unreadable", "missing"):
         found[name] = tuple(dict.fromkeys(one for note in ordered for one in getattr(note, name)))
     status = max((note.status for note in ordered if note.status is not None), default=None)
+    found |= {name: any(getattr(note, name) for note in ordered) for name in ("has_drawn", "is_passed")}
     return JobNote(**found, status=status, next=ordered[-1].next if ordered else None)
 
 
@@ -222,11 +251,3 @@ class LatestRun:
     jobs: tuple[str, ...] = ()
     has_skipped: bool = False
     program: JobNote | None = None
-
-
-def grows_with_epochs(old: ReadValue, new: ReadValue, old_epochs: int | None, new_epochs: int | None) -> bool:
-    """Return whether a number has changed as the job's epochs have, like an end time or the last epoch."""
-    if old.number is None or new.number is None or not old_epochs or not new_epochs:
-        return False
-    is_proportional = math.isclose(old.number * new_epochs, new.number * old_epochs)
-    return is_proportional or (old.number, new.number) == (old_epochs - 1, new_epochs - 1)

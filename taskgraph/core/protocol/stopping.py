@@ -249,4 +249,4 @@ def saved_before_error(checkpoint: Name, locate: Locate) -> str:
     """Return a note for the user on the `checkpoint` that a job wrote before it ended with an error."""
     where = locate(checkpoint.boundary)
     work = "" if where == NO_STEP or isinstance(where, Unrestorable) else "the work so far is saved: "
-    return f"{work}{_saved(checkpoint, locate)}; pass resume='never' to start over"
+    return f"{work}{_saved(checkpoint, locate)}. To keep that work after an edit, pass resume='changed'"

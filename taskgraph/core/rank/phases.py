@@ -96,16 +96,25 @@ class RankStart:
     def agree_on_job(self, until_end: ExitStack) -> None:
         """Describe the job to the supervisor, and agree on the thread count and on which stored job this one is."""
         definition, site = self.definition, self.site
-        if site.attempt is not None and site.rank == site.machines.index(site.home):
+        is_at_home = site.rank == site.machines.index(site.home)
+        if site.attempt is not None and is_at_home:
             site.attempt.defined(definition.identity())
-            files, last = definition.files(), site.attempt.last_files()
-            changed = (path for path in differing(last, files, only_common=True) if not is_unchanged(path, last[path]))
-            list_changes(changed, "its previous launch")
-            site.attempt.runs_files(files)
         self._threads = until_end.enter_context(closing(JobThreads(definition, self.communicator, site)))
         if self.stored is not None:
             self.stored.describe(partial(conclude, self.communicator))
+        if (attempt := site.attempt) is not None:
+            together(self.communicator, lambda: self._compare_launches(attempt) if is_at_home else None)
         definition.agree(self.communicator)
+
+    def _compare_launches(self, attempt: SupervisedAttempt) -> None:
+        """Stop if the program has been edited since the launch whose snapshots this one would inherit."""
+        files, last = self.definition.files(), attempt.last_files()
+        changed = [path for path in differing(last, files, only_common=True) if not is_unchanged(path, last[path])]
+        if self.stored is None:
+            list_changes(changed, "its previous launch")
+        else:
+            files |= self.stored.compare_launches(last, changed)
+        attempt.runs_files(files)
 
     @contextmanager
     def enter_host(self, until_keeper: ExitStack) -> Iterator[None]:

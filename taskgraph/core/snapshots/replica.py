@@ -55,6 +55,9 @@ class Replica:
         The rows that the task has logged for the job's file. They are in the same part too.
     began
         A checksum of each attribute after `init`, for checkpoints.
+    compare_beginning
+        Takes `began` of a checkpoint before the restore. Raises if the task cannot take that state, and otherwise
+        returns what to call after the restore.
     read_checkpoint
         Set for a task that reads checkpoints by itself. Takes the replica, the store and a manifest, and returns the
         epoch up to which ``committed`` had been called.
@@ -77,6 +80,7 @@ class Replica:
     in_flight: InFlight = field(init=False)
     log: TaskLog = field(init=False)
     began: Mapping[str, int] = field(default_factory=dict)
+    compare_beginning: Callable[[Mapping[str, int]], Callable[[], None]] | None = field(init=False, default=None)
     read_checkpoint: Callable[..., Epoch] | None = field(init=False, default=None)
 
     @property

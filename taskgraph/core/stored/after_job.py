@@ -43,8 +43,8 @@ class ProgramEnd:
         The last job with checkpoints.
     record_program
         Stores the program's `JobNote` beside that job. None unless ``taskgraph run`` needs the note.
-    has_found_checkpoint
-        Whether any job of this script has started from a checkpoint.
+    has_found_checkpoint, has_new_work
+        Whether any job of this script has started from a checkpoint, and whether any has had to compute.
     vouched, emptied_logs
         The changes that ``code_version=`` has allowed, and the lost logs, that have already been reported to the user.
     missing
@@ -53,7 +53,7 @@ class ProgramEnd:
 
     def __init__(self) -> None:
         self.finished: Config | None = None
-        self.unread = self.has_found_checkpoint = False
+        self.unread = self.has_found_checkpoint = self.has_new_work = False
         self.last_job: Visit | None = None
         self.record_program: Callable[[JobNote], None] | None = None
         self.vouched: set[str] = set()

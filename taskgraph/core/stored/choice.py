@@ -1,84 +1,108 @@
 """Choose which of the stored jobs of a name corresponds to the new one. The store numbers them from 1.
 
-A job's *parameters* are its seed, its number of tasks, its ``inputs=``, and how its tasks begin. Without ``inputs=``
-they include the plain values that the code of its tasks reads.
+The first of these that exists is the job's:
+
+1. A job that is the same computation. Among several, the position in the program decides.
+2. With ``resume="changed"`` or ``"require"``, the job that the user means.
+3. A job at the same position that makes the new one stop, by the table in `rules`.
+4. A job at the same position that nobody will miss. The new job replaces it.
+5. A number without checkpoints.
 """
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Mapping
+from dataclasses import replace
 from typing import NamedTuple
 
-from taskgraph.core.protocol.paths import differing
-from taskgraph.core.stored.differences import Certainty, Differences, JobDifference, JobPart, Phrase
+from taskgraph.core.stored.differences import Certainty, JobPart
+from taskgraph.core.stored.rules import StartAction, decide
 from taskgraph.core.stored.stored_job import StoredJob
+
+LITTLE_WORK_S = 60.0
+"""A job that has run for less time is not kept once its code is gone."""
 
 
 class NumberChoice(NamedTuple):
-    """The number that a job takes, and that of a job which it leaves alone although it may be meant to continue it."""
+    """The result of `choose_number`.
 
-    number: int
+    Attributes
+    ----------
+    number
+        The stored job that the new one takes. None: it needs a new number.
+    kept
+        The job at the same position that it leaves alone, although it may be meant to continue it.
+    rivals
+        The jobs among which ``resume="changed"`` cannot choose.
+    """
+
+    number: int | None = None
     kept: int | None = None
+    rivals: tuple[int, ...] = ()
 
 
-def choose_number(position: int, jobs: Mapping[int, StoredJob], taken: Set[int]) -> NumberChoice:
-    """Choose a job's number, given the stored `jobs` that it may take and the numbers in use (`taken`).
-
-    1. A job with the same parameters wins. Among several the position decides, and at one position unfinished work.
-    2. Otherwise the program may have been edited, and the job takes the one at its position.
-    3. If there is none, or that one has to be kept, the job gets a number without checkpoints.
-    """
-    free = {number: job for number, job in jobs.items() if not reasons_to_keep(job)}
-    here = [number for number, job in free.items() if job.position == position]
-
-    def preference(number: int) -> tuple[object, ...]:
-        job = jobs[number]
-        age = number if job.is_finished else -job.manifest.written
-        is_unlike, has_other_command = _has_other_data(job) or bool(job.lengths), bool(job.select(JobPart.COMMAND))
-        return is_unlike, job.position < position, job.position, job.is_finished, has_other_command, age
-
-    matches: list[int] = []
-    if any(job.is_of_use for job in jobs.values()):  # otherwise the numbers follow the program's order
-        matches = [number for number, job in free.items() if not job.parameters]
-        stated = JobPart.INPUTS | JobPart.TASKS
-        if not matches and here and all(jobs[number].select(stated) for number in here):
-            # These jobs differ in their inputs or tasks, so a differing global value may be mere noise, like a seed.
-            matches = [number for number, job in free.items() if not job.select(stated | JobPart.SIZE)]
-    if any(jobs[number].is_interrupted for number in matches):  # prefer these to jobs of older runs at this position
-        matches = [number for number in matches if jobs[number].is_of_use]
-    unused = next(one for one in itertools.count(position) if one not in jobs and one not in taken)
-    number = min(matches or here, key=preference, default=unused)
-    if number in matches and jobs[number].is_of_use:
-        return NumberChoice(number)
-    kept = (one for one, job in jobs.items() if one not in free and job.position == position)
-    return NumberChoice(number, max(kept, default=None))
+def choose_number(position: int, jobs: Mapping[int, StoredJob]) -> NumberChoice:
+    """Choose among the stored `jobs` that a job at some position may take."""
+    if not any(job.is_of_use for job in jobs.values()):  # then the numbers follow the program's order
+        jobs = {number: job for number, job in jobs.items() if job.is_here}
+    newest = sorted(jobs, key=lambda number: -jobs[number].manifest.written)
+    here = [number for number in newest if jobs[number].is_here]
+    same = [number for number in newest if _is_same(jobs[number])]
+    if any(jobs[number].is_interrupted for number in same):  # prefer these to the jobs of runs that have ended
+        same = [number for number in same if jobs[number].is_of_use]
+    best = min(same, key=lambda number: _distance(jobs[number], position), default=None)
+    resume = next((job.config.resume for job in jobs.values()), "auto")
+    if resume == "changed" and not (best is not None and jobs[best].is_of_use) and (choice := _meant(jobs, here)):
+        return choice
+    if best is not None:
+        return NumberChoice(best)
+    if resume == "require" and here:
+        return NumberChoice(min(here, key=lambda number: not jobs[number].has_same_command))
+    for number in sorted(here, key=lambda number: not _is_in_the_way(jobs[number])):
+        if _is_in_the_way(jobs[number]) or _is_dispensable(jobs[number]):
+            return NumberChoice(number)
+    closest = sorted(here, key=lambda number: (not jobs[number].has_same_command, len(jobs[number].essential)))
+    return NumberChoice(kept=next(iter(closest), None))
 
 
-def reasons_to_keep(job: StoredJob) -> Differences:
-    """Return the differences for which the new job may neither continue nor replace a stored one."""
-    resume = job.config.resume
-    if resume in ("require", "changed"):
-        return ()
-    if job.distinction is not None and (differences := job.parameters + job.lengths):
-        return differences
-    if job.is_shorter and resume != "never":
-        return (job.parameters if resume == "idempotent" else job.select(JobPart.INPUTS)) + job.select(JobPart.NUMBERS)
-    if not job.is_finished or resume != "idempotent":
-        return ()
-    if not job.parameters and job.select(JobPart.COMMAND) and (_has_other_data(job) or not job.is_vouched):
-        return (JobDifference(JobPart.COMMAND, "the command", Phrase.DIFFERS),)
-    return job.parameters
+def _is_same(job: StoredJob) -> bool:
+    # Each command has its own cached results, unless the user vouches that the command makes no difference.
+    is_of_other_command = job.is_finished and job.is_cached and not (job.has_same_command or job.is_vouched)
+    return not job.essential and (job.is_shorter or not is_of_other_command)
 
 
-def _has_other_data(job: StoredJob) -> bool:
-    return bool(job.select(JobPart.DATA, Certainty.ANY))
+def _distance(job: StoredJob, position: int) -> tuple[object, ...]:
+    is_unlike = bool(job.select(JobPart.COMPUTATION, Certainty.DRAWN))
+    has_other_end = job.manifest.epochs != job.config.epochs
+    return is_unlike, has_other_end, job.position < position, job.position, job.is_finished, not job.has_same_command
 
 
-def resembles_another(own: Mapping[str, int], stored: Mapping[str, int], others: Iterable[Mapping[str, int]]) -> bool:
-    """Return whether the parameters `own` match one of `others` better than they match `stored`.
+def _meant(jobs: Mapping[int, StoredJob], here: list[int]) -> NumberChoice | None:
+    """Return the work that ``resume="changed"`` continues, if there is any."""
+    # A script that skips its finished trials has shifted the positions, but an edit leaves the trial's values alone.
+    alike = [number for number, job in jobs.items() if not job.select(JobPart.PARAMETERS)]
+    among = alike if alike and set(alike).isdisjoint(here) else here
+    found = {number: jobs[number] for number in among if not jobs[number].is_finished or jobs[number].is_shorter}
+    of_command = [number for number, job in found.items() if job.has_same_command and not job.select(JobPart.INPUTS)]
+    if of_command:
+        return NumberChoice(max(of_command, key=lambda number: jobs[number].manifest.name.boundary))
+    if len(found) > 1:
+        return NumberChoice(rivals=tuple(sorted(found)))
+    return NumberChoice(min(found)) if found else None
 
-    A parameter that changes in each run differs from both, so it does not affect the answer.
-    """
-    from_stored = set(differing(own, stored, only_common=True))
-    return any(from_stored <= one.keys() and set(differing(own, one, only_common=True)) < from_stored for one in others)
+
+def _is_in_the_way(job: StoredJob) -> bool:
+    """Return whether an unfinished job makes the new one stop, or would do so without ``resume="never"``."""
+    by_default = replace(job, config=replace(job.config, resume="auto"))
+    return not job.is_finished and decide(by_default).action is StartAction.REFUSE
+
+
+def _is_dispensable(job: StoredJob) -> bool:
+    """Return whether another computation may replace a job, since no command could make much use of it."""
+    is_gone = job.select(JobPart.CODE) or (job.has_same_command and job.select(JobPart.SOURCES))
+    if is_gone and job.worked_s is not None and job.worked_s < LITTLE_WORK_S and not job.is_cached:
+        return True
+    is_cached_trial = job.is_cached and job.select(JobPart.PARAMETERS, Certainty.CERTAIN | Certainty.DRAWN)
+    # The journal of `taskgraph.steps` keeps what a job overwrites of the finished one that it replaces.
+    is_own = job.has_same_command or (job.config.needs.calls_engine and not job.is_cached)
+    return job.is_finished and is_own and not (job.is_shorter or is_cached_trial)

@@ -12,9 +12,7 @@ class JobPart(Flag):
     SIZE = auto()  # a number of tasks or epochs that the stored state does not fit
     INPUTS = auto()  # inputs=, the seed and code_version=
     TASKS = auto()  # the attributes of the tasks after `init`
-    NUMBERS = auto()  # numbers of the driver that the tasks' code reads
-    VALUES = auto()  # likewise texts, arrays and small containers
-    OBJECTS = auto()  # whatever else that code can reach
+    VALUES = auto()  # the values of the driver that the tasks' code reads
     OPTIONS = auto()  # the options that change what a job computes or writes
     CODE = auto()  # the functions and classes that the tasks can reach
     RECORDS = auto()  # what the stored job should have recorded about itself
@@ -23,25 +21,25 @@ class JobPart(Flag):
     LOST_STATE = auto()  # those among them that the tasks read through a mapped array
     OUTPUT_NAMES = auto()  # the values with a time stamp after which it has named its files
     EFFECTS = auto()  # the driver's variables that its epochs have changed, which a resume would not change again
-    ARGUMENTS = auto()  # the command line of a job without inputs=, unless it only asks for more epochs
-    COMMAND = auto()  # the command line of any job, and the environment variables that its source names
+    COMMAND = auto()  # the command line, and the environment variables that its source names
     DRIVER_FILES = auto()  # the files that only the driver has read
-    SURROUNDINGS = auto()  # the rest: other source and values, libraries, and the working directory
+    SOURCES = auto()  # the source files of the program, wherever they have been edited
+    SURROUNDINGS = auto()  # the rest: other values, libraries, and the working directory
 
-    PLAIN = NUMBERS | VALUES
-    DATA = PLAIN | OBJECTS
+    PARAMETERS = SIZE | INPUTS | TASKS | VALUES
+    COMPUTATION = PARAMETERS | CODE | TASK_FILES
 
 
 class Certainty(Flag):
     """How sure it is that a difference makes the job another computation."""
 
     CERTAIN = auto()
-    LENGTH = auto()  # another number of epochs would explain it, as it does an end time
+    DRAWN = auto()  # it may differ without a cause, as unseeded weights do, and the checkpoint has what it needs of it
     STAMP = auto()  # it differs in each run, as a time or the id of a batch job does
     UNKNOWN = auto()  # it cannot be compared, and may change by itself, as a database does
     DERIVED = auto()  # it cannot be compared, but changes only if the driver that has computed it does
 
-    ANY = CERTAIN | LENGTH | STAMP | UNKNOWN | DERIVED
+    ANY = CERTAIN | DRAWN | STAMP | UNKNOWN | DERIVED
 
 
 class Phrase(Enum):
@@ -49,7 +47,6 @@ class Phrase(Enum):
 
     REPLACED = "{subject} is {new} and was {old}"
     REPLACED_LIST = "{subject} are {new} and were {old}"
-    ADJUSTABLE = "{subject} is {new} and was {old} (resume='changed' accepts that)"
     EXCEEDED = "{subject} is {new}, but the job has already finished {old}"
     OTHER_VALUE = "{subject} had another value"
     OTHER_ORDER = "{subject} has another order"
@@ -59,6 +56,7 @@ class Phrase(Enum):
     NEW = "{subject} is new"
     OUTPUT_CHANGED = "its output {subject} has changed"
     OUTPUT_MISSING = "its output {subject} is missing"
+    OVERWRITTEN = "job {new!r} has overwritten its output {subject}"
     EDITED = "the code of {subject} has changed"
     NOW_USED = "the tasks now use {subject}"
     INCOMPARABLE = "{subject} cannot be compared"

@@ -95,4 +95,5 @@ def regular_inputs(paths: Collection[str]) -> list[str]:
 
 def dated(note: JobNote, directory: str) -> JobNote:
     """Prepare a note for the store: add the time and the job's `directory`, and make scratch paths portable."""
-    return replace(note.with_paths(without_scratch), time=time.time(), directory=without_scratch(directory))
+    note = note.with_paths(lambda path: without_scratch(FILE_USE.behind_links(path)))
+    return replace(note, time=time.time(), directory=without_scratch(directory))

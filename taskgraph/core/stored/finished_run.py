@@ -129,7 +129,7 @@ class FinishedRun:
         edited = (path for origin in origins for path in edited_sources(origin, loaded, moves))
         return [
             *_changes_of_command(origins[0], program, environ, moves),
-            *changed_files(JobPart.SURROUNDINGS, edited),
+            *changed_files(JobPart.SOURCES, edited),
             *files.changed_inputs(since=origins[0].get("ended", self.manifest.written)),
             *(JobDifference(JobPart.OUTPUTS, shown(path), Phrase.OUTPUT_MISSING) for path in sorted(missing)),
         ]

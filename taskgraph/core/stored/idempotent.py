@@ -162,7 +162,8 @@ def _would_return(store: CheckpointStore) -> bool:
 
 
 def _has_changed(files: JobFiles) -> bool:
-    inputs = files.changed_inputs() or files.changed_driver_files() or files.changed_software()
+    inputs = files.changed_inputs() or files.changed_driver_files() or files.changed_sources()
+    inputs = inputs or files.changed_libraries()
     return bool(inputs or files.lost_outputs() or files.during.incomparable or files.during.missing)
 
 

@@ -34,6 +34,7 @@ from taskgraph.core.system.file_use import FILE_USE, is_listed, names_in
 from taskgraph.core.system.fingerprints import FileFingerprint, is_still_there, is_unchanged, stamp_of
 from taskgraph.core.system.invocation import shown, with_scratch, without_scratch
 from taskgraph.core.system.libraries import has_build
+from taskgraph.core.system.volatile import is_credential_file
 
 Digests = Mapping[str, str] | None
 
@@ -73,33 +74,48 @@ class JobFiles:
         files._seen.add(manifest.origin)  # the links may form a cycle, if a later run had another order of jobs
         return files
 
-    def changed_inputs(self, *, with_transient: bool = True, since: float = 0.0) -> list[JobDifference]:
+    def changed_inputs(
+        self, *, with_transient: bool = True, with_listings: bool = True, since: float = 0.0
+    ) -> list[JobDifference]:
         """Compare the files that the tasks have read or listed, and those that ``inputs=`` names.
 
         If a time is given, a difference counts only if the file exists and was changed `since` then.
         """
         note = self.during
-        ignored = {*note.outputs, *(() if with_transient else note.transient)}
+        # The source counts by the code that the tasks reach, also if the program reads it, as for a log.
+        ignored = {
+            *note.outputs,
+            *(() if with_transient else (*note.transient, *map(self._place, self._facts.sources))),
+        }
         paths = _changed({path: one for path, one in note.files.items() if path not in ignored})
-        paths += [path for path in _changed(note.named) if not self._is_written(path)]
-        changes = dict.fromkeys(paths, Phrase.CHANGED) | dict(self._changed_listings())
+        changes = dict.fromkeys([*paths, *self._changed_named()], Phrase.CHANGED)
+        # A job that was killed may have written further files into its folders since its last note.
+        folders = () if with_transient else set(map(os.path.dirname, note.outputs))
+        listings = self._changed_listings() if with_listings else ()
+        changes |= {path: how for path, how in listings if os.path.dirname(path) not in folders}
         recent = (path for path in changes if not since or _is_newer(path, since))
         return [JobDifference(JobPart.TASK_FILES, shown(path), changes[path]) for path in recent]
+
+    def changed_named(self) -> list[JobDifference]:
+        """Compare the files that ``inputs=`` names."""
+        return changed_files(JobPart.TASK_FILES, self._changed_named())
+
+    def _changed_named(self) -> list[str]:
+        return [path for path in _changed(self.during.named) if not self._is_written(path)]
 
     def changed_driver_files(self) -> list[JobDifference]:
         """Compare the files that the driver has read before the job."""
         return changed_files(JobPart.DRIVER_FILES, self._changed_driver_paths)
 
-    def changed_software(self) -> list[JobDifference]:
-        """Compare the program's modules and the libraries."""
-        libraries = {**self.during.libraries, **self._facts.libraries}
-        others = [f"the library {name}" for name, one in libraries.items() if not has_build(name, *one)]
-        modules = changed_files(JobPart.SURROUNDINGS, map(self._place, filter(self.is_edited, self._facts.sources)))
-        return modules + [JobDifference(JobPart.SURROUNDINGS, library, Phrase.DIFFERS) for library in others]
+    def changed_sources(self) -> list[JobDifference]:
+        """Compare the program's modules."""
+        return changed_files(JobPart.SOURCES, map(self._place, filter(self.is_edited, self._facts.sources)))
 
-    def edited_paths(self) -> list[str]:
-        """Return the paths of the modules and of the driver's input files that have changed."""
-        return [*map(self._place, filter(self.is_edited, self._facts.sources)), *self._changed_driver_paths]
+    def changed_libraries(self) -> list[JobDifference]:
+        """Compare the libraries."""
+        libraries = {**self.during.libraries, **self._facts.libraries}
+        others = (f"the library {name}" for name, one in libraries.items() if not has_build(name, *one))
+        return [JobDifference(JobPart.SURROUNDINGS, library, Phrase.DIFFERS) for library in others]
 
     def is_edited(self, source: str) -> bool:
         """Return whether one of the job's modules has changed, given its stored path."""
@@ -167,7 +183,8 @@ class JobFiles:
         for listing, names in self.during.listings.items():
             for name in sorted(set(names).symmetric_difference(names_in(listing))):
                 path = os.path.join(os.path.dirname(listing), name)
-                if not (f"{self._store.path}/".startswith(f"{path}/") or self._is_written(path)):
+                is_of_store = f"{self._store.path}/".startswith(f"{path}/") or path.startswith(f"{self._store.path}/")
+                if not (is_of_store or self._is_written(path)):
                     yield path, Phrase.GONE if name in names else Phrase.NEW
 
     def _is_written(self, path: str) -> bool:
@@ -218,7 +235,8 @@ def _is_in_scratch(path: str) -> bool:
 
 
 def _changed(fingerprints: Mapping[str, str]) -> list[str]:
-    return [path for path, one in fingerprints.items() if not is_unchanged(path, one, is_copy=_is_in_scratch(path))]
+    paths = (path for path, one in fingerprints.items() if not is_unchanged(path, one, is_copy=_is_in_scratch(path)))
+    return [path for path in paths if not is_credential_file(path)]
 
 
 def is_cleared(path: str) -> bool:

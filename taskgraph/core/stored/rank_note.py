@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import secrets
+import sys
 import threading
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
@@ -19,11 +20,9 @@ from taskgraph.config import Config
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.definition import FactSource
-from taskgraph.core.protocol.checkpoints import inputs_of
 from taskgraph.core.protocol.job_facts import JobFacts, JobNote
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.stored import file_notes
-from taskgraph.core.stored.comparison import parameters_of
 from taskgraph.core.system.file_use import FILE_USE, Accesses
 from taskgraph.core.system.fingerprints import fingerprints_of
 from taskgraph.core.system.libraries import imported_libraries
@@ -62,6 +61,7 @@ class RankNote:
         self._further = evidence.inherit_files() + [path for path in self._named if path in FILE_USE.earlier.written]
         self._logs = file_notes.open_logs()
         self._stored, self._is_final = JobNote(), False
+        self._modules, self._code = 0, list[str]()
         self._postponed: list[Callable[[], None]] = []
         self._turn = threading.RLock()
 
@@ -80,19 +80,15 @@ class RankNote:
         config, first = self._config, next((task for task in tasks if task.id == 0), None)
         self._is_final = True
         file_notes.flush_streams()
-        self._further = self._further + self._evidence.loaded_code(self._facts)
         note = self._describe(file_notes.HASHED_BY_EACH if first is None else file_notes.HASHED_BY_ONE)
         effects = () if config.needs.saves_process else self._evidence.effects()
         incomparable, unreadable = self._evidence.incomparable(tasks)
         note = replace(note, effects=effects, incomparable=note.incomparable + incomparable, unreadable=unreadable)
+        note = replace(note, has_drawn=any(task.attributes is None or task.attributes.has_drawn for task in tasks))
         if first is not None:
             note = replace(note, status=status, libraries=imported_libraries(known=self._facts.libraries))
         try:
             ask(self._store, partial(self._put, note))
-            if first is not None and not config.needs.calls_engine:
-                parameters = parameters_of(config.num_tasks, inputs_of(config), self._facts, first.began)
-                add = partial(self._store.records.add_to_history, parameters | {"epochs": config.epochs or 0})
-                ask(self._store, add)
         except TaskgraphError as error:  # the final checkpoint will fail too, and say so
             log.debug("the end of the job was not recorded: %s", error)
 
@@ -111,8 +107,10 @@ class RankNote:
                     ask(self._store, partial(self._put, note))
 
     def _describe(self, budget: int) -> JobNote:
+        if self._is_final or self._modules != len(sys.modules):  # finding the code takes milliseconds
+            self._modules, self._code = len(sys.modules), self._evidence.loaded_code(self._facts)
         note = file_notes.note_of_outputs(self._accesses, self._before)
-        note = file_notes.with_inputs(note, self._accesses, self._further, budget)
+        note = file_notes.with_inputs(note, self._accesses, [*self._further, *self._code], budget)
         named = fingerprints_of(self._named, budget)
         return replace(note, named=named, updated=note.updated | file_notes.grown(self._logs))
 

@@ -1,8 +1,7 @@
 """Decide what a job does with its stored run. The first row of `TABLE` that applies gives the action and the reason.
 
-Two principles lie behind the rows. Unfinished work is precious: a job resumes across all but a change of its declared
-inputs or a loss of its state, and what taskgraph has merely inferred never makes it fail unless it is strict. Stale
-results are dangerous: in doubt a finished job computes again.
+Stored work belongs to one computation, and only ``resume="changed"`` continues it with another (`StoredJob.essential`).
+Another computation starts afresh, unless it would do so forever. In doubt, a finished job computes again.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from enum import Enum, Flag, auto
 from typing import NamedTuple, get_args
 
 from taskgraph.config import Resuming
-from taskgraph.core.stored.differences import Certainty, Differences, JobPart
+from taskgraph.core.stored.differences import Differences, JobPart
 from taskgraph.core.stored.stored_job import StoredJob
 
 
@@ -45,10 +44,12 @@ class Reason(Enum):
     NEVER = auto()
     MISFIT = auto()
     OTHER_INPUTS = auto()
-    CANNOT_GROW = auto()
-    OTHER_NUMBERS = auto()
+    OTHER_COMPUTATION = auto()
+    NOT_CONTINUED = auto()
+    RESTARTED = auto()
+    UNEXPLAINED = auto()
+    RESTLESS_FILES = auto()
     LOST_STATE = auto()
-    STRICT_COMMAND = auto()
     STRICT_OUTPUTS = auto()
     UNFINISHED = auto()
     MORE_EPOCHS = auto()
@@ -59,9 +60,7 @@ class Reason(Enum):
     UNREADABLE = auto()
     ENDED = auto()
     CHANGED = auto()
-    MIXED = auto()
     UNVOUCHED = auto()
-    UNSURE = auto()
     NO_FINAL_STATE = auto()
     EFFECTS = auto()
     CLEARED = auto()
@@ -95,8 +94,27 @@ def _is_started_by_user(job: StoredJob) -> bool:
     return not (job.is_relaunched or job.is_requeued)
 
 
-def _is_strict_about_command(job: StoredJob) -> bool:
-    return bool(job.config.strict and job.arguments and not job.is_relaunched)
+def _is_other(job: StoredJob) -> Differences:
+    return job.essential
+
+
+def _is_other_than_awaited(job: StoredJob) -> Differences | bool:
+    return job.is_awaited and job.essential
+
+
+def _is_other_after_restart(job: StoredJob) -> Differences | bool:
+    return not _is_started_by_user(job) and job.essential
+
+
+def _is_unexplained(job: StoredJob) -> Differences | bool:
+    """Return the values that differ without a cause. They would differ in the next run too."""
+    return job.is_here and not job.has_cause and job.essential
+
+
+def _is_repeated_for_files(job: StoredJob) -> Differences | bool:
+    """Return what differs, if the stored job had itself started afresh although the program was the same."""
+    is_same = job.is_here and job.is_same_program and not job.has_unseen_cause
+    return is_same and job.facts.is_repeat and job.essential
 
 
 def _is_strict_about_outputs(job: StoredJob) -> bool:
@@ -111,12 +129,12 @@ def _has_epochs_left(job: StoredJob) -> bool:
 
 
 def _may_end_later(job: StoredJob) -> Differences | bool:
-    return _has_epochs_left(job) and job.parameters + job.select(JobPart.TASK_FILES) + job.select(JobPart.DRIVER_FILES)
+    return _has_epochs_left(job) and job.select(JobPart.PARAMETERS | JobPart.TASK_FILES | JobPart.DRIVER_FILES)
 
 
 def _has_unclear_end(job: StoredJob) -> Differences | bool:
     """Return edits that may be a tighter tolerance, or just as well a fix to the code after the job."""
-    return _has_epochs_left(job) and job.changes + (() if job.is_vouched else job.surroundings)
+    return _has_epochs_left(job) and job.changes + (() if job.is_vouched else job.outside)
 
 
 def _cannot_reopen(job: StoredJob) -> bool:
@@ -134,24 +152,16 @@ def _should_have_exited(job: StoredJob) -> bool:
 
 def _is_new_computation(job: StoredJob) -> bool:
     """Return whether nothing asks for stored results. A job that ends with its program has nobody to return them to."""
-    return job.config.needs.calls_engine or not (job.is_interrupted or job.is_cached)
+    return job.config.needs.calls_engine or not (job.is_picked_up or job.is_cached)
 
 
-def _has_changed(job: StoredJob) -> bool:
-    return bool(job.parameters or job.select(JobPart.TASK_FILES) or job.changes)
-
-
-def _is_mixed(job: StoredJob) -> bool:
-    return job.is_mixed
+def _has_changed(job: StoredJob) -> Differences:
+    return job.changes
 
 
 def _unvouched(job: StoredJob) -> Differences:
-    return () if job.is_vouched else job.outside
-
-
-def _unsure(job: StoredJob) -> Differences:
-    """Return the data through which a change outside may reach the tasks unseen, whatever ``code_version=`` says."""
-    return job.outside and job.select(JobPart.DATA, Certainty.DERIVED)
+    """Return the changes in the rest of the program. They count only for the results of a script that has ended."""
+    return () if job.is_vouched or job.is_picked_up else job.outside
 
 
 def _unwanted_effects(job: StoredJob) -> Differences:
@@ -179,21 +189,24 @@ _AFRESH, _RESUME, _CONTINUE, _RETURN, _REFUSE = StartAction
 _ANY, _REQUIRE = frozenset(get_args(Resuming)), {"require"}
 _UNCONFIRMED, _LENIENT = _ANY - {"changed"}, _ANY - {"changed", "require"}
 _MISFIT, _OTHER_INPUTS = _differs_in(JobPart.SIZE), _differs_in(JobPart.INPUTS)
-_OTHER_NUMBERS, _LOST_STATE = _differs_in(JobPart.INPUTS | JobPart.NUMBERS), _differs_in(JobPart.LOST_STATE)
+_LOST_STATE = _differs_in(JobPart.LOST_STATE)
 
 # fmt: off
 TABLE = (
     #    the stored job          resume=       if                        the job    because
     Rule(~JobStage(0),           {"never"},    _is_started_by_user,      _AFRESH,   Reason.NEVER),
 
+    # The stored work is that of another computation.
+    Rule(_UNFINISHED,            _UNCONFIRMED, _is_other_after_restart,  _REFUSE,   Reason.RESTARTED),
+    Rule(_UNFINISHED,            _LENIENT,     _is_unexplained,          _REFUSE,   Reason.UNEXPLAINED),
+    Rule(_UNFINISHED,            _LENIENT,     _is_repeated_for_files,   _REFUSE,   Reason.RESTLESS_FILES),
+    Rule(_UNFINISHED,            _LENIENT,     _is_other_than_awaited,   _REFUSE,   Reason.NOT_CONTINUED),
+    Rule(_UNFINISHED | _SHORTER, _LENIENT,     _is_other,                _AFRESH,   Reason.OTHER_COMPUTATION),
+    Rule(_UNFINISHED | _SHORTER, _ANY,         _MISFIT,                  _REFUSE,   Reason.MISFIT),
+    Rule(_UNFINISHED | _SHORTER, _REQUIRE,     _is_other,                _REFUSE,   Reason.NOT_CONTINUED),
+
     # There is work to go on with.
-    Rule(_UNFINISHED,            _ANY,         _MISFIT,                  _REFUSE,   Reason.MISFIT),
-    Rule(_UNFINISHED,            _UNCONFIRMED, _OTHER_INPUTS,            _REFUSE,   Reason.OTHER_INPUTS),
-    Rule(_SHORTER,               _REQUIRE,     _MISFIT,                  _REFUSE,   Reason.MISFIT),
-    Rule(_SHORTER,               _ANY,         _MISFIT,                  _AFRESH,   Reason.CANNOT_GROW),
-    Rule(_SHORTER,               _LENIENT,     _OTHER_NUMBERS,           _AFRESH,   Reason.OTHER_NUMBERS),
     Rule(_UNFINISHED | _SHORTER, _ANY,         _LOST_STATE,              _REFUSE,   Reason.LOST_STATE),
-    Rule(_UNFINISHED | _SHORTER, _UNCONFIRMED, _is_strict_about_command, _REFUSE,   Reason.STRICT_COMMAND),
     Rule(_UNFINISHED | _SHORTER, _LENIENT,     _is_strict_about_outputs, _REFUSE,   Reason.STRICT_OUTPUTS),
     Rule(_UNFINISHED,            _ANY,         _always,                  _RESUME,   Reason.UNFINISHED),
     Rule(_SHORTER,               _ANY,         _always,                  _CONTINUE, Reason.MORE_EPOCHS),
@@ -205,7 +218,6 @@ TABLE = (
     Rule(_FINISHED,              _REQUIRE,     _OTHER_INPUTS,            _REFUSE,   Reason.OTHER_INPUTS),
     Rule(_FINISHED,              _REQUIRE,     _cannot_reopen,           _REFUSE,   Reason.CANNOT_EXTEND),
     Rule(_FINISHED,              _REQUIRE,     _has_unclear_end,         _REFUSE,   Reason.UNCLEAR_END),
-    Rule(_FINISHED,              _REQUIRE,     _is_strict_about_command, _REFUSE,   Reason.STRICT_COMMAND),
     Rule(_FINISHED,              _REQUIRE,     _returns_from_exit,       _RETURN,   Reason.REQUIRED),
     Rule(_FINISHED,              _REQUIRE,     _always,                  _CONTINUE, Reason.REQUIRED),
 
@@ -213,24 +225,22 @@ TABLE = (
     Rule(_FINISHED,              _ANY,         _should_have_exited,      _REFUSE,   Reason.UNREADABLE),
     Rule(_FINISHED,              _ANY,         _is_new_computation,      _AFRESH,   Reason.ENDED),
     Rule(_FINISHED,              _ANY,         _has_changed,             _AFRESH,   Reason.CHANGED),
-    Rule(_FINISHED,              _UNCONFIRMED, _is_mixed,                _AFRESH,   Reason.MIXED),
     Rule(_FINISHED,              _ANY,         _unvouched,               _AFRESH,   Reason.UNVOUCHED),
-    Rule(_FINISHED,              _ANY,         _unsure,                  _AFRESH,   Reason.UNSURE),
     Rule(_FINISHED,              _ANY,         _cannot_reopen,           _AFRESH,   Reason.NO_FINAL_STATE),
     Rule(_FINISHED,              _ANY,         _unwanted_effects,        _AFRESH,   Reason.EFFECTS),
     Rule(_FINISHED,              _ANY,         _has_cleared_outputs,     _AFRESH,   Reason.CLEARED),
     Rule(_FINISHED,              _ANY,         _has_first_loss,          _AFRESH,   Reason.LOST_OUTPUTS),
     Rule(_FINISHED,              _ANY,         _is_strict_about_outputs, _REFUSE,   Reason.STRICT_OUTPUTS),
     Rule(_FINISHED,              _ANY,         _is_cached,               _RETURN,   Reason.CACHED),
+    Rule(_FINISHED,              {"changed"},  _always,                  _RETURN,   Reason.CACHED),
     Rule(_FINISHED,              _ANY,         _always,                  _RETURN,   Reason.INTERRUPTED),
 )
 # fmt: on
 
 GOING_ON = {Reason.UNFINISHED, Reason.MORE_EPOCHS, Reason.REQUIRED}
-"""The reasons for which a job takes the stored state whatever has been edited."""
+"""The reasons for which a job computes on from the stored state."""
 UP_TO_DATE = {Reason.CACHED, Reason.INTERRUPTED}
-STALE = {Reason.CHANGED, Reason.MIXED, Reason.UNVOUCHED, Reason.UNSURE, Reason.NO_FINAL_STATE, Reason.EFFECTS}
-STALE |= {Reason.CLEARED, Reason.LOST_OUTPUTS}
+STALE = {Reason.CHANGED, Reason.UNVOUCHED, Reason.NO_FINAL_STATE, Reason.EFFECTS, Reason.CLEARED, Reason.LOST_OUTPUTS}
 """The reasons for which a job computes again although its stored results are wanted."""
 
 
@@ -244,8 +254,6 @@ class StartVerdict:
         The differences that have made its row apply.
     status
         The exit status of a job that returns its results.
-    is_mixed
-        Whether the result will mix two computations, so that it must not be returned later.
     missing, vouched
         The outputs without which the job goes on or returns, and the changes that ``code_version=`` lets it ignore.
     repeats, is_cleared
@@ -259,7 +267,6 @@ class StartVerdict:
     reason: Reason = Reason.NEW
     evidence: Differences = ()
     status: int = 0
-    is_mixed: bool = False
     missing: Differences = ()
     vouched: Differences = ()
     repeats: str = ""
@@ -293,22 +300,16 @@ def _look_up(job: StoredJob, resume: Resuming) -> StartVerdict:
 def _with_consequences(verdict: StartVerdict, job: StoredJob) -> StartVerdict:
     reason, origin = verdict.reason, job.manifest.origin
     if reason in GOING_ON and job.config.resume != "changed":
-        is_mixed = job.is_mixed or (reason is not Reason.REQUIRED and _is_edited(job))
-        return replace(verdict, is_mixed=is_mixed, missing=job.lost_outputs)
+        return replace(verdict, missing=job.lost_outputs)
     if reason in UP_TO_DATE:
         remedy: Resuming | None = "never" if job.is_interrupted else "auto"
-        return replace(verdict, missing=job.lost_outputs, vouched=job.outside, remedy=remedy if job.is_cached else None)
+        vouched = job.outside if job.is_vouched else ()
+        return replace(verdict, missing=job.lost_outputs, vouched=vouched, remedy=remedy if job.is_cached else None)
     if reason in STALE:
         remedy = "require" if _look_up(job, "require").reason is Reason.REQUIRED else None
         repeats = "" if job.select(JobPart.INPUTS) else origin
         return replace(verdict, repeats=repeats, is_cleared=job.is_cleared, remedy=remedy)
     if reason is Reason.ENDED:
-        is_other = job.select(JobPart.COMMAND) or job.parameters
+        is_other = job.select(JobPart.COMMAND | JobPart.PARAMETERS)
         return replace(verdict, repeats="" if is_other else origin, remedy="idempotent")
     return replace(verdict, repeats=origin, remedy="auto") if reason is Reason.NEVER else verdict
-
-
-def _is_edited(job: StoredJob) -> bool:
-    """Return whether the epochs to come would compute with other code or data than the stored ones did."""
-    has_other_tasks = job.select(JobPart.TASKS) and not job.config.needs.applies_edits
-    return bool(job.doubts or job.select(JobPart.OBJECTS) or has_other_tasks)

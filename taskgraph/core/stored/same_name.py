@@ -1,14 +1,17 @@
 """Give each job checkpoints of its own, also if several jobs have the same name.
 
-This module collects the evidence, from the store and from what this process has started so far. `choice` and `trials`
-have the rules.
+This module collects the evidence, from the store and from what this process has started so far. `choice` has the rules.
 """
 
 from __future__ import annotations
 
+import itertools
+import logging
 import os
 import re
 import secrets
+import sys
+import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -16,7 +19,8 @@ from functools import partial
 from typing import NamedTuple
 
 from taskgraph.config import Config
-from taskgraph.core.checkpoints.beginning import TaskDifferences, differences
+from taskgraph.core.checkpoints import claims
+from taskgraph.core.checkpoints.beginning import ENTROPY, TaskDifferences
 from taskgraph.core.checkpoints.heartbeat import wait_for_rescue
 from taskgraph.core.checkpoints.inputs import declares_inputs
 from taskgraph.core.checkpoints.place import anchored
@@ -24,27 +28,36 @@ from taskgraph.core.checkpoints.series import StoreMark, repeats_mark, why_reque
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.definition import Conclude, FactSource
-from taskgraph.core.protocol.checkpoints import Manifest, Name, Survey, in_order, inputs_of
-from taskgraph.core.protocol.job_facts import JobFacts, JobNote, LatestRun, ReadValue
+from taskgraph.core.protocol.attempts import are_of_one_run
+from taskgraph.core.protocol.checkpoints import Manifest, Name, Survey, in_order
+from taskgraph.core.protocol.job_facts import COMMAND_LINE, JobFacts, JobNote, LatestRun, ReadValue
 from taskgraph.core.stored import wording
-from taskgraph.core.stored.choice import choose_number, reasons_to_keep, resembles_another
+from taskgraph.core.stored.choice import LITTLE_WORK_S, choose_number
 from taskgraph.core.stored.comparison import (
     compare_facts,
     compare_files,
     compare_options,
-    is_of_series,
+    explains_tasks,
+    is_unseeded,
     other_tasks,
-    parameters_of,
 )
-from taskgraph.core.stored.differences import Certainty, Differences, JobDifference, JobPart, Phrase, replaced
+from taskgraph.core.stored.differences import Certainty, JobDifference, JobPart, Phrase, replaced
 from taskgraph.core.stored.job_files import JobFiles
 from taskgraph.core.stored.repeats import read_repeats
-from taskgraph.core.stored.stored_job import Distinction, StoredJob
+from taskgraph.core.stored.stamped_folders import link_folder
+from taskgraph.core.stored.stored_job import StoredJob
 from taskgraph.core.system import invocation
 from taskgraph.core.system.file_use import FILE_USE
+from taskgraph.core.system.fingerprints import is_still_there
+from taskgraph.core.system.host_answers import once_on_host
 from taskgraph.core.system.supervised import SupervisedAttempt
 from taskgraph.errors import CheckpointDamaged, CheckpointTooNew, CheckpointUnavailable, TaskgraphError, UsageError
 from taskgraph.ids import TaskId
+
+log = logging.getLogger(__name__)
+
+CompareTask = Callable[[TaskId, Mapping[str, int], bool], TaskDifferences]
+"""Takes a task, how it began in a stored job, and whether noise counts (`taskgraph.core.checkpoints.beginning`)."""
 
 _LONGEST = 50
 """The length to which a name is cut to make room for its number."""
@@ -76,6 +89,16 @@ class _Jobs:
     beginnings: dict[tuple[int, Name], Mapping[str, int]] = field(default_factory=dict)
 
 
+class _Chosen(NamedTuple):
+    """What the root tells all ranks of its choice. `moves` are for `FileUse`, and `JobNumber` has the rest."""
+
+    number: int
+    facts: JobFacts
+    moves: Mapping[str, str] = {}
+    is_edited: bool = False
+    drawn: tuple[str, ...] = ()
+
+
 _known: dict[tuple[str | None, str], _Jobs] = {}
 """The jobs of this process, by the place of their checkpoints and their name."""
 
@@ -88,6 +111,19 @@ def identity_of(config: Config) -> tuple[str | None, str]:
 def numbered(config: Config) -> Config:
     """Return a job's options with the numbered name that it would get from the order of the program alone."""
     return config if config.checkpoint is None else JobNumber(config).config
+
+
+def likely(config: Config, *, of_any_command: bool) -> Config:
+    """Return the options with the name that a job will probably get, before its program has come as far as the job.
+
+    That is the name of the stored job at its position with the same command line, or else with any other.
+    """
+    if config.checkpoint is None:
+        return config
+    number = JobNumber(config)
+    return number.take(
+        once_on_host(("likely", *identity_of(config), of_any_command), partial(number.guess, of_any_command))
+    )
 
 
 def _record_run(first: CheckpointStore, jobs: tuple[str, ...], has_skipped: bool, program: JobNote | None) -> None:
@@ -108,10 +144,23 @@ def _mapped_and_read(paths: Collection[str], evidence: FactSource) -> list[str]:
     return [invocation.shown(path) for path in sorted(paths) if os.path.realpath(path) in read]
 
 
+def _is_plain_resume(job: StoredJob) -> bool:
+    return job.is_here and not (job.is_finished or job.has_cause) and job.config.resume not in ("never", "changed")
+
+
+def _weight(tasks: TaskDifferences) -> tuple[bool, ...]:
+    return tuple(map(bool, tasks))
+
+
 class JobNumber:
     """Finds the number under which a job is stored, and compares the job with the stored one of that number.
 
     Until `choose` or `take` is called, the number is the next one after the jobs that this process has finished.
+
+    Parameters
+    ----------
+    follows_new_work
+        Whether an earlier job of this program has computed results that the last run did not have.
 
     Attributes
     ----------
@@ -119,21 +168,36 @@ class JobNumber:
         The facts that the job's manifests will contain, or None before `describe`.
     why_new
         If the job keeps the stored job at its position and takes another number, the reason. Only the root has it.
+    kept
+        For a pool, the unfinished one that it keeps instead. It may reuse its records. Only the root has it.
     repeats
         The origin of that kept job, if the current series has finished it with the same inputs.
+    is_edited
+        Whether the job goes on from a stored one although it is another computation, since the user asks for that.
+    drawn
+        The driver's values that have been drawn anew. The job may resume only if the checkpoint replaces them.
+    has_unchecked_tasks
+        Whether the job resumes although nobody has compared its tasks with the stored ones. Their restore has to.
     files
         The files of the stored job, once the root has compared them.
     """
 
-    def __init__(self, config: Config) -> None:
-        self._given = config
+    def __init__(self, config: Config, *, follows_new_work: bool = False) -> None:
+        self._given, self._follows_new_work = config, follows_new_work
         self._jobs = _known.setdefault(identity_of(config), _Jobs())
         self._own = {one.number: one for one in self._jobs.started}
         self._number = 1 + sum(one.is_finished for one in self._own.values())
         self._position = 1 + max((one.position for one in self._jobs.started), default=0)
         self._evidence: FactSource | None = None
-        self._other_tasks: dict[Name, Differences] = {}
+        self._other_tasks: dict[Name, TaskDifferences] = {}
+        self._files: dict[Name, JobFiles] = {}
+        self._stored: dict[int, StoredJob] = {}
+        self._going_on: Manifest | None = None
+        self._claimed: CheckpointStore | None = None
+        self._is_awaited = self.has_unchecked_tasks = self.is_edited = False
+        self.drawn: tuple[str, ...] = ()
         self.facts: JobFacts | None = None
+        self.kept: tuple[CheckpointStore, Manifest] | None = None
         self.why_new = self.repeats = ""
         self.files: JobFiles | None = None
 
@@ -144,6 +208,10 @@ class JobNumber:
         return self._given if name == self._given.name else replace(self._given, name=name)
 
     @property
+    def _facts(self) -> JobFacts:
+        return self.facts or JobFacts()
+
+    @property
     def has_skipped(self) -> bool:
         """Whether the driver has left out the first jobs of this name. Only the root knows that."""
         return self._jobs.has_skipped
@@ -151,12 +219,12 @@ class JobNumber:
     @property
     def place_in_program(self) -> str:
         """A key for the job that is the same in each run of its command, whatever number the job gets."""
-        return " ".join([self._given.name, str(self._position), *(self.facts or JobFacts()).command.values()])
+        return " ".join([self._given.name, str(self._position), *self._facts.command.values()])
 
     @property
     def repeats_mark(self) -> StoreMark:
         """The file with the `Repeats` of this program."""
-        return repeats_mark(anchored(str(self._given.checkpoint), os.getcwd()), (self.facts or JobFacts()).series)
+        return repeats_mark(anchored(str(self._given.checkpoint), os.getcwd()), self._facts.series)
 
     def name(self, number: int) -> str:
         """Return the name of the job with a number."""
@@ -173,59 +241,80 @@ class JobNumber:
             if evidence.mark is not None:
                 with self._reading():
                     series = ask(self._store(1), evidence.mark.read) or secrets.token_hex(8)
-            return replace(evidence.facts(), position=self._position, series=series)
+            return replace(evidence.facts(), position=self._position, series=series, began=time.time())
 
         self._evidence, self.facts = evidence, conclude(None, collect)
 
     def choose(
         self,
         conclude: Conclude,
-        beginning_of: Callable[[TaskId], Mapping[str, int]] | None = None,
+        compare_task: CompareTask | None = None,
         share: slice = slice(None),
+        *,
+        builds_tasks: bool = False,
+        awaited: str | None = None,
     ) -> Config:
         """Find out which stored job this one is, and return `config`. All ranks call this together.
 
         Parameters
         ----------
-        beginning_of
-            Builds a task, and returns the checksum of each attribute. None if the program has no tasks of its own.
+        compare_task
+            None if the program has no tasks of its own.
         share
             Selects the tasks that this rank compares. The root's share includes task 0.
+        builds_tasks
+            Whether a comparison costs a further call of ``init``. A plain resume then leaves it to the restore.
+        awaited
+            The name of the stored job that the program has been told it resumes.
         """
         jobs: dict[int, StoredJob] = {}
+        self._is_awaited = awaited is not None
 
-        def to_compare(_: object) -> dict[int, Manifest]:
-            jobs.update(self.stored_jobs())
-            return {number: jobs[number].manifest for number in self._in_question(jobs)}
+        def to_compare(_: object) -> tuple[dict[int, tuple[Manifest, bool]], bool]:
+            jobs.update(self._candidates(awaited))
+            if compare_task is None or not any(job.is_of_use for job in jobs.values()):
+                return {}, False
+            alike = {number: job for number, job in jobs.items() if not job.essential}
+            if builds_tasks and len(alike) == 1 and _is_plain_resume(only := alike[min(alike)]):
+                return {}, not explains_tasks(only, self._facts)
+            return {number: (job.manifest, self._counts_noise(job)) for number, job in alike.items()}, False
 
-        manifests, first, found = conclude(None, to_compare), dict[str, int](), dict[int, TaskDifferences]()
-        for task in range(self._given.num_tasks)[share]:
-            undecided = [number for number in manifests if not found.get(number, TaskDifferences()).names]
-            if beginning_of is None or not undecided:
-                break
-            own = beginning_of(task)
-            first = first or dict(own)
-            for number in undecided:
-                saved = self.beginning(number, manifests[number], task)
-                is_vouched = declares_inputs(self._given.inputs) or is_of_series(manifests[number], self.facts)
-                if saved and any(new := differences(own, saved, counts_noise=not is_vouched)):
-                    found[number] = new
+        (manifests, self.has_unchecked_tasks), found = conclude(None, to_compare), dict[int, TaskDifferences]()
+        for task in range(self._given.num_tasks)[share] if manifests else ():
+            for number, (manifest, counts_noise) in manifests.items():
+                known = found.get(number, TaskDifferences())
+                if compare_task is not None and not known.certain and (saved := self.beginning(number, manifest, task)):
+                    found[number] = max(known, compare_task(task, saved, counts_noise), key=_weight)
 
-        def choose(of_ranks: list[dict[int, TaskDifferences]]) -> tuple[int, int]:
-            same = TaskDifferences()
-            for number in manifests:
-                of_job = [one[number] for one in of_ranks if number in one]
-                jobs[number] = self.with_tasks(jobs[number], max(of_job, key=lambda one: bool(one.names), default=same))
-            return self._choose_among(jobs, first)
+        def choose(of_ranks: list[dict[int, TaskDifferences]]) -> _Chosen:
+            for number, (manifest, _) in manifests.items():
+                tasks = max((one.get(number, TaskDifferences()) for one in of_ranks), key=_weight)
+                self._other_tasks[manifest.name] = tasks
+                jobs[number] = self._with_tasks(number, jobs[number])
+            return self._choose_among(jobs)
 
-        number, self._position = conclude(found, choose)
-        self.facts = self.facts and replace(self.facts, position=self._position)
+        number, self.facts, moves, self.is_edited, self.drawn = conclude(found, choose)
+        self._position = self._facts.position
+        FILE_USE.moves |= moves
         return self.take(number)
 
-    def with_tasks(self, job: StoredJob, tasks: TaskDifferences) -> StoredJob:
-        """Add what differs between the tasks of this job and those of a stored one, and remember it for `compare`."""
-        found = self._other_tasks[job.manifest.name] = tuple(other_tasks(*tasks))
-        return job.with_more(found)
+    def entropy(self) -> int | None:
+        """On the root, return the entropy of the stored job that this one goes on from, if it has any."""
+        return None if self._going_on is None else self.beginning(self._number, self._going_on, 0).get(ENTROPY)
+
+    def guess(self, of_any_command: bool) -> int:
+        """Return the number for `likely`."""
+        if (numbers := self._numbers()) == [1] and of_any_command:
+            return self._number
+        ranked = []
+        for number in numbers:
+            if number not in self._own and (survey := self._survey(number)) is not None and survey.complete:
+                last = in_order(survey.complete, frozenset())[0]
+                facts = last.facts or JobFacts(position=number)
+                is_other = facts.command.get(COMMAND_LINE, own := invocation.digest(sys.orig_argv[1:])) != own
+                if facts.position == self._position and (of_any_command or not is_other):
+                    ranked.append((is_other, last.origin in survey.finished, -last.written, number))
+        return min(ranked)[-1] if ranked else self._number if of_any_command else max(numbers) + 1
 
     def take(self, number: int) -> Config:
         """Give the job a number, and return `config`."""
@@ -242,44 +331,105 @@ class JobNumber:
         """Note that the job has run, and which values of the driver it has changed."""
         self._jobs.started.append(_Started(self._number, self._position, self._given.epochs, is_finished, changed))
 
+    def release(self) -> None:
+        """Let other computations take the job's number."""
+        if self._claimed is not None:
+            with suppress(TaskgraphError):
+                ask(self._claimed, partial(claims.release, self._claimed))
+
     def compare(self, job: StoredJob) -> StoredJob:
         """On the root, complete the comparison with the stored job that has been chosen."""
-        then, now = job.manifest.facts, self.facts
-        if now is None:
+        if self.facts is None:
             return job
-        job = self._with_facts(self._number, job).with_more(self._other_tasks.get(job.manifest.name, ()))
-        if then is not None and then.batch_job == now.batch_job and then.restarts < now.restarts:
-            job = replace(job, is_requeued=bool(why_requeued(str(self._given.checkpoint))))
-        if then is None or not job.is_of_use or self._given.needs.calls_engine:
+        job = self._with_tasks(self._number, self._with_files(self._number, self._with_facts(self._number, job)))
+        self.files = self._files.get(job.manifest.name) if job.is_of_use else None
+        if self.files is None or self._given.needs.calls_engine:
             return job
         if not self._jobs.started:
             self._jobs.has_skipped = job.position > 1
-        job = self._with_files(job, then, now)
-        if job.is_finished and job.manifest.name not in self._other_tasks:  # it was written since `choose`
+        if job.is_finished and all(
+            one.manifest.name != job.manifest.name for one in self._stored.values()
+        ):  # it was written since `choose`
             job = job.with_more([JobDifference(JobPart.RECORDS, "its tasks", Phrase.NOT_COMPARED, Certainty.UNKNOWN)])
         return job
 
-    def _with_files(self, job: StoredJob, then: JobFacts, now: JobFacts) -> StoredJob:
+    # ---- the comparison ----
+
+    def _with_facts(self, number: int, job: StoredJob) -> StoredJob:
+        own, then, now = self._own.get(number), job.facts, self._facts
+        job = compare_facts(replace(job, position=number), now, own.changed if own else ())
+        position = self._position if own and own is self._jobs.started[-1] else job.position
+        attempt = SupervisedAttempt.of(self._given.supervised)
+        is_relaunched = attempt is not None and are_of_one_run(job.manifest.name.run, attempt.attempt_id)
+        is_restarted = then.batch_job == now.batch_job and then.restarts < now.restarts
+        return replace(
+            job,
+            position=position,
+            is_here=position == self._position,
+            has_unseen_cause=bool(own or self._follows_new_work or invocation.is_interactive()),
+            is_relaunched=job.is_relaunched or (is_relaunched and not own),
+            is_requeued=is_restarted and not own and bool(why_requeued(str(self._given.checkpoint))),
+            is_awaited=self._is_awaited,
+        )
+
+    def _counts_noise(self, job: StoredJob) -> bool:
+        return not (declares_inputs(self._given.inputs) or job.is_interrupted)
+
+    def _with_tasks(self, number: int, job: StoredJob) -> StoredJob:
+        own = self._own.get(number)
+        if own and own.changed and self._given.needs.continues_own:  # its epochs have changed what `init` now takes
+            return job
+        return job.with_more(other_tasks(job, self._facts, self._other_tasks.get(job.manifest.name, TaskDifferences())))
+
+    def _with_files(self, number: int, job: StoredJob) -> StoredJob:
         assert self._evidence is not None
-        store, origin = self._store(self._number), job.manifest.origin
-        files = self.files = JobFiles.of(store, job.manifest, os.getcwd(), dict(FILE_USE.sources().values()))
-        job = compare_files(job, now, files)
+        if job.manifest.facts is None or not job.is_of_use:
+            return job
+        store, origin = self._store(number), job.manifest.origin
+        job = compare_files(job, self._facts, files := self._files_of(number, job))
+        job = job.with_more(self._overwritten(number, job))
+        job = replace(job, has_unseen_cause=job.has_unseen_cause or files.during.is_passed)
+        if self._given.needs.calls_engine:
+            return job.with_more(self._stamps(job, files))
         if job.lost_outputs:
             repeats = ask(store, partial(read_repeats, self.repeats_mark))
             is_recomputed = repeats.for_outputs.get(store.job, origin) != origin
             job = replace(job, is_cleared=job.is_cleared or repeats.is_cleared, is_recomputed=is_recomputed)
         paths = _mapped_and_read(files.lost(is_finished=job.is_finished), self._evidence)
         job = job.with_more(JobDifference(JobPart.LOST_STATE, path, Phrase.CHANGED) for path in paths)
-        stamped = _with_other_stamps(then, now)
-        if stamped and files.during.outputs and not self._given.needs.saves_process:  # a loop restores its paths
-            moved = self._evidence.moved_outputs(stamped, files.during.outputs)
-            job = job.with_more(replaced(JobPart.OUTPUT_NAMES, *one) for one in moved)
-        return job
+        return job.with_more(self._stamps(job, files))
+
+    def _files_of(self, number: int, job: StoredJob) -> JobFiles:
+        if job.manifest.name not in self._files:
+            loaded = dict(FILE_USE.sources().values())
+            self._files[job.manifest.name] = JobFiles.of(self._store(number), job.manifest, os.getcwd(), loaded)
+        return self._files[job.manifest.name]
+
+    def _overwritten(self, number: int, job: StoredJob) -> Iterator[JobDifference]:
+        """Yield the outputs of an unfinished job that another trial has replaced since. Only a new start mends them."""
+        own = self._files_of(number, job).during.outputs
+        for rival, other in self._stored.items() if own and not job.is_finished else ():
+            is_later = other.position == job.position and other.manifest.written > job.manifest.written
+            for path in sorted(own.keys() & self._files_of(rival, other).during.replaced) if is_later else ():
+                if own[path] and not is_still_there(path, own[path]):
+                    yield JobDifference(
+                        JobPart.TASK_FILES, invocation.shown(path), Phrase.OVERWRITTEN, new=self.name(rival)
+                    )
+
+    def _stamps(self, job: StoredJob, files: JobFiles) -> Iterator[JobDifference]:
+        """Yield the values with a time stamp that matter: those of outputs, and dates that the user has given."""
+        assert self._evidence is not None
+        stamped, outputs = _with_other_stamps(job.facts, self._facts), files.during.outputs
+        moved = self._evidence.moved_outputs(stamped, outputs) if stamped and outputs else []
+        if not self._given.needs.calls_engine:  # it restores its paths
+            yield from (replaced(JobPart.OUTPUT_NAMES, *one) for one in moved)
+        for name in self._facts.dated.intersection(stamped).difference(name for name, _, _ in moved):
+            yield JobDifference(JobPart.VALUES, name, Phrase.OTHER_VALUE)
 
     # ---- the root's part of the choice ----
 
-    def stored_jobs(self) -> dict[int, StoredJob]:
-        """Return the jobs that this one might take, by number. Their tasks have not been compared."""
+    def _stored_jobs(self) -> dict[int, StoredJob]:
+        """Return the jobs that this one might take, by number. Their files and tasks have not been compared."""
         jobs = {}
         for number in self._numbers():
             if self._may_take(number) and (survey := self._survey(number)) is not None and survey.complete:
@@ -288,98 +438,92 @@ class JobNumber:
                 # A job that this process has finished can only be continued.
                 goes_on = job.is_shorter or (newest.was_shut_down and self._given.resume == "require")
                 if number not in self._own or not job.is_finished or goes_on:
-                    jobs[number] = self._with_facts(number, replace(job, position=number))
+                    jobs[number] = self._with_facts(number, job)
         return jobs
 
     def _may_take(self, number: int) -> bool:
-        own = self._own.get(number)
-        is_longer = own is not None and own.epochs is not None and (self._given.epochs or 0) > own.epochs
-        return own is None or not own.is_finished or is_longer or self._given.resume == "require"
+        own, config = self._own.get(number), self._given
+        is_longer = own is not None and own.epochs is not None and (config.epochs or 0) > own.epochs
+        goes_on = is_longer and (config.needs.continues_own or config.resume == "changed")
+        return own is None or not own.is_finished or goes_on or config.resume == "require"
 
-    def _with_facts(self, number: int, job: StoredJob) -> StoredJob:
-        own = self._own.get(number)
-        job = compare_facts(job, self.facts or JobFacts(), own.changed if own else ())
-        return replace(job, position=self._position) if own and own is self._jobs.started[-1] else job
+    def _candidates(self, awaited: str | None) -> dict[int, StoredJob]:
+        """Return the stored jobs that are in question, with the files of those for which these may decide."""
+        jobs = self._stored = self._stored_jobs()
+        return {
+            number: self._with_files(number, job) if job.is_here or not job.essential else job
+            for number, job in jobs.items()
+            if awaited in (None, self.name(number)) and (job.is_here or self._has_parameters(number, job))
+        }
 
-    def _in_question(self, jobs: Mapping[int, StoredJob]) -> Collection[int]:
-        """Return the jobs whose tasks have to be compared. That costs a further call of each ``init``."""
-        if not any(job.is_of_use for job in jobs.values()):
-            return ()
-        (number, job), *others = jobs.items()
-        is_plain_resume = not others and not job.is_finished and job.position == self._position
-        if is_plain_resume and self._distinction(number, job) is None:
-            saved = self._parameters_of(number, job)
-            if all(saved.items() <= one.items() for one in self._history()):
-                return ()
-        return jobs.keys()
+    def _has_parameters(self, number: int, job: StoredJob) -> bool:
+        """Return False for a job that only its position identifies, such as a pool or one of an early release."""
+        return bool(job.facts.values or declares_inputs(job.manifest.inputs) or self.beginning(number, job.manifest, 0))
 
-    def _choose_among(self, jobs: dict[int, StoredJob], first_task: Mapping[str, int]) -> tuple[int, int]:
-        """Return the number and the position of this job."""
-        for last in self._jobs.started[-1:]:
-            found = None if last.is_finished or last.number in jobs else self._survey(last.number)
-            if found is not None and (found.damaged or found.too_new):  # a retry must not ignore such checkpoints
-                return last.number, last.position
-        taken = {number for number, one in self._own.items() if one.is_finished} | jobs.keys()
-        for number, job in list(jobs.items()):
-            if job.position != self._position and not self._has_parameters(number, job):
-                del jobs[number]
-            elif job.parameters or job.lengths:
-                distinction = self._distinction(number, job) or self._rival(number, job, first_task)
-                jobs[number] = replace(job, distinction=distinction)
-        choice = choose_number(self._position, jobs, taken)
-        if choice.kept is not None:
-            self._leave_alone(choice.kept, jobs[choice.kept], choice.number)
-        goes_on = choice.number in jobs and choice.number in self._own
-        return choice.number, self._own[choice.number].position if goes_on else self._position
+    def _choose_among(self, jobs: dict[int, StoredJob]) -> _Chosen:
+        failed = next((one for one in self._jobs.started[-1:] if not one.is_finished), None)
+        found = None if failed is None or failed.number in jobs else self._survey(failed.number)
+        if failed and found and (found.damaged or found.too_new):  # a retry must not ignore such checkpoints
+            return _Chosen(failed.number, replace(self._facts, position=failed.position))
+        number, kept, rivals = choose_number(self._position, jobs)
+        if rivals:
+            raise UsageError(wording.rivals({self.name(one): jobs[one] for one in rivals}, self._store(1).url))
+        if number is not None and not self._claim(number) and jobs[number].essential:  # it is running
+            number, kept = (number, kept) if self._given.resume in ("changed", "require") else (None, number)
+        if number is None:
+            taken = {number for number, one in self._own.items() if one.is_finished} | self._stored.keys()
+            number = next(one for one in itertools.count(self._position) if one not in taken and self._claim(one))
+        if kept is not None:
+            self._leave_alone(kept, jobs[kept], number)
+        if failed is not None and failed.number in jobs and failed.number != number:
+            store, origin = self._store(failed.number), jobs[failed.number].manifest.origin
+            with suppress(TaskgraphError):
+                ask(store, partial(store.records.put_note, origin, "passed", JobNote(is_passed=True)))
+
+        job = jobs.get(number)
+        goes_on = job is not None and job.is_of_use and self._given.resume != "never"
+        if job is None or not goes_on or (job.essential and self._given.resume not in ("changed", "require")):
+            earlier = (one for one in jobs.values() if one.is_here and not (one.is_finished or one.has_unseen_cause))
+            is_repeat = self._given.resume != "never" and any(one.is_same_program for one in earlier)
+            return _Chosen(number, replace(self._facts, is_repeat=is_repeat))
+        self._going_on = job.manifest
+        position = self._own[number].position if number in self._own else self._position
+        facts = replace(
+            self._facts, position=position, worked_s=LITTLE_WORK_S if job.worked_s is None else job.worked_s
+        )
+        drawn = tuple(one.subject for one in job.select(JobPart.VALUES, Certainty.DRAWN))
+        is_redrawn = job.facts.version == facts.version and is_unseeded(job.facts, facts)
+        return self._with_old_folders(_Chosen(number, facts, {}, bool(job.essential), drawn if is_redrawn else ()), job)
+
+    def _claim(self, number: int) -> bool:
+        self._claimed, program = None, invocation.digest((self._facts.command, self._facts.sources))
+        store = self._store(number)
+        with suppress(TaskgraphError):  # the job will meet that error again
+            if not ask(store, partial(claims.claim, store, sys.orig_argv, program)):
+                return False
+            self._claimed = store
+        return True
 
     def _leave_alone(self, number: int, job: StoredJob, own_number: int) -> None:
         """Note that this job keeps the stored one at its position, and takes another number."""
         store = self._store(number)
-        self.why_new = wording.why_kept(job, store.job, reasons_to_keep(job), f"{store.url}/{self.name(own_number)}")
+        if self._given.needs.results_from == "records" and not job.is_finished and self._given.resume != "never":
+            self.kept = store, job.manifest
+        elif job.is_of_use:
+            self.why_new = wording.why_kept(job, store.job, f"{store.url}/{self.name(own_number)}")
         if job.is_finished and job.is_interrupted and not job.select(JobPart.INPUTS):
             self.repeats = job.manifest.origin
-        if number in self._own and not job.is_finished:
-            with suppress(TaskgraphError):
-                ask(store, partial(store.records.put_note, job.manifest.origin, "passed", JobNote(is_passed=True)))
 
-    def _has_parameters(self, number: int, job: StoredJob) -> bool:
-        """Return False for a job that only its position identifies, such as a pool or one of an early release."""
-        facts = job.manifest.facts
-        return bool(
-            (facts and facts.values) or declares_inputs(job.manifest.inputs) or self.beginning(number, job.manifest, 0)
-        )
-
-    def _distinction(self, number: int, job: StoredJob) -> Distinction | None:
-        """Return the evidence that a stored job with other parameters is another job, or None if it may be an edit."""
-        then, now = job.manifest.facts, self.facts
-        if number in self._own and (job.is_finished or not invocation.is_interactive()):
-            return Distinction.SAME_PROGRAM
-        if job.is_finished or then is None or now is None:
-            return None
-        notes = []
-        with self._reading():
-            store = self._store(number)
-            notes = ask(store, partial(store.records.notes, job.manifest.origin))
-        batch_runs = {(then.batch_job, then.restarts), *(note.resumed_by for note in notes)}
-        if now.batch_job and (now.batch_job, now.restarts) in batch_runs and job.select(JobPart.COMMAND):
-            return Distinction.SAME_BATCH_JOB
-        return Distinction.PASSED_OVER if any(note.is_passed for note in notes) else None
-
-    def _rival(self, number: int, job: StoredJob, first_task: Mapping[str, int]) -> Distinction | None:
-        """Return the evidence that an unfinished job is another one, if the history has a better match for this job."""
-        config = self._given
-        if job.is_finished or self.facts is None:
-            return None
-        own = parameters_of(config.num_tasks, inputs_of(config), self.facts, first_task)
-        if config.epochs is not None and job.manifest.name.boundary > config.epochs:  # otherwise they may differ
-            own["epochs"] = config.epochs
-        has_rival = resembles_another(own, self._parameters_of(number, job), self._history())
-        return Distinction.BETTER_MATCH if has_rival else None
-
-    def _parameters_of(self, number: int, job: StoredJob) -> dict[str, int]:
-        last = job.manifest
-        found = parameters_of(last.num_tasks, last.inputs, last.facts or JobFacts(), self.beginning(number, last, 0))
-        return found | {"epochs": last.epochs or 0}
+    def _with_old_folders(self, chosen: _Chosen, job: StoredJob) -> _Chosen:
+        """Let the folders that this run has named after its time lead to those of the stored job."""
+        values, moves, folders = dict(chosen.facts.values), {}, set()
+        for one in job.select(JobPart.OUTPUT_NAMES) if job.is_interrupted or not job.is_finished else ():
+            if folder := link_folder(one.old, one.new, self._files[job.manifest.name].during.outputs):
+                values[one.subject], moves[one.new] = job.facts.values[one.subject], one.old
+                folders.add(invocation.shown(folder))
+        if folders:
+            log.warning("job %r goes on writing into %s", self.name(chosen.number), ", ".join(sorted(folders)))
+        return chosen._replace(facts=replace(chosen.facts, values=values), moves=moves)
 
     # ---- the store ----
 
@@ -417,12 +561,6 @@ class JobNumber:
                 if survey.complete and not in_order(survey.complete, survey.finished):
                     self._jobs.surveys[number] = survey
         return survey
-
-    def _history(self) -> list[Mapping[str, int]]:
-        found = []
-        with self._reading():
-            found += [one for store in map(self._store, self._numbers()) for one in ask(store, store.records.history)]
-        return found
 
     def beginning(self, number: int, manifest: Manifest, task: TaskId) -> Mapping[str, int]:
         """Return the digests of how a task of a stored job began, or an empty mapping if they cannot be read."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -17,8 +17,8 @@ from taskgraph.core.protocol import typed_json
 from taskgraph.core.protocol.checkpoint_requests import Requests
 from taskgraph.core.protocol.checkpoints import Manifest, Name
 from taskgraph.core.protocol.ending import STOPPED_EARLY, Ending
-from taskgraph.core.protocol.job_facts import EDITED, MIXED, JobFacts, JobNote
-from taskgraph.core.protocol.paths import listed
+from taskgraph.core.protocol.job_facts import JobFacts, JobNote
+from taskgraph.core.protocol.paths import differing, listed
 from taskgraph.core.snapshots.log_file import CsvLog
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.stored import file_notes, wording
@@ -31,9 +31,9 @@ from taskgraph.core.stored.repeats import read_repeats
 from taskgraph.core.stored.rules import StartAction, StartVerdict
 from taskgraph.core.stored.same_name import JobNumber
 from taskgraph.core.system import invocation
-from taskgraph.core.system.file_use import FILE_USE, Accesses, names_in
-from taskgraph.core.system.fingerprints import ABSENT, fingerprints_of, list_changes, stamp_of
-from taskgraph.errors import TaskgraphError
+from taskgraph.core.system.file_use import FILE_USE, names_in
+from taskgraph.core.system.fingerprints import ABSENT, fingerprints_of, stamp_of
+from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.ids import Epoch
 from taskgraph.texts import without_login
 
@@ -60,22 +60,38 @@ class StoredRun:
 
     def __init__(self, definition: JobDefinition, named: Collection[str]) -> None:
         self._definition, self._named = definition, [os.path.abspath(path) for path in named]
-        # With `taskgraph.steps` the whole program is the job, including its setup code.
-        self._of_driver = Accesses() if definition.config.needs.calls_engine else FILE_USE.turn()
+        self._of_driver = FILE_USE.turn()
         self._of_job = FILE_USE.current
+        if definition.config.needs.calls_engine:  # the whole program is the job, so the outputs of its setup are too
+            self._of_job.add(self._of_driver, with_reads=False)
         self._store: CheckpointStore | None = None
         self._note: RankNote | None = None
         self._outcome = wording.worded(StartVerdict())
         self._why_stalled = ""
         FILE_USE.log = ""
         self._is_first_on_root = False
-        self.number = JobNumber(definition.config)
+        self.number = JobNumber(definition.config, follows_new_work=PROGRAM_END.has_new_work)
         self.evidence = definition.evidence()
         definition.config = self.number.config
 
     def describe(self, conclude: Conclude) -> None:
         """Collect the facts of the job. All ranks call this together."""
         self.number.describe(self.evidence, conclude)
+
+    def compare_launches(self, last: Mapping[str, str], changed: Collection[str]) -> dict[str, str]:
+        """Return digests of the code and the values, and raise `UsageError` if an edit has changed the `last` ones.
+
+        A relaunch may inherit snapshots before the job has a checkpoint with which to compare it.
+        """
+        facts = self.number.facts or JobFacts()
+        now = {f"the code of {name} has changed": one.digest for name, one in facts.code.items()}
+        now |= {
+            f"{name} had another value": one.stable for name, one in facts.values.items() if name not in facts.unread
+        }
+        is_edited = any(invocation.without_scratch(path) in facts.sources for path in changed)
+        if is_edited and self.number.config.resume != "changed" and (found := differing(last, now, only_common=True)):
+            raise UsageError(f"job {self.number.config.name!r} {wording.restarted(listed(found, '; '))}")
+        return now
 
     def begin(
         self,
@@ -98,6 +114,7 @@ class StoredRun:
         PROGRAM_END.has_found_checkpoint |= point.newest is not None and not invocation.is_interactive()
         if mark is not None and PROGRAM_END.add_series(mark, facts.series) and is_root:
             self._try(lambda: mark.read() == facts.series or mark.write(facts.series))
+        PROGRAM_END.has_new_work |= verdict.action is not StartAction.RETURN
         PROGRAM_END.missing += [f"job {config.name!r}: {phrase}" for phrase in wording.phrases(verdict.missing)]
         self._definition.before_exit = self._before_exit
         if is_root:
@@ -106,6 +123,8 @@ class StoredRun:
         named = self._named if is_root else []
         if config.needs.calls_engine:  # the job ends with its program, so only its own files need a note
             self._note = RankNote(config, self.evidence, store, point.origin, facts, None, named)
+            if is_root:
+                self._try(partial(self.number.recorder(), None))
             return replace(point, facts=facts)
 
         files = self.number.files if point.newest is not None else None
@@ -162,6 +181,7 @@ class StoredRun:
             self._try(partial(self._note.add_log, FILE_USE.log))
         if self._note is not None and status == STOPPED_EARLY:
             self._note.stop()
+        self.number.release()
         if self._store is not None:
             self.number.end(is_finished=status == 0, changed=self.evidence.effects())
         if status == STOPPED_EARLY and self._is_first_on_root and self.evidence.has_dated_place():
@@ -177,8 +197,7 @@ class StoredRun:
 
     def _before_exit(self, tasks: Sequence[Replica], status: int) -> None:
         if self._note is not None:
-            with self._definition.with_driver_values():
-                self._note.finish(tasks, status)
+            self._note.finish(tasks, status)
         # ``exit`` also runs when a job only returns stored results, so the files that it opens count as the driver's.
         if FILE_USE.current is self._of_job:
             FILE_USE.turn(ends_job=True)
@@ -206,8 +225,6 @@ class StoredRun:
         if logs := sorted(filter(is_cleared, files.during.logs - PROGRAM_END.emptied_logs)):
             PROGRAM_END.emptied_logs.update(logs)
             log.warning("%s", wording.emptied_logs(config.name, map(invocation.shown, logs)))
-        if not (verdict.vouched or config.needs.saves_process):
-            list_changes(files.edited_paths(), "its checkpoint")  # a loop lists the files of all its ranks itself
 
     def _record_repeats(self) -> None:
         (verdict, why, _), number, mark = self._outcome, self.number, self.number.repeats_mark
@@ -224,15 +241,8 @@ class StoredRun:
 
     def _record_verdict(self, store: CheckpointStore, point: ResumePoint, facts: JobFacts) -> None:
         config, verdict = self._definition.config, self._outcome.verdict
-        put_note = partial(self._put_edit, store, point)
-        if verdict.action is StartAction.RESUME and facts.batch_job:
-            store.records.put_note(point.origin, "resumed", JobNote(resumed_by=(facts.batch_job, facts.restarts)))
-        if verdict.is_mixed:
-            put_note(EDITED, JobNote(incomparable=(MIXED,)))
-        elif config.resume == "changed" and point.newest is not None:
-            put_note(EDITED, JobNote())
         if verdict.missing or (config.resume == "changed" and point.newest is not None):
-            put_note(_MISSING, JobNote(missing=wording.phrases(verdict.missing)))
+            self._put_edit(store, point, _MISSING, JobNote(missing=wording.phrases(verdict.missing)))
 
         if point.is_over and config.code_version and config.resume != "require" and point.newest is not None:
             final = store.manifest(point.newest)
@@ -256,8 +266,7 @@ class StoredRun:
             inputs, named = fingerprints_of(note.files, budget), fingerprints_of(note.named, budget)
             inputs = {path: ABSENT for path, one in note.files.items() if one == ABSENT} | inputs
             note = replace(note, files=inputs, named=named, listings={one: names_in(one) for one in note.listings})
-        incomparable = tuple(name for name in note.incomparable if name != MIXED)
-        note = replace(note, status=None, effects=(), incomparable=incomparable, missing=())
+        note = replace(note, status=None, effects=(), missing=(), is_passed=False)
         if note != JobNote():
             self._put_edit(store, point, "earlier", file_notes.dated(note, os.getcwd()))
         if action is StartAction.RETURN:

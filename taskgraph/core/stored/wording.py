@@ -2,20 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from taskgraph.core.protocol.paths import MOST_NAMED, listed
-from taskgraph.core.stored.differences import Differences, JobDifference, JobPart
+from taskgraph.core.record.words import duration
+from taskgraph.core.stored.differences import JobDifference, JobPart
 from taskgraph.core.stored.rules import GOING_ON, STALE, UP_TO_DATE, Reason, StartAction, StartVerdict
-from taskgraph.core.stored.stored_job import Distinction, StoredJob
-from taskgraph.core.stored.trials import SavedTrial
-from taskgraph.texts import without_login
+from taskgraph.core.stored.stored_job import StoredJob
+from taskgraph.spelling import size
 
 _AFRESH = "start from scratch with resume='never'"
 _OTHER_OPTIONS = (
     "was written by a job with different options: {evidence}. Use the same options to resume from it, give this job "
     "another name="
+)
+_WAYS_ON = f"It is kept. Continue it with resume='changed', or {_AFRESH}"
+_RESTARTED = (
+    "was another computation before taskgraph started it again: {evidence}. Its work is kept. Undo the change, or "
+    "continue it with resume='changed'"
+)
+_UNEXPLAINED = (
+    "is stored with other values, although the program, its command and its files are the same: {evidence}. "
+    f"{_WAYS_ON}. So that the job resumes by itself, make such a value the same in each run, as by a seed, or pass "
+    "it to tg.scratch if the result does not depend on it, or give each trial its own name="
 )
 _OUT_OF_DATE = "its finished run is out of date: {changes}{add_steps}"
 _LOST_STATE = (
@@ -31,17 +41,13 @@ _REASONS = {
     Reason.INCOMPLETE: "its last run has no complete checkpoint",
     Reason.DAMAGED: "its checkpoints are damaged",
     Reason.NEVER: "it has resume='never'",
-    Reason.CANNOT_GROW: "it differs from its finished run: {evidence}",
-    Reason.OTHER_NUMBERS: "it differs from its finished run: {evidence}. To continue that run instead, pass "
-    "resume='changed'",
+    Reason.OTHER_COMPUTATION: "{evidence}. It replaces the old job's {work}, whose code is gone. To continue such work "
+    "after an edit, pass resume='changed'",
     Reason.ENDED: "its last run has finished{other_command}. {keep_finished}",
     Reason.CHANGED: _OUT_OF_DATE,
     Reason.CLEARED: _OUT_OF_DATE,
     Reason.LOST_OUTPUTS: _OUT_OF_DATE,
-    Reason.MIXED: "its finished run has resumed across a change that was not confirmed with resume='changed'",
     Reason.UNVOUCHED: "its finished run may be out of date: {evidence}. {vouch}",
-    Reason.UNSURE: "its finished run may be out of date: {outside}, and {evidence}. Pass what the result depends on in "
-    "inputs=, or build such values in the tasks",
     Reason.NO_FINAL_STATE: "its results cannot be restored from the last checkpoint of its finished run",
     Reason.EFFECTS: "{effects}. If the driver does not need that, pass resume='idempotent'",
     # These follow "job NAME".
@@ -54,10 +60,13 @@ _REASONS = {
     Reason.INTERRUPTED: "had finished when its program was interrupted",
     # These follow "checkpoint NAME of job NAME at PLACE".
     Reason.MISFIT: f"{_OTHER_OPTIONS}, or {_AFRESH}, which abandons the old state",
-    Reason.OTHER_INPUTS: f"{_OTHER_OPTIONS}, set inputs= to only what must stay the same, accept the new inputs with "
-    f"resume='changed', or {_AFRESH}, which abandons the old state",
+    Reason.OTHER_INPUTS: f"{_OTHER_OPTIONS}, or compute it anew with resume='auto'",
+    Reason.NOT_CONTINUED: f"is of another computation: {{evidence}}. {_WAYS_ON}",
+    Reason.RESTARTED: _RESTARTED,
+    Reason.UNEXPLAINED: _UNEXPLAINED,
+    Reason.RESTLESS_FILES: f"is not used, and the job would start afresh for the second time in a row: {{changes}}. "
+    f"{_WAYS_ON}. So that the job can resume by itself, let it read a copy of its input that does not change",
     Reason.LOST_STATE: f"is not used, since {_LOST_STATE}. Then {_AFRESH}",
-    Reason.STRICT_COMMAND: "is not used. The job is strict, so it will not resume: {doubts}",
     Reason.STRICT_OUTPUTS: "is not used, since {outputs}. The job is strict, so it will not go on without these files. "
     f"Let neither the driver nor its batch script remove or empty them, and {_AFRESH}",
     Reason.CANNOT_EXTEND: f"is of a finished run, which resume='require' cannot continue: {_AFRESH}",
@@ -65,13 +74,6 @@ _REASONS = {
     "from it, pass the new end in inputs=. To get its results, pass epochs={boundary}",
     Reason.UNREADABLE: "is of a finished run, which resume='idempotent' keeps: give this job another name=, or replace "
     "it with resume='auto'",
-}
-_DISTINCTIONS = {
-    None: "",
-    Distinction.SAME_PROGRAM: "this program has started that one too, and ",
-    Distinction.SAME_BATCH_JOB: "another command of this batch job has started that one, and ",
-    Distinction.PASSED_OVER: "its program has gone on without that one, and ",
-    Distinction.BETTER_MATCH: "this one matches an earlier job that has finished, and ",
 }
 
 
@@ -122,13 +124,13 @@ def _why(verdict: StartVerdict, job: StoredJob) -> str:
     has_other_command = job.select(JobPart.COMMAND) and not job.config.needs.calls_engine
     # A lost output is more tangible than any other cause of staleness, so it is named in preference.
     reason = Reason.LOST_OUTPUTS if verdict.reason in STALE and job.lost_outputs else verdict.reason
+    files = JobPart.DRIVER_FILES if reason is Reason.RESTLESS_FILES else JobPart(0)
     return _REASONS[reason].format(
         evidence=named(verdict.evidence),
-        changes=named(job.parameters or job.select(JobPart.TASK_FILES) + job.changes + job.lost_outputs),
+        changes=named(job.select(files) + job.changes + job.lost_outputs),
         paths=listed(one.subject for one in verdict.evidence),
-        outside=named(job.outside),
         outputs=named(job.lost_outputs),
-        doubts=_doubts(job),
+        work=_work(job),
         effects=_effects(job),
         resume=job.config.resume,
         boundary=job.manifest.name.boundary,
@@ -146,15 +148,12 @@ def _warning(verdict: StartVerdict, job: StoredJob) -> str:
     if verdict.reason in UP_TO_DATE:
         lacking = listed(filter(None, [_effects(job), *phrases(job.lost_outputs)]), "; ")
         return lacking and f"job {config.name!r} runs no epoch, although {lacking}"
-    lists_own_edits = verdict.reason is Reason.REQUIRED and config.needs.results_from == "loops"
-    if job.doubts and not (config.resume == "changed" or job.is_relaunched or lists_own_edits):
-        warnings.append(f"the job resumes, although {_doubts(job)}")
     if job.lost_outputs:
         warnings.append(
             f"job {config.name!r} repeats none of its work, although {named(job.lost_outputs)}. To get these files "
             "back, delete the checkpoints of this job"
         )
-    if moved := job.select(JobPart.OUTPUT_NAMES):
+    if moved := [one._replace(old=repr(one.old), new=repr(one.new)) for one in job.select(JobPart.OUTPUT_NAMES)]:
         warnings.append(
             f"the output of job {config.name!r} is split: {named(moved)}, and the files of the earlier epochs have the "
             "old name. Move them, or use a name that is the same in each run"
@@ -162,21 +161,37 @@ def _warning(verdict: StartVerdict, job: StoredJob) -> str:
     return ". Also, ".join(warnings)
 
 
-def why_kept(job: StoredJob, name: str, differences: Differences, own_place: str) -> str:
+def why_kept(job: StoredJob, name: str, own_place: str) -> str:
     """Say why the new job, which is stored at `own_place`, leaves a stored job with some name alone."""
-    text = f"it differs from job {name!r}, which is kept: {_DISTINCTIONS[job.distinction]}{named(differences)}"
+    found = job.select(JobPart.DRIVER_FILES) + (job.essential or job.outside)
+    text = f"{named(found)}. Job {name!r} is kept for its own command, with {_work(job)}"
     if job.is_finished and not job.is_shorter:
         return text
-    return f"{text}. To continue that job instead, delete {own_place} and pass resume='changed'"
+    return f"{text}. To continue that one instead, delete {own_place} and pass resume='changed'"
 
 
-def why_trial_is_kept(trial: SavedTrial, name: str, own_name: str) -> str:
-    """Say why a trainer leaves a stored job with some name alone."""
-    parts = listed(trial.other_parts) or ("settings" if trial.has_same_item else "loop variables")
-    return without_login(
-        f"the job starts afresh as {own_name!r}, and keeps the checkpoint of {name!r}, which differs in its {parts}. "
-        f"To continue that one instead, delete {trial.job.config.checkpoint}/{own_name} and pass resume='require'"
+def unexplained(evidence: str) -> str:
+    """Say why a job stops whose restore has found other values. The text follows the name of the job."""
+    return _UNEXPLAINED.format(evidence=evidence)
+
+
+def restarted(evidence: str) -> str:
+    """Say why a job stops whose program was edited before its relaunch. The text follows the name of the job."""
+    return _RESTARTED.format(evidence=evidence)
+
+
+def rivals(jobs: Mapping[str, StoredJob], place: str) -> str:
+    """Say that ``resume="changed"`` could continue any of some jobs."""
+    lines = (f"\n  {name}, with {_work(job)}: {named(job.essential)}" for name, job in jobs.items())
+    return (
+        f"resume='changed' could continue several jobs at {place}. Move the others away, or use the command line and "
+        f"the inputs= of the one that you mean:{''.join(lines)}"
     )
+
+
+def _work(job: StoredJob) -> str:
+    time = "" if job.worked_s is None else f"{duration(job.worked_s)} of "
+    return f"{time}work ({size(sum(job.manifest.sizes))})"
 
 
 def lost_state(paths: Iterable[str]) -> str:
@@ -198,15 +213,6 @@ def no_progress(name: str, why_repeated: str, remedy: str | None) -> str:
     return (
         f"The program has come no further since it last computed job {name!r} again, so it must not be requeued. That "
         f"job repeats because {why_repeated}. Remove that cause, or ask for enough time to run the whole script{option}"
-    )
-
-
-def _doubts(job: StoredJob) -> str:
-    way = ", or set inputs= to the values that must stay the same" if job.doubts == job.arguments else ""
-    return (
-        f"{named(job.doubts)}, compared with checkpoint {job.manifest.name} of job {job.config.name!r}. If this is a "
-        f"different computation, give it another name=, or {_AFRESH}. If it is the same, confirm that with "
-        f"resume='changed'{way}"
     )
 
 

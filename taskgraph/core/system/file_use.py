@@ -13,11 +13,9 @@ import fnmatch
 import os
 import re
 import sys
-import threading
 import time
-import zlib
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from types import CodeType
 from typing import NamedTuple
 
@@ -90,12 +88,14 @@ class Accesses:
             if not (path in self.written or any(map(has_own_files, caller.modules)) or is_of_installed_library(path))
         }
 
-    def add(self, later: Accesses) -> None:
-        """Extend the stretch by the next one."""
-        self.read |= {path: one for path, one in later.read.copy().items() if path not in self.read}
+    def add(self, later: Accesses, *, with_reads: bool = True) -> None:
+        """Extend the stretch by another one."""
+        self.read |= {path: one for path, one in later.read.copy().items() if with_reads and path not in self.read}
+        self.writable |= later.writable
         self.is_full |= later.is_full
         self.listed |= later.listed
         self.written |= later.written
+        self.updated |= later.updated
 
 
 class FileUse:
@@ -115,6 +115,8 @@ class FileUse:
         and the stamp of whatever lies in its place.
     lost
         The outputs that were lost between two runs, and without which their jobs have gone on.
+    moves
+        For each text with a time stamp that now names a link, the text that names the folder behind it.
     log
         The file into which this process has merged the log of the current job.
     """
@@ -129,10 +131,10 @@ class FileUse:
         self.by_real_path: dict[str, set[str]] = {}
         self.forgone: dict[str, tuple[str, Stamp | None]] = {}
         self.lost: set[str] = set()
+        self.moves: dict[str, str] = {}
         self.log = ""
         self._overwritten: dict[str, None] = {}
         self._sources: dict[str, str] = {}
-        self._versions: dict[int, dict[str, int]] = {}  # by thread
 
     def turn(self, *, ends_job: bool = False) -> Accesses:
         """Begin the next stretch. Return the one that ends."""
@@ -148,6 +150,12 @@ class FileUse:
         if not ends_job:
             self.of_driver.add(ended)
         return ended
+
+    def behind_links(self, text: str) -> str:
+        """Return a path or another text as it was in the run that has made the folders of `moves`."""
+        for new, old in self.moves.items():
+            text = text.replace(os.path.normpath(new).lstrip("./"), os.path.normpath(old).lstrip("./"))
+        return text
 
     def inputs(self) -> list[str]:
         """Return the existing files that the driver or the current job has read, and not written."""
@@ -173,14 +181,6 @@ class FileUse:
                 self._sources[path] = digest_of_file(path)
         return {name: (path, self._sources[path]) for name, path in paths.items() if self._sources[path]}
 
-    @contextmanager
-    def versions_read(self) -> Iterator[dict[str, int]]:
-        """Collect the files that this thread reads within the context, each with a checksum of its size and time."""
-        try:
-            yield self._versions.setdefault(threading.get_ident(), {})
-        finally:
-            self._versions.pop(threading.get_ident(), None)
-
     def reads(self, path: str, caller: Caller) -> None:
         """Note that a file is about to be read."""
         current = self.current
@@ -188,10 +188,6 @@ class FileUse:
             current.is_full = len(current.read) >= MOST_FILES
             if not current.is_full:
                 current.read[path] = stamp_of(path), caller
-        versions = self._versions.get(threading.get_ident())
-        is_wanted = versions is not None and len(versions) < _MOST_STORED and not is_of_installed_library(path)
-        if versions is not None and is_wanted and (stamp := stamp_of(path)):
-            versions[path] = zlib.crc32(f"{stamp.size} {stamp.modified}".encode())
         self._refuse_forgone(path)
 
     def lists(self, directory: str, pattern: str) -> None:

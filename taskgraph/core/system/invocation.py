@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 import sys
@@ -80,6 +81,11 @@ def with_moves(text: str, moves: Mapping[str, str]) -> str:
 def without_scratch(text: str) -> str:
     """Replace the batch job's temporary directory by the name of its variable, since each job has another."""
     return with_moves(text, {path: f"${name}" for name, path in temporary_directories(os.environ).items()})
+
+
+def digest(value: object) -> str:
+    """Return a short digest of a value's ``repr``, in which the batch job's temporary directory does not count."""
+    return hashlib.blake2b(without_scratch(ascii(value)).encode(), digest_size=8).hexdigest()
 
 
 def recorded_arguments(arguments: Iterable[object], temporary: Mapping[str, str]) -> list[str]:

@@ -111,6 +111,11 @@ class TaskAttributes(SavedObjects):
 
     @property
     @abstractmethod
+    def has_drawn(self) -> bool:
+        """Whether the task or one of its replicated objects has used the global random generators."""
+
+    @property
+    @abstractmethod
     def watched_bytes(self) -> int:
         """How long `guard` takes, as the number of bytes that could be hashed meanwhile."""
 

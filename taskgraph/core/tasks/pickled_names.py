@@ -26,7 +26,7 @@ TABLE: tuple[tuple[str, str, str], ...] = (
     ("mark of outputs", "loops.outputs.files.OutputMark", ""),
     ("positions of files", "loops.outputs.held_files.Positions", ""),
     ("packed", "state.packed.Packed", "loop.state.packed.Packed"),
-    ("start", "loops.resume.edits.Start", "loop.other_arguments.Start"),
+    ("start", "state.edits.Start", "loop.other_arguments.Start"),
     ("content of a file", "loops.run.sandbox.recording.Content", "loop.state.first_answers.Content"),
     ("settings", "state.settings.Settings", "loop.state.settings.Settings"),
     ("cached result", "state.cached_results.Result", "loop.state.cached_results.Result"),

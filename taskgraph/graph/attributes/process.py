@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -13,7 +12,6 @@ from taskgraph.graph.generators import Streams
 from taskgraph.graph.random_streams import generators_lock
 from taskgraph.ids import TaskId
 from taskgraph.state.content_cache import Cache
-from taskgraph.state.driver_values import DriverValues
 from taskgraph.state.gaps import Gap
 from taskgraph.state.watch import Node
 
@@ -27,8 +25,10 @@ class ProcessState:
         Whether snapshots need a table of their values, because they may become checkpoints.
     accepts_changes
         Whether the user lets a resume go on although `init` builds other data.
-    program
-        A checksum of the program, by which a checkpoint can tell whether it has been edited.
+    is_stored
+        Whether the job has been compared with its checkpoint. If not, as in a replay, it may have been edited.
+    edit
+        If the job goes on from another version of the program, a number that its own checkpoints have. Otherwise 0.
     read_by_builds
         The digests of what the tasks have begun with. It keeps these objects alive, and so ends when epochs begin.
     on_unreadable
@@ -37,10 +37,10 @@ class ProcessState:
         Called with any other reason why the job is not protected.
     """
 
-    def __init__(self, builder: object, generators: Streams, driver_values: DriverValues) -> None:
-        self._builder, self.generators, self.driver_values = builder, generators, driver_values
-        self.is_readable = self.accepts_changes = False
-        self.program = secrets.randbits(62)  # nothing shows that this is the same program, unless the job is stored
+    def __init__(self, builder: object, generators: Streams) -> None:
+        self._builder, self.generators = builder, generators
+        self.is_readable = self.accepts_changes = self.is_stored = False
+        self.edit = 0
         self.on_unreadable: Callable[[TaskId, str, type], None] = lambda task, path, cls: None
         self.on_gap: Callable[[Gap], None] = lambda gap: None
         self._drivers: dict[type, DriverWatch] = {}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
+from numbers import Real
 from types import CellType, GeneratorType
 from typing import Any, NamedTuple
 from weakref import WeakSet
@@ -13,15 +14,16 @@ from taskgraph._native.state.checks import Tables
 from taskgraph.core.system.origin import is_standard
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.graph.attributes.counters import Counters
-from taskgraph.graph.attributes.merge import Named, merged, named_in, with_named
+from taskgraph.graph.attributes.merge import Named, is_same_value, merged, named_in, with_named
 from taskgraph.graph.attributes.pickles import Unbuilt
 from taskgraph.graph.attributes.tracking import GONE, Content, TaskObjects
 from taskgraph.state import kinds
 from taskgraph.state.adapter import adapter_of
 from taskgraph.state.attributes import attributes_of
+from taskgraph.state.clocks import is_reading
 from taskgraph.state.packed import Packed
 from taskgraph.state.pickling import StateUnpickler
-from taskgraph.state.roles import is_handle
+from taskgraph.state.roles import is_handle, is_value
 from taskgraph.state.watch import Node
 
 _SAME_INIT = "init must build the same objects in every process. After an edit, start from scratch with resume='never'"
@@ -34,14 +36,14 @@ class Preamble(NamedTuple):
     ----------
     key, is_entropy, has_drawn
         The `JobKey`, and whether `init` has drawn from the global generators.
-    program
+    edit
         See `ProcessState`.
     changed, dropped, digests
         See `TaskObjects`, where the digests are the `totals`.
     unreadable, lost
         The paths of the objects that cannot be read: those of `init`, and those that epochs have made.
-    origins
-        See `taskgraph.state.driver_values`.
+    firsts
+        The `TaskObjects.first_settings` of the protected objects that epochs have changed.
     counters
         See `taskgraph.graph.attributes.counters`.
     """
@@ -49,13 +51,13 @@ class Preamble(NamedTuple):
     key: int
     is_entropy: bool
     has_drawn: bool
-    program: int
+    edit: int
     changed: list[str]
     dropped: list[str]
     digests: dict[str, int]
     unreadable: list[str]
     lost: list[str]
-    origins: Mapping[str, int]
+    firsts: Mapping[str, Named]
     counters: Counters
 
 
@@ -87,8 +89,8 @@ def check_complete(objects: TaskObjects, preamble: Preamble, *, accepts: bool) -
             raise _refusal(
                 objects,
                 f"{shown} is a {type(node.value).__name__}, which no snapshot could read",
-                f"If epochs do not change it, write tg.scratch({shown}) in init, and resume. Otherwise use "
-                "tg.register, and start from scratch with resume='never'",
+                f"If epochs do not change it, write tg.scratch({shown}) in init, and resume with "
+                "resume='changed'. Otherwise use tg.register, and start from scratch with resume='never'",
             )
     if accepts:
         return
@@ -106,7 +108,7 @@ def check_complete(objects: TaskObjects, preamble: Preamble, *, accepts: bool) -
                 objects,
                 f"init has built {root} differently than before, and no snapshot has it, since it never changed",
                 "Build it from a seed and from constant files, or protect it. If the result does not depend on "
-                f"it, write tg.scratch({root}). To go on with the new data, resume with resume='changed'",
+                f"it, write tg.scratch({root}). To go on after that, or with the new data, pass resume='changed'",
             )
 
 
@@ -127,10 +129,16 @@ class Filling:
         The start that this copy of the task has had.
     has_run, is_edited
         Whether this copy has run since `init`, and whether another version of the program has taken the snapshot.
+
+    Attributes
+    ----------
+    conflicts
+        The edited attributes and items that `fill` has replaced, since epochs had changed them.
     """
 
     def __init__(self, objects: TaskObjects, own_start: bytes, *, has_run: bool, is_edited: bool) -> None:
         self._objects, self._own_start, self._has_run, self._is_edited = objects, own_start, has_run, is_edited
+        self.conflicts: list[str] = []
         self._absent = WeakSet[Unbuilt]()
 
     def _unpickler(self, state: Packed | tuple[bytes, Any], find: Callable[[str], object]) -> StateUnpickler:
@@ -139,10 +147,11 @@ class Filling:
         return StateUnpickler(state, known, objects.task, find=find)
 
     def fill(
-        self, preamble: Preamble, start: bytes, changes: Any, origins: Mapping[str, int], *, has_this_start: bool
-    ) -> tuple[Any, Any, Mapping[str, int]]:
-        """Fill the objects. Return the generators' states in the changes and in the start, and the new origins.
+        self, preamble: Preamble, start: bytes, changes: Any, firsts: Mapping[str, Named], *, has_this_start: bool
+    ) -> tuple[Any, Any]:
+        """Fill the objects. Return the generators' states in the changes and in the start.
 
+        `firsts` are the `TaskObjects.first_settings` of this copy.
         `has_this_start` says that the unchanged objects have the contents of the saved `start` already.
         """
         objects, nodes, changed = self._objects, self._objects.watch.nodes, set(preamble.changed)
@@ -173,13 +182,30 @@ class Filling:
             if not (objects.process.accepts_changes or self._is_in_scratch(path)):
                 raise _refusal(objects, f"epochs have changed {path}, which init no longer builds", _SAME_INIT)
         filled = [nodes[path] for path in contents if path in nodes and nodes[path].kind is not kinds.SCRATCH]
-        with objects.process.driver_values.restoring(objects.protected(), origins, preamble.origins) as origins:
-            for node in sorted(filled, key=lambda node: node.kind.order if node.kind else 0):
-                self._fill_node(node, contents[node.path], saved_start.get(node.path), own_start.get(node.path))
+        merges_protected = self._is_edited and objects.process.is_stored
+        if merges_protected and objects.is_repeatable:  # what no epoch has changed stays as `init` has built it
+            unchanged = set(objects.protected_paths) - changed
+            filled = [node for node in filled if node.path not in unchanged]
+        for node in sorted(filled, key=lambda node: node.kind.order if node.kind else 0):
+            content = contents[node.path]
+            if merges_protected and node.path in firsts and node.path in preamble.firsts:
+                self._note_conflicts(
+                    node, named_in(node.kind, content[0]) or {}, preamble.firsts[node.path], firsts[node.path]
+                )
+                content = _with_edits(node, content, preamble.firsts[node.path], firsts[node.path])
+            self._fill_node(node, content, saved_start.get(node.path), own_start.get(node.path))
         for iterator, index in unpickler.iterators:
             iterator.__setstate__(index)
         watch_again(objects, filled)
-        return states, first_states, origins
+        return states, first_states
+
+    def _note_conflicts(self, node: Node, saved: Named, first: Named, own_first: Named) -> None:
+        for key in (key for key in first if key in own_first and key in saved) if self._is_edited else ():
+            now, old, new = saved[key], first[key], own_first[key]
+            if is_value(new) and not (is_same_value(old, new) or is_same_value(now, old) or is_reading(new)):
+                path = self._objects.shown(node.path) + (f".{key}" if node.kind is kinds.OBJECT else f"[{key!r}]")
+                are_numbers = isinstance(now, Real) and isinstance(new, Real)  # a text may be a secret
+                self.conflicts.append(f"{path} = {now} (not {new})" if are_numbers else path)
 
     def check_references(self) -> None:
         """Raise `UsageError` if the restored state refers to an object that this process does not have."""
@@ -201,6 +227,7 @@ class Filling:
             if (named := named_in(kind, content)) is not None:
                 first, own = (None if one is None else named_in(kind, one[0]) for one in (saved_start, own_start))
                 if first is not None and own is not None and first is not own:
+                    self._note_conflicts(node, named, first, own)
                     named = merged(named, first, own, is_edited=self._is_edited)
                 content = with_named(kind, content, self._with_handles(node, named, own or {}))
             if (content is not None or type(value) is CellType) and not adapter_of(type(value)).is_constant:
@@ -243,6 +270,15 @@ class Filling:
             for value, kind, content in objects.of_driver:
                 if (one := objects.watch.node_of(value)) is not None and one.is_changed and content is not None:
                     kind.fill(value, content)
+
+
+def _with_edits(node: Node, saved: Content, first: Named, own_first: Named) -> Content:
+    """Return the saved content of a protected object with the new settings and the new attributes or items."""
+    named = named_in(node.kind, saved[0]) or {}
+    now = attributes_of(node.value) if node.kind is kinds.OBJECT else node.value
+    unchanged = [key for key, one in first.items() if one is not ... and is_same_value(named.get(key, ...), one)]
+    taken = [*(key for key in unchanged if key in own_first), *(own_first.keys() - first.keys() - named.keys())]
+    return with_named(node.kind, saved[0], named | {key: now[key] for key in own_first if key in taken}), *saved[1:]
 
 
 def watch_again(objects: TaskObjects, filled: Iterable[Node]) -> None:

@@ -33,7 +33,13 @@ from taskgraph.state.packed import Packed, Places
 
 
 class AttributeState(TaskAttributes):
-    """The state of one task, apart from its protected arrays, its ``save`` functions and its replicated objects."""
+    """The state of one task, apart from its protected arrays, its ``save`` functions and its replicated objects.
+
+    Attributes
+    ----------
+    conflicts
+        `Filling.conflicts` of the last restore.
+    """
 
     def __init__(self, objects: TaskObjects, stream: Stream) -> None:
         self.objects, self.stream, self._process = objects, stream, objects.process
@@ -41,6 +47,7 @@ class AttributeState(TaskAttributes):
         self._streams |= {(one.id.name,): one.stream for one in objects.replicated if one.stream}
         self._places, self._sizes, self._nbytes = Places(), dict[str, int](), 0
         self._parts: ObjectParts | None = None
+        self.conflicts: list[str] = []
         self._lost: dict[type, str] = {}
         self._counting = counters.attributes_among(set(objects.classes.values()))
         generators = self._process.generators
@@ -49,14 +56,14 @@ class AttributeState(TaskAttributes):
             start, states = objects.take_start(), generators.save(stream) if self._has_drawn else None
             self._start = self._own_start = objects.dump((start, states), None)[0].pickled
         self._in_start, stream.has_moved = set(start), False
-        self._origins = self._process.driver_values.origins(objects.protected())
-        self._calls, self._has_run, self._files = stream.calls, False, 0
+        self._firsts = objects.first_settings() if self._process.is_readable else {}
+        self._calls, self._has_run = stream.calls, False
         self._kept = {name: SameArray(view.base, False) for name, view in objects.views.items()}  # type: ignore[arg-type]
         self.guard = Guard([*self._kept.values(), objects.watch.guard, objects.driver.guard, stream.is_still])
 
-    def built(self, files: int) -> None:
-        """Note that the call which has built the task has returned. `files` is a checksum of those that it has read."""
-        self._files, self._calls = files, self.stream.calls
+    def built(self) -> None:
+        """Note that the call which has built the task has returned."""
+        self._calls = self.stream.calls
 
     @property
     def has_run(self) -> bool:
@@ -71,6 +78,11 @@ class AttributeState(TaskAttributes):
         """Whether the last `save` has found nothing to save beyond the start."""
         objects = self.objects
         return not (objects.changed or objects.forced or self.stream.has_moved or objects.replicated)
+
+    @property
+    def has_drawn(self) -> bool:
+        """Whether the task or one of its replicated objects has used the global random generators."""
+        return self._has_drawn or not all(one.is_still() for one in self._streams.values())
 
     @property
     def watched_bytes(self) -> int:
@@ -113,10 +125,11 @@ class AttributeState(TaskAttributes):
             states = {name: generators.save(one) for name, one in self._streams.items() if not one.is_still()}
             copies = {id(contents[node.path][0][0]) for node in nodes if type(node.value) is list}
             state, lost = objects.dump((contents, states), copies)
+            firsts = {path: self._firsts[path] for path in objects.changed if path in self._firsts}
             preamble = Preamble(
-                *self._key, self._has_drawn, self._process.program ^ self._files, list(objects.changed),
+                *self._key, self._has_drawn, self._process.edit, list(objects.changed),
                 objects.dropped, objects.totals, [node.path for node in objects.unreadable], self._name_lost(lost),
-                self._origins, counters.read(self._counting, objects.watch.paths),
+                firsts, counters.read(self._counting, objects.watch.paths),
             )  # fmt: skip
             parts = self._to_parts(pickle.dumps(tuple(preamble)), state)
         self._parts = parts if self.is_constant else None
@@ -184,17 +197,18 @@ class AttributeState(TaskAttributes):
         """
         self.look()
         objects, preamble, start = self.objects, Preamble(*pickle.loads(parts[0])), bytes(parts[1])
-        is_edited = from_file and preamble.program != self._process.program ^ self._files
+        is_edited = from_file and (not self._process.is_stored or self._process.edit not in (0, preamble.edit))
         self._adopt_key(preamble, is_edited=is_edited)
-        if self.has_run and not restore.can_go_back(objects, preamble, self._in_start):
+        if self.has_run and (is_edited or not restore.can_go_back(objects, preamble, self._in_start)):
             raise NeedsRebuild
         restore.check_complete(objects, preamble, accepts=from_file and self._process.accepts_changes)
         filling = Filling(objects, self._own_start, has_run=self.has_run, is_edited=is_edited)
         with objects.working():
-            states, first_states, self._origins = filling.fill(
-                preamble, start, ObjectState.packed(parts[2:]), self._origins, has_this_start=start == self._start
+            states, first_states = filling.fill(
+                preamble, start, ObjectState.packed(parts[2:]), self._firsts, has_this_start=start == self._start
             )
         filling.check_references()
+        self.conflicts = filling.conflicts
         counters.restore(preamble.counters, objects.watch.objects)
         for name, stream in self._streams.items():
             self._process.generators.load(

@@ -19,17 +19,16 @@ from taskgraph.core.tasks.task import Task
 from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.garbage import without_collections
 from taskgraph.graph.attributes import pickles
-from taskgraph.graph.attributes.merge import is_of_process, named_in, with_named
+from taskgraph.graph.attributes.merge import Named, is_of_process, named_in, with_named
 from taskgraph.graph.attributes.process import ProcessState
 from taskgraph.graph.replicated import replicated_of
 from taskgraph.graph.wording import for_graph
 from taskgraph.state import files, kinds
 from taskgraph.state.adapter import SCRATCH_OBJECTS, adapter_of
-from taskgraph.state.attributes import attributes_of
+from taskgraph.state.attributes import ATOMS, attributes_of
 from taskgraph.state.globals import Globals, Way
 from taskgraph.state.packed import Packed
 from taskgraph.state.roles import is_handle, is_value
-from taskgraph.state.snapshot import Found
 from taskgraph.state.walk import Unkeepable
 from taskgraph.state.watch import TASK, Node, ObjectWatch
 
@@ -113,7 +112,8 @@ class TaskObjects:
         for node in others:
             if process.is_spoiled(node.value):
                 raise self._shared_error(node, "an earlier copy of a task")
-        if not is_repeatable(others):
+        self.is_repeatable = is_repeatable(others)
+        if not self.is_repeatable:
             forced += filter(self.is_own, others)
         self.forced = [node for node in forced if node.checks or is_replaced(node)]
         for node in [node for node in self.forced if is_replaced(node) or node.records]:
@@ -192,10 +192,17 @@ class TaskObjects:
         """Return the paths of these objects, by id."""
         return {id(one): path for path, one in self.borrowed().items()}
 
-    def protected(self) -> Found:
-        """Return the protected objects and their kinds, by path."""
-        nodes = filter(None, map(self.watch.nodes.get, self.protected_paths))
-        return {node.path: (node.value, node.kind) for node in nodes if node.kind is not None}
+    def first_settings(self) -> dict[str, Named]:
+        """Return the attributes or items of the protected objects, by path. An ellipsis stands for all but settings."""
+        found = {}
+        for node in filter(_is_named, self.forced):
+            named = node.value if type(node.value) is dict else attributes_of(node.value)
+            found[node.path] = {
+                key: one if _is_setting(one) and (node.path, key) not in self.texts else ...
+                for key, one in named.items()
+                if type(key) in (str, int)
+            }
+        return found
 
     @contextmanager
     def working(self) -> Iterator[None]:
@@ -314,6 +321,11 @@ def is_replaced(node: Node) -> bool:
 def _is_named(node: Node) -> bool:
     """Return whether an object has attributes, or few enough items to be looked at in the same way."""
     return node.kind is kinds.OBJECT or (type(node.value) is dict and len(node.value) < 100)
+
+
+def _is_setting(value: object) -> bool:
+    items = value if type(value) is tuple and len(value) < 10 else (value,)
+    return all(type(one) in (*ATOMS, np.float64) and is_value(one) for one in items)
 
 
 def _is_on_device(node: Node) -> bool:

@@ -62,8 +62,8 @@ from taskgraph.loops.outputs.syncing import Syncer
 from taskgraph.loops.outputs.temporaries import SavedTemporary
 from taskgraph.loops.outputs.way_back import UndoOutcome
 from taskgraph.loops.outputs.written_files import Contents
-from taskgraph.loops.resume.edits import Start
 from taskgraph.notices import say
+from taskgraph.state.edits import Start
 from taskgraph.state.gaps import Gap, note_gap
 from taskgraph.state.snapshot import LoopState
 

@@ -26,7 +26,7 @@ class Mark(NamedTuple):
     loop
         The name of the loop.
     start
-        The loop's encoded initial state (`taskgraph.loops.resume.edits.Start`).
+        The loop's encoded initial state (`taskgraph.state.edits.Start`).
     around
         The numbers and strings that the variables of enclosing plain loops held when this loop began.
     items

@@ -140,7 +140,7 @@ class Provenance:
         """On the root, return the edit. If tasks can move between ranks, also return when each one was saved."""
         found = sorted((one for some in of_ranks for one in some), key=lambda one: one.task)
         edit = combine(found, self._config) if found else self._edit
-        if not (edit.is_extended and self._config.code_version):  # otherwise `StoredRun` has listed the changes
+        if edit.is_forced:
             list_changes([*(path for one in found for path in one.changes.sources), *edit.files], "its checkpoint")
         return edit, {one.task: one.time for one in found} if self._config.needs.recovers_in_place else {}
 

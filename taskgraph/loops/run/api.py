@@ -23,7 +23,7 @@ from taskgraph.core.engine.site import conclude, together
 from taskgraph.core.protocol.checkpoints import Manifest
 from taskgraph.core.protocol.pulse import JobPosition
 from taskgraph.core.protocol.summary import Summary
-from taskgraph.core.stored.same_name import numbered
+from taskgraph.core.stored.same_name import likely
 from taskgraph.core.system.launcher import Launched, detect, hidden_from_children
 from taskgraph.core.system.mpi_finalize import replace_finalize, restore_finalize
 from taskgraph.core.system.once import shared_logger
@@ -141,7 +141,7 @@ def _number_of_tasks(config: Config) -> int:
     """
     launched = detect(os.environ)
     try:
-        if tasks := tasks_of_checkpoint(numbered(config)):
+        if tasks := tasks_of_checkpoint(likely(config, of_any_command=False)):
             return tasks
     except TaskgraphError as error:
         if launched is None or launched.size == 1:
@@ -177,8 +177,8 @@ def run(
         Called once for each task, as ``function(comm, *args)``. `comm` has the methods of mpi4py's communicators. If it
         is a method, each task gets a copy of the object, and the original stays as it is.
     args
-        The function's arguments. Each task gets its own copies, but read-only arrays are shared. A run that resumes
-        from a checkpoint needs the same arguments, but its loops may have more steps.
+        The function's arguments. Each task gets its own copies, but read-only arrays are shared. A job continues
+        its checkpoint only with the same arguments, apart from those that only set its number of steps.
     tasks
         Number of tasks to spread over the processes. When a process dies, its tasks move to others. The default is
         ``TASKGRAPH_NUM_TASKS`` if set, else the number in the checkpoint, else the number of processes.
@@ -282,7 +282,8 @@ def _start(stack: ExitStack, job: _LoopJob, program: Program) -> int:
     job.set_task_builder(build)
     job.private, program.reporter.is_strict = program.private, bool(job.config.strict)
     if job.config.checkpoint is not None:
-        job.code = UserCode({"the function": program.function, **program.given})
+        of_script = random_state.digest_of_seeded(with_python=seeds.is_seeded())
+        job.code = UserCode({"the function": program.function, **program.owner, **program.given}, seeds=of_script)
         job.provenance = program.provenance = Provenance(program.function, program.given.values(), job.config)
     for forget in (stop_recording, allow_files, allow_world, remove_temporary, seeds.watch):
         stack.callback(forget)
@@ -314,6 +315,5 @@ def _end_tasks(job: _LoopJob, program: Program, of_script: holdings.Holdings) ->
     program.libraries.end()
     if begun := [task_id for task_id, task in job.made.items() if task.has_begun]:
         program.private.let_run(min(begun))
-        program.driver_values[min(begun)].put_back()
     of_task = job.made[0].holdings if 0 in job.made else {}
     holdings.switch_to(of_script | {name: one for name, one in of_task.items() if one})

@@ -11,7 +11,7 @@ different with the new arguments, one of these rules applies:
 The last rule has an exception for a variable that consists of several objects, such as a trainer and its settings. If
 the loop changed none of the objects whose initial content differs, just those objects get their new content.
 
-Later formats record each initial value, and are handled by `taskgraph.loops.resume.edits.Merge`.
+Later formats record each initial value, and are handled by `taskgraph.state.edits.Merge`.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from contextlib import contextmanager
 from taskgraph.config import Inputs
 from taskgraph.core.checkpoints.inputs import differences
 from taskgraph.core.system.once import shared_logger
-from taskgraph.loops.resume.edits import Start
 from taskgraph.loops.run.variables import TaskVariables
 from taskgraph.state.digest import Prints
+from taskgraph.state.edits import Start
 from taskgraph.state.walk import Unkeepable
 
 log = shared_logger(__name__)

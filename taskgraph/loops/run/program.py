@@ -12,7 +12,6 @@ import inspect
 import threading
 import time
 import types
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property, partial
@@ -39,10 +38,9 @@ from taskgraph.loops.run.process.sharing import share, share_module
 from taskgraph.loops.run.sandbox.kept_files import LogHandlers, StartMethod, TemporaryDirectories
 from taskgraph.loops.run.sandbox.recording import Recording
 from taskgraph.loops.run.sandbox.standard_input import StandardInput
-from taskgraph.loops.run.step_counts import without_counts
 from taskgraph.loops.run.transcript import Transcript
-from taskgraph.state.driver_values import DriverValues
 from taskgraph.state.gaps import GapReporter
+from taskgraph.state.step_counts import StepCounts
 
 log = shared_logger(__name__)
 
@@ -76,8 +74,6 @@ class Program:
         Checksums of the module-level arrays when the first loop began, by path.
     private
         Each task's own version of the state outside the function, such as global variables.
-    driver_values
-        For each task, the script's values in its version of that state that a resume has overwritten.
     process_wide, libraries
         These extend `private` with process-wide settings, and with the library variables that the program changes.
     late_imports
@@ -134,7 +130,6 @@ class Program:
         self._warned_of: set[str] = set()
         self._threads = threading.enumerate()
         self.private = PrivateValues()
-        self.driver_values = defaultdict[TaskId, DriverValues](partial(DriverValues, lambda: self.private.__contains__))
         self.process_wide = ProcessWide(self.private)
         self.libraries = LibraryValues(self.private)
         share(plain, [self._owner, *args, *keywords.values()], self.private, self.libraries)
@@ -221,7 +216,9 @@ class Program:
         cannot be compared.
         """
         found = [one for name, value in _comparable(self.given) for one in describe({name: value})]
-        return without_counts(tuple(found), self.function)
+        (counts := StepCounts()).add_function(self.function.__code__, self.function.__globals__)
+        left_out = counts.counts_among(name.removeprefix("inputs") for name, _ in found)
+        return tuple(one for one in found if one[0].removeprefix("inputs") not in left_out)
 
     @cached_property
     def arguments(self) -> Inputs:
@@ -229,6 +226,11 @@ class Program:
         cells = zip(self.function.__code__.co_freevars, self.function.__closure__ or (), strict=True)
         around = {name: cell.cell_contents for name, cell in cells if cell != types.CellType()}
         return tuple(one for name, value in _comparable(around | self.given) for one in describe(value, name))
+
+    @property
+    def owner(self) -> dict[str, Any]:
+        """The object whose method the function is, if any, under the name that it has there."""
+        return {} if self._owner is None else {self.function.__code__.co_varnames[0]: self._owner}
 
     @property
     def given(self) -> dict[str, Any]:

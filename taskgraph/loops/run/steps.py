@@ -21,7 +21,6 @@ from taskgraph.core.snapshots.samples import Sample
 from taskgraph.errors import UsageError
 from taskgraph.garbage import without_collections
 from taskgraph.ids import TaskId
-from taskgraph.loops.resume.edits import Merge, Start, text_of
 from taskgraph.loops.resume.marks import Mark
 from taskgraph.loops.resume.run_edit import Edit
 from taskgraph.loops.run.other_arguments import with_new_values
@@ -33,6 +32,7 @@ from taskgraph.loops.run.variables import TaskVariables
 from taskgraph.state import random_state
 from taskgraph.state.clocks import Time, is_reading, stale
 from taskgraph.state.cpython import flow
+from taskgraph.state.edits import Merge, Start, text_of
 from taskgraph.state.entries import compared_digest
 from taskgraph.state.packed import Packed
 from taskgraph.state.snapshot import Growth
@@ -105,7 +105,7 @@ class TaskSteps(StepIterator):
     first
         The number of the first step.
     start, paths
-        The encoded description of the loop's initial state (`taskgraph.loops.resume.edits.Start`), and a checksum of
+        The encoded description of the loop's initial state (`taskgraph.state.edits.Start`), and a checksum of
         the paths of its values.
     around
         The variables of the ordinary ``for`` loops that enclose this one, as they were when it began. Only numbers and
@@ -179,7 +179,6 @@ class TaskSteps(StepIterator):
             state = Packed() if self._task.replays_own_snapshot else self._state.take(is_alone=self._task.is_alone)
             if self._task.arguments is not None and not self._task.replays_own_snapshot:
                 start = Start.of(self._task.arguments, self._state)
-                start = start._replace(origins=self._program.driver_values[self._task.id].origins(self._state.found))
                 self.start, self.paths = start.encode(), checksum_of_atoms(list(start.values or ()))
         self._program.warn_of_unseen(self._state.outside.unseen())
         self.may_be_left = flow.may_be_left_otherwise(self._frame.f_code, self._at) or any(
@@ -353,10 +352,7 @@ class TaskSteps(StepIterator):
                 return ""
             old, fresh = Start.decode(mark.start), _values_of(self._state)
             fresh = {path: one for path, one in fresh.items() if old.values is None or path in old.values}
-            new, driver = Start.decode(self.start), self._program.driver_values[self._task.id]
-            with driver.restoring(self._state.found, new.origins, old.origins) as origins:
-                report = self._resume(self._state, mark, old, edit)
-            self.start = new._replace(origins=origins).encode()
+            report = self._resume(self._state, mark, old, edit)
         self._program.warn_of_times(stale(old.times, fresh, _values_of(self._state), is_repeated=has_repeated_time()))
         return report
 
@@ -367,15 +363,11 @@ class TaskSteps(StepIterator):
             with with_new_values(state, old, arguments):
                 state.restore(mark.state, needs_all=mark.step is not None)
             return ""
-        then, now = mark.steps, self.count.steps
-        more_steps = None if then is None or now is None else (then, now)
-        is_edited = edit.is_edited or differences(old.arguments, arguments)
-        merge = Merge(state, old, more_steps) if is_edited or edit.environment else None
+        is_edited = edit.is_edited or (edit.is_extended and differences(old.arguments, arguments))
+        merge = Merge(state, old, takes_stamps=edit.is_forced) if is_edited or edit.environment else None
         if not merge or not (is_edited or merge.keep_only_renewed(edit.environment)):
             state.restore(mark.state, needs_all=mark.step is not None)
             return ""
-        if edit.inputs:
-            merge.refuse_other_case(edit.inputs)
         return merge.restore(mark.state, may_rename=edit.is_forced)
 
     @contextmanager

@@ -14,10 +14,13 @@ from collections.abc import Callable, Collection, Generator, Iterable, Iterator,
 from contextlib import suppress
 from typing import Any, Generic, Self, SupportsIndex, TypeVar, cast, overload
 
+import numpy as np
+
 from taskgraph._native.memory.aligned import align_arrays
+from taskgraph.core.definition import UserCode
 from taskgraph.core.rank.exit import note_exit_status
 from taskgraph.core.stored.relative_place import with_absolute_place
-from taskgraph.core.stored.same_name import identity_of
+from taskgraph.core.stored.same_name import identity_of, likely
 from taskgraph.core.system.mpi_finalize import is_job_running
 from taskgraph.core.system.origin import add_package_of, is_of_program
 from taskgraph.errors import UsageError
@@ -32,6 +35,7 @@ from taskgraph.loops.steps.session import Session
 from taskgraph.loops.steps.variables import function_in
 from taskgraph.loops.variables.loop_frame import loop_frame
 from taskgraph.loops.variables.zeros import Zeros
+from taskgraph.state import random_state, seeds
 from taskgraph.state.adapter import begin_steps, full_name, protector_of
 from taskgraph.state.cpython.flow import name_of_loop, targets_of_loop
 from taskgraph.state.cpython.trials import require_loops
@@ -50,8 +54,8 @@ class _Process:
         self.asked: tuple[tuple[str | None, str], bool] | None = None
         self.calls: list[tuple[Callable[..., object], Sequence[Any], Mapping[str, Any]]] = []
 
-    def session_for(self, frame: types.FrameType, options: Mapping[str, Any]) -> Session:
-        """Return the session. Start it if this is the first loop."""
+    def session_for(self, frame: types.FrameType, options: Mapping[str, Any], code: UserCode) -> Session:
+        """Return the session. Start it if this is the first loop, which runs `code`."""
         if self.session is None and is_job_running():
             raise UsageError(
                 "tg.steps cannot be used within tg.run or a Job: in tg.run, write `for step in comm.steps(n)`"
@@ -62,7 +66,7 @@ class _Process:
             )
         add_package_of(function_in(frame))
         if self.session is None:
-            self._start(frame, options)
+            self._start(frame, options, code)
         assert self.session is not None
         for option, value in options.items():
             if option not in self.options or _comparable(self.options[option]) != _comparable(value):
@@ -75,24 +79,32 @@ class _Process:
             )
         return self.session
 
-    def _start(self, frame: types.FrameType, options: Mapping[str, Any]) -> None:
+    def _start(self, frame: types.FrameType, options: Mapping[str, Any], code: UserCode) -> None:
         job = StepsJob(options, number_of_ranks())
         if self.asked is not None and self.asked[0] != identity_of(job.config):
             raise UsageError(
                 f"tg.resuming() used the checkpoint location and job name {self.asked[0]}, but tg.steps uses "
                 f"{identity_of(job.config)}: pass the same name= and checkpoint= to both"
             )
-        self.files.configure(with_absolute_place(job.config))  # they look at the store later, and a step may chdir
+        expected = likely(job.config, of_any_command=True)
+        self.files.configure(with_absolute_place(expected))  # they look at the store later, and a step may chdir
         self.files.begin_loop()  # before the engine opens files of its own
         if self.asked is None:
-            will_resume(job.config)
-        if (finished := finished_run(job.config)) is not None:
-            raise end_program(finished, job.config, self.files)
+            will_resume(expected)
+        if (finished := finished_run(expected)) is not None:
+            raise end_program(finished, expected, self.files)
         if job.config.check is not None:
             align_arrays(Zeros.ALL)
         begin_steps()
         note_exit_status()
-        session = Session(job, function_in(frame), self.files)
+        if self.asked is not None and self.asked[1]:  # the setup code may have left out what the checkpoint has
+            code = code._replace(restored=[*frame.f_globals.values(), *frame.f_locals.values()])
+        else:
+            code = code._replace(
+                seeds=random_state.digest_of_seeded(with_python=seeds.is_seeded()), is_unseeded=seeds.may_have_drawn()
+            )
+        awaited = expected.name if self.asked is not None and self.asked[1] else None
+        session = Session(job, function_in(frame), self.files, code, awaited)
         self.session, self.options = session, options
         # `atexit` would be too late: by then Python starts no threads, and libraries may have finalized MPI.
         threading._register_atexit(session.finish)  # type: ignore[attr-defined]
@@ -143,8 +155,11 @@ class Steps(Generic[T]):
         return self._run(frame)
 
     def _run(self, frame: types.FrameType) -> Iterator[T]:
-        session = _process.session_for(frame, self._options)
-        loop = Loop(session, frame, self._name, items_of(self._source), self._keep, self._scratch)
+        # The loop itself compares its items if they are a sequence, which may have grown.
+        is_sequence = self._source is None or isinstance(self._source, Sequence | np.ndarray)
+        code = UserCode({} if is_sequence else {"the items of the loop": self._source}, loop=(frame, self._scratch))
+        session = _process.session_for(frame, self._options, code)
+        loop = Loop(session, frame, self._name, items_of(self._source), self._keep, self._scratch, code)
         loop.counter = counter_of(loop.count, targets_of_loop(frame.f_code, frame.f_lasti), self._source)
         yield from loop.run()
 
@@ -292,8 +307,8 @@ def protect(obj: T, /, *, keep: Sequence[object] | None = None, scratch: Iterabl
         owners = {name: obj} | {f"{name}'s {key}": one for key, one in state.items()}
 
         def run() -> Generator[int, None, None]:  # the library may open files before its first step
-            session = _process.session_for(frame, options)
-            loop = Loop(session, frame, f"the loop of {cls.__name__}", items, keep, names, owners)
+            session = _process.session_for(frame, options, code := UserCode({name: obj}))
+            loop = Loop(session, frame, f"the loop of {cls.__name__}", items, keep, names, code, owners)
             loop.counter = Counter(loop.count, unit)
             yield from loop.run()
 
@@ -337,8 +352,9 @@ def resuming(**options: Any) -> bool:
         return _process.session.state.has_resumed
     config = StepsJob(options, number_of_ranks()).config
     if _process.asked is None or _process.asked[0] != identity_of(config):
-        _process.asked = identity_of(config), will_resume(config)
-        _process.files.ask(with_absolute_place(config), will_resume=_process.asked[1])
+        expected = likely(config, of_any_command=True)
+        _process.asked = identity_of(config), will_resume(expected)
+        _process.files.ask(with_absolute_place(expected), will_resume=_process.asked[1])
     return _process.asked[1]
 
 

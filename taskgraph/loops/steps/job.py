@@ -21,7 +21,6 @@ from taskgraph.core.definition import JobDefinition
 from taskgraph.core.protocol.ending import Ending
 from taskgraph.core.protocol.lost_time import Ledger
 from taskgraph.core.protocol.pulse import JobPosition
-from taskgraph.core.stored.same_name import numbered
 from taskgraph.core.system.driver_source import default_name
 from taskgraph.core.system.launcher import Launched, detect
 from taskgraph.core.system.mpi import open_communicator
@@ -152,7 +151,7 @@ def will_resume(config: Config) -> bool:
     UsageError
         Its checkpoint has another number of ranks, and it does not have ``other_ranks``.
     """
-    ranks = ranks_of_checkpoint(numbered(config))
+    ranks = ranks_of_checkpoint(config)
     attempt = SupervisedAttempt.of(config.supervised)
     return ranks is not None or (attempt is not None and attempt.has_state)
 

@@ -16,17 +16,19 @@ from typing import Any, Literal
 
 from taskgraph import thresholds, trace
 from taskgraph._native.messaging.steps import Count
+from taskgraph.core.definition import UserCode
 from taskgraph.core.protocol.departures import BY_EXCEPTION, function_id
+from taskgraph.core.protocol.paths import differing
 from taskgraph.core.protocol.verdict import Unseen
 from taskgraph.core.record.activity import counts_as
 from taskgraph.core.snapshots.samples import Sample
 from taskgraph.core.system.once import shared_logger
+from taskgraph.core.system.volatile import is_credential_variable
 from taskgraph.errors import UsageError
 from taskgraph.garbage import without_collections
 from taskgraph.ids import TaskId
 from taskgraph.loops.outputs.relocation import Relocation, moved_back
 from taskgraph.loops.resume.divergence import Circumstances
-from taskgraph.loops.resume.edits import Merge, Start, text_of
 from taskgraph.loops.resume.marks import Mark, Orders
 from taskgraph.loops.steps.counters import Counter, in_nested_loops
 from taskgraph.loops.steps.id_tables import without_addresses
@@ -41,6 +43,7 @@ from taskgraph.loops.steps.working_directory import WorkingDirectory
 from taskgraph.state import random_state, seeds
 from taskgraph.state.clocks import is_name_of_time, is_reading, times_among
 from taskgraph.state.cpython.flow import is_left_as_at_its_end, is_left_on_purpose, last_exit
+from taskgraph.state.edits import Merge, Start, text_of
 from taskgraph.state.entries import Entry, compared_digest, is_within_library
 from taskgraph.state.excerpts import Excerpts
 from taskgraph.state.gaps import Gap, note_gap
@@ -72,6 +75,8 @@ class Loop:
         The frame that contains the loop, and which of its loops this is.
     keep, scratch
         As in `taskgraph.steps`.
+    code
+        What the loop runs.
     owners
         The object of a library that makes the steps while the frame waits for it, and its further state, by path.
 
@@ -95,10 +100,12 @@ class Loop:
         items: Items,
         keep: Sequence[object] | None,
         scratch: Collection[str],
+        code: UserCode,
         owners: Mapping[str, object] | None = None,
     ) -> None:
         self._session, self._frame, self._name, self._items = session, frame, name, items
         self._keep, self._scratch, self._owners = keep, scratch, owners
+        self._code = code
         self._line, self._head = frame.f_lineno, frame.f_lasti
         self._place = len(session.marks)
         outer = session.progress.loops[-1] if session.progress.loops else None
@@ -283,10 +290,33 @@ class Loop:
                 growth = self._state.growth()
                 session.claim(nbytes + growth.certain, shared + growth.shared)
             batching = None if session.job.config.checkpoint is None else self._items.batching()
-            self._start = Start.of((), self._state)._replace(batching=batching and tuple(batching)).encode()
+            self._start = (
+                Start.of((), self._state)
+                ._replace(batching=batching and tuple(batching), code=self._digests_of_code())
+                .encode()
+            )
             for gap in self._state.gaps():
                 note_gap(gap)
         return nbytes
+
+    def _digests_of_code(self) -> Mapping[str, str]:
+        """Return `Start.code`. That of an outermost loop covers the loops within it."""
+        known, key = self._session.code_of_loops, (self._frame.f_code, self._head)
+        if key not in known and self._outer is None and self._session.job.config.checkpoint is not None:
+            from taskgraph.state.evidence import digests_of_loop  # only jobs with checkpoints pay for this import
+
+            known[key] = digests_of_loop(self._code)
+        return known.get(key, {})
+
+    def _refuse_edits(self, start: Start) -> None:
+        """Stop if this is another computation. The job has compared only the first loop, on the first rank."""
+        from taskgraph.state.evidence import reads_of_loop
+
+        if self._outer is None:
+            now = self._digests_of_code()
+            edited = [name.rpartition(": ")[2] for name in differing(start.code, now, only_common=True)]
+            is_read = (lambda path: False) if self._session.job.config.resume == "keep" else reads_of_loop(self._code)
+            Merge(self._state, start).refuse_edits(edited, is_read)
 
     def _saved_mark(self) -> Mark | None:
         """Return the mark of this loop in the state that is being restored, if there is one."""
@@ -389,13 +419,10 @@ class Loop:
         session, edit = self._session, self._session.state.edit
         start = Start.decode(mark.start)
         began, fresh = start.values or {}, Start.decode(self._start).values or {}
-        steps = None if mark.steps is None or self.count.steps is None else (mark.steps, self.count.steps)
-        if edit is not None and edit.environment and not edit.is_forced:
-            inputs = tuple(f"the environment variable {name} differs" for name in edit.environment)
-            Merge(self._state, start, steps).refuse_other_case(inputs, only_numbers=True)
-        if edit is not None and edit.is_edited and (merge := Merge(self._state, start, steps)):
-            if edit.inputs:
-                merge.refuse_other_case(edit.inputs)
+        has_cause = edit is not None and (edit.is_edited or not all(map(is_credential_variable, edit.environment)))
+        if edit is not None and has_cause and not (edit.is_forced or edit.is_extended):
+            self._refuse_edits(start)
+        if edit is not None and edit.is_edited and (merge := Merge(self._state, start, takes_stamps=edit.is_forced)):
             drawn = None if edit.is_forced else self._drawn()
             changes = merge.restore(mark.state, may_rename=edit.is_forced, drawn=drawn)
             if changes and session.meetings.rank in edit.listing:
@@ -405,7 +432,7 @@ class Loop:
         if (
             edit is not None
             and edit.environment
-            and (renewed := (merge := Merge(self._state, start, steps)).keep_only_renewed(edit.environment))
+            and (renewed := (merge := Merge(self._state, start)).keep_only_renewed(edit.environment))
         ):
             began = {**began, **{path: fresh[path] for path in renewed if path in fresh}}
             self._start = start._replace(values=began).encode()
@@ -418,15 +445,15 @@ class Loop:
 
     def _stale(self, began: Mapping[str, tuple[int, str, str]], fresh: Mapping[str, tuple[int, str, str]]) -> list[str]:
         """Describe the numbers and texts that the loop has not changed, and that are different in this run."""
-        differing = [path for path, one in began.items() if path in fresh and fresh[path][0] != one[0] and not one[1]]
+        others = [path for path, one in began.items() if path in fresh and fresh[path][0] != one[0] and not one[1]]
         of_library = (*(self._owners or ()), *self._state.paths_of_owners())
-        differing = [path for path in differing if not path.startswith(of_library)]
-        entries = self._state.entries() if differing else {}
+        others = [path for path in others if not path.startswith(of_library)]
+        entries = self._state.entries() if others else {}
         return [
             "{} is {}, not {}".format(path, *shown_change(began[path][2], fresh[path][2]))
             if began[path][2] and fresh[path][2]
             else path
-            for path in differing
+            for path in others
             if path in entries and entries[path].digest == began[path][0] and not _is_timer(path, entries)
         ]
 

@@ -19,8 +19,9 @@ from typing import TYPE_CHECKING, Any, NoReturn, assert_never
 from taskgraph import thresholds
 from taskgraph._native.state.interpreter import current_frames
 from taskgraph.core.checkpoints.schedule import LIMIT_S
-from taskgraph.core.definition import Conclude, JoinedRanks
+from taskgraph.core.definition import Conclude, JoinedRanks, UserCode
 from taskgraph.core.engine.sidecar.stall import formatted_stack
+from taskgraph.core.engine.site import conclude
 from taskgraph.core.engine.worker.job_warnings import report_pace
 from taskgraph.core.protocol.checkpoint_requests import Requests
 from taskgraph.core.protocol.checkpoints import Manifest
@@ -73,6 +74,8 @@ from taskgraph.state.excerpts import Excerpts
 from taskgraph.state.gaps import note_gap
 
 if TYPE_CHECKING:
+    from mpi4py.MPI import Intracomm
+
     from taskgraph.loops.steps.other_ranks.way_back import OtherRanks
 
 _STALE = (
@@ -126,6 +129,8 @@ class Session:
         Whether the code before the first loop may have drawn from a generator of the process that has no seed.
     strides
         For each loop within others: the number of its steps between two meetings, and how many of them are left.
+    code_of_loops
+        For each outermost loop, `Start.code`.
     refusal
         Why the state at the end of the last loop cannot be kept. A further loop needs it.
     stale
@@ -140,7 +145,9 @@ class Session:
         Compares the first step after a failure with its first run.
     """
 
-    def __init__(self, job: StepsJob, function: types.FunctionType, files: OutputFiles) -> None:
+    def __init__(
+        self, job: StepsJob, function: types.FunctionType, files: OutputFiles, code: UserCode, awaited: str | None
+    ) -> None:
         config = job.config
         provenance = None if config.checkpoint is None else Provenance(function, (), config, files.written_by_steps)
         self.job, self.files = job, files
@@ -150,6 +157,7 @@ class Session:
         self.other_ranks: OtherRanks | None = None
         self.has_drawn = config.checkpoint is not None and seeds.has_drawn_unseeded()
         self.strides: dict[object, Stride] = {}
+        self.code_of_loops: dict[object, Mapping[str, str]] = {}
         self.refusal: UsageError | None = None
         self.stale: list[str] = []
 
@@ -170,7 +178,7 @@ class Session:
         self._moves: dict[str, str] = {}
 
         job.position = lambda: self.progress.position(self.beats, is_resuming=self.saved is not None)
-        job.definition = _StepsDefinition(self, provenance)
+        job.definition = _StepsDefinition(self, provenance, code, awaited)
 
     @property
     def saved(self) -> TaskState | None:
@@ -591,11 +599,19 @@ class _StepsDefinition(LoopDefinition):
 
     calls_mpi = "from the main thread"
 
-    def __init__(self, session: Session, provenance: Provenance | None) -> None:
+    def __init__(self, session: Session, provenance: Provenance | None, code: UserCode, awaited: str | None) -> None:
         super().__init__(
             session.job.config, lambda task: session._engine if task == session.meetings.rank else Backup()
         )
         self._session, self._provenance, self.watched = session, provenance, session.watched
+        self.code, self._awaited = code, awaited
+
+    def agree(self, communicator: Intracomm | None) -> None:
+        job = self._session.job
+        if job._stored is not None:
+            self.config = job.config = job._stored.number.choose(partial(conclude, communicator), awaited=self._awaited)
+            self._session.files.configure(with_absolute_place(self.config))
+        self.code = UserCode()  # it would keep the frame and the items alive
 
     def while_meeting(self) -> AbstractContextManager[None]:
         return naming_late_ranks()

@@ -26,15 +26,14 @@ PROGRAM = """
 import os, sys, time
 import tests.core.checkpoints.test_checkpoint_single_process as t
 
-def take(self, ins, outs, take=t.Node.take):
-    take(self, ins, outs)
-    if self.epoch == 20 and self.id == 1 and sys.argv[2] == "stay":
+def stay(task):
+    if task.epoch == 20 and task.id == 1 and sys.argv[2] == "stay":
         while not t.complete(sys.argv[1]):
             time.sleep(0.01)
         print("there", flush=True)
         time.sleep(600)
 
-t.Node.take = take
+t.OBSERVERS.append(stay)
 user = int(sys.argv[4])
 if user:
     t.job("memory://all-is-imported", epochs=1).start()
@@ -43,6 +42,12 @@ if user:
     os.setuid(user)
 sys.exit(t.job(sys.argv[1], checkpoint_every=4, **eval(sys.argv[3])).start())
 """
+
+
+@pytest.fixture(autouse=True)
+def unseeded(monkeypatch):
+    """Let this process be the same computation as `PROGRAM`, although the tests seed its generators."""
+    monkeypatch.setattr("taskgraph.state.random_state.digest_of_seeded", lambda with_python: "")
 
 
 def start(url, *, stays: bool, user: int = 0, **options) -> subprocess.Popen[str]:
@@ -66,9 +71,14 @@ def long_run(tmp_path):
 
 def test_a_second_run_is_refused_while_the_first_lives_and_takes_nothing_from_it(tmp_path, long_run):
     before = complete(tmp_path)
-    for options in ({}, {"resume": "never"}, {"epochs": 3}):
-        with pytest.raises(tg.UsageError, match=rf"is running on host \S+ since .*\(pid {long_run.pid}, user .*name="):
-            job(tmp_path, **options).start()
+    second = subprocess.run(long_run.args, cwd=Path(__file__).parents[3], capture_output=True, text=True, timeout=60)
+    refusal = rf"is running on host \S+ since .*\(pid {long_run.pid}, user .*name="
+    assert second.returncode == 1 and re.search(refusal, second.stderr), second.stderr
+    with pytest.raises(tg.UsageError, match=refusal):
+        job(tmp_path, resume="changed").start()
+    assert job(tmp_path, seed=1).start() == 0 and (tmp_path / "alone.job2").is_dir(), (
+        "another computation runs beside it"
+    )
     after = complete(tmp_path)  # the first may have written another meanwhile, and removed its oldest
     assert (len(after), after[-1]) >= (len(before), before[-1])
     assert set(CheckpointStore(str(tmp_path), "alone").runs.heartbeats()) == {name.run for name in _names(tmp_path)}

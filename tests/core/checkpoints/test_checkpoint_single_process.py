@@ -31,7 +31,7 @@ class Failed(Exception):
 class Node(tg.Task):
     """Adds up what its neighbour has, and keeps a log besides; fails in an epoch if it is to."""
 
-    def __init__(self, fails_in: int | None) -> None:
+    def __init__(self, fails_in: list[int]) -> None:
         self.fails_in = fails_in
 
     def init(self, framework):
@@ -44,7 +44,7 @@ class Node(tg.Task):
         self.log = data.decode().split()
 
     def set_epoch(self, ctx, epoch):
-        if epoch == self.fails_in and self.id == 1:
+        if epoch in self.fails_in and self.id == 1:
             raise Failed
         self.epoch = epoch
         self.noise = ctx.rng.random()
@@ -52,12 +52,14 @@ class Node(tg.Task):
         ctx.compose(self.take, ins=ctx.inbound(1 - self.id, "x"))
 
     def give(self, ins, outs):
-        time.sleep(0.003 if self.fails_in is not None else 0)  # so that checkpoints are written meanwhile
+        time.sleep(0.003 if self.fails_in else 0)  # so that checkpoints are written meanwhile
         outs[0].put(self.sum)
 
     def take(self, ins, outs):
         self.sum[:] = self.sum * 0.5 + ins[0].get() + self.noise
         self.log.append(str(self.epoch))
+        for observe in OBSERVERS:
+            observe(self)
 
     def committed(self, epoch):
         COMMITTED.append((self.id, epoch))
@@ -67,13 +69,15 @@ class Node(tg.Task):
 
 
 RESULTS: dict[int, object] = {}
+OBSERVERS = tg.scratch([])
 COMMITTED: list[tuple[int, int]] = tg.scratch([])
 
 
 def job(url, fails_in=None, epochs=EPOCHS, **options) -> tg.Job:
     RESULTS.clear()
     made = tg.Job("alone", 2, epochs=epochs, checkpoint=None if url is None else str(url), progress="off", **options)
-    made.set_task_builder(lambda task: Node(fails_in))
+    fault = tg.scratch([] if fails_in is None else [fails_in])  # it is no part of the computation
+    made.set_task_builder(lambda task: Node(fault))
     return made
 
 
@@ -160,8 +164,8 @@ def test_a_damaged_checkpoint_is_passed_over(tmp_path, right, capfd):
 def test_a_program_with_other_tasks_or_other_state_is_refused(tmp_path):
     fail_in(tmp_path, 14)
     other = tg.Job("alone", 3, epochs=EPOCHS, checkpoint=str(tmp_path))
-    other.set_task_builder(lambda task: Node(None))
-    with pytest.raises(tg.UsageError, match=r"num_tasks is 3 and was 2(?!.*resume='changed')"):
+    other.set_task_builder(lambda task: Node([]))
+    with pytest.raises(tg.UsageError, match=r"num_tasks is 3 and was 2"):
         other.start()
     with pytest.raises(tg.UsageError, match="resume='require', but"):
         job(tmp_path / "empty", resume="require").start()
@@ -275,8 +279,8 @@ import os, sys, time
 sys.path.insert(0, {str(Path(__file__).parents[3])!r})
 import tests.core.checkpoints.test_checkpoint_single_process as t
 t.Node.give = lambda self, ins, outs, give=t.Node.give: (time.sleep(0.01), give(self, ins, outs))
-if sys.argv[1] == "die":
-    t.Node.take = lambda self, ins, outs, take=t.Node.take: os._exit(9) if self.epoch == 22 else take(self, ins, outs)
+dies = t.tg.scratch([22] * (sys.argv[1] == "die"))
+t.Node.take = lambda self, ins, outs, take=t.Node.take: os._exit(9) if self.epoch in dies else take(self, ins, outs)
 t.job({str(tmp_path)!r}, checkpoint_every=2).start()
 print(t.RESULTS)
 """
@@ -330,7 +334,7 @@ def test_a_second_signal_ends_it(tmp_path, monkeypatch, capfd):
 
 
 @pytest.mark.usefixtures("as_in_a_notebook")
-def test_in_a_notebook_a_cell_that_has_failed_resumes_after_an_edit(tmp_path, right, capfd):
+def test_in_a_notebook_a_cell_that_has_failed_resumes(tmp_path, right, capfd):
     with pytest.raises(Failed):
         job(tmp_path, fails_in=14, checkpoint_every=4).start()
     assert job(tmp_path, fails_in=None).start() == 0

@@ -2,6 +2,7 @@
 
 import signal
 
+import h5py
 import pytest
 
 import taskgraph as tg
@@ -134,19 +135,9 @@ def test_a_job_returns_its_results_until_its_program_has_ended_in_order(driver, 
     ("parts", "reason"),
     [
         ({"step": "self.u += float(Path('data').read_text())"}, "data has changed"),
-        ({"before": "Path('data').read_text()", "options": "inputs=1"}, "data has changed"),
-        ({"before": "began = time.time()", "step": "began"}, "began had another value"),
         (
             {"before": "open('out', 'w').close()", "step": "print(1, file=open('out', 'a'))"},
             "its output out has changed",
-        ),
-        (
-            {"before": "import sqlite3; db = sqlite3.connect('db')", "step": "db.execute('select 1')"},
-            "db cannot be compared",
-        ),
-        (
-            {"before": "import h5py; d = h5py.File('h', 'w').create_dataset('d', data=[1])", "step": "d[0]"},
-            "d cannot be compared",
         ),
     ],
 )
@@ -173,8 +164,29 @@ def test_a_program_that_runs_the_same_job_twice_computes_it_twice(driver):
     assert driver() == (8, "4.0")
 
 
+@pytest.mark.parametrize(
+    ("before", "step", "reason"),
+    [
+        ("Path('data').read_text()", "pass", "data has changed"),
+        ("began = time.time()", "began", "began had another value"),
+        ("import sqlite3; db = sqlite3.connect('db')", "db.execute('select 1')", "db cannot be compared"),
+        ("import h5py; d = h5py.File('h')['d']", "d[0]", "d cannot be compared"),
+    ],
+)
+def test_some_doubts_count_only_once_the_script_has_ended(driver, tmp_path, before, step, reason):
+    driver.write(graph(before=before, step=step, options="resume='idempotent'"), "kill")
+    with h5py.File(tmp_path / "h", "w") as file:
+        file["d"] = [1]
+    (tmp_path / "data").write_text("1")
+    driver()
+    (tmp_path / "data").write_text("0")
+    assert driver() == (0, "4.0"), driver.said
+    assert driver() == (4, "4.0")
+    assert reason in driver.said
+
+
 def test_more_epochs_continue_a_finished_job_unless_a_number_differs(driver, tmp_path):
-    driver.write(graph(before="END, began = 0.1 * EPOCHS, time.time()", step="END, began", options="strict=1"))
+    driver.write(graph(before="began = time.time()", step="began", options="strict=1"))
     assert driver() == (4, "4.0")
     assert driver(EPOCHS=6) == (2, "6.0")
     assert driver(EPOCHS=8, RATE=100) == (8, "800.0")
@@ -207,11 +219,11 @@ def test_only_require_goes_on_after_a_shutdown_and_only_for_another_end(driver):
     assert "pass the new end in inputs=" in driver.said
 
 
-def test_a_difference_that_may_be_an_edit_is_named_and_no_text_is_stored(driver, tmp_path):
+def test_a_difference_is_named_and_no_text_is_stored(driver, tmp_path):
     driver.write(graph(before="TOKEN = 'hunter2'", step="TOKEN", options="strict=1"), "stop1")
     assert driver() == (2, "")
-    assert driver(RATE=10) == (2, "22.0")
-    assert "resumes, although RATE is 10.0 and was 1.0" in driver.said
+    assert driver(RATE=10) == (4, "40.0")
+    assert "because RATE is 10.0 and was 1.0" in driver.said
     assert not any(b"hunter2" in path.read_bytes() for path in tmp_path.glob("saved/**/*") if path.is_file())
 
 
@@ -274,19 +286,3 @@ def test_an_idempotent_shell_loop_with_one_name_also_works_under_the_supervisor(
     driver.write(graph(before="RATE = float(sys.argv[1])"))
     runs = [driver.outcome(scripts.run(driver.path, rate, ranks=1, resume="idempotent")) for rate in "121"]
     assert runs == [(4, "4.0"), (4, "8.0"), (0, "4.0")]
-
-
-def test_a_result_that_may_mix_two_jobs_is_not_returned(driver):
-    driver.write(graph(options="resume='idempotent'"), "stop1")
-    driver()
-    assert driver(RATE=2) == (2, "6.0") and "resumes, although" in driver.said
-    assert driver(RATE=2) == (4, "8.0")
-
-
-def test_an_unfinished_pool_names_a_file_of_the_driver_that_has_changed(driver):
-    failing = POOL.replace("range(EPOCHS)))", "range(EPOCHS))) / 0")
-    driver.write(f"Path('forcing').read_text()\n{failing}", "forcing")
-    driver()
-    (driver.directory / "forcing").write_text("stronger")
-    driver()
-    assert "forcing has changed" in driver.said

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import numpy as np
@@ -17,7 +18,7 @@ from taskgraph.graph.beginning import beginning_of
 from taskgraph.state.content_cache import Cache
 from tests.helpers.program_runs import end_program
 
-DIFFERS = "began with other values there"
+DIFFERS = "had another value"
 RETURNED = "no epoch has run"
 
 
@@ -80,10 +81,11 @@ def test_among_equal_beginnings_the_position_decides(program):
     assert program(2, 2) == [(5, 20), (0, 20)]
 
 
-def test_after_an_edit_the_job_takes_the_checkpoint_at_its_position_and_names_what_differs(program, caplog):
+def test_a_value_that_differs_without_a_cause_stops_the_job_until_the_user_decides(program):
     program(1, stop=1)
-    assert program(3) == [(5, 5 + 15)]
-    assert caplog.text.count(f"task 1 {DIFFERS}: self.rate. ") == 1
+    with pytest.raises(tg.UsageError, match="is stored with other values, although the program"):
+        program(3)
+    assert program(3, resume="changed") == [(5, 5 + 15)]
 
 
 @pytest.mark.slow
@@ -152,7 +154,7 @@ def folds(tmp_path):
             job.add_linkage("next", lambda task, tasks, epoch, fold=fold: [neighbor(fold)])
             job.set_task_builder(build)
             job.start()
-            first_epochs.append(begun[0])
+            first_epochs.append(begun[0] if begun else RETURNED)
         return first_epochs
 
     return run
@@ -170,27 +172,40 @@ def test_any_difference_tells_the_trials_of_a_sweep_apart(folds, difference):
 
 
 @pytest.mark.parametrize(
-    ("build", "is_blamed"),
+    ("build", "resumes"),
     [
-        (lambda order: KDTree([[ord(letter)] for letter in order]), False),
-        (lambda order: {"codes": OneHotEncoder(categories=[list(order)]), "rate": 1}, False),
-        (lambda order: OneHotEncoder(categories=[list(order)]), False),
-        (lambda order: {"codes": OneHotEncoder(categories=[list(order)]), "rate": order.index("a")}, True),
+        (lambda order: KDTree([[ord(letter)] for letter in order]), True),
+        (lambda order: {"codes": OneHotEncoder(categories=[list(order)]), "rate": 1}, True),
+        (lambda order: OneHotEncoder(categories=[list(order)]), True),
+        (lambda order: {"codes": OneHotEncoder(categories=[list(order)]), "rate": order.index("a")}, False),
     ],
 )
-def test_no_edit_is_blamed_for_a_difference_within_a_librarys_object(folds, caplog, build, is_blamed):
-    folds(1, stop=1, data=lambda fold: build("ab"))
-    assert folds(1, data=lambda fold: build("ba")) == [5]
-    assert (DIFFERS in caplog.text, "only inside a library's object" in caplog.text) == (is_blamed, not is_blamed)
+def test_a_difference_that_only_init_sees_stops_the_job_unless_it_is_within_a_librarys_object(
+    folds, monkeypatch, build, resumes
+):
+    monkeypatch.setattr("taskgraph.state.seeds.may_have_drawn", lambda: False)  # as other tests of this process have
+    unseen = tg.scratch(["ab"])
+
+    def data(fold):
+        return build(unseen[0])
+
+    folds(1, stop=1, data=data)
+    unseen[0] = "ba"
+    with nullcontext() if resumes else pytest.raises(tg.UsageError, match=f"self.data {DIFFERS}"):
+        assert folds(1, data=data) == [5]
 
 
-def test_a_strict_job_resumes_from_its_only_checkpoint_and_names_a_changed_file(folds, tmp_path, caplog):
+def test_a_changed_file_is_named_and_the_job_starts_afresh(folds, tmp_path, caplog):
     rows = tmp_path / "rows.txt"
+
+    def data(fold):
+        return rows.read_text()
+
     rows.write_text("1")
-    folds(1, stop=1, data=lambda fold: rows.read_text())
+    folds(1, stop=1, data=data)
     rows.write_text("100")
-    assert folds(1, data=lambda fold: rows.read_text(), neighbor=int) == [5]
-    assert all(name in caplog.text for name in (DIFFERS, "self.data", "its linkages", f"the file {rows}"))
+    assert folds(1, data=data) == [0]
+    assert f"{rows} has changed" in caplog.text
 
 
 @pytest.mark.slow
@@ -207,8 +222,13 @@ def test_checkpoints_with_older_digests_are_still_told_apart(program, monkeypatc
 
 def test_an_init_that_changes_the_driver_while_checkpoints_are_chosen_is_named(folds, caplog):
     built = []
-    folds(1, 2, stop=2, data=int)
-    assert folds(2, data=lambda fold: built.append(fold) or fold) == [5]
+
+    def data(fold):
+        return built.append(fold) or fold
+
+    folds(1, 2, stop=2, data=data)
+    built.clear()
+    folds(1, data=data)
     assert "is changed by init, which taskgraph called a second time" in caplog.text
 
 
@@ -220,7 +240,6 @@ def test_the_digests_that_releases_have_stored_stay_the_same():
         SimpleNamespace(linkages={}, config=SimpleNamespace(epochs=1)),
         Framework(0, 1, True, print),
         task,
-        {},
         Cache(),
         0.0,
     )
@@ -234,5 +253,5 @@ def test_so_do_those_of_long_lists_and_deep_state():
         chain = {"parent": chain}
     task.data = [np.arange(at % 7) for at in range(2000)], chain
     definition = SimpleNamespace(linkages={}, config=SimpleNamespace(epochs=1))
-    began = beginning_of(definition, Framework(0, 1, True, print), task, {}, Cache(), 0.0)
+    began = beginning_of(definition, Framework(0, 1, True, print), task, Cache(), 0.0)
     assert began.in_version(3)["data"] == 3564832328828345725

@@ -162,24 +162,23 @@ def test_a_file_that_was_read_only_before_a_stop_counts(study, tmp_path):
         {"before": "args.gain = int(open('gain.txt').read())"},
     ],
 )
-@pytest.mark.parametrize(("resume", "later"), [("idempotent", ([2], [20, 40])), ("changed", ([], [20, 16]))])
-def test_a_result_that_mixes_old_and_new_data_is_kept_only_if_confirmed(study, tmp_path, parts, resume, later):
+@pytest.mark.parametrize(("resume", "computed", "second"), [("idempotent", [1, 2], 40), ("changed", [1], 16)])
+def test_only_changed_mixes_old_and_new_data_and_its_result_is_kept(study, tmp_path, parts, resume, computed, second):
     study.write(**parts)
     put_data(tmp_path, 1)
     study.stopped(2)
     put_data(tmp_path, 5)
-    assert study(TASKGRAPH_RESUME=resume) == ([1], [20, 16])
-    assert resume == "changed" or "although" in study.said
-    assert study() == later
+    assert study(TASKGRAPH_RESUME=resume) == (computed, [20, second])
+    assert study() == ([], [20, second])
 
 
-def test_a_small_attribute_from_an_unseen_source_keeps_its_saved_value_and_mixes_nothing(study, tmp_path):
+def test_a_small_attribute_from_an_unseen_source_makes_another_computation(study, tmp_path):
     study.write(init="self.gain = int(ctypes.CDLL(None).access(b'4.part', 0) == 0) * 4 + 1", gain="self.gain")
     put_data(tmp_path, 1)
     study.stopped(2)
     put_data(tmp_path, 5)
-    assert study() == ([1], [20, 8])
-    assert "It uses the checkpoint's self.gain" in study.said
+    assert study() == ([1, 2], [20, 40])
+    assert "self.gain had another value" in study.said
 
 
 def test_a_settings_file_that_the_driver_has_not_found_counts_once_it_is_there(study, tmp_path):

@@ -207,6 +207,7 @@ def test_ctrl_c_is_raised_in_each_task_and_the_job_can_resume(tmp_path, how, sta
     assert done.status == status, done
     assert sorted(done.stdout.splitlines()) == [*result, "cleaned up 0", "cleaned up 1", "going"]
     assert 0 < step_named(done) <= 30
+    program.write_text(program.read_text().replace('progress="off"', 'progress="off", resume="changed"'))
     with started("python", tmp_path / "saved", "", program=program) as job:
         assert "goes on from checkpoint" in job.finish(LIMIT_S).stderr
 

@@ -59,7 +59,7 @@ FIRST = {
 # The file that ends the first run early, for each way in which that may have ended.
 STORED = {
     "there is none": [None],
-    "is unfinished": ["stop"],
+    "is unfinished, or had fewer epochs": ["stop", "fewer"],
     "has finished, and its script was interrupted": ["kill"],
     "has finished, and its script has ended": ["nothing"],
     "has finished": ["nothing", "kill"],
@@ -67,23 +67,17 @@ STORED = {
 # Each form of a change. `version` applies to both runs.
 CHANGES = {
     "": [{}],
-    "nothing": [{}],
-    "the tasks' code, values or files": [{"factor": 2}, {"gain": 2}, {"data": 2}],
-    "`inputs=` or the seed": [{"inputs": 2}, {"seed": 1}],
-    "the number of tasks": [{"tasks": 2}],
-    "the rest of the script": [{"rest": "plot = True"}],
-    "the rest of the script, but both have one `code_version=`": [{"rest": "plot = True", "version": 1}],
-    "more epochs": [{"epochs": 6}],
-    "more epochs, and `inputs=` or the seed": [{"epochs": 6, "inputs": 2}, {"epochs": 6, "seed": 1}],
+    "the same computation": [{}, {"rest": "plot = True", "version": 1}],
+    "another computation": [{"factor": 2}, {"gain": 2}, {"data": 2}],
 }
 
 
 def cases():
-    """Yield each form of each row. CI runs the first form."""
+    """Yield each form of each row. CI runs the first two."""
     for row in ROWS:
         forms = [(ending, change) for ending in STORED[row[0]] for change in CHANGES[row[1]]]
         for at, form in enumerate(forms):
-            yield pytest.param(row, *form, id=f"{row[0]}: {row[1]}: {at}", marks=[pytest.mark.soak] if at else [])
+            yield pytest.param(row, *form, id=f"{row[0]}: {row[1]}: {at}", marks=[pytest.mark.soak] if at > 1 else [])
 
 
 def outcome(done):
@@ -92,7 +86,7 @@ def outcome(done):
     epochs = list(map(int, done.stdout.split()))
     if not epochs:
         return "returns"
-    return {0: "computes", FIRST["epochs"]: "continues"}.get(epochs[0], "resumes")
+    return "resumes" if epochs[0] else "computes"
 
 
 def test_the_table_has_each_value():
@@ -110,9 +104,9 @@ def test_a_script_does_what_its_row_says(forked, tmp_path, row, ending, change):
 
     saved.mkdir()
     if ending is not None:
-        write(FIRST | {"version": change.get("version")})
+        write(FIRST | {"version": change.get("version"), "epochs": 2 if ending == "fewer" else 4})
         (tmp_path / ending).touch()
-        assert forked.run(script).status == {"stop": 75, "kill": -9, "nothing": 0}[ending]
+        assert forked.run(script).status == {"stop": 75, "kill": -9}.get(ending, 0)
         (tmp_path / ending).unlink()
     write(FIRST | change)
     saved.rename(copy)

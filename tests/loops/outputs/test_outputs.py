@@ -198,8 +198,8 @@ def test_a_run_that_starts_afresh_keeps_what_a_refused_run_has_removed(tmp_path)
     before = f"{CLEARS}\n    rate = sys.argv[1:] and 2"
     script = failed_in_step_5(tmp_path, f"{FRAMES}, bool(rate)", before, ranks=None)
     (tmp_path / "frames" / "notes").write_text("mine")
-    assert run(script, "another case", ranks=None, checkpoint="saved").status == 1
-    done = run(script, "another case", ranks=None, checkpoint="saved", resume="never")
+    assert run(script, "another case", ranks=None, checkpoint="saved", resume="require").status == 1
+    done = run(script, ranks=None, checkpoint="saved", resume="never")
     assert (done.status, "the old content is in" in done.stderr) == (0, True), done
     assert [path.read_text() for path in (tmp_path / HOME / "undone").rglob("notes*")] == ["mine"]
 

@@ -1,4 +1,4 @@
-"""A program that was edited while its job waited goes on with the new values, or is refused by name."""
+"""With `resume="changed"`, a program that was edited goes on with the new values, or is refused by name."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ PROGRAM = """
             peak[0] += 1
             seen = {"rate": rate, "lr": model.options["lr"], "grid": list(grid), "sizes": sizes, "scale": SCALE}
             seen |= {"nu": comm.allgather(deck["nu"]), "noise": noise.sum(), "decay": decay}
-            if step == 2 and comm.rank == 0 and os.environ.pop("STOP", None):
+            if step == 2 and comm.rank == 0 and os.environ.pop("JOB_STOPS", None):
                 os.kill(os.getpid(), signal.SIGUSR1)
                 print(noise.sum(), file=open("noise", "w"), flush=True)
         return seen | vars(model)
@@ -64,7 +64,7 @@ def run(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "argv", ["job.py"])
 
-    def run(*edits, deck=DECK, resume="auto"):
+    def run(*edits, deck=DECK, resume="changed"):
         source = textwrap.dedent(PROGRAM)
         for old, new in edits:
             assert old in source
@@ -77,10 +77,10 @@ def run(tmp_path, monkeypatch):
         end_program()
         return runpy.run_path("job.py", run_name="__main__")["found"]
 
-    monkeypatch.setenv("STOP", "1")
+    monkeypatch.setenv("JOB_STOPS", "1")
     with pytest.raises(SystemExit, match=str(STOPPED_EARLY)):
         run()
-    os.environ.pop("STOP", None)
+    os.environ.pop("JOB_STOPS", None)
     return run
 
 
@@ -97,7 +97,7 @@ def assert_went_on(found, steps=6):
 
 @pytest.mark.slow
 def test_a_comment_changes_nothing_and_not_the_numbers_drawn_without_a_seed(run, tmp_path, caplog):
-    found = run(("def work", "# a note\n\ndef work"))
+    found = run(("def work", "# a note\n\ndef work"), resume="auto")
     assert_went_on(found)
     assert found["noise"] == float((tmp_path / "noise").read_text())
     assert "has changed" not in caplog.text
@@ -145,37 +145,19 @@ def test_what_is_gone_is_dropped(run, caplog):
     assert "model.options is dropped" in caplog.text
 
 
-@pytest.mark.soak_except(2)
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("edit", "said"),
-    [
-        (
-            ("np.zeros(3)", "np.zeros(4)"),
-            r"model.w is changed by the loop, and its initial value was float64 \(3,\) but is now",
-        ),
-        (
-            ("decay", "damping"),
-            "decay is changed by the loop, but no longer exists in the program, while damping would start",
-        ),
-        (
-            (".w ", ".weights "),
-            "model.w is changed by the loop, but no longer exists in the program, while model.weights",
-        ),
-    ],
-)
-def test_an_edit_that_would_lose_the_work_is_refused_and_the_checkpoint_stays(run, edit, said):
+def test_an_edit_that_does_not_fit_is_refused_and_the_checkpoint_stays(run):
+    said = r"model.w is changed by the loop, and its initial value was float64 \(3,\) but is now"
     with pytest.raises(tg.UsageError, match=said):
-        run(edit)
-    assert_went_on(run())
+        run(("np.zeros(3)", "np.zeros(4)"))
+    assert_went_on(run(resume="require"))
 
 
 @pytest.mark.slow
-def test_another_input_deck_is_refused_by_name_unless_the_user_means_it(run):
+def test_another_input_deck_is_another_computation_unless_the_user_means_it(run):
     other = DECK.replace("0.1", "0.2")
-    said = r"deck.json has changed, and so deck\['nu'\] begins as 0.2, not 0.1. Give .* name=, .* resume='changed'"
-    with pytest.raises(tg.UsageError, match=said):
-        run(deck=other)
+    with pytest.raises(tg.UsageError, match=r"deck.json has changed. It is kept. Continue it with resume='changed'"):
+        run(deck=other, resume="require")
     found = run(deck=other, resume="changed")
     assert_went_on(found)
     assert found["nu"] == [0.2, 0.2]
@@ -188,13 +170,13 @@ def test_a_deck_may_ask_for_more_steps(run):
 
 @pytest.mark.slow
 def test_a_finished_loop_goes_on_with_more_steps_only_if_that_is_required(run, capfd):
-    assert_went_on(run())
+    assert_went_on(run(resume="auto"))
     capfd.readouterr()
     found = run(deck=DECK.replace("6", "9"), resume="require")
     assert_went_on(found, 9)
     assert "the final state of a finished run" in capfd.readouterr().err
     assert tg.load_checkpoint("saved").step == 9
-    assert_went_on(run())
+    assert_went_on(run(resume="auto"))
     assert "goes on" not in capfd.readouterr().err
 
 

@@ -122,17 +122,7 @@ def with_another_loop(comm, folder, number):
     return x
 
 
-def with_another_variable(comm, folder, number):
-    total = 0.0
-    for step in comm.steps(number()):
-        total += comm.allreduce(step) * folder.exists()
-    return total
-
-
-with_another_variable.__code__ = with_another_variable.__code__.replace(co_qualname="stops_at_10")
-
-
-@pytest.mark.soak_except(0, 2, 3, 4)
+@pytest.mark.soak_except(0, 2, 3)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "number", "found"),
@@ -141,11 +131,6 @@ with_another_variable.__code__ = with_another_variable.__code__.replace(co_qualn
         (stops_at_10, 50, sum(range(50))),
         (stops_at_10, 1, r"has 1 steps, but in the checkpoint it had 30 and was at step \d+"),
         (with_another_loop, 30, "the program is at loop 1 of 2 in .*, but the checkpoint was written at loop 1 of 1"),
-        (
-            with_another_variable,
-            30,
-            "x is .* no longer exists .* while total would start .* from scratch with resume='never'",
-        ),
     ],
 )
 def test_a_changed_program_goes_on_from_a_checkpoint_or_is_refused(tmp_path, program, number, found):
@@ -153,6 +138,7 @@ def test_a_changed_program_goes_on_from_a_checkpoint_or_is_refused(tmp_path, pro
     (tmp_path / "interrupt").touch()
     with pytest.raises(SystemExit, match=str(STOPPED_EARLY)):
         tg.run(stops_at_10, args=(tmp_path, lambda: 30), rehearse=1, **kept)
+    kept["resume"] = "changed"
     if isinstance(found, int):
         assert tg.run(program, args=(tmp_path, lambda: number), **kept) == found
     else:
@@ -265,9 +251,9 @@ def with_shared_settings(comm, folder, n, options):
             counts,
             None,
             3,
-            r"options'\].factor is 3 and was 2. .* set inputs= to only what must",
+            r"options.factor is 3 and was 2. It is kept. Continue it with resume='changed'",
         ),
-        (with_schedule, None, 2, r"inputs\['n'\] is 30 and was 20. .* set inputs="),
+        (with_schedule, None, 2, "n is 30 and was 20. It is kept"),
     ],
 )
 def test_a_program_may_go_on_with_more_steps_and_other_arguments(tmp_path, program, inputs, factor, found):
@@ -276,13 +262,14 @@ def test_a_program_may_go_on_with_more_steps_and_other_arguments(tmp_path, progr
         tg.run(program, args=(tmp_path, 20, SimpleNamespace(factor=2)), inputs=inputs, rehearse=1, **options)
     end_program()
     args = tmp_path, 30, SimpleNamespace(factor=factor)
+    options["resume"] = "require" if inputs is None else "changed"
     if not isinstance(found, str):
         assert tg.run(program, args=args, inputs=inputs, rehearse=1, **options) == found, "also if it fails again"
         return
     with pytest.raises(tg.UsageError, match=found):
         tg.run(program, args=args, inputs=inputs, **options)
     if inputs is None:
-        assert tg.run(program, args=args, inputs={"folder": tmp_path}, **options), "as the error says"
+        assert tg.run(program, args=args, **options | {"resume": "changed"}), "as the error says"
 
 
 STOPPED = """

@@ -1,4 +1,4 @@
-"""Arguments that only say how many steps a loop has may differ when a program goes on from a checkpoint."""
+"""Arguments that only say how many steps an outermost loop has may differ when a program goes on from a checkpoint."""
 
 from __future__ import annotations
 
@@ -95,14 +95,15 @@ TABLE = {"steps": 3, "rate": 0.1}
 @pytest.mark.parametrize(
     ("function", "args", "expected"),
     [
-        (numbers, (1, 2, 3, 4, 5, 6, 7), {"['rate']", "['seen']", "['unused']"}),
-        (also_without_taskgraph, (1, 2, 3, 4), {"['k']", "['tqdm']"}),
+        (numbers, (1, 2, 3, 4, 5, 6, 7), {"['half']", "['rate']", "['seen']", "['unused']"}),
+        (also_without_taskgraph, (1, 2, 3, 4), {"['m']", "['k']", "['tqdm']"}),
         (by_variables, (1, 2, 3, 4), {"['m']", "['k']", "['rate']"}),
         (sees_all, (1,), {"['n']"}),
         (
             parts,
             (Config(), SimpleNamespace(**TABLE), OrderedDict(TABLE)),
-            {"['cfg'].train.batches", "['cfg'].train.rate", "['cfg'].seed", "['args'].rate", "['table']['rate']"},
+            {"['cfg'].train.batches", "['cfg'].train.rate", "['cfg'].seed"}
+            | {"['args'].rate", "['args'].steps", "['table']['rate']", "['table']['steps']"},
         ),
         (
             a_property,

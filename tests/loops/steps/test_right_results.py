@@ -119,10 +119,12 @@ def test_a_split_without_a_seed_is_not_drawn_anew_by_an_edit(tmp_path, draw):
         say(total)
     """
     script = write(tmp_path, source)
-    first, second = stopped_and_resumed(script, (", 1, 0", ", 10, 0"), status=1)
-    assert "order is different from the first run, and perhaps drawn again" in second.stderr
+    first, second = stopped_and_resumed(
+        script, ("say(total)", "say(-total)"), then={"TASKGRAPH_RESUME": "require"}, status=1
+    )
+    assert "is of another computation: order had another value" in second.stderr
     kept = run(script, ranks=None, checkpoint="saved", resume="keep")
-    assert kept.stdout == first.stdout + "22\n", kept
+    assert kept.stdout == first.stdout + "-4\n", kept
 
 
 @pytest.mark.soak

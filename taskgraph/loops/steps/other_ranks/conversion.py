@@ -11,7 +11,6 @@ from typing import Any
 import numpy as np
 
 from taskgraph.core.protocol.checkpoints import share_of, template_of
-from taskgraph.loops.resume.edits import text_of
 from taskgraph.loops.resume.marks import Mark
 from taskgraph.loops.steps.meetings import Meetings
 from taskgraph.loops.steps.other_ranks import evidence, slabs, streams
@@ -29,6 +28,7 @@ from taskgraph.loops.steps.other_ranks.table import Drawn, Sort, ValueFate, deci
 from taskgraph.loops.steps.variables import Variables
 from taskgraph.state import random_state
 from taskgraph.state.adapter import libraries
+from taskgraph.state.edits import text_of
 from taskgraph.state.entries import Entry, LeftOut, Missing, Slot
 from taskgraph.state.kinds import BASE, is_data, kind_of
 from taskgraph.state.layouts import Rule, Split, shard_of

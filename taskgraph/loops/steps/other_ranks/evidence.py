@@ -9,13 +9,13 @@ from datetime import datetime, timedelta
 
 import numpy as np
 
-from taskgraph.loops.resume.edits import text_of
 from taskgraph.loops.steps.other_ranks.claims import Claims
 from taskgraph.loops.steps.other_ranks.old_state import NewState, OldState, Signature
 from taskgraph.loops.steps.other_ranks.table import Digests, Sort, ValueEvidence
 from taskgraph.state.attributes import ATOMS
 from taskgraph.state.clocks import is_name_of_time, times_among
 from taskgraph.state.digest import checksum
+from taskgraph.state.edits import text_of
 from taskgraph.state.entries import Entry, Shortcuts, entries_of, is_within_library
 from taskgraph.state.kinds import BASE, is_data
 from taskgraph.state.reopened import FILE_TO_WRITE

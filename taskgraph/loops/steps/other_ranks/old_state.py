@@ -18,7 +18,6 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from taskgraph.core.system.origin import is_of_program
-from taskgraph.loops.resume.edits import Start, text_of
 from taskgraph.loops.resume.marks import Mark
 from taskgraph.loops.steps.other_ranks.registered import array_in
 from taskgraph.loops.steps.other_ranks.slabs import shape_in
@@ -26,6 +25,7 @@ from taskgraph.loops.steps.variables import Variables
 from taskgraph.state.adapter import libraries
 from taskgraph.state.attributes import ATOMS
 from taskgraph.state.digest import checksum
+from taskgraph.state.edits import Start, text_of
 from taskgraph.state.entries import Entry, Missing, Shortcuts, Slot, entries_of
 from taskgraph.state.kind import Kind
 from taskgraph.state.kinds import BASE, OBJECT, kind_of

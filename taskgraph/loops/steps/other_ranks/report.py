@@ -9,7 +9,6 @@ from typing import Any
 
 import numpy as np
 
-from taskgraph.loops.resume.edits import some_of, text_of
 from taskgraph.loops.steps.other_ranks import streams
 from taskgraph.loops.steps.other_ranks.claims import Claims, mean
 from taskgraph.loops.steps.other_ranks.differences import InitialDifference, describe
@@ -17,6 +16,7 @@ from taskgraph.loops.steps.other_ranks.names import around, plain_name, root_of,
 from taskgraph.loops.steps.other_ranks.proof import SplitFinding
 from taskgraph.loops.steps.other_ranks.slabs import in_words
 from taskgraph.loops.steps.other_ranks.table import Claim, Sort, ValueEvidence, ValueFate
+from taskgraph.state.edits import some_of, text_of
 from taskgraph.state.entries import Entry
 from taskgraph.state.kinds import BASE
 from taskgraph.state.layouts import CHOICES, Rule, Split

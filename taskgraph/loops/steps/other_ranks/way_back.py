@@ -15,7 +15,6 @@ from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.protocol.checkpoints import Name, template_of
 from taskgraph.core.tasks.on_commit import make_saved_calls
 from taskgraph.errors import CheckpointError, UsageError
-from taskgraph.loops.resume.edits import Start
 from taskgraph.loops.resume.marks import Mark
 from taskgraph.loops.resume.outline import read_mark
 from taskgraph.loops.resume.run_edit import Edit
@@ -27,6 +26,7 @@ from taskgraph.loops.steps.other_ranks.report import ConversionReport
 from taskgraph.loops.steps.other_ranks.table import Drawn
 from taskgraph.loops.steps.variables import Variables
 from taskgraph.notices import say
+from taskgraph.state.edits import Start
 from taskgraph.state.layouts import Rule
 from taskgraph.state.position import Batching, carried_over, how_to_keep_batch, least_batching
 

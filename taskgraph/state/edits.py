@@ -1,4 +1,4 @@
-"""Resume a loop whose program has changed since its checkpoint was written.
+"""Resume a loop, or restore a replicated object, whose program has changed since its checkpoint was written.
 
 This is a three-way merge, as in version control. A checkpoint stores a digest of each value's *initial* content, from
 before the first step. If the setup code now produces another initial value, the user has edited it. If the saved value
@@ -21,8 +21,9 @@ from __future__ import annotations
 import gc
 import os
 import pickle
+import re
 import weakref
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Literal, NamedTuple
 
@@ -30,6 +31,7 @@ import numpy as np
 
 from taskgraph.config import Inputs
 from taskgraph.core.checkpoints.inputs import describe
+from taskgraph.core.system.volatile import stamp_of_run
 from taskgraph.state.attributes import ATOMS
 from taskgraph.state.clocks import Times, is_reading, times_among
 from taskgraph.state.digest import Prints
@@ -75,7 +77,9 @@ class Start(NamedTuple):
     batching
         For a loop over a data loader, its `taskgraph.state.position.Batching` as a plain tuple. None if unknown.
     origins
-        For `taskgraph.run`, the initial digest of each of the driver's objects (`taskgraph.state.driver_values`).
+        Unused. Earlier releases have stored it.
+    code
+        For `taskgraph.steps`, a digest of the loop and of each function that it reaches, by name.
     """
 
     arguments: Inputs = ()
@@ -87,6 +91,7 @@ class Start(NamedTuple):
     shards: Mapping[str, tuple[Any, Any]] = {}
     batching: tuple[Any, ...] | None = None
     origins: Mapping[str, int] = {}
+    code: Mapping[str, str] = {}
 
     @classmethod
     def of(cls, arguments: Inputs, state: LoopState) -> Start:
@@ -139,12 +144,17 @@ class Merge:
         The current variables of the loop, as its setup code has left them.
     start
         The initial state in the run that wrote the checkpoint.
-    more_steps
-        The old and the new number of steps, if both are known and they differ.
+    takes_stamps
+        Whether a text with today's date may be an edit. Otherwise it keeps its saved value, such as a folder's name.
+
+    Attributes
+    ----------
+    conflicts
+        After `restore`, the paths whose edits do not apply.
     """
 
-    def __init__(self, state: LoopState, start: Start, more_steps: tuple[int, int] | None) -> None:
-        self._state, self._settings, self._more_steps = state, start.settings, more_steps
+    def __init__(self, state: LoopState, start: Start, *, takes_stamps: bool = True) -> None:
+        self._state, self._settings, self._takes_stamps = state, start.settings, takes_stamps
         self._new = state.entries()
         self._aliases = state.aliases(self._new)
         self._old = {self._now(path, is_slot=True): Began(*one) for path, one in (start.values or {}).items()}
@@ -154,6 +164,7 @@ class Merge:
             if path in self._old and (one.digest, one.form) != self._old[path][:2] and not self._is_accidental(one)
         ]
         self._texts = {path: text_of(self._new[path]) for path in self._changed}  # now: the restore overwrites them
+        self.conflicts: list[str] = []
         self._added = [path for path in self._new if path not in self._old]
         self._gone = [path for path in self._old if path not in self._new]
         self._missing: weakref.WeakValueDictionary[str, Missing] = weakref.WeakValueDictionary()
@@ -164,7 +175,10 @@ class Merge:
 
     def _is_accidental(self, entry: Entry) -> bool:
         """Return whether a value differs in every run, as a clock reading does. That is no edit."""
-        return is_reading(entry.slot.value) or self._state.differs_between_processes(entry.slot.path)
+        value = entry.slot.value
+        if isinstance(value, str | os.PathLike) and re.search(stamp_of_run(), str(value)) and not self._takes_stamps:
+            return True
+        return is_reading(value) or self._state.differs_between_processes(entry.slot.path)
 
     def _now(self, path: str, *, is_slot: bool = False) -> str:
         """Translate a saved path to this run, in which a new variable may be a shorter way to the same object."""
@@ -178,19 +192,14 @@ class Merge:
             path = self._aliases[path[:end]] + path[end:]
         return path
 
-    def refuse_other_case(self, inputs: tuple[str, ...], *, only_numbers: bool = False) -> None:
-        """Raise `Unkeepable` if the changed `inputs` have changed an initial value other than the number of steps.
-
-        With `only_numbers`, only a changed number counts.
-        """
-        numbers = [path for path in self._changed if isinstance(self._new[path].slot.value, int | float | np.number)]
-        changed = numbers if only_numbers else self._shown(self._changed)
-        if changed := [path for path in changed if not self._counts_steps(path)]:
+    def refuse_edits(self, edited: Sequence[str], is_read: Callable[[str], bool]) -> None:
+        """Raise `Unkeepable` if any code is `edited`, or if an initial value has changed that the loop reads."""
+        changed = self._shown([path for path in self._changed if is_read(path)])
+        if found := [*(f"the code of {name} has changed" for name in edited), *map(self._change, changed)]:
             raise Unkeepable(
                 "the checkpoint",
-                f"perhaps from a different case: {some_of(inputs, '; ')}, and so "
-                f"{some_of(map(self._change, changed), '; ')}. Give this job another name=, or accept the new values "
-                "with resume='changed'",
+                f"of another computation: {some_of(found, '; ')}. It is kept. Continue it with resume='changed', or "
+                "start from scratch with resume='never'",
             )
 
     def keep_only_renewed(self, variables: Iterable[str]) -> list[str]:
@@ -202,18 +211,6 @@ class Merge:
         self._changed = [path for path in self._changed if _contains(self._new[path], texts)]
         self._added, self._gone = [], []
         return self._changed
-
-    def _counts_steps(self, path: str) -> bool:
-        """Return whether a value has grown by as much as the number of steps, as ``n`` and ``n - 1`` do."""
-        then, now = {path: self._old[path].text}, {path: text_of(self._new[path])}
-        if path in self._settings:
-            then, now = dict(self._settings[path]), dict(_settings_in(self._new[path]))
-        elif not then[path]:
-            return False
-        pairs = [(then.get(name, ""), now.get(name, "")) for name in {*then, *now} if then.get(name) != now.get(name)]
-        more = None if self._more_steps is None else self._more_steps[1] - self._more_steps[0]
-        are_counts = all(one.lstrip("-").isdigit() for pair in pairs for one in pair)
-        return are_counts and all(int(new) - int(old) == more for old, new in pairs)
 
     def restore(self, packed: Packed, *, may_rename: bool, drawn: Literal["refuse", "keep"] | None = None) -> str:
         """Restore a saved state, apply the edits to it, and return a report for the user.
@@ -245,7 +242,7 @@ class Merge:
                 self._state.delete(restored[path].slot)
         now = self._state.entries()
         conflicts += [path for path in self._changed if path not in conflicts and not self._has_new(path, now)]
-        report = self._report(conflicts, added, now)
+        self.conflicts, report = self._shown(conflicts), self._report(conflicts, added, now)
         del restored, now
         self._refuse_missing()
         return report
@@ -368,7 +365,6 @@ class Merge:
 
     def _report(self, conflicts: list[str], added: list[str], now: Mapping[str, Entry]) -> str:
         taken = self._shown([path for path in self._changed if path not in conflicts])
-        taken = [path for path in taken if path not in self._settings or not self._counts_steps(path)]
         kept = [
             f"{self._change(path)}, but the loop has changed it: "
             f"{shown(text_of(now[path])) or 'the saved value'} is kept"
