@@ -8,10 +8,10 @@ from collections.abc import Iterable, Sequence
 
 from taskgraph.core.protocol.paths import listed
 from taskgraph.core.record.words import counted
-from taskgraph.core.system.invocation import shown, temporary_directories
+from taskgraph.core.system.invocation import shown, temporary_directories, working_directory
 from taskgraph.notices import say
 from taskgraph.pools import messages, sources
-from taskgraph.pools.input_files import changed_file
+from taskgraph.pools.input_files import changed_file, relative_to
 from taskgraph.pools.program import PoolProgram
 from taskgraph.pools.records import BOUND, FAILED, OUTDATED, SEEDED, CallRecord, RecordedResults
 from taskgraph.pools.traits import differences, names_in
@@ -32,7 +32,7 @@ class Bookkeeper:
         # A reporter shows only its first findings, and those about random numbers must not be crowded out.
         self._findings = GapReporter(is_strict=program.is_strict)
         self._of_seeds = GapReporter(is_strict=False)
-        self._scratch = temporary_directories(os.environ)
+        self._scratch, self._directory = temporary_directories(os.environ), working_directory()
         self._functions: dict[bytes, tuple[str, set[str]]] = {}
         """By the id of a call's traits, its name and the generators that it seeds by itself."""
         self._forget_run()
@@ -114,7 +114,7 @@ class Bookkeeper:
                 self._moved.add(key[messages.KEY_DIGEST])
             self._explain_miss(key)
             return None
-        if (inputs := records.inputs_of(record)) and (path := changed_file(inputs, records.files)):
+        if (inputs := records.inputs_of(record)) and (path := changed_file(self._directory, inputs, records.files)):
             name = self._name(key)
             self._findings.ask(
                 f"a call of {name} differs from the recorded one in the file {shown(path)}", ("miss", name)
@@ -191,7 +191,7 @@ class Bookkeeper:
             return False
         if effects.drew or outcome.kind == "crashed":
             flags |= BOUND | SEEDED if self._drawn_from_seed(outcome) else BOUND
-        if not self.records.add(outcome.key, value, flags, effects.inputs):
+        if not self.records.add(outcome.key, value, flags, relative_to(self._directory, effects.inputs)):
             return False
         for path in effects.files:
             if path not in self._written and (path in self.records.files or len(self.records.files) < MOST_FILES):

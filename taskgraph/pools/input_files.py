@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import re
 import sys
 from collections.abc import Container, Iterator, Mapping
 from contextlib import contextmanager
@@ -70,16 +72,22 @@ def _remembers(code: CodeType) -> bool:
     return code.co_name == "<module>" or is_cached or bool(globals_assigned(code))
 
 
-def changed_file(inputs: Mapping[str, str], outputs: Container[str]) -> str | None:
-    """Return one of a call's `ReadFiles.inputs` that has changed since, unless it is among the `outputs` of calls."""
+def relative_to(directory: str, inputs: Mapping[str, str]) -> dict[str, str]:
+    """Return `ReadFiles.inputs` for a record, so that a copy of the working directory compares its own files."""
+    start = re.compile(f"^({_LISTING})?{re.escape(directory)}/")
+    return {start.sub(r"\1./", path): fingerprint for path, fingerprint in inputs.items()}
+
+
+def changed_file(directory: str, inputs: Mapping[str, str], outputs: Container[str]) -> str | None:
+    """Return one of the `inputs` of a record that has changed since, unless it is among the `outputs` of calls."""
     with own_work():
         for stored, fingerprint in inputs.items():
-            path = with_scratch(stored.removeprefix(_LISTING))
+            path = os.path.normpath(os.path.join(directory, with_scratch(stored.removeprefix(_LISTING))))
             if stored.startswith(_LISTING):
                 folder, names = path.rpartition("/")[0], names_in(path)
                 is_same = digest(names) == fingerprint or any(f"{folder}/{name}" in outputs for name in names)
             else:
-                is_same = path in outputs or is_unchanged(path, fingerprint, is_copy=path != stored)
+                is_same = path in outputs or is_unchanged(path, fingerprint, is_copy=stored.startswith("$"))
             if not is_same:
                 return path
     return None

@@ -9,10 +9,11 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 
+from taskgraph.config import Config
 from taskgraph.core.protocol.job_facts import JobNote
 from taskgraph.core.system.file_use import FILE_USE, MOST_FILES, Accesses, names_in, open_files
 from taskgraph.core.system.fingerprints import ABSENT, Stamp, fingerprints_of, stamp_of
-from taskgraph.core.system.invocation import without_scratch
+from taskgraph.core.system.invocation import command_directory, without_scratch
 from taskgraph.core.system.origin import is_installed
 
 HASHED_BY_EACH, HASHED_BY_ONE = 256 << 20, 1 << 30
@@ -91,6 +92,12 @@ def regular_inputs(paths: Collection[str]) -> list[str]:
     """Return the `paths` that name a regular file which this process does not have open for writing."""
     outputs = {path for path, is_writable in open_files() if is_writable} if paths else ()
     return [path for path in paths if stamp_of(path) and os.path.realpath(path) not in outputs]
+
+
+def directory_of(config: Config) -> str:
+    """Return the directory with which the files of a job's notes move."""
+    # The setup code of `taskgraph.steps` may have changed into a folder that has another name in each run.
+    return command_directory() if config.needs.calls_engine else os.getcwd()
 
 
 def dated(note: JobNote, directory: str) -> JobNote:

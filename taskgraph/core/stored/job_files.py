@@ -32,7 +32,7 @@ from taskgraph.core.stored.differences import JobDifference, JobPart, Phrase
 from taskgraph.core.system.file_clock import latest
 from taskgraph.core.system.file_use import FILE_USE, is_listed, names_in
 from taskgraph.core.system.fingerprints import FileFingerprint, is_still_there, is_unchanged, stamp_of
-from taskgraph.core.system.invocation import shown, with_scratch, without_scratch
+from taskgraph.core.system.invocation import shown, with_scratch, without_scratch, working_directory
 from taskgraph.core.system.libraries import has_build
 from taskgraph.core.system.volatile import is_credential_file
 
@@ -45,7 +45,7 @@ class JobFiles:
     Parameters
     ----------
     directory
-        The current working directory. It replaces the job's in all paths, since a study may have been moved or copied.
+        `file_notes.directory_of` this job. It replaces that of the notes, since a study may have been moved or copied.
     loaded
         The digests of the modules that this process has imported, by path.
 
@@ -60,7 +60,7 @@ class JobFiles:
         self, store: CheckpointStore, notes: Iterable[JobNote], facts: JobFacts, directory: str, loaded: Digests = None
     ) -> None:
         self._store, self._facts, self._loaded = store, facts, loaded or {}
-        self._place = partial(_today, old=facts.directory, new=directory)
+        self._place = partial(_today, old=facts.directory, new=working_directory())
         self.during, self.after = _split(
             one.with_paths(partial(_today, old=one.directory, new=directory)) for one in notes
         )

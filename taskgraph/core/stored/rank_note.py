@@ -7,7 +7,6 @@ interrupted at any time, so each rank rewrites its note with every checkpoint. A
 from __future__ import annotations
 
 import logging
-import os
 import secrets
 import sys
 import threading
@@ -54,8 +53,7 @@ class RankNote:
     ) -> None:
         self._config, self._evidence, self._store, self._origin, self._facts = config, evidence, store, origin, facts
         self._accesses, self._before = FILE_USE.current, before
-        # The setup code of `taskgraph.steps` may have changed the directory, so its paths are stored as they are.
-        self._name, self._directory = secrets.token_hex(4), "" if config.needs.calls_engine else os.getcwd()
+        self._name, self._directory = secrets.token_hex(4), file_notes.directory_of(config)
         # A named file that the program writes after the job is an output, unless it was also written for the job.
         self._named = file_notes.regular_inputs(named)
         self._further = evidence.inherit_files() + [path for path in self._named if path in FILE_USE.earlier.written]

@@ -42,6 +42,7 @@ from taskgraph.core.stored.comparison import (
     other_tasks,
 )
 from taskgraph.core.stored.differences import Certainty, JobDifference, JobPart, Phrase, replaced
+from taskgraph.core.stored.file_notes import directory_of
 from taskgraph.core.stored.job_files import JobFiles
 from taskgraph.core.stored.repeats import read_repeats
 from taskgraph.core.stored.stamped_folders import link_folder
@@ -402,7 +403,8 @@ class JobNumber:
     def _files_of(self, number: int, job: StoredJob) -> JobFiles:
         if job.manifest.name not in self._files:
             loaded = dict(FILE_USE.sources().values())
-            self._files[job.manifest.name] = JobFiles.of(self._store(number), job.manifest, os.getcwd(), loaded)
+            directory = directory_of(self._given)
+            self._files[job.manifest.name] = JobFiles.of(self._store(number), job.manifest, directory, loaded)
         return self._files[job.manifest.name]
 
     def _overwritten(self, number: int, job: StoredJob) -> Iterator[JobDifference]:

@@ -267,11 +267,12 @@ class StoredRun:
             inputs = {path: ABSENT for path, one in note.files.items() if one == ABSENT} | inputs
             note = replace(note, files=inputs, named=named, listings={one: names_in(one) for one in note.listings})
         note = replace(note, status=None, effects=(), missing=(), is_passed=False)
+        directory = file_notes.directory_of(self._definition.config)
         if note != JobNote():
-            self._put_edit(store, point, "earlier", file_notes.dated(note, os.getcwd()))
+            self._put_edit(store, point, "earlier", file_notes.dated(note, directory))
         if action is StartAction.RETURN:
             after = replace(files.after, is_after=True)
-            store.records.put_note(point.origin, AFTER, file_notes.dated(after, os.getcwd()))
+            store.records.put_note(point.origin, AFTER, file_notes.dated(after, directory))
 
     def _put_edit(self, store: CheckpointStore, point: ResumePoint, name: str, note: JobNote) -> None:
         """Store a note on the changes with which the job resumes.

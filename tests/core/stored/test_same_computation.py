@@ -1,6 +1,7 @@
 """What makes a job another computation than a stored one, and what `resume="changed"` takes from each."""
 
 import os
+import shutil
 import subprocess
 import sys
 import textwrap
@@ -71,6 +72,11 @@ for step in tg.steps({count}, checkpoint="saved"):
 print("result", total)
 """
 KINDS = {"graph": GRAPH, "run": RUN, "steps": STEPS}
+
+
+def run_in(folder, *arguments):
+    command = [sys.executable, "fit.py", *arguments]
+    return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=60)
 
 
 class Script:
@@ -215,6 +221,22 @@ def test_a_job_whose_input_keeps_changing_starts_afresh_only_once(script):
     assert script.finish() == (True, 6)
 
 
+@pytest.mark.parametrize(("transfer", "rate"), [(shutil.move, 1), (shutil.copytree, 2)])
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_moved_or_copied_directory_goes_on_only_if_its_own_input_is_the_same(script, kind, transfer, rate):
+    script.write(KINDS[kind], step="int(open('rate.txt').read())")
+    first, second = script.folder / "first", script.folder / "second"
+    first.mkdir()
+    shutil.move(script.path, first)
+    for name in "rate.txt", ".stop":
+        (first / name).write_text("1")
+    assert run_in(first).returncode == 75
+    transfer(first, second)
+    (second / "rate.txt").write_text(str(rate))
+    done = run_in(second)
+    assert ("step 0" not in done.stdout, eval(done.stdout.split()[-1])) == (rate == 1, 6 * rate), done
+
+
 def test_changed_lists_the_jobs_that_it_could_continue(script):
     script.write(GRAPH, top="RATE = int(sys.argv[1])", step="RATE")
     script.stop(1), script.stop(2)
@@ -319,8 +341,7 @@ def test_each_command_line_of_a_pool_keeps_its_records_and_reuses_those_of_the_o
     script.write(POOL, reads="SCALES[name] + 0 * BEGAN")
     script.edit("def total", "BEGAN, SCALES = time.time(), {'a.txt': int(sys.argv[1]), 'b.txt': 1}\ndef total")
     (script.folder / ".fail").touch()
-    commands = ([sys.executable, script.path, *words.split()] for words in ("1", "1 --plot", "2", "1"))
-    runs = [subprocess.run(one, cwd=script.folder, capture_output=True, text=True, timeout=60) for one in commands]
+    runs = [run_in(script.folder, *words.split()) for words in ("1", "1 --plot", "2", "1")]
     assert [done.stdout.count("call") for done in runs] == [2, 0, 2, 0], runs
 
 
@@ -336,3 +357,14 @@ def test_a_pool_repeats_only_the_calls_whose_files_have_changed(script, forked, 
     (script.folder / ".fail").unlink()
     assert script.finish()[1] == [1, 2]
     assert "call a.txt" not in script.done.stdout and "in the file b.txt" in script.done.stderr
+
+
+def test_a_pool_in_a_copy_of_the_working_directory_compares_the_files_of_the_copy(script, tmp_path_factory):
+    script.write(POOL, reads="int(open(name).read())")
+    for name in "a.txt", "b.txt", ".fail":
+        (script.folder / name).write_text("1")
+    assert run_in(script.folder).returncode == 1
+    copy = shutil.copytree(script.folder, tmp_path_factory.mktemp("copy") / "study")
+    (copy / "b.txt").write_text("2")
+    (copy / ".fail").unlink()
+    assert run_in(copy).stdout == "call b.txt\nresult [1, 2]\n"
