@@ -36,6 +36,10 @@ def expected(release: str, program: str) -> samples.Outcome:
     return samples.Outcome(recorded["steps"], recorded["result"])
 
 
+def environ_of(release: str, program: str) -> dict[str, str]:
+    return json.loads((samples.HERE / release / f"{program}.json").read_text()).get("environ", {})
+
+
 @pytest.mark.parametrize(
     ("release", "program"),
     [
@@ -47,7 +51,7 @@ def expected(release: str, program: str) -> samples.Outcome:
 def test_a_checkpoint_of_a_release_is_resumed_to_the_same_bits(tmp_path, release, program):
     right = expected(release, program)
     samples.unpack(release, program, tmp_path)
-    assert samples.run(tmp_path, program) == right
+    assert samples.run(tmp_path, program, **environ_of(release, program)) == right
 
 
 @pytest.fixture(scope="module")
@@ -63,7 +67,8 @@ def forked_with_torch(tmp_path_factory):
 def test_so_is_a_checkpoint_with_pytorch(forked_with_torch, tmp_path, release, program):
     right = expected(release, program)
     samples.unpack(release, program, tmp_path)
-    done = forked_with_torch.run(tmp_path / f"{program}.py", alias=samples.prepare(tmp_path, program))
+    alias = samples.prepare(tmp_path, program)
+    done = forked_with_torch.run(tmp_path / f"{program}.py", alias=alias, **environ_of(release, program))
     assert (done.status, samples.Outcome.of(done.stdout)) == (0, right), done.stderr
 
 

@@ -91,6 +91,13 @@ def _pack(release: str, program: str, directory: Path) -> None:
             archive.add(path, path.name, filter=anonymous)
 
 
+def _to_resume(program: str) -> dict[str, str]:
+    """Return the variables that continue a stopped run. Tasks read ``STOP_AT``, so it belongs to their computation."""
+    if program == "graph_settled":  # it repeats the epoch of its stop
+        return {"TASKGRAPH_RESUME": "changed"}
+    return {} if program.startswith("pooled") else {"STOP_AT": "11" if program == "graph" else "5"}
+
+
 def write(release: str, program: str) -> dict[str, object]:
     """Write a sample with the taskgraph that Python finds, and check that the same taskgraph resumes from it."""
     with tempfile.TemporaryDirectory() as scratch:
@@ -98,7 +105,7 @@ def write(release: str, program: str) -> dict[str, object]:
         result = run(whole, program).result
         if program == "graph":  # two runs on two ranks, so that the order of runs matters
             for step in ("3", "11"):
-                run(stopped, program, ("mpirun", *_LAUNCHER), STOP_AT=step)
+                run(stopped, program, ("mpirun", *_LAUNCHER), STOP_AT=step, TASKGRAPH_RESUME="changed")
         elif program == "graph_on_disk":  # one process would leave its calls to the next run
             run(stopped, program, ("mpirun", *_LAUNCHER), STOP_AT="5")
         else:
@@ -107,9 +114,10 @@ def write(release: str, program: str) -> dict[str, object]:
             run(stopped, program, DIE_AT="8")
         _pack(release, program, stopped)
         unpack(release, program, resumed)
-        again = run(resumed, program)
+        environ = _to_resume(program)
+        again = run(resumed, program, **environ)
     assert result is not None and again.result == result and again.steps[0] > 0, (result, again)
-    return {"python": list(sys.version_info[:2]), "steps": again.steps, "result": result}
+    return {"python": list(sys.version_info[:2]), "steps": again.steps, "result": result, "environ": environ}
 
 
 if __name__ == "__main__":
