@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import os
 import re
+import signal
 import subprocess
 import sys
 import tempfile
@@ -73,6 +74,43 @@ def test_an_example_passes_the_check(script, tmp_path):
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=280)
     assert done.returncode == 0 and "Not checked" not in done.stdout, done.stdout + done.stderr
     assert script.parent == RUN or "after one of them was killed" in done.stdout
+
+
+def in_batch_job(mpirun, script: Path, arguments: list, folder: Path, limit: str | None = None) -> spmd.Completed:
+    """Run a script with another temporary directory, and warn it of its time limit in a certain step or epoch."""
+    env = {"TASKGRAPH_CHECKPOINT": "saved", "SLURM_TMPDIR": tempfile.mkdtemp(dir=folder.parent)}
+    env |= {"TASKGRAPH_NAME": script.stem} if script.parent == RUN else {}
+    if limit is not None:
+        env["TASKGRAPH_FAULTS"] = f"stop rank=0 {'step' if script.parent.name in ('run', 'steps') else 'epoch'}={limit}"
+    folder.mkdir(exist_ok=True)
+    env["TORCHINDUCTOR_CACHE_DIR"] = str(folder.parent)
+    running = mpirun.start(script, args=arguments, ranks=1, env=env, cwd=folder)
+    while limit is not None and not running.wait(0.1):
+        for pid in running.ranks().values():
+            if "(stopped)" in Path(f"/proc/{pid}/status").read_text():
+                os.kill(pid, signal.SIGUSR1)
+                os.kill(pid, signal.SIGCONT)
+                limit = None
+    return running.finish(240)
+
+
+STOPPED = [path for path in CHECKED if path.stem not in ("bad_row", "regression")]  # fails; ends before a signal
+STOPPED += [EXAMPLES / "steps" / "relax.py", EXAMPLES / "steps" / "tube.py"]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("script", STOPPED, ids=lambda path: str(path.relative_to(EXAMPLES)))
+def test_an_example_resumes_through_two_time_limits(mpirun, script, tmp_path):
+    arguments = {"shards": [tmp_path / "data"], "tube": [script.with_suffix(".toml")]}.get(script.stem, [])
+    if script.stem == "shards":
+        in_one_process(script, *arguments, "--sample")
+    runs = []
+    for limit in "2", "2+", None:
+        runs.append(done := in_batch_job(mpirun, script, arguments, tmp_path / "stopped", limit))
+        assert done.status == (75 if limit else 0) and "from the beginning" not in done.stderr, done
+        assert limit == "2" or "is unfinished" in done.stderr, done
+    right = in_batch_job(mpirun, script, arguments, tmp_path / "whole")
+    assert "".join(done.stdout for done in runs).splitlines()[-1:] == right.stdout.splitlines()[-1:]
 
 
 @pytest.mark.parametrize("name", [*LOOPS, "train"])
