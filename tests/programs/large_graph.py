@@ -115,7 +115,7 @@ class Part(tg.Task):
         if "MEMORY" in OPTIONS:
             files = glob.glob(f"{OPTIONS['TASKGRAPH_DIRECTORY']}/*/large-*-{self.id}/slots/slots-*")
             shared = sum(512 * os.stat(name).st_blocks for name in files)
-            say(f"memory {self.id} {(private_memory() - before) / self.u.nbytes} {shared / self.u.nbytes}")
+            say(f"memory {self.id} {(private_memory() - before[0]) / self.u.nbytes} {shared / self.u.nbytes}")
         return self.u if "RETURNS" in OPTIONS else digest(self.u)
 
 
@@ -133,7 +133,7 @@ else:
         CheckpointStore.finish = finish_and_die
     job = tg.Job("large", num_tasks=TASKS, epochs=None if "SHUTDOWN" in OPTIONS else EPOCHS)
     job.set_task_builder(lambda task_id: Part())
-    before = private_memory()
+    before = tg.scratch([private_memory()])  # it differs in each run, and changes no result
     status = job.start()
     if job.is_main:
         say(f"result {' '.join(map(digest, job.results) if 'RETURNS' in OPTIONS else job.results)}")
