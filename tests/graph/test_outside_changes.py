@@ -8,6 +8,7 @@ import pytest
 
 import taskgraph as tg
 from tests.helpers.graph_programs import Program, killed, wrong_after_kill
+from tests.helpers.thread_pools import ends_thread_pools  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("in_own_folder")
 

@@ -12,6 +12,7 @@ import pytest
 import taskgraph as tg
 from taskgraph.core.system.file_use import FILE_USE
 from tests.helpers.graph_programs import STOP, Program, forget_programs, killed, wrong_after_kill, wrong_after_resume
+from tests.helpers.thread_pools import ends_thread_pools  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("in_own_folder")
 

@@ -10,7 +10,7 @@ import pandas as pd
 import pytest
 
 import taskgraph as tg
-from taskgraph.state.files import place_in, seek
+from taskgraph.state.files import THREADS_REST, place_in, seek
 
 STEPS = 7
 SOME = 300
@@ -127,6 +127,15 @@ def test_it_is_refused(program, why, path):
         tg.run(program, args=(path,), progress="off", rehearse=1)
 
 
+@pytest.fixture
+def threads_rest():
+    """Other tests may have left threads in this process, and these read no file."""
+    token = THREADS_REST.set(True)
+    yield
+    THREADS_REST.reset(token)
+
+
+@pytest.mark.usefixtures("threads_rest")
 def test_another_file_is_refused(path):
     with path.open() as file:
         place = place_in(file)
@@ -136,6 +145,7 @@ def test_another_file_is_refused(path):
             seek(file, place)
 
 
+@pytest.mark.usefixtures("threads_rest")
 @pytest.mark.parametrize("newline", [None, "", "\n"])
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\n\r\n"])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "latin-1", "shift_jis"])
