@@ -1,4 +1,7 @@
-"""A ring that takes its time: each task adds what its left neighbour has. Arguments: tasks, epochs, ms an epoch."""
+"""A ring that takes its time: each task adds what its left neighbour has. Arguments: tasks, epochs, ms an epoch.
+
+Its whole state is a small protected array, so it has a snapshot every few milliseconds, however busy the machine is.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,7 @@ import os
 import signal
 import sys
 import time
+from functools import partial
 
 import numpy as np
 
@@ -21,28 +25,26 @@ class Node(tg.Task):
         self.x = framework.protect("x", np.full(4, self.id, dtype=float))
 
     def set_epoch(self, ctx, epoch):
-        self.noise, self.epoch = ctx.rng.random(4), epoch
-        self.stop = ctx.shutdown
-        ctx.compose(self.give, outs=ctx.outbound(ctx.neighbors("right"), "x"))
+        ctx.compose(partial(self.give, ctx, epoch), outs=ctx.outbound(ctx.neighbors("right"), "x"))
         ctx.compose(self.take, ins=ctx.inbound(ctx.neighbors("left"), "x"))
 
-    def give(self, ins, outs):
+    def give(self, ctx, epoch, ins, outs):
         if self.id == 0:
             time.sleep(MS / 1000)
-            print(f"epoch {self.epoch}", flush=True)
-            self.meet_fate()
-        outs[0].put(self.x + self.noise)
+            print(f"epoch {epoch}", flush=True)
+            self.meet_fate(ctx, epoch)
+        outs[0].put(self.x + ctx.rng.random(4))
 
     def take(self, ins, outs):
         self.x[:] = 0.9 * self.x + 0.5 * ins[0].get()
 
-    def meet_fate(self):
-        if FATE == "dies" and self.epoch == 1:
+    def meet_fate(self, ctx, epoch):
+        if FATE == "dies" and epoch == 1:
             os.kill(os.getpid(), signal.SIGKILL)
-        elif FATE == "raises" and self.epoch == 2:
+        elif FATE == "raises" and epoch == 2:
             raise RuntimeError("it broke")
-        elif FATE == "stops" and self.epoch == 2:
-            self.stop(3)
+        elif FATE == "stops" and epoch == 2:
+            ctx.shutdown(3)
 
     def exit(self):
         print(f"result {self.id} {self.x.tobytes().hex()}", flush=True)
