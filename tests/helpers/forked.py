@@ -11,6 +11,7 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 import threading
 import traceback
 import types
@@ -35,7 +36,10 @@ class Ended(NamedTuple):
 class ForkServer:
     def __init__(self, modules=OURS, **environ):
         command, pipe = [sys.executable, "-P", __file__, "fsspec.implementations.local", *modules], subprocess.PIPE
-        self._server = subprocess.Popen(command, env=os.environ | environ, stdin=pipe, stdout=pipe, text=True)
+        self._home = tempfile.TemporaryDirectory()  # journals go to where taskgraph was imported
+        self._server = subprocess.Popen(
+            command, cwd=self._home.name, env=os.environ | environ, stdin=pipe, stdout=pipe, text=True
+        )
 
     def run(self, script, *args, alias=None, **environ):
         """Run a script in its directory. `alias` is another path to it, which the script gets to see."""
@@ -52,6 +56,7 @@ class ForkServer:
 
     def close(self):
         self._server.communicate(timeout=LIMIT_S)
+        self._home.cleanup()
 
 
 def _run_script(directory, argv, environ):
