@@ -11,7 +11,6 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -24,8 +23,8 @@ from taskgraph.core.checkpoints.place import locate
 from taskgraph.core.checkpoints.series import note_requeue
 from taskgraph.core.protocol.ending import STOPPED_EARLY
 from taskgraph.core.system import slurm
-from taskgraph.core.system.driver_source import shown_config, shows_option, shows_steps
-from taskgraph.errors import CheckpointError, TaskgraphError, UsageError
+from taskgraph.core.system.driver_source import shown_config
+from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.launch.containers import hides_launcher
 from taskgraph.launch.hosts import is_this_machine
 from taskgraph.launch.mpirun import takes_srun
@@ -230,19 +229,20 @@ def run(
         if idempotent is not None and (finished := idempotent.finished_run()) is not None:
             say(finished.describe())
             return
-        if config is not None:
-            _refuse_other_ranks(words, replace(config, num_tasks=launch.first.ranks))
         verdict = ""
         if check or check_budget or check_ignore:
             budget_s = min(check_budget or default_budget(stop_after), stop_after or math.inf)
             verdict = _check_first(launch, config, budget_s, check_ignore, requeue=requeue)
-        supervisor = Supervisor(launch, relaunches, say, replaces=not no_replace, hang_timeout_s=hang_timeout)
-        if stop_after is not None:
-            timer = threading.Timer(began + stop_after - time.monotonic(), supervisor.receive, [signal.SIGUSR1])
-            timer.daemon = True
-            timer.start()
-        with relayed_output():
-            status = supervisor.run(check_result=verdict)
+        for _ in range(2):
+            supervisor = Supervisor(launch, relaunches, say, replaces=not no_replace, hang_timeout_s=hang_timeout)
+            if stop_after is not None:
+                timer = threading.Timer(began + stop_after - time.monotonic(), supervisor.receive, [signal.SIGUSR1])
+                timer.daemon = True
+                timer.start()
+            with relayed_output():
+                status = supervisor.run(check_result=verdict)
+            if not supervisor.needs_fresh_start:
+                break
         if status and supervisor.running is not None and supervisor.running.attempt.number:
             from taskgraph.loops.outputs.given_up import undo_setup_code  # few supervisors need these modules
 
@@ -296,17 +296,6 @@ def _has_heartbeat(config: Config) -> bool:
         if config.checkpoint is not None and (place := locate(config.checkpoint, os.environ)).is_local:
             return any(Path(place.path, config.name).glob("live.*"))
     return False
-
-
-def _refuse_other_ranks(words: Sequence[str], config: Config) -> None:
-    """Raise `UsageError` if the job would refuse its checkpoint, after imports that may take minutes."""
-    if config.checkpoint is None or config.other_ranks or not shows_steps(words) or shows_option(words, "other_ranks"):
-        return
-    with suppress(CheckpointError, OSError):  # the job says so
-        if (place := locate(config.checkpoint, os.environ)).is_local and Path(place.path, config.name).is_dir():
-            from taskgraph.core.checkpoints.loading import ranks_of_checkpoint  # imports NumPy, as below
-
-            ranks_of_checkpoint(replace(config, checkpoint_timeout_s=0))
 
 
 def _idempotent(words: Sequence[str], config: Config | None) -> IdempotentCommand | None:

@@ -97,7 +97,7 @@ class JobDefinition:
     # ---- the start ----
 
     def evidence(self) -> FactSource:
-        """Return what the job's results depend on. Called only if the job has checkpoints."""
+        """Return what the job's results depend on. Called only if the job has checkpoints or a supervisor."""
         raise NotImplementedError
 
     def runs_in_threads(self) -> None:
@@ -111,7 +111,7 @@ class JobDefinition:
         """Prepare the return to the driver. Called however the job has ended."""
 
     def files(self) -> dict[str, str]:
-        """Return the fingerprints of the files whose changes a relaunch lists, by path.
+        """Return the fingerprints of the files after whose changes a relaunch compares its facts, by path.
 
         A loop has only its source here. Its setup code may read the job's own output, and a restore compares what the
         setup code computes.

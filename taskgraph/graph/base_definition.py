@@ -86,7 +86,7 @@ class GraphDefinition(JobDefinition):
         return UserCode({"the task builder": self._job._build, **linkages}, task_classes=_subclasses(Task))
 
     def evidence(self) -> FactSource:
-        from taskgraph.state.evidence import JobEvidence  # only jobs with checkpoints pay for this import
+        from taskgraph.state.evidence import JobEvidence  # only jobs that may resume pay for this import
 
         return JobEvidence(self.config, self.user_code(), has_own_streams=self.has_own_streams)
 

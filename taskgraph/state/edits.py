@@ -192,15 +192,11 @@ class Merge:
             path = self._aliases[path[:end]] + path[end:]
         return path
 
-    def refuse_edits(self, edited: Sequence[str], is_read: Callable[[str], bool]) -> None:
-        """Raise `Unkeepable` if any code is `edited`, or if an initial value has changed that the loop reads."""
+    def read_edits(self, edited: Sequence[str], is_read: Callable[[str], bool]) -> str:
+        """Describe the code that is `edited`, and the changed initial values that the loop reads. Empty if none is."""
         changed = self._shown([path for path in self._changed if is_read(path)])
-        if found := [*(f"the code of {name} has changed" for name in edited), *map(self._change, changed)]:
-            raise Unkeepable(
-                "the checkpoint",
-                f"of another computation: {some_of(found, '; ')}. It is kept. Continue it with resume='changed', or "
-                "start from scratch with resume='never'",
-            )
+        found = [*(f"the code of {name} has changed" for name in edited), *map(self._change, changed)]
+        return some_of(found, "; ") if found else ""
 
     def keep_only_renewed(self, variables: Iterable[str]) -> list[str]:
         """Forget all edits but the values that contain one of some environment variables, and return their paths.

@@ -18,16 +18,17 @@ from taskgraph.config import Config, array_task, from_environment
 from taskgraph.core.checkpoints.place import anchored
 from taskgraph.core.checkpoints.series import StoreMark, series_mark
 from taskgraph.core.definition import UserCode
-from taskgraph.core.protocol.job_facts import COMMAND_LINE, OPTION, SEEDS, JobFacts, ReadValue
+from taskgraph.core.protocol.job_facts import OPTION, SEEDS, JobFacts, ReadValue
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.stored import file_notes
+from taskgraph.core.stored.command import command_of, variables_of
 from taskgraph.core.system import invocation, slurm
 from taskgraph.core.system.file_use import FILE_USE, mapped_files, open_files
 from taskgraph.core.system.libraries import imported_libraries
 from taskgraph.core.system.origin import is_of_program, own_work
-from taskgraph.core.system.surroundings import environment_of, versions
-from taskgraph.core.system.volatile import is_credential, stamp_of_today
+from taskgraph.core.system.surroundings import versions
+from taskgraph.core.system.volatile import stamp_of_today
 from taskgraph.state import random_state
 from taskgraph.state.adapter import load_adapters
 from taskgraph.state.attributes import dict_of
@@ -74,7 +75,7 @@ class JobEvidence:
         seeds = {SEEDS: ReadValue(self._code.seeds, self._code.seeds, False)}
         return JobFacts(
             version=VERSION,
-            command=_command(sources),
+            command=command_of(sources),
             batch_job=batch_job,
             restarts=slurm.restarts(os.environ),
             directory=invocation.without_scratch(os.getcwd()),
@@ -231,18 +232,8 @@ def _add_attributes(reader: ValueReader, tasks: Iterable[Replica]) -> None:
 @cache
 def _command_id() -> str:
     name = from_environment("name", invocation.inherited_environment())
-    command = _command(_sources(), invocation.inherited_environment())
+    command = command_of(_sources(), invocation.inherited_environment())
     return invocation.digest((invocation.command_directory(), name, array_task(os.environ), command))
-
-
-def _command(sources: Iterable[str], environ: Mapping[str, str] = os.environ) -> dict[str, str]:
-    variables = {f"the environment variable {name}": one for name, one in _variables(sources, environ).items()}
-    return {COMMAND_LINE: invocation.digest(sys.orig_argv[1:]), **variables}
-
-
-def _variables(sources: Iterable[str], environ: Mapping[str, str]) -> dict[str, str]:
-    found = environment_of(sources, "", environ)
-    return {name: digest for name, digest in found.items() if not is_credential(name, environ[name])}
 
 
 def _command_as_values(reader: ValueReader, sources: Iterable[str]) -> Iterator[tuple[str, ReadValue]]:
@@ -251,7 +242,7 @@ def _command_as_values(reader: ValueReader, sources: Iterable[str]) -> Iterator[
     if not mentioned.isdisjoint(("argv", "parse_args", "parse_known_args")):
         yield "sys.argv", ReadValue(digest := f"#{invocation.digest(sys.argv[1:])}", digest, False)
     if reader.has_environ or not mentioned.isdisjoint(("environ", "getenv")):
-        found = _variables(sources, os.environ)
+        found = variables_of(sources, os.environ)
         # A variable that is not set counts too. Only its form tells its name from other texts.
         for name in sorted(one for one in map(str, mentioned) if one in found or re.fullmatch(r"[A-Z][A-Z0-9_]*", one)):
             yield f"the environment variable {name}", ReadValue(digest := f"#{found.get(name, '')}", digest, False)

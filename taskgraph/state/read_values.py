@@ -6,15 +6,19 @@ to how a value is digested needs another `taskgraph.state.evidence.VERSION`.
 
 from __future__ import annotations
 
+import ast
 import datetime
+import inspect
 import io
 import os
 import re
-from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from enum import Enum
+from functools import partial
 from pathlib import PurePath
 from types import CellType, CodeType, FrameType, FunctionType, MethodType, ModuleType
 from typing import Any
@@ -46,7 +50,8 @@ from taskgraph.state.kinds import is_data, reduced
 from taskgraph.state.mapped import mapped_file
 from taskgraph.state.reopened import can_be_reopened
 from taskgraph.state.roles import is_handle
-from taskgraph.state.step_counts import StepCounts, as_function, loop_at, path_of
+from taskgraph.state.step_counts import StepCounts, as_function, definitions, loop_at, path_of
+from taskgraph.state.whole_uses import WholeUses, own_name
 
 _MOST_VALUES, _MOST_ITEMS, _DEEPEST = 300, 32, 3
 """Beyond these limits, containers are described as a whole."""
@@ -108,6 +113,8 @@ class ValueReader:
         self.mentioned: set[object] = set()
         self.cached: set[CodeType] = set()
         self._options: dict[str, str] = {}
+        self._owners: dict[str, type] = {}
+        self._statements: list[ast.AST] = []
         self._texts: dict[str, str] = {}
         self._met: dict[int, object] = {}
         self._cache = Cache()
@@ -130,7 +137,8 @@ class ValueReader:
             variables = {
                 name: one for name, one in {**frame.f_globals, **frame.f_locals}.items() if name not in scratch
             }
-            self._loop = as_function(self.counts.add(statement))
+            self._statements.append(self.counts.add(statement))
+            self._loop = as_function(self._statements[-1])
             self.reached.add_code(self._loop, variables | {"__name__": "__main__"})  # its paths name no module
 
     def add_indirect(self, task_classes: Collection[type]) -> None:
@@ -148,13 +156,35 @@ class ValueReader:
         """The attributes of namespaces that the code does not mention, and the values that only count its steps."""
         if not self.mentioned.isdisjoint(_SEE_ALL):
             return []
-        options = (
-            [] if self._formats_names else [path for path, name in self._options.items() if name not in self.mentioned]
-        )
+        options = [path for path, name in self._options.items() if name not in self.mentioned]
+        if options and not self._formats_names:
+            escaped = list(self._escaped_owners())
+            options = [path for path in options if not any(is_within(path, owner) for owner in escaped)]
+        else:
+            options = []
         if self._has_loops:
             others = _words_in(code for code in self.reached.functions if code not in (*self.counts.texts, self._loop))
             options += self.counts.counts_among(self.values, others)
         return [path for path in self.values | self.aspects if any(is_within(path, option) for option in options)]
+
+    def _escaped_owners(self) -> Iterator[str]:
+        """Yield the paths of the objects whose attributes may be read by code that has not been reached."""
+        trees, unknown = [("", one) for one in self._statements], list[CodeType]()
+        parameters = defaultdict[str, list[Sequence[str]]](list)
+        for code, names in self.reached.functions.items():
+            trees += [(code.co_qualname, one) for one in definitions(code, names)]
+            unknown += [] if code is self._loop or definitions(code, names) else [code]
+            own = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+            parameters[code.co_name].append(own[own[:1] in (("self",), ("cls",)) :])
+        for cls in self.reached.classes.values():
+            with suppress(ValueError, TypeError):
+                if is_of_program(getattr(inspect.getattr_static(cls, "__init__"), "__module__", None)):
+                    parameters[cls.__name__].append(list(inspect.signature(cls).parameters))
+        uses, unseen = WholeUses(trees, parameters), _words_in(unknown) | {"__defaults__"}
+        for path, cls in self._owners.items():
+            name = path_of(re.sub(r"\[[^]]*\]", "", path))[-1]
+            if name in unseen or uses.escapes(name, *(own_name(base.__qualname__) for base in cls.__mro__)):
+                yield path
 
     @property
     def _formats_names(self) -> bool:
@@ -260,14 +290,14 @@ class ValueReader:
             if cls is dict and len(parts) > 1:
                 self.aspects[path + ORDER] = ReadValue(order := _digest(list(parts)), order, False)
             # A library reads the attributes of its subclasses, such as those of a model, without our seeing it.
-            has_options = not isinstance(value, list | tuple | dict) and all(
+            has_options = not isinstance(value, list | tuple | dict | partial) and all(
                 is_standard(base) or is_of_program(base.__module__) for base in cls.__mro__
             )
             if _is_namespace(cls) or (has_options and is_dataclass(cls)):
                 self.settings.add(id(value))
             for label, part in parts.items():
                 if has_options and label[1:] not in self.mentioned:  # the tasks may use few of them
-                    self._options[path + label] = label[1:]
+                    self._options[path + label], self._owners[path] = label[1:], cls
                 self.add(path + label, part, depth + 1)
         else:
             self._add_whole(path, value)
@@ -292,7 +322,7 @@ class ValueReader:
         return is_handle(value) and not (isinstance(value, io.IOBase) or _is_handle_of_data(value))
 
     def _contents(self, path: str, value: object, cache: Cache, *, marks_internals: bool = False) -> tuple[str, str]:
-        """Return a digest of an object, and one without what differs in each run or is an option that nobody reads."""
+        """Return a digest of an object, and one without what differs in each run."""
         self._path, tables = path, [ids for ids in (SCRATCH_OBJECTS, self._ignored) if ids]
         version = 3 if self._is_complete else VERSION  # complete digests are stored, and must stay comparable
         reader = ContentReader(
@@ -304,7 +334,7 @@ class ValueReader:
             marks_internals=marks_internals,
             skips_noise=cache is not self._cache,
         )
-        exact, stable, unread = list[tuple[str, object]](), list[tuple[str, object]](), list[str]()
+        exact, stable = list[tuple[str, object]](), list[tuple[str, object]]()
         for label, part, digest in reader.by_path(value):
             if label.endswith(INTERNAL):
                 continue
@@ -312,10 +342,7 @@ class ValueReader:
             exact.append(
                 (label, digest if (lasting := without_scratch(text) if "/" in text else text) == text else lasting)
             )
-            if _is_namespace(type(part)) and self.mentioned.isdisjoint(_SEE_ALL):
-                unread += (f"{label}.{name}" for name in vars(part) if name not in self.mentioned)
-            if not any(is_within(label, option) for option in unread):
-                stable.append((label, digest if not text or (steady := self._steady(label, text)) == text else steady))
+            stable.append((label, digest if not text or (steady := self._steady(label, text)) == text else steady))
         return _digest(exact), _digest(stable)
 
     def _summary(self, value: Any) -> int | None:
@@ -407,6 +434,10 @@ def _parts(value: Any) -> dict[str, object] | None:
         return {f"[{index}]": item for index, item in enumerate(value)} if len(value) <= _MOST_ITEMS else None
     if cls is dict and len(value) <= _MOST_ITEMS and all(type(key) in (str, int) for key in value):
         return {f"[{key!r}]": item for key, item in value.items()}
+    if cls is partial and is_of_program(getattr(value.func, "__module__", None)):
+        with suppress(ValueError, TypeError):
+            given = inspect.signature(value.func).bind_partial(*value.args, **value.keywords).arguments
+            return {".__call__": value.func} | {f".{name}": one for name, one in given.items()}
     is_plain_object = is_of_program(cls.__module__) and builtin_type(cls) is object
     if is_plain_object or _is_namespace(cls):
         return {f".{name}": part for name, part in lasting_attributes(value).items()}

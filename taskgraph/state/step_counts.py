@@ -47,10 +47,11 @@ class StepCounts:
 
     def add_function(self, code: CodeType, names: Mapping[str, Any]) -> None:
         """Add a function of the module with the namespace `names`, if it may have a loop and its source is known."""
-        if _FUNCTION in code.co_names and SEE_ALL.isdisjoint(code.co_names) and (found := _definition(code, names)):
+        may_loop = _FUNCTION in code.co_names and SEE_ALL.isdisjoint(code.co_names)
+        if may_loop and len(found := definitions(code, names)) == 1:
             module = () if names.get("__name__") == "__main__" else path_of(str(names.get("__name__")))
             own = *code.co_varnames, *code.co_cellvars, *code.co_freevars
-            self.texts[code] = ast.dump(self.add(found, lambda path: path if path[0] in own else module + path))
+            self.texts[code] = ast.dump(self.add(found[0], lambda path: path if path[0] in own else module + path))
 
     def add(self, tree: Any, in_program: Callable[[Path], Path] = lambda path: path) -> ast.AST:
         """Add a function or a ``for`` statement. Return a copy without all that only computes a number of steps.
@@ -140,16 +141,15 @@ def _nodes_in(source: str) -> list[ast.AST]:
         return []
 
 
-def _definition(code: CodeType, names: Mapping[str, Any]) -> ast.AST | None:
-    """Return the syntax tree of a function, or None if its source does not have exactly one matching definition."""
-    found = [
+def definitions(code: CodeType, names: Mapping[str, Any]) -> list[ast.AST]:
+    """Return the syntax trees that may be those of a function. A line may have several lambdas."""
+    return [
         one
         for one in _nodes_of(code, names)
         if isinstance(one, ast.FunctionDef | ast.Lambda)
         and getattr(one, "name", "<lambda>") == code.co_name
         and min(part.lineno for part in (one, *getattr(one, "decorator_list", ()))) == code.co_firstlineno
     ]
-    return found[0] if len(found) == 1 else None
 
 
 class _Reads(ast.NodeVisitor):

@@ -84,32 +84,25 @@ def test_a_dead_rank_is_not_replaced_by_ranks_of_an_edited_script(script):
     assert re.search(r"result \d+\.0\n", done.stdout), done
 
 
-@pytest.mark.soak
-def test_a_relaunch_lists_the_files_that_have_changed(script):
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize(
+    ("name", "old", "new", "cause"),
+    [
+        ("offset.txt", "0", "1", "OFFSET had another value"),
+        ("cells.py", "+= RATE", "-= RATE", "the code of Cell.step has changed"),
+        ("cells.py", '"result"', '"the result"', None),
+    ],
+)
+def test_a_relaunch_without_checkpoints_stops_only_if_it_is_another_computation(script, name, old, new, cause):
     with supervised(["waits"], ranks=2, program=script, options=["--oversubscribe"]) as job:
         job.wait_for_line("running", LIMIT_S)
-        edit(script)
-        (script.parent / "offset.txt").write_text("1")
+        (script.parent / name).write_text((script.parent / name).read_text().replace(old, new))
         kill_launcher(job)
-        wait_for_message(job, f"changed since its previous launch: {script}, {script.parent / 'offset.txt'}\n")
+        wait_for_message(job, "launching it again")
         (script.parent / "enough").touch()
-        assert job.finish(LIMIT_S).status == 0
-
-
-@pytest.mark.soak
-def test_a_resume_lists_the_files_that_have_changed_and_no_others(script):
-    def listed(epochs):
-        # Both edits change a number that the tasks read, so by default the longer job would start afresh.
-        done = alone(script, TASKGRAPH_CHECKPOINT="saved", TASKGRAPH_RESUME="changed", EPOCHS=epochs)
-        assert done.returncode == 0, done.stderr
-        return re.findall("changed since its checkpoint: (.*)", done.stderr)
-
-    assert listed(2) == []
-    script.touch()
-    (script.parent / "offset.txt").write_text("1")
-    assert listed(3) == ["offset.txt"]
-    edit(script)
-    assert listed(4) == ["cells.py"]
+        done = job.finish(LIMIT_S)
+    assert (done.status, "result" in done.stdout) == ((1, False) if cause else (0, True)), done
+    assert not cause or f"started it again: {cause}" in done.stderr, done
 
 
 JOBS = {

@@ -15,6 +15,7 @@
     <url>/<job>/ending.<run>                                Slurm is ending the batch job of that run
     <url>/<job>/notes.<run>/                                what the ranks have seen of that job (`protocol.job_facts`)
     <url>/<job>/latest.json                                 which stored jobs the latest run has meant by this name
+    <url>/<job>/afresh.<key>.json                           why the next launch of a command does not resume
 
 The store uses only names that it has made, and never touches other files of the directory.
 """

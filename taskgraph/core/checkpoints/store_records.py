@@ -9,7 +9,7 @@ from typing import Any
 
 from taskgraph.core.checkpoints.store_files import MOST_BYTES, StoreFiles
 from taskgraph.core.protocol import typed_json
-from taskgraph.core.protocol.job_facts import JobNote, LatestRun
+from taskgraph.core.protocol.job_facts import FreshStart, JobNote, LatestRun
 from taskgraph.ids import TaskId
 
 _LATEST = "latest.json"
@@ -58,6 +58,18 @@ class JobRecords:
         with self._files.converted_errors("record the latest run"):
             self._files.make(self._path)
             self._files.put_bytes(f"{self._path}/{_LATEST}", typed_json.dumps(run))
+
+    def fresh_start(self, key: str) -> FreshStart | None:
+        """Return what `put_fresh_start` was given last for a key."""
+        with self._files.converted_errors("read a note of a job"), contextlib.suppress(ValueError, FileNotFoundError):
+            return typed_json.loads(FreshStart, self._files.read(f"{self._path}/afresh.{key}.json", MOST_BYTES))
+        return None
+
+    def put_fresh_start(self, key: str, request: FreshStart) -> None:
+        """Store a request to the next launch of the command line with a key."""
+        with self._files.converted_errors("store a note on the job"):
+            self._files.make(self._path)
+            self._files.put_bytes(f"{self._path}/afresh.{key}.json", typed_json.dumps(request))
 
     def check_result(self) -> str:
         """Return the text that `put_check_result` was given last; empty if there is none."""

@@ -251,3 +251,23 @@ class LatestRun:
     jobs: tuple[str, ...] = ()
     has_skipped: bool = False
     program: JobNote | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class FreshStart:
+    """A request to the next launch of a program, which has found too late that it is another computation.
+
+    Attributes
+    ----------
+    command, sources
+        The program, as in `JobFacts`.
+    why
+        What differs from the job that it had begun to resume.
+    time
+        When it was found. Later checkpoints are not affected.
+    """
+
+    command: Mapping[str, str] = field(default_factory=dict)
+    sources: Mapping[str, str] = field(default_factory=dict)
+    why: str = ""
+    time: float = 0.0

@@ -26,7 +26,7 @@ from taskgraph.core.engine.site import ROOT, Site, StartFailed, conclude, from_a
 from taskgraph.core.etcd.access import EtcdAccess
 from taskgraph.core.etcd.board import EtcdBoard
 from taskgraph.core.etcd.client import EtcdCoordinator
-from taskgraph.core.protocol.paths import differing
+from taskgraph.core.protocol.paths import differing, listed
 from taskgraph.core.rank.account import open_ledger
 from taskgraph.core.rank.main_rank import MainRank
 from taskgraph.core.rank.observer import Observer
@@ -41,7 +41,7 @@ from taskgraph.core.rank.warning_claims import WarningClaims
 from taskgraph.core.snapshots.slot_space import room_of_host
 from taskgraph.core.system import ucx, ulfm_settings
 from taskgraph.core.system.driver_source import shown_command
-from taskgraph.core.system.fingerprints import is_unchanged, list_changes
+from taskgraph.core.system.fingerprints import is_unchanged
 from taskgraph.core.system.launcher import warn_of_lost_daemons, warn_of_mortality
 from taskgraph.core.system.mpi import may_use_uct, require_threads
 from taskgraph.core.system.mpi_settings import effective
@@ -52,6 +52,7 @@ from taskgraph.core.system.survival import has_ulfm, is_over_ucx
 from taskgraph.core.system.survivors import Survivors
 from taskgraph.core.system.waiter import fork as waiter
 from taskgraph.core.watch.record_place import RecordPlace
+from taskgraph.errors import UsageError
 
 if TYPE_CHECKING:
     from taskgraph.core.stored.stored_run import StoredRun
@@ -110,11 +111,15 @@ class RankStart:
         """Stop if the program has been edited since the launch whose snapshots this one would inherit."""
         files, last = self.definition.files(), attempt.last_files()
         changed = [path for path in differing(last, files, only_common=True) if not is_unchanged(path, last[path])]
-        if self.stored is None:
-            list_changes(changed, "its previous launch")
-        else:
-            files |= self.stored.compare_launches(last, changed)
-        attempt.runs_files(files)
+        config, stored = self.definition.config, self.stored
+        facts = (stored and stored.number.facts) or self.definition.evidence().facts()
+        now = {f"the code of {name} has changed": one.digest for name, one in facts.code.items()}
+        now |= {f"{name} had another value": facts.values[name].stable for name in facts.values.keys() - facts.unread}
+        if changed and config.resume != "changed" and (found := differing(last, now, only_common=True)):
+            from taskgraph.core.stored.wording import restarted  # few launches need this module
+
+            raise UsageError(f"job {config.name!r} {restarted(listed(found, '; '), has_store=stored is not None)}")
+        attempt.runs_files(files | now)
 
     @contextmanager
     def enter_host(self, until_keeper: ExitStack) -> Iterator[None]:

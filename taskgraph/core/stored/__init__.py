@@ -9,8 +9,8 @@ The decision has four steps, and only the first and the last do I/O:
    an action and a reason.
 4. **Act.** `wording` writes the sentences. `stored_run` reports them, and stores the notes for the next run.
 
-``taskgraph run`` may skip a whole script before any job starts (`idempotent`). That needs no table: any difference
-starts the script or refuses it.
+``taskgraph run`` may skip a whole script before any job starts (`idempotent`). It does so only if nothing
+differs. Otherwise the script starts, and the table decides.
 
 It may import `checkpoints`, and all layers below. Read `rules.py` first.
 """

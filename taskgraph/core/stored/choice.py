@@ -74,7 +74,8 @@ def _is_same(job: StoredJob) -> bool:
 def _distance(job: StoredJob, position: int) -> tuple[object, ...]:
     is_unlike = bool(job.select(JobPart.COMPUTATION, Certainty.DRAWN))
     has_other_end = job.manifest.epochs != job.config.epochs
-    return is_unlike, has_other_end, job.position < position, job.position, job.is_finished, not job.has_same_command
+    of_program = not job.has_same_command, not job.is_same_program
+    return is_unlike, has_other_end, job.position < position, job.position, job.is_finished, *of_program
 
 
 def _meant(jobs: Mapping[int, StoredJob], here: list[int]) -> NumberChoice | None:

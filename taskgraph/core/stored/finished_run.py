@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 import tempfile
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -24,13 +25,14 @@ from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.protocol.checkpoints import Manifest, in_order
 from taskgraph.core.protocol.job_facts import JobFacts, JobNote, merged
 from taskgraph.core.protocol.paths import differing
-from taskgraph.core.stored import wording
 from taskgraph.core.stored.differences import JobDifference, JobPart, Phrase, replaced
 from taskgraph.core.stored.job_files import JobFiles, changed_files
 from taskgraph.core.system.driver_source import arguments_of
+from taskgraph.core.system.file_use import FILE_USE
 from taskgraph.core.system.fingerprints import is_unchanged
 from taskgraph.core.system.invocation import (
     command_directory,
+    inherited_environment,
     moves_since,
     recorded_arguments,
     shown,
@@ -39,7 +41,6 @@ from taskgraph.core.system.invocation import (
 )
 from taskgraph.core.system.origin import own_work
 from taskgraph.core.system.surroundings import environment_of
-from taskgraph.errors import UsageError
 from taskgraph.ids import TaskId
 from taskgraph.texts import shown_change_of_words
 
@@ -77,6 +78,11 @@ class FinishedRun:
             return None
         if find_live(store, first_heartbeat("", alone=True)).lives is not None:
             return None
+        return cls.of(store, newest)
+
+    @classmethod
+    def of(cls, store: CheckpointStore, newest: Manifest) -> FinishedRun:
+        """Return the run that has finished with a checkpoint."""
         try:
             of_command = json.loads(ask(store, lambda: store.note_of_finish(newest.origin)))
         except ValueError:  # no supervisor has added an origin
@@ -134,6 +140,10 @@ class FinishedRun:
             *(JobDifference(JobPart.OUTPUTS, shown(path), Phrase.OUTPUT_MISSING) for path in sorted(missing)),
         ]
 
+    def changes_here(self, tasks: Sequence[TaskId]) -> list[JobDifference]:
+        """Return the `changes` of the program with `taskgraph.steps` that this process runs."""
+        return self.changes(tasks, sys.orig_argv, FILE_USE.sources(), inherited_environment(), is_steps=True)
+
     def missing_outputs(self) -> list[str]:
         """Return the files that the run has left, and that are gone. Temporary files may have been on another host."""
         temporary, here = (f"{tempfile.gettempdir()}/", "/dev/shm/", "$"), f"{command_directory()}/"
@@ -150,14 +160,6 @@ class FinishedRun:
         return (
             f"job {self.store.job!r} has finished (on {when}) and does not run again: see {self.store.url}. To compute "
             "it anyway, pass resume='auto' or TASKGRAPH_RESUME=auto"
-        )
-
-    def refusal(self, changes: Sequence[JobDifference]) -> UsageError:
-        """Return the error for a command that differs."""
-        return UsageError(
-            f"job {self.store.job!r} at {self.store.url} has finished with another program or other inputs: "
-            f"{wording.named(changes)}. resume='idempotent' keeps its results. Give this job another "
-            "name=, add steps to the finished run with resume='require', or replace it with resume='auto'"
         )
 
 

@@ -76,8 +76,6 @@ class IdempotentCommand:
 
         Raises
         ------
-        UsageError
-            The job has finished with another program or other inputs.
         CheckpointError
             A directory of this machine cannot be read.
         """
@@ -95,15 +93,9 @@ class IdempotentCommand:
         if (run.of_command or {}).get("imports", imports) != imports:  # only the program knows what it will import
             return None
         tasks, driver = range(run.manifest.num_tasks), {"__main__": self.origin["source"]["__main__"]}
-        if changes := run.changes(tasks, self.program, driver, self.environ, is_steps=is_steps):
-            if self._has_code_version():
-                return None
-            raise run.refusal(changes)
+        if run.changes(tasks, self.program, driver, self.environ, is_steps=is_steps):
+            return None
         return run if is_steps or self._is_up_to_date(run) else None
-
-    def _has_code_version(self) -> bool:
-        keywords = (node.arg for node in self._nodes() if isinstance(node, ast.keyword))
-        return not shows_steps(self.program) and (bool(self.config.code_version) or "code_version" in keywords)
 
     def _nodes(self) -> list[ast.AST]:
         return [node for nodes in source_of(self.program).values() for node in nodes]

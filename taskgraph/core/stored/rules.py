@@ -46,6 +46,7 @@ class Reason(Enum):
     OTHER_INPUTS = auto()
     OTHER_COMPUTATION = auto()
     NOT_CONTINUED = auto()
+    AWAITED = auto()
     RESTARTED = auto()
     UNEXPLAINED = auto()
     RESTLESS_FILES = auto()
@@ -57,6 +58,7 @@ class Reason(Enum):
     CANNOT_EXTEND = auto()
     UNCLEAR_END = auto()
     REQUIRED = auto()
+    NOT_SKIPPED = auto()
     UNREADABLE = auto()
     ENDED = auto()
     CHANGED = auto()
@@ -99,7 +101,8 @@ def _is_other(job: StoredJob) -> Differences:
 
 
 def _is_other_than_awaited(job: StoredJob) -> Differences | bool:
-    return job.is_awaited and job.essential
+    """Return why a job would start afresh, if its program has been told that it resumes."""
+    return job.is_awaited and (_why_not_skipped(job) if job.is_finished else job.essential)
 
 
 def _is_other_after_restart(job: StoredJob) -> Differences | bool:
@@ -147,7 +150,11 @@ def _returns_from_exit(job: StoredJob) -> bool:
 
 def _should_have_exited(job: StoredJob) -> bool:
     """Return whether this is an idempotent `taskgraph.steps` program. It exits earlier if its final state is intact."""
-    return job.config.needs.calls_engine and job.is_cached and not job.is_relaunched
+    return job.config.needs.calls_engine and not job.is_relaunched
+
+
+def _why_not_skipped(job: StoredJob) -> Differences:
+    return job.select(JobPart.PROGRAM | JobPart.INPUTS | JobPart.OUTPUTS) if _should_have_exited(job) else ()
 
 
 def _is_new_computation(job: StoredJob) -> bool:
@@ -186,7 +193,7 @@ def _is_cached(job: StoredJob) -> bool:
 
 _UNFINISHED, _SHORTER, _FINISHED = JobStage
 _AFRESH, _RESUME, _CONTINUE, _RETURN, _REFUSE = StartAction
-_ANY, _REQUIRE = frozenset(get_args(Resuming)), {"require"}
+_ANY, _REQUIRE, _IDEMPOTENT = frozenset(get_args(Resuming)), {"require"}, {"idempotent"}
 _UNCONFIRMED, _LENIENT = _ANY - {"changed"}, _ANY - {"changed", "require"}
 _MISFIT, _OTHER_INPUTS = _differs_in(JobPart.SIZE), _differs_in(JobPart.INPUTS)
 _LOST_STATE = _differs_in(JobPart.LOST_STATE)
@@ -200,7 +207,7 @@ TABLE = (
     Rule(_UNFINISHED,            _UNCONFIRMED, _is_other_after_restart,  _REFUSE,   Reason.RESTARTED),
     Rule(_UNFINISHED,            _LENIENT,     _is_unexplained,          _REFUSE,   Reason.UNEXPLAINED),
     Rule(_UNFINISHED,            _LENIENT,     _is_repeated_for_files,   _REFUSE,   Reason.RESTLESS_FILES),
-    Rule(_UNFINISHED,            _LENIENT,     _is_other_than_awaited,   _REFUSE,   Reason.NOT_CONTINUED),
+    Rule(_UNFINISHED,            _LENIENT,     _is_other_than_awaited,   _REFUSE,   Reason.AWAITED),
     Rule(_UNFINISHED | _SHORTER, _LENIENT,     _is_other,                _AFRESH,   Reason.OTHER_COMPUTATION),
     Rule(_UNFINISHED | _SHORTER, _ANY,         _MISFIT,                  _REFUSE,   Reason.MISFIT),
     Rule(_UNFINISHED | _SHORTER, _REQUIRE,     _is_other,                _REFUSE,   Reason.NOT_CONTINUED),
@@ -222,7 +229,9 @@ TABLE = (
     Rule(_FINISHED,              _REQUIRE,     _always,                  _CONTINUE, Reason.REQUIRED),
 
     # Otherwise a finished job returns its results only if they are wanted, and nothing speaks against them.
-    Rule(_FINISHED,              _ANY,         _should_have_exited,      _REFUSE,   Reason.UNREADABLE),
+    Rule(_FINISHED,              _IDEMPOTENT,  _is_other_than_awaited,   _REFUSE,   Reason.AWAITED),
+    Rule(_FINISHED,              _IDEMPOTENT,  _why_not_skipped,         _AFRESH,   Reason.NOT_SKIPPED),
+    Rule(_FINISHED,              _IDEMPOTENT,  _should_have_exited,      _REFUSE,   Reason.UNREADABLE),
     Rule(_FINISHED,              _ANY,         _is_new_computation,      _AFRESH,   Reason.ENDED),
     Rule(_FINISHED,              _ANY,         _has_changed,             _AFRESH,   Reason.CHANGED),
     Rule(_FINISHED,              _ANY,         _unvouched,               _AFRESH,   Reason.UNVOUCHED),

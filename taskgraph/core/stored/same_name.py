@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cached_property, partial
 from typing import NamedTuple
 
 from taskgraph.config import Config
@@ -30,9 +30,10 @@ from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.definition import Conclude, FactSource
 from taskgraph.core.protocol.attempts import are_of_one_run
 from taskgraph.core.protocol.checkpoints import Manifest, Name, Survey, in_order
-from taskgraph.core.protocol.job_facts import COMMAND_LINE, JobFacts, JobNote, LatestRun, ReadValue
+from taskgraph.core.protocol.job_facts import COMMAND_LINE, FreshStart, JobFacts, JobNote, LatestRun, ReadValue
 from taskgraph.core.stored import wording
 from taskgraph.core.stored.choice import LITTLE_WORK_S, choose_number
+from taskgraph.core.stored.command import are_unedited, is_this_command
 from taskgraph.core.stored.comparison import (
     compare_facts,
     compare_files,
@@ -43,8 +44,10 @@ from taskgraph.core.stored.comparison import (
 )
 from taskgraph.core.stored.differences import Certainty, JobDifference, JobPart, Phrase, replaced
 from taskgraph.core.stored.file_notes import directory_of
+from taskgraph.core.stored.finished_run import FinishedRun
 from taskgraph.core.stored.job_files import JobFiles
 from taskgraph.core.stored.repeats import read_repeats
+from taskgraph.core.stored.rules import Reason, decide
 from taskgraph.core.stored.stamped_folders import link_folder
 from taskgraph.core.stored.stored_job import StoredJob
 from taskgraph.core.system import invocation
@@ -98,6 +101,7 @@ class _Chosen(NamedTuple):
     moves: Mapping[str, str] = {}
     is_edited: bool = False
     drawn: tuple[str, ...] = ()
+    may_start_afresh: bool = False
 
 
 _known: dict[tuple[str | None, str], _Jobs] = {}
@@ -195,7 +199,7 @@ class JobNumber:
         self._stored: dict[int, StoredJob] = {}
         self._going_on: Manifest | None = None
         self._claimed: CheckpointStore | None = None
-        self._is_awaited = self.has_unchecked_tasks = self.is_edited = False
+        self._is_awaited = self._may_start_afresh = self.has_unchecked_tasks = self.is_edited = False
         self.drawn: tuple[str, ...] = ()
         self.facts: JobFacts | None = None
         self.kept: tuple[CheckpointStore, Manifest] | None = None
@@ -294,7 +298,7 @@ class JobNumber:
                 jobs[number] = self._with_tasks(number, jobs[number])
             return self._choose_among(jobs)
 
-        number, self.facts, moves, self.is_edited, self.drawn = conclude(found, choose)
+        number, self.facts, moves, self.is_edited, self.drawn, self._may_start_afresh = conclude(found, choose)
         self._position = self._facts.position
         FILE_USE.moves |= moves
         return self.take(number)
@@ -305,17 +309,54 @@ class JobNumber:
 
     def guess(self, of_any_command: bool) -> int:
         """Return the number for `likely`."""
-        if (numbers := self._numbers()) == [1] and of_any_command:
-            return self._number
-        ranked = []
+        numbers, newest = self._numbers(), {}
         for number in numbers:
             if number not in self._own and (survey := self._survey(number)) is not None and survey.complete:
                 last = in_order(survey.complete, frozenset())[0]
-                facts = last.facts or JobFacts(position=number)
-                is_other = facts.command.get(COMMAND_LINE, own := invocation.digest(sys.orig_argv[1:])) != own
-                if facts.position == self._position and (of_any_command or not is_other):
-                    ranked.append((is_other, last.origin in survey.finished, -last.written, number))
-        return min(ranked)[-1] if ranked else self._number if of_any_command else max(numbers) + 1
+                if (last.facts.position if last.facts else number) == self._position:
+                    newest[number] = last, last.origin in survey.finished
+        if not newest and of_any_command:
+            return self._number
+        ranks = {number: self._unlikeliness(*one, of_any_command) for number, one in newest.items()}
+        return min(((rank, number) for number, rank in ranks.items() if rank), default=((), max(numbers) + 1))[1]
+
+    def _unlikeliness(self, last: Manifest, is_finished: bool, of_any_command: bool) -> tuple[float, ...]:
+        """Return the key by which `guess` sorts a stored job. It is empty if that job is out of the question."""
+        facts, words = last.facts or JobFacts(), invocation.digest(sys.orig_argv[1:])
+        has_other_words = facts.command.get(COMMAND_LINE, words) != words
+        is_other = not is_this_command(facts.command, facts.sources)
+        fits = last.num_tasks == self._given.num_tasks or self._given.other_ranks
+        is_passed = self._fresh_start is not None and (is_other or last.written < self._fresh_start.time)
+        if is_passed or (has_other_words and not (of_any_command and fits)):
+            return ()
+        return has_other_words, is_other, is_finished, not are_unedited(facts.sources), -last.written
+
+    def refuse_late(self, why: str) -> UsageError:
+        """Return the error for a difference that shows only once the program has begun to resume its job.
+
+        The program cannot undo that, so this asks its next launch to start afresh, and ``taskgraph run`` to make one.
+        """
+        if self._may_start_afresh:
+            store, request = self._store(1), FreshStart(self._facts.command, self._facts.sources, why, time.time())
+            ask(store, partial(store.records.put_fresh_start, self._key_of_command, request))
+            if (attempt := SupervisedAttempt.of(self._given.supervised)) is not None:
+                attempt.wants_fresh_start()
+        return UsageError(f"job {self.config.name!r} {wording.found_late(why, starts_afresh=self._may_start_afresh)}")
+
+    @property
+    def _key_of_command(self) -> str:
+        return invocation.digest((sys.orig_argv[1:], self._given.resume == "keep"))
+
+    @cached_property
+    def _fresh_start(self) -> FreshStart | None:
+        """What an earlier launch of this very program has passed to `refuse_late`."""
+        if self._given.needs.calls_engine and self._given.resume not in ("changed", "require"):
+            with self._reading():
+                store = self._store(1)
+                found = ask(store, partial(store.records.fresh_start, self._key_of_command))
+                if found and is_this_command(found.command, found.sources) and are_unedited(found.sources):
+                    return found
+        return None
 
     def take(self, number: int) -> Config:
         """Give the job a number, and return `config`."""
@@ -391,7 +432,7 @@ class JobNumber:
         job = job.with_more(self._overwritten(number, job))
         job = replace(job, has_unseen_cause=job.has_unseen_cause or files.during.is_passed)
         if self._given.needs.calls_engine:
-            return job.with_more(self._stamps(job, files))
+            return job.with_more([*self._stamps(job, files), *self._of_whole_program(store, job)])
         if job.lost_outputs:
             repeats = ask(store, partial(read_repeats, self.repeats_mark))
             is_recomputed = repeats.for_outputs.get(store.job, origin) != origin
@@ -399,6 +440,15 @@ class JobNumber:
         paths = _mapped_and_read(files.lost(is_finished=job.is_finished), self._evidence)
         job = job.with_more(JobDifference(JobPart.LOST_STATE, path, Phrase.CHANGED) for path in paths)
         return job.with_more(self._stamps(job, files))
+
+    def _of_whole_program(self, store: CheckpointStore, job: StoredJob) -> Iterator[JobDifference]:
+        """Yield what the facts of a `taskgraph.steps` program do not show, since they describe only its first loop."""
+        request = self._fresh_start
+        if request and job.manifest.written < request.time and not (job.is_same_program or job.essential):
+            yield JobDifference(JobPart.VALUES, request.why, Phrase.VERBATIM)
+        if job.is_finished and job.config.resume == "idempotent":
+            changes = FinishedRun.of(store, job.manifest).changes_here(range(job.manifest.num_tasks))
+            yield from (one for one in changes if one.source is not JobPart.COMMAND or job.has_same_command)
 
     def _files_of(self, number: int, job: StoredJob) -> JobFiles:
         if job.manifest.name not in self._files:
@@ -467,6 +517,10 @@ class JobNumber:
         found = None if failed is None or failed.number in jobs else self._survey(failed.number)
         if failed and found and (found.damaged or found.too_new):  # a retry must not ignore such checkpoints
             return _Chosen(failed.number, replace(self._facts, position=failed.position))
+        for awaited, stored in jobs.items() if self._is_awaited else ():
+            if (verdict := decide(stored)).reason is Reason.AWAITED:
+                self._number, self._may_start_afresh = awaited, True
+                raise self.refuse_late(wording.named(verdict.evidence))
         number, kept, rivals = choose_number(self._position, jobs)
         if rivals:
             raise UsageError(wording.rivals({self.name(one): jobs[one] for one in rivals}, self._store(1).url))
@@ -495,7 +549,9 @@ class JobNumber:
         )
         drawn = tuple(one.subject for one in job.select(JobPart.VALUES, Certainty.DRAWN))
         is_redrawn = job.facts.version == facts.version and is_unseeded(job.facts, facts)
-        return self._with_old_folders(_Chosen(number, facts, {}, bool(job.essential), drawn if is_redrawn else ()), job)
+        must_stop = job.is_relaunched or job.is_requeued or job.is_same_program or self._given.resume == "require"
+        chosen = _Chosen(number, facts, {}, bool(job.essential), drawn if is_redrawn else (), not must_stop)
+        return self._with_old_folders(chosen, job)
 
     def _claim(self, number: int) -> bool:
         self._claimed, program = None, invocation.digest((self._facts.command, self._facts.sources))

@@ -11,8 +11,6 @@ from taskgraph.core.protocol.checkpoints import Manifest
 from taskgraph.core.protocol.job_facts import COMMAND_LINE, JobFacts
 from taskgraph.core.stored.differences import Certainty, Differences, JobDifference, JobPart
 
-_CAUSES = JobPart.COMMAND | JobPart.SOURCES | JobPart.DRIVER_FILES | JobPart.TASK_FILES
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredJob:
@@ -97,7 +95,7 @@ class StoredJob:
     @property
     def has_cause(self) -> bool:
         """Whether anything has changed from which the program could compute other values."""
-        return self.has_unseen_cause or bool(self.select(_CAUSES))
+        return self.has_unseen_cause or bool(self.select(JobPart.PROGRAM))
 
     @property
     def has_same_command(self) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -18,7 +18,7 @@ from taskgraph.core.protocol.checkpoint_requests import Requests
 from taskgraph.core.protocol.checkpoints import Manifest, Name
 from taskgraph.core.protocol.ending import STOPPED_EARLY, Ending
 from taskgraph.core.protocol.job_facts import JobFacts, JobNote
-from taskgraph.core.protocol.paths import differing, listed
+from taskgraph.core.protocol.paths import listed
 from taskgraph.core.snapshots.log_file import CsvLog
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.stored import file_notes, wording
@@ -33,7 +33,7 @@ from taskgraph.core.stored.same_name import JobNumber
 from taskgraph.core.system import invocation
 from taskgraph.core.system.file_use import FILE_USE, names_in
 from taskgraph.core.system.fingerprints import ABSENT, fingerprints_of, stamp_of
-from taskgraph.errors import TaskgraphError, UsageError
+from taskgraph.errors import TaskgraphError
 from taskgraph.ids import Epoch
 from taskgraph.texts import without_login
 
@@ -77,21 +77,6 @@ class StoredRun:
     def describe(self, conclude: Conclude) -> None:
         """Collect the facts of the job. All ranks call this together."""
         self.number.describe(self.evidence, conclude)
-
-    def compare_launches(self, last: Mapping[str, str], changed: Collection[str]) -> dict[str, str]:
-        """Return digests of the code and the values, and raise `UsageError` if an edit has changed the `last` ones.
-
-        A relaunch may inherit snapshots before the job has a checkpoint with which to compare it.
-        """
-        facts = self.number.facts or JobFacts()
-        now = {f"the code of {name} has changed": one.digest for name, one in facts.code.items()}
-        now |= {
-            f"{name} had another value": one.stable for name, one in facts.values.items() if name not in facts.unread
-        }
-        is_edited = any(invocation.without_scratch(path) in facts.sources for path in changed)
-        if is_edited and self.number.config.resume != "changed" and (found := differing(last, now, only_common=True)):
-            raise UsageError(f"job {self.number.config.name!r} {wording.restarted(listed(found, '; '))}")
-        return now
 
     def begin(
         self,

@@ -22,6 +22,10 @@ _RESTARTED = (
     "was another computation before taskgraph started it again: {evidence}. Its work is kept. Undo the change, or "
     "continue it with resume='changed'"
 )
+_TOO_LATE = (
+    "is of another computation: {evidence}. It is kept. The program has already begun to resume it, so it starts "
+    "afresh in its next launch. To continue the stored job instead, pass resume='changed'"
+)
 _UNEXPLAINED = (
     "is stored with other values, although the program, its command and its files are the same: {evidence}. "
     f"{_WAYS_ON}. So that the job resumes by itself, make such a value the same in each run, as by a seed, or pass "
@@ -47,6 +51,7 @@ _REASONS = {
     Reason.CHANGED: _OUT_OF_DATE,
     Reason.CLEARED: _OUT_OF_DATE,
     Reason.LOST_OUTPUTS: _OUT_OF_DATE,
+    Reason.NOT_SKIPPED: "its finished run is out of date: {evidence}",
     Reason.UNVOUCHED: "its finished run may be out of date: {evidence}. {vouch}",
     Reason.NO_FINAL_STATE: "its results cannot be restored from the last checkpoint of its finished run",
     Reason.EFFECTS: "{effects}. If the driver does not need that, pass resume='idempotent'",
@@ -62,6 +67,7 @@ _REASONS = {
     Reason.MISFIT: f"{_OTHER_OPTIONS}, or {_AFRESH}, which abandons the old state",
     Reason.OTHER_INPUTS: f"{_OTHER_OPTIONS}, or compute it anew with resume='auto'",
     Reason.NOT_CONTINUED: f"is of another computation: {{evidence}}. {_WAYS_ON}",
+    Reason.AWAITED: _TOO_LATE,
     Reason.RESTARTED: _RESTARTED,
     Reason.UNEXPLAINED: _UNEXPLAINED,
     Reason.RESTLESS_FILES: f"is not used, and the job would start afresh for the second time in a row: {{changes}}. "
@@ -175,9 +181,19 @@ def unexplained(evidence: str) -> str:
     return _UNEXPLAINED.format(evidence=evidence)
 
 
-def restarted(evidence: str) -> str:
+def restarted(evidence: str, *, has_store: bool) -> str:
     """Say why a job stops whose program was edited before its relaunch. The text follows the name of the job."""
-    return _RESTARTED.format(evidence=evidence)
+    if has_store:
+        return _RESTARTED.format(evidence=evidence)
+    return (
+        f"was another computation before taskgraph started it again: {evidence}. It has no checkpoints, so it has to "
+        "start from the beginning. Edit a copy while a job runs"
+    )
+
+
+def found_late(evidence: str, *, starts_afresh: bool) -> str:
+    """Say why a job stops that has begun to resume another computation. The text follows the name of the job."""
+    return (_TOO_LATE if starts_afresh else _REASONS[Reason.NOT_CONTINUED]).format(evidence=evidence)
 
 
 def rivals(jobs: Mapping[str, StoredJob], place: str) -> str:

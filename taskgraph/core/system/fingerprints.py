@@ -139,10 +139,10 @@ def is_still_there(path: str, stored: str) -> bool:
     return False
 
 
-def list_changes(paths: Iterable[str], since: str) -> None:
+def list_changes(paths: Iterable[str]) -> None:
     """Report the files that have changed, if there are any."""
     if names := [shown(path) for path in dict.fromkeys(paths)]:
-        say(f"the job continues with files that have changed since {since}: {listed(names)}")
+        say(f"the job continues with files that have changed since its checkpoint: {listed(names)}")
 
 
 def _locked_inodes() -> set[int]:

@@ -212,6 +212,10 @@ class SupervisedAttempt:
         hosts, checkpoint = next(map(json.loads, self._notes("room")), (0, None))
         return hosts, checkpoint
 
+    def wants_fresh_start(self) -> None:
+        """Record that the job has failed only because it has to start afresh, which takes another launch."""
+        self._write("afresh", "")
+
     def paused(self) -> None:
         """Record that the job has ended this attempt at a boundary, as the supervisor has asked."""
         self._write("paused", "")

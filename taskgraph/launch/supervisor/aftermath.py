@@ -126,7 +126,7 @@ class Aftermath:
             return ""
         return "only that host has its snapshots: set backups=1 or checkpoint="
 
-    def save(self, last: Running) -> Epoch | None:
+    def save(self, last: Running, advice: str = ": run the same command to resume from the checkpoint") -> Epoch | None:
         """Write the snapshots that the hosts hold as a checkpoint. Return its boundary; None if there is none."""
         attempt = last.attempt.next()
         if attempt.number not in self._saved and (held := held_here(attempt)):
@@ -137,7 +137,7 @@ class Aftermath:
             except TaskgraphError as error:
                 self._say(f"the last snapshots could not be saved: {error}")
             if self._saved[attempt.number]:
-                self._say("the work so far is saved: run the same command to resume from the checkpoint")
+                self._say(f"the work so far is saved{advice}")
         return self._saved.get(attempt.number)
 
     def status_after_fault(self, attempts: Sequence[EndedAttempt], saved: Epoch | None) -> int:

@@ -102,6 +102,11 @@ class Attempt(SupervisedAttempt):
         """The job that the program has defined (`JobDefinition.identity`)."""
         return tuple(json.loads(read_note(self._file("defined")) or "{}").items())
 
+    @property
+    def needs_fresh_start(self) -> bool:
+        """Whether a rank has called `wants_fresh_start`."""
+        return self._file("afresh").exists()
+
     def release(self) -> None:
         """Let an attempt that is held go on."""
         self._file("held").unlink()

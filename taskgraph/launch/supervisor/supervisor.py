@@ -103,6 +103,8 @@ class Supervisor:
         self._aftermath = Aftermath(launch, say)
         self.was_stopped_by_user = False
         """Whether ``taskgraph stop`` has ended the job."""
+        self.needs_fresh_start = False
+        """Whether the job has failed only because it has to start afresh, which takes another run."""
 
     def run(self, first: Attempt | None = None, *, check_result: str = "") -> int:
         """Run the job to its end, and return its status.
@@ -132,7 +134,14 @@ class Supervisor:
                     self._say(f"{error}. Continuing with {fewer} of {attempt.first_ranks} ranks, as --min-ranks allows")
                     attempt = replace(attempt, first_ranks=fewer)
                     continue
+                if attempt.needs_fresh_start and not self._wish.end:
+                    self._wait_for_keepers(attempt)
+                    self._say("the stored job is another computation: launching the program again")
+                    self.needs_fresh_start = True
+                    return 1
                 if isinstance(outcome, Done):
+                    if outcome.status and attempt.number and self._running and self._attempts[-1].boundary is None:
+                        self._aftermath.save(self._running, " in a checkpoint")  # the relaunch has refused to take it
                     self._wait_for_keepers(attempt)
                     self.was_stopped_by_user = STOPPED_BY_USER in outcome.why
                     is_failure = outcome.status != STOPPED_EARLY  # after a stop the ranks exit with 0

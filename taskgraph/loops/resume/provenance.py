@@ -141,7 +141,7 @@ class Provenance:
         found = sorted((one for some in of_ranks for one in some), key=lambda one: one.task)
         edit = combine(found, self._config) if found else self._edit
         if edit.is_forced:
-            list_changes([*(path for one in found for path in one.changes.sources), *edit.files], "its checkpoint")
+            list_changes([*(path for one in found for path in one.changes.sources), *edit.files])
         return edit, {one.task: one.time for one in found} if self._config.needs.recovers_in_place else {}
 
     # ---- the comparison with one origin ----

@@ -281,9 +281,10 @@ def _start(stack: ExitStack, job: _LoopJob, program: Program) -> int:
 
     job.set_task_builder(build)
     job.private, program.reporter.is_strict = program.private, bool(job.config.strict)
-    if job.config.checkpoint is not None:
+    if job.config.checkpoint is not None or job.config.supervised is not None:
         of_script = random_state.digest_of_seeded(with_python=seeds.is_seeded())
         job.code = UserCode({"the function": program.function, **program.owner, **program.given}, seeds=of_script)
+    if job.config.checkpoint is not None:
         job.provenance = program.provenance = Provenance(program.function, program.given.values(), job.config)
     for forget in (stop_recording, allow_files, allow_world, remove_temporary, seeds.watch):
         stack.callback(forget)

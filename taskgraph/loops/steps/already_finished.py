@@ -5,7 +5,6 @@ The code before the loop has run by then, so the output files go back to the end
 
 from __future__ import annotations
 
-import sys
 from functools import partial
 
 from taskgraph.config import Config
@@ -14,9 +13,7 @@ from taskgraph.core.protocol.attempts import are_of_one_run
 from taskgraph.core.protocol.checkpoints import Manifest, inputs_of, template_of
 from taskgraph.core.stored.comparison import other_inputs
 from taskgraph.core.stored.finished_run import FinishedRun, Origin
-from taskgraph.core.system.file_use import FILE_USE
 from taskgraph.core.system.host_answers import once_on_host
-from taskgraph.core.system.invocation import inherited_environment
 from taskgraph.core.system.mpi import open_communicator
 from taskgraph.core.system.supervised import SupervisedAttempt
 from taskgraph.loops.outputs.files import OutputFiles
@@ -50,12 +47,15 @@ def finished_run(config: Config) -> FinishedRun | None:
     return run
 
 
-def end_program(run: FinishedRun, config: Config, files: OutputFiles) -> BaseException:
-    """Take the files back, and return what the program has to raise. All ranks call this."""
+def end_if_unchanged(run: FinishedRun, config: Config, files: OutputFiles) -> None:
+    """Take the files back and raise `SystemExit`, unless something differs on any rank. All ranks call this."""
     ranks = config.num_tasks
     rank = open_communicator().rank if ranks > 1 else 0
     meet = partial(meet_after_job, ranks)
     template = template_of(rank, run.manifest.num_tasks)
+    changes = run.changes_here([template]) + other_inputs(run.manifest.inputs, inputs_of(config))
+    if meet("at the end of a finished job", len(changes)):
+        return
     if run.manifest.final:  # an earlier state would cut the results
         state = read_state(run.store, run.manifest, template)
         state = with_moved_files(state if template == rank else state.for_new_rank())
@@ -63,11 +63,7 @@ def end_program(run: FinishedRun, config: Config, files: OutputFiles) -> BaseExc
         say(*files.restore(state.outputs, state.files, meet, is_edited=False))
         files.finish()
     files.leave()
-    changes = run.changes([template], sys.orig_argv, FILE_USE.sources(), inherited_environment(), is_steps=True)
-    changes += other_inputs(run.manifest.inputs, inputs_of(config))
-    has_changed_anywhere = meet("at the end of a finished job", len(changes)) > 0
-    if changes:
-        return run.refusal(changes)
-    if not has_changed_anywhere and rank == 0:
+    meet("when its files are back", 0)
+    if rank == 0:
         say(run.describe())
-    return SystemExit(int(has_changed_anywhere))
+    raise SystemExit(0)

@@ -26,7 +26,7 @@ from taskgraph.core.system.origin import add_package_of, is_of_program
 from taskgraph.errors import UsageError
 from taskgraph.loops.outputs.at_import import program_start
 from taskgraph.loops.outputs.files import OutputFiles
-from taskgraph.loops.steps.already_finished import end_program, finished_run
+from taskgraph.loops.steps.already_finished import end_if_unchanged, finished_run
 from taskgraph.loops.steps.counters import STEP, Counter, counter_of
 from taskgraph.loops.steps.items import Items, items_of
 from taskgraph.loops.steps.job import StepsJob, number_of_ranks, will_resume
@@ -92,7 +92,7 @@ class _Process:
         if self.asked is None:
             will_resume(expected)
         if (finished := finished_run(expected)) is not None:
-            raise end_program(finished, expected, self.files)
+            end_if_unchanged(finished, expected, self.files)
         if job.config.check is not None:
             align_arrays(Zeros.ALL)
         begin_steps()

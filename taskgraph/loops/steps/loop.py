@@ -316,7 +316,8 @@ class Loop:
             now = self._digests_of_code()
             edited = [name.rpartition(": ")[2] for name in differing(start.code, now, only_common=True)]
             is_read = (lambda path: False) if self._session.job.config.resume == "keep" else reads_of_loop(self._code)
-            Merge(self._state, start).refuse_edits(edited, is_read)
+            if (why := Merge(self._state, start).read_edits(edited, is_read)) and (stored := self._session.job._stored):
+                raise stored.number.refuse_late(why)
 
     def _saved_mark(self) -> Mark | None:
         """Return the mark of this loop in the state that is being restored, if there is one."""

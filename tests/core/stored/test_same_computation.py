@@ -158,26 +158,87 @@ def test_a_task_may_hold_all_options_of_which_it_reads_few(script):
     assert script.finish(1, "b.png") == (True, 6)
 
 
-def test_an_edit_of_a_later_loop_stops_the_job_with_its_work_kept(script):
-    script.write(STEPS, top="for _ in tg.steps(2, checkpoint='saved'): pass\nRATE = 1", step="RATE")
+@pytest.mark.parametrize(
+    ("top", "init", "step"),
+    [
+        ("", "pass", "json.loads(json.dumps(args, default=vars_of))['rate']"),
+        ("", "self.options = args", "operator.attrgetter('ra' + 'te')(self.options)"),
+        ("def rate_of(given): return GET(given)", "pass", "rate_of(given=args)"),
+        ("held = functools.partial(GET, args)", "pass", "held()"),
+    ],
+)
+def test_an_option_counts_if_only_a_library_reads_it(script, top, init, step):
+    head = "import json, operator\nGET, vars_of = operator.attrgetter('rate'), operator.attrgetter('__dict__')"
+    top = f"{head}\nargs = argparse.Namespace(rate=int(sys.argv[1]))\n{top}"
+    script.write(GRAPH, top=top, init=init, step=step.replace("['rate']", ".popitem()[1]"))
+    script.stop(1)
+    assert script.finish(2) == (False, 12)
+
+
+def test_an_option_does_not_count_if_the_program_only_passes_it_around_and_prints_it(script):
+    top = """
+        args = argparse.Namespace(rate=int(sys.argv[1]), plot=sys.argv[2])
+        def rate_of(scale, options): return scale * options.rate
+        class Model:
+            def __init__(self, given):
+                self.scale, self.given = np.ones(1), given
+        def build(task_id, chosen):
+            print(f"options: {chosen}")
+            task = Fit()
+            task.model = Model(chosen)
+            return task
+    """
+    script.write(GRAPH, top=top, step="rate_of(float(np.sum(self.model.scale)), self.model.given)")
+    script.edit("lambda task_id: Fit()", "functools.partial(build, chosen=args)")
+    script.stop(1, "a.png")
+    assert script.finish(2, "a.png") == (False, 12)
+    assert script.finish(1, "b.png") == (True, 6)
+
+
+def test_an_edit_of_a_later_loop_starts_afresh_in_the_next_launch_and_keeps_the_old_work(script):
+    script.write(STEPS, top="for _ in tg.steps(2, checkpoint='saved'): pass\nRATE = int(sys.argv[1])", step="RATE")
     (script.folder / ".stop").touch()
-    assert alone(script.folder, script.path).returncode == 75
-    script.edit("RATE = 1", "RATE = 2")
-    assert "RATE begins as 2, not 1" in alone(script.folder, script.path).stderr
-    script.edit("RATE = 2", "RATE = 1")
-    script.edit("total += RATE", "total -= RATE")
-    assert "the code of loop has changed" in alone(script.folder, script.path).stderr
-    script.edit("total -= RATE", "total += RATE")
-    printed = alone(script.folder, script.path).stdout
+    assert run_in(script.folder, "1").returncode == 75
+    refused, afresh = run_in(script.folder, "2"), run_in(script.folder, "2")
+    assert refused.returncode == 1 and "RATE begins as 2, not 1" in refused.stderr, refused
+    assert afresh.stdout.endswith("result 12.0\n") and "from the beginning, because RATE begins" in afresh.stderr
+    printed = run_in(script.folder, "1").stdout
     assert "step 0" not in printed and printed.endswith("result 6.0\n")
 
 
-def test_a_program_that_was_told_that_it_resumes_does_not_start_afresh(script):
-    script.write(STEPS, top="tg.resuming(checkpoint='saved')")
+@pytest.mark.slow
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize(
+    ("top", "ranks"),
+    [
+        ("RATE = int(sys.argv[1])\nlog = open(f'log{RATE}', 'a' if tg.resuming(checkpoint='saved') else 'w')", 1),
+        ("for _ in tg.steps(2, checkpoint='saved'): pass\nRATE = int(sys.argv[1])\nlog = open(f'log{RATE}', 'w')", 1),
+        ("RATE = int(sys.argv[1]) ** MPI.COMM_WORLD.rank\nlog = open(f'log{sys.argv[1]}.{RATE}', 'w')", 2),
+    ],
+    ids=["told", "later loop", "other rank"],
+)
+def test_the_supervisor_starts_afresh_if_a_difference_shows_late(script, top, ranks):
+    step = "MPI.COMM_WORLD.allreduce(RATE * log.write('.'), MPI.MAX)"
+    script.write(STEPS, top=f"from mpi4py import MPI\n{top}", step=step)
+
+    def trial(rate, *, stops=False):
+        (script.folder / ".stop").touch() if stops else None
+        done = alone(script.folder, "-m", "taskgraph", "run", "-n", ranks, "--oversubscribe", script.path, rate)
+        assert done.returncode == (75 if stops else 0), done
+        return "step 0" not in done.stdout, stops or float(done.stdout.split()[-1])
+
+    script.edit("if step == 2 and", "if step == 2 and MPI.COMM_WORLD.rank == 0 and")
+    assert [trial(rate, stops=True)[0] for rate in (2, 3)] == [False, False]
+    assert [trial(rate) for rate in (4, 2, 3)] == [(False, 24), (True, 12), (True, 18)]
+    assert {path.read_text() for path in script.folder.glob("log[234]*")} == {"......"}
+
+
+def test_a_program_that_was_told_that_it_resumes_starts_afresh_only_in_its_next_launch(script):
+    script.write(STEPS, top="print('told', tg.resuming(checkpoint='saved'))")
     script.stop()
     script.edit("total += 1", "total += 2")
     assert "is of another computation" in script.refusal()
-    assert script.finish(TASKGRAPH_RESUME="never") == (False, 12)
+    assert script.finish() == (False, 12) and "told False" in script.done.stdout
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -291,7 +352,7 @@ def test_a_relaunch_stops_if_the_program_has_been_edited_and_keeps_the_work(scri
     edit = "os.system('sed -i s/RATE\\\\ =\\\\ 1/RATE=2/ f*.py; touch .done; kill -9 %d' % os.getpid())"
     step = f"RATE + (step == 3 and not os.path.exists('.done') and {edit})"
     script.write(STEPS, top="RATE = 1", step=step)
-    script.edit('checkpoint="saved"', 'checkpoint="saved", checkpoint_every=1')
+    script.edit('checkpoint="saved"', 'checkpoint="saved", checkpoint_every=1000')
     done = alone(script.folder, "-m", "taskgraph", "run", "-n", 1, script.path)
     assert done.returncode == 1 and "started it again: RATE" in done.stderr, done
     resumed, total = script.finish(TASKGRAPH_RESUME="changed")

@@ -53,21 +53,20 @@ def test_an_idempotent_command_starts_resumes_and_then_leaves_its_files_alone(tm
     def times():
         return [path.stat().st_mtime_ns for path in (log, tmp_path / "starts")]
 
-    def refusal(*arguments, **more):
+    def computed(*arguments, **more):
         done = run(script, *arguments, **options, **more)
-        assert done.status == 1, done
+        assert done.status == 0 and done.stdout.startswith("total"), done
         return done.stderr
 
     before = times()
     again = run(script, **options)
     assert (again.status, again.stdout) == (0, ""), again
     assert "job 'script' has finished" in again.stderr
-    assert "the command line arguments are '2' and were ''" in refusal("2")
-    assert "the environment variable RATE differs" in refusal(env={"RATE": "2"})
-    (tmp_path / "input").write_text("2")
-    script.write_text(script.read_text().replace("rate, total = 1", "rate, total = 2"))
-    assert "script.py has changed; input has changed" in refusal()
     assert times() == before
+    assert "the command line differs. Job 'script' is kept" in computed("2")
+    assert "the environment variable RATE differs" in computed(env={"RATE": "2"})
+    (tmp_path / "input").write_text("2")
+    assert "input has changed" in computed()
 
 
 @pytest.mark.soak
@@ -82,8 +81,8 @@ def test_a_program_that_computes_its_options_ends_at_its_loop_and_gets_its_files
     again = run(script, "saved", ranks=ranks)
     assert (again.status, again.stdout, again.stderr.count("has finished")) == (0, "", 1), again
     assert (tmp_path / "log.txt").read_text() == finished
-    refused = run(script, "saved", "more", ranks=ranks)
-    assert refused.status == 1 and "the command line arguments are '<a text> <another text>'" in refused.stderr, refused
+    runs = [run(script, "saved", "more", ranks=ranks) for _ in range(1 + (asks and ranks is None))]
+    assert runs[-1].stdout == "total 10\n" and "is kept for its own command" in runs[-1].stderr, runs
     assert (tmp_path / "log.txt").read_text() == finished
 
 
@@ -116,12 +115,13 @@ def test_a_finished_job_is_not_skipped_once_its_input_its_module_or_its_output_h
     assert [submit(**STOPS)[0], submit()[0]] == [75, 0]
     status, said = submit()
     assert status == 0 and "To compute it anyway, pass resume='auto'" in said, said
-    status, said = submit("new")
-    assert status == 1 and "new/model.py has changed" in said, said
     force(2)
     (tmp_path / "frame0").unlink()  # the first of the two runs has written it
     status, said = submit()
-    assert status == 1 and "forcing.h5 has changed; its output frame0 is missing." in said, said
+    assert status == 0 and "forcing.h5 has changed; its output frame0 is missing" in said, said
+    assert (tmp_path / "frame0").exists()
+    status, said = submit("new")
+    assert status == 0 and "from the beginning" in said and "new/model.py has changed" in said, said
 
 
 def test_a_finished_job_whose_checkpoints_are_damaged_is_not_replaced(tmp_path):
