@@ -186,10 +186,23 @@ class Pickled:
         try:
             _ByPath(stream := io.BytesIO(), self._paths, value, buffers.append).dump(value)
         except Exception:
-            paths: Any = types.SimpleNamespace(get=lambda key: None if key == id(value) else self._paths.get(key))
+            paths: Any = _OtherPaths(self._paths, id(value))
             StatePickler(stream := io.BytesIO(), paths, NO_TASK, None, is_state=True).dump(value)
             return stream.getvalue(), []
         return stream.getvalue(), list(map(_as_array, buffers))
+
+
+class _OtherPaths:
+    """The paths of all objects but one, as far as a `StatePickler` reads them."""
+
+    def __init__(self, paths: Tables, left_out: int) -> None:
+        self._paths, self._left_out = paths, left_out
+
+    def get(self, key: int) -> object:
+        return None if key == self._left_out else self._paths.get(key)
+
+    def __contains__(self, key: int) -> bool:
+        return self.get(key) is not None
 
 
 def _as_array(buffer: pickle.PickleBuffer) -> Any:

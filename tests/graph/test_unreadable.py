@@ -66,6 +66,12 @@ def test_one_that_an_epoch_has_made_needs_scratch_and_the_consent_of_the_user():
     assert OF_EPOCH.edited(CODEC, f"tg.scratch({CODEC})").resume(resume="changed") == OF_EPOCH.plain()
 
 
+def test_an_iterator_over_rows_of_a_class_without_a_name_can_be_read(caplog):
+    rows = "self.x = map(collections.namedtuple('Row', 'a')._make, zip(range(99)))"
+    program = Program(rows, "return next(self.x).a", "import collections")
+    assert (program.rehearsed(), caplog.messages) == (program.plain(), [])
+
+
 def test_an_heir_fails_and_names_it(mpirun):
     done = killed({"": HASHING}, mpirun, checkpoint="saved", checkpoint_every=4)
     assert done.status == 1 and re.search(r"task \d cannot be restored: self\.x is a HASH", done.stderr), done
