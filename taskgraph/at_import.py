@@ -34,7 +34,7 @@ def prepare_process() -> None:
 
     # The last exit handler runs first: those of the program, then the end of its series of jobs, then that of MPI.
     exit.leave_at_exit()
-    atexit.register(lambda: after_job.PROGRAM_END.close(exit.status_of_program()))
+    atexit.register(_end_program)
     exit.before_os_exit.append(after_job.PROGRAM_END.close)
 
     FILE_USE.sources()  # now, since the user may edit the script while it is on its way to its first job
@@ -48,3 +48,13 @@ def prepare_process() -> None:
 
         watch_start()
     file_events.listeners += [emptied_files.hear, file_events.hear]
+
+
+def _end_program() -> None:
+    from taskgraph.core.rank import exit
+    from taskgraph.core.stored.after_job import PROGRAM_END
+
+    status = exit.status_of_program()
+    if not status and (instead := PROGRAM_END.status_instead_of_success()):
+        exit.replace_success(instead, may_relaunch=PROGRAM_END.lacks_writer)
+    PROGRAM_END.close(status)

@@ -203,7 +203,7 @@ class BaseJob:
                 at_end.callback(lambda: stored.end(status))
             at_end.callback(program.ended)
             status = run(program, reporter, self._stored)
-        return status
+        return PROGRAM_END.noted(self.config.name, status)
 
     def _before_start(self) -> None:
         pass

@@ -157,7 +157,6 @@ class Job(GraphJob):
             The job has not finished: it was not started, has failed, or was stopped. Or its results did not fit into
             memory.
         """
-        PROGRAM_END.unread = False
         if self._refusal:
             raise UsageError(self._refusal)
         if self._results is None:
@@ -182,7 +181,7 @@ class Job(GraphJob):
     @property
     def is_main(self) -> bool:
         """Whether the job has finished, and this is the one process that should print or store its results."""
-        PROGRAM_END.unread = False
+        PROGRAM_END.knows_main = True
         if self._is_main is None:
             self._is_main = False
             log.warning(_NOT_STARTED)

@@ -15,7 +15,6 @@ from taskgraph.core.definition import Audit, Encoded, JoinedRanks, ReplayRecorde
 from taskgraph.core.engine.site import conclude
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.snapshots.replica import Replica
-from taskgraph.core.stored.after_job import PROGRAM_END
 from taskgraph.core.stored.same_name import identity_of
 from taskgraph.core.tasks.framework import Framework, ReplicatedState
 from taskgraph.core.tasks.task import Task
@@ -179,7 +178,6 @@ class TrainerDefinition(GraphDefinition):
         """Complete the user's objects."""
         assert not refusal, "a trainer insists on its results"
         _interrupted.pop(self._process.recipe.optimizers[0], None)
-        PROGRAM_END.unread = False  # every rank gets the trained model
         codec = self.codec()
         self._handover.finish((codec.decode(frames) for _, frames in sorted(results.items())), is_main=is_main)
         super().take_results({task: [] for task in results}, is_main=is_main)

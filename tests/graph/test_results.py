@@ -46,11 +46,11 @@ def test_a_job_that_has_not_finished_has_none():
         _ = job.results
 
 
-def test_a_result_without_a_pickle_is_named_and_does_not_end_the_job(caplog):
+def test_a_result_without_a_pickle_lets_the_job_finish_and_is_an_error_to_read():
     job = job_of(Returning(threading.Lock()), Returning(5))
     assert job.start() == 0
-    assert job.results == [None, 5]
-    assert "job.results[0] is None: the return value of exit cannot be pickled" in caplog.text
+    with pytest.raises(tg.UsageError, match="the return value of exit of task 0 cannot be pickled"):
+        _ = job.results
 
 
 PROGRAM = """

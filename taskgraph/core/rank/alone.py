@@ -132,6 +132,7 @@ def _run(
         status = worker.run()
         finished = True
         worker.hand_results_over(is_main=True)
+        PROGRAM_END.lacks_result |= worker.has_undelivered
         return status
     except JobEnded as ended:
         if checkpoints is not None:

@@ -14,6 +14,7 @@ That skips Python's flushing of files and MPI's removal of its shared memory, so
 from __future__ import annotations
 
 import atexit
+import ctypes
 import gc
 import io
 import logging
@@ -165,6 +166,8 @@ class _Exit:
     ----------
     status
         The status of the last job.
+    instead, wants_relaunch
+        The status that replaces a 0 of the program, and whether a supervisor should rather launch it again.
     attempt
         The attempt to which the program's exit status is reported, once a job has ended under a supervisor.
     without_mpi
@@ -179,9 +182,9 @@ class _Exit:
     """
 
     def __init__(self) -> None:
-        self.status = 0
+        self.status = self.instead = 0
         self.attempt: SupervisedAttempt | None = None
-        self.without_mpi = self.has_job = False
+        self.without_mpi = self.has_job = self.wants_relaunch = False
         self.finished: _Finished | None = None
         self.when_done: Callable[[float], None] | None = None
         self._pid = os.getpid()
@@ -204,7 +207,7 @@ class _Exit:
 
     def tell(self, status: int) -> None:
         """Report the program's exit status to the supervisor, if there is one."""
-        if not self._is_rank:
+        if not self._is_rank or self.wants_relaunch:  # a rank that reports nothing counts as killed with its result
             return
         if self.attempt is not None:
             self.attempt.program_ends(status)
@@ -271,12 +274,14 @@ class _Exit:
         if self._is_rank and self._has_failed(status):
             self._end_others(status, afterwards)
 
-        status = self.status or status
+        status = self.status or status or self.instead
         self.done_with_job()
         self.tell(status)
 
         if not self.without_mpi:
             finalize_if_asked()
+            if self.instead:
+                _exit_finally_with(status)
         elif self.finished is None:  # the job failed, so the remaining handlers might wait for a dead rank
             self._exit_without_mpi(status)
         else:
@@ -291,6 +296,21 @@ class _Exit:
         if self.status:  # the supervisor already knows this status
             _exit_at_once(status_for_launcher(self.status, is_supervised=is_supervised))
         exit_now(status)
+
+
+def _exit_finally_with(status: int) -> None:
+    """Replace the exit status, but let Python and the libraries close their files as usual.
+
+    Python's exit handlers cannot do that. One of the C library can, by calling ``exit`` again, which glibc allows.
+    """
+    libc = ctypes.CDLL(None)
+    libc.__cxa_atexit(libc.exit, ctypes.c_void_p(status), None)
+
+
+def replace_success(status: int, *, may_relaunch: bool) -> None:
+    """Let a program that has ended with 0 exit with `status`, or be launched again if it has a supervisor."""
+    _exit.wants_relaunch = may_relaunch and _exit.attempt is not None
+    _exit.instead = 0 if _exit.wants_relaunch else status
 
 
 def _end_before_mpi(status: int) -> None:

@@ -243,9 +243,10 @@ def _leave(start: RankStart, ending: Ending, worker: Worker, background: Backgro
         if main.is_lost:
             ending = background.lose_result()
         else:
-            if main.is_main and worker.has_values and background.has_died(ROOT):
-                PROGRAM_END.unread = True
+            if main.is_main and start.definition.config.needs.results_from == "exit" and background.has_died(ROOT):
+                PROGRAM_END.replaces_root = True
             worker.hand_results_over(is_main=main.is_main)
+            PROGRAM_END.lacks_result |= worker.has_undelivered
             exit.note_finished(ending.status, communicator, is_main=main.is_main)
 
     PROGRAM_END.end_job(ending, is_main=main is not None and main.is_main)

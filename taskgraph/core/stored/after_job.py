@@ -2,17 +2,19 @@
 
 A *series* consists of the runs of one command, up to the first run that ends normally. A marker file in the checkpoint
 store shows that the series is unfinished (see `taskgraph.core.checkpoints.series`), and the normal end of the program
-removes that file. This module also advises the user if the results of a finished job would go unused, because the
-program failed afterwards or never read them.
+removes that file. This module also keeps a program from ending with status 0 without its result, and advises the user
+if the results of a finished job would go unused.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.series import StoreMark, series_repeats_mark
@@ -23,8 +25,12 @@ from taskgraph.core.protocol.ending import STOPPED_EARLY, Ending
 from taskgraph.core.protocol.job_facts import JobNote
 from taskgraph.core.protocol.paths import listed
 from taskgraph.core.stored.candidates import can_reopen
+from taskgraph.core.stored.job_status import FailedStatus
 from taskgraph.core.stored.program_trail import Visit, note_of_program
+from taskgraph.core.system.file_use import FILE_USE
+from taskgraph.core.system.invocation import is_interactive
 from taskgraph.core.system.once import is_first_on_host
+from taskgraph.core.system.origin import own_work
 from taskgraph.errors import TaskgraphError
 from taskgraph.notices import say
 from taskgraph.texts import without_login
@@ -37,8 +43,12 @@ class ProgramEnd:
     ----------
     finished
         The options of the last job with checkpoints that has finished.
-    unread
-        Whether this process received the results because rank 0 died, and the program has not read them yet.
+    replaces_root
+        Whether this process is the main rank of a graph because rank 0 has died.
+    lacks_result
+        Whether a task of this process has returned something that could not be sent.
+    knows_main
+        Whether the program has read ``is_main``.
     last_job
         The last job with checkpoints.
     record_program
@@ -53,7 +63,8 @@ class ProgramEnd:
 
     def __init__(self) -> None:
         self.finished: Config | None = None
-        self.unread = self.has_found_checkpoint = self.has_new_work = False
+        self.replaces_root = self.knows_main = self.lacks_result = False
+        self.has_found_checkpoint = self.has_new_work = False
         self.last_job: Visit | None = None
         self.record_program: Callable[[JobNote], None] | None = None
         self.vouched: set[str] = set()
@@ -61,6 +72,8 @@ class ProgramEnd:
         self.missing: list[str] = []
         self._series: set[StoreMark] = set()
         self._is_interrupted, self._has_results, self._has_failed = False, True, False
+        self._unfinished: dict[str, int] = {}
+        self._failures: list[FailedStatus] = []
         self._pid = 0
 
     def begin_job(self) -> None:
@@ -83,6 +96,42 @@ class ProgramEnd:
         self._has_failed = bool(ending.message)
         self._has_results = is_main or self._has_failed
 
+    def noted(self, job: str, status: int) -> int:
+        """Return the status of a job for its script, and remember it in case the script ignores it."""
+        self._unfinished.pop(job, None)
+        if status == STOPPED_EARLY:
+            self._unfinished[job] = status
+        elif status:
+            self._failures.append(status := FailedStatus(status))
+        return status
+
+    @property
+    def lacks_writer(self) -> bool:
+        """Whether the program may leave its results to a rank 0 that has died."""
+        return self.replaces_root and not self.knows_main and any(map(_asks_for_rank, FILE_USE.sources().values()))
+
+    def status_instead_of_success(self) -> int:
+        """Return the status of a program that is about to exit with 0, and say why unless a job has done so."""
+        if os.getpid() != self._pid or is_interactive() or "pytest" in sys.modules:
+            return 0
+        if ignored := [*self._unfinished.values(), *(one.real for one in self._failures if not one.is_seen)]:
+            return ignored[0]
+        if self.lacks_writer:
+            self._is_interrupted = True  # so that the same command returns the results
+            say(
+                "rank 0 has died, so it has not stored the results of the job. Run the same command again. To store "
+                "them on another rank, use 'if job.is_main:' in place of a test for rank 0"
+            )
+            return 1 if self.finished is None else STOPPED_EARLY
+        if self.missing and self._has_results:
+            say(
+                f"OUTPUT IS MISSING, because jobs went on without files that were lost between runs "
+                f"({listed(self.missing, '; ')}). To get these files, let neither the driver nor its batch script "
+                "remove or empty them, and run it again without resume='require'"
+            )
+            return 1
+        return int(self.lacks_result)
+
     def close(self, status: int) -> None:
         """Close the series and print any advice, because the program ends with `status`.
 
@@ -103,23 +152,18 @@ class ProgramEnd:
                 within(LIST_S, partial(self._record, self.last_job, bool(error or status)), "the store did not respond")
             if (error or self._has_failed) and self.finished is not None and is_first_on_host("after the job"):
                 say(*_advice(self.finished))
-        if self.unread and not status:
-            say(
-                "the results of the job were never read: rank 0 has died, so another rank had them. Use "
-                "'if job.is_main:' in place of a test for rank 0"
-            )
-        if self.missing and self._has_results and not (status or error):
-            say(
-                f"OUTPUT IS MISSING, because jobs went on without files that were lost between runs "
-                f"({listed(self.missing, '; ')}). To get these files, let neither the driver nor its batch script "
-                "remove or empty them, and run it again without resume='require'"
-            )
 
     def _record(self, last_job: Visit, has_failed: bool) -> None:
         if last_job.store.names():  # else the program has removed its checkpoints
             last_job.end_program(has_failed=has_failed)
             if self.record_program is not None and not has_failed:
                 self.record_program(note_of_program())
+
+
+def _asks_for_rank(source: Sequence[str]) -> bool:
+    with own_work(), suppress(OSError):
+        return re.search(rb"\.rank\b|\bGet_rank\b|RANK[\"']|SLURM_PROCID", Path(source[0]).read_bytes()) is not None
+    return False
 
 
 def _advice(config: Config) -> Iterator[str]:

@@ -276,10 +276,20 @@ def test_under_mpirun_a_job_that_is_ended_in_exit_and_then_in_the_driver_repeats
     assert not list(tmp_path.glob("saved/.unfinished*"))
 
 
-def test_results_that_nobody_reads_after_the_death_of_rank_0_are_pointed_out(driver, mpirun, tmp_path):
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize("is_supervised", [False, True])
+def test_a_program_whose_rank_0_has_died_before_it_could_store_the_results_runs_again(
+    driver, mpirun, tmp_path, is_supervised
+):
     driver.write(graph(options="backups=1").replace("job.is_main", "os.environ['OMPI_COMM_WORLD_RANK'] == '0'"))
-    done = mpirun.run(driver.path, ranks=2, cwd=tmp_path, env={"TASKGRAPH_FAULTS": "kill rank=0 epoch=2"})
-    assert "were never read" in done.stderr and "job.is_main" in done.stderr, done
+    faults = "kill rank=0 epoch=2"
+    if is_supervised:
+        done = scripts.run(driver.path, ranks=2, faults=faults)
+        assert (done.status, driver.outcome(done)[1]) == (0, "4.0"), done
+        return
+    done = mpirun.run(driver.path, ranks=2, cwd=tmp_path, env={"TASKGRAPH_FAULTS": faults})
+    assert done.status == 75 and "job.is_main" in done.stderr, done
+    assert driver.outcome(mpirun.run(driver.path, ranks=2, cwd=tmp_path)) == (0, "4.0")
 
 
 def test_an_idempotent_shell_loop_with_one_name_also_works_under_the_supervisor(driver):

@@ -17,7 +17,7 @@ import json
 import logging
 import pickle
 from collections.abc import Collection, Iterable, Mapping
-from typing import Any
+from typing import Any, NoReturn
 
 from taskgraph import thresholds, trace
 from taskgraph.core.definition import Encoded, JobDefinition
@@ -27,16 +27,30 @@ from taskgraph.core.protocol.messages import Topic
 from taskgraph.core.protocol.tree import subtree, tree_place
 from taskgraph.core.system.transport import Transport
 from taskgraph.core.tasks.codec import Codec
-from taskgraph.errors import CannotPickle
+from taskgraph.errors import CannotPickle, UsageError
 from taskgraph.ids import Rank, TaskId
 from taskgraph.spelling import size
 
 log = logging.getLogger(__name__)
 
 _NO_RESULT = (
-    "job.results[%d] is None: the return value of exit cannot be pickled: %s. Let exit return only the data. If the "
-    "job has checkpoint=, tg.load_checkpoint reads its protected state without computing again"
+    "job.results is not available: the return value of exit of task {task} cannot be pickled: {error}. Let exit return "
+    "only the data"
 )
+
+
+class _Undelivered:
+    """Stands for a result without a pickle, so that the job still finishes. Loading it raises `UsageError`."""
+
+    def __init__(self, why: str) -> None:
+        self._why = why
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _refuse, (self._why,)
+
+
+def _refuse(why: str) -> NoReturn:
+    raise UsageError(why)
 
 
 class ResultExchange:
@@ -48,6 +62,8 @@ class ResultExchange:
         The encoded results that this rank has, by task. Those of its own tasks may still share memory with the tasks.
     refusal
         Why the results are not gathered. Usually empty.
+    has_undelivered
+        Whether a task of this rank has returned something that cannot be sent.
     """
 
     def __init__(
@@ -55,7 +71,7 @@ class ResultExchange:
     ) -> None:
         self._config, self._tasks, self._only_main = job.config, job.user_tasks, job.config.results == "main"
         self._rank, self._codec, self._transport, self._control = rank, codec, transport, control
-        self.refusal = ""
+        self.refusal, self.has_undelivered = "", False
         self._borrowed: set[TaskId] = set()
         self.known: dict[TaskId, Encoded] = {}
 
@@ -92,8 +108,8 @@ class ResultExchange:
                 self.known[task] = [] if result is None else self._codec.encode_result(result)
                 self._borrowed.add(task)
             except CannotPickle as error:
-                log.warning(_NO_RESULT, task, error)
-                self.known[task] = []
+                log.error("%s", why := _NO_RESULT.format(task=task, error=error))
+                self.known[task], self.has_undelivered = self._codec.encode_result(_Undelivered(why)), True
         if self._only_main and self._transport is not None and self._main == self._rank:
             for rank in self._decision.live:
                 if not self._knows(self._decision.layout.primaries_of(rank)):

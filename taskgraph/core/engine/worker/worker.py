@@ -294,9 +294,9 @@ class Worker:
         return self._results.is_complete or bool(self._results.refusal)
 
     @property
-    def has_values(self) -> bool:
-        """Whether the ``exit`` of any task has returned something other than None."""
-        return any(self._results.known.values())
+    def has_undelivered(self) -> bool:
+        """Whether a task of this rank has returned something that cannot be sent."""
+        return self._results.has_undelivered
 
     def hand_results_over(self, *, is_main: bool) -> None:
         """Give the results of a finished graph to its driver. The main rank also completes the log file."""
