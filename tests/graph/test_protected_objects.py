@@ -24,7 +24,7 @@ class Tally:
     """Keeps its count where only the functions of its registration find it."""
 
     def __init__(self):
-        self.database = sqlite3.connect(":memory:")
+        self.database = sqlite3.connect(":memory:", check_same_thread=False)  # any thread may collect it
 
     def __del__(self):
         self.database.close()
