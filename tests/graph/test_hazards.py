@@ -128,6 +128,7 @@ SHUFFLED = "[Path(f'data/{number}') for number in np.random.default_rng().permut
         pytest.param(f"DATA = dict(enumerate({SHUFFLED}))", True, marks=pytest.mark.soak),
         pytest.param(f"DATA = [{{'file': str(path)}} for path in {SHUFFLED}]", True, marks=pytest.mark.soak),
         ("from mpi4py import MPI; DATA = np.arange(MPI.COMM_WORLD.rank)", False),
+        pytest.param("DATA = os.environ", False, marks=pytest.mark.soak),
     ],
 )
 def test_data_of_the_driver_is_named_if_it_differs_between_ranks_by_accident(mpirun, line, is_named):

@@ -90,7 +90,8 @@ class DriverData:
 
 def _is_data(value: object) -> bool:
     cls = type(value)
-    return not (isinstance(value, type | ModuleType) or cls in GENERATOR_TYPES or hasattr(cls, "__get__"))
+    is_code = isinstance(value, type | ModuleType) or hasattr(cls, "__get__")
+    return not (is_code or cls in GENERATOR_TYPES or value is os.environ)
 
 
 def _asks_for_rank(reached: Globals) -> bool:
