@@ -20,7 +20,8 @@ def with_defaults(options: dict[str, Any]) -> dict[str, Any]:
     for option in options.keys() & {*remedies, "random_streams", "results"}:
         raise UsageError(f"{option}={options[option]!r} is set by Trainer: {remedies.get(option, 'leave it out')}")
     # A slice of the optimizer belongs to one task, so only a backup lets it survive the loss of a host.
-    return {"backups": 1} | options if from_environment("backups", os.environ) is None else options
+    unset = (name for name in ("backups", "strict") if options.get(name) is None)
+    return options | {name: 1 for name in unset if from_environment(name, os.environ) is None}
 
 
 def check_numbers(

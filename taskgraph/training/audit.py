@@ -4,7 +4,8 @@ Most of what the user's code changes is harmless: temporaries of ``forward``, ca
 raises no alarm. In an audited step, task 0 computes its micro-batch twice more: as things are, and with the changes
 undone, as a process that takes over would find them. Only a different loss or gradient makes the job ``NOT PROTECTED``.
 
-The functions of an update cannot be repeated like that, so what they use is judged by its kind.
+The functions of an update cannot be repeated like that, so what they change is judged by its kind, and by what their
+code does with it (`taskgraph.training.steering`).
 """
 
 from __future__ import annotations
@@ -29,15 +30,17 @@ from taskgraph.training.batches import Indices
 from taskgraph.training.buffers import differs_only_at_end, digests_of
 from taskgraph.training.holders import UNSET, ArrayCopy, ChangedValue, StreamPosition, digest_of
 from taskgraph.training.loading import load, seed_micro_batch
-from taskgraph.training.loss_check import LossCheck
-from taskgraph.training.losses import split_weight
+from taskgraph.training.loss_check import LossCheck, MetricsCheck
+from taskgraph.training.losses import Suspicion, split_weight
 from taskgraph.training.parameters import modules_of
 from taskgraph.training.process import TrainingProcess
 from taskgraph.training.saved import SavedTraining
 from taskgraph.training.scan import GENERATORS, Scan
+from taskgraph.training.steering import steering_among
 from taskgraph.training.tensors import has_no_gaps, memory_of
 
 _SAMPLE = 256
+_STEPPERS = torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler
 _DEPENDS = "the result depends on the number of ranks, and differs after a failure"
 _DRAW_GLOBALLY = "Draw from the global generators (torch.rand, np.random.rand, random.random), which the trainer seeds"
 _MAKE_A_BUFFER = (
@@ -49,10 +52,10 @@ _MAKE_A_BUFFER = (
 class TrainerAudit:
     """The `Audit` of a trainer. Its tasks call it, so it asks the engine for no looks between epochs."""
 
-    def __init__(self, process: TrainingProcess, saved: SavedTraining, trainer: object, *, is_strict: bool) -> None:
+    def __init__(self, process: TrainingProcess, saved: SavedTraining, trainer: object) -> None:
         self._process, self._saved, self._trainer = process, saved, trainer
         recipe = self._recipe = process.recipe
-        self._reporter = GapReporter(is_strict=is_strict)
+        self._reporter = GapReporter(is_strict=process.is_strict)
         self.reasons: tuple[str, ...] = ()
         self.doubts: tuple[str, ...] = ()
         self._said: set[str] = set()
@@ -60,7 +63,9 @@ class TrainerAudit:
         self._functions = {"loss": recipe.loss, "metrics": recipe.metrics, "eval_data": recipe.eval_data}
         self._changed_by_calls: dict[object, ChangedValue] = {}
         self._first_step = self._next_step = self._next_evaluation = 0
-        self._can_undo_calls = True
+        self._can_undo_calls, self._is_finished = True, False
+        self._checks_sums = recipe.check_loss and recipe.tasks > 1
+        process.on_suspicion = self._follow_up if self._checks_sums else None
 
         self._of_tasks = self._scan()
         known = {id(trainer), *self._of_tasks.saved_objects}
@@ -70,10 +75,10 @@ class TrainerAudit:
         self._data_sees_state = bool(recipe.workers and Scan({}, self._loading, known).reaches_known)
         process.uses_workers &= not self._data_sees_state
 
-    def _scan(self) -> Scan:
-        return Scan(self._recipe.saved_objects(), self._loading | self._functions, {id(self._trainer)})
+    def _scan(self, **roots: object) -> Scan:
+        return Scan(self._recipe.saved_objects(), self._loading | self._functions | roots, {id(self._trainer)})
 
-    def _update_functions(self) -> dict[str, object]:
+    def _update_functions(self) -> dict[str, Any]:
         recipe, tables = self._recipe, ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
         hooks = [hook for one in recipe.optimizers for name in tables for hook in getattr(one, name, {}).values()]
         return {"after_step": recipe.after_step, "after_eval": recipe.after_eval, "the optimizer's hooks": hooks}
@@ -106,7 +111,8 @@ class TrainerAudit:
         return sys.maxsize
 
     def last_look(self) -> None:
-        """Look at what the last updates have changed."""
+        """Look at what the last updates have changed. No failure can lose that any more, so it ends no job."""
+        self._is_finished = True
         if 0 in self._process.step.contexts:
             self._look_at_updates()
 
@@ -117,7 +123,7 @@ class TrainerAudit:
 
     def add_finding(self, subject: str, why: str, remedy: str) -> None:
         """Report state that is not protected. Raises UsageError if the job is strict."""
-        self._reporter.report(Gap(subject, why, remedy))
+        self._reporter.report(Gap(subject, why, remedy), may_raise=not self._is_finished)
         self.reasons = self._reporter.reasons
         self._said.add(subject)
 
@@ -141,6 +147,7 @@ class TrainerAudit:
         if step < self._next_evaluation:
             return False
         self._next_evaluation = 2 * step - self._first_step
+        self._next_step = step + 1  # to see what `after_eval` changes, before a failure can lose it
         self._watch()
         return True
 
@@ -289,7 +296,7 @@ class TrainerAudit:
     # ---- whether micro-batches add up to their batch ----
 
     def check_micro_batches(self, indices: Indices, buffers: Mapping[str, Any]) -> None:
-        """Test the loss in the first step, given the samples and the new buffers of task 0.
+        """Test the loss and the metrics in the first step, given the samples and the new buffers of task 0.
 
         The optimizers have no state yet, which leaves room for a further gradient. After a resume there may be none.
         """
@@ -299,9 +306,36 @@ class TrainerAudit:
             return
         with suppress(Exception):  # the program has refused the experiment
             process.buffers_of_samples = self._buffers_of_samples(indices, buffers)
-        # The halves of a batch would not have their own parts of such buffers.
-        if recipe.check_loss and not process.buffers_of_samples:
-            LossCheck(process, partial(self._isolated, self._scan())).run()
+        if not self._checks_sums:
+            return
+        hooks = [one._backward_hooks for one in process.training.parameters.by_name.values()]
+        hooks += [one._post_accumulate_grad_hooks for one in process.training.parameters.by_name.values()]
+        self._loss_check(hooks=list(filter(None, hooks))).check_hooks()
+        if process.training.buffers.differing_from({name: buffers[name] for name in digests_of(buffers)}):
+            self._loss_check().check_buffers()
+        if not process.buffers_of_samples:  # the halves of a batch would not have their own parts of such buffers
+            self._loss_check().run()
+        self.check_metrics()
+
+    def check_metrics(self) -> None:
+        """Test the metrics. Evaluations repeat this, since an untrained model may score 0 however samples are split."""
+        if self._checks_sums and self._recipe.eval_data is not None and self._can_experiment():
+            MetricsCheck(self._process, partial(self._isolated, self._scan())).run()
+
+    def _follow_up(self, suspicion: Suspicion) -> None:
+        """Test the samples whose divisors differ. One test is enough for a process."""
+        self._process.on_suspicion = None
+        is_right = self._loss_check().decide(suspicion) if self._can_experiment() else None
+        if is_right or (is_right is None and suspicion.is_bare):
+            self._process.refuse("loss", suspicion.text)
+        elif is_right is None:
+            self._process.warn("loss", f"unless the rest of the loss makes up for it, {suspicion.text}")
+
+    def _can_experiment(self) -> bool:
+        return self._can_undo_calls and not self.reasons and not self._process.buffers_of_samples
+
+    def _loss_check(self, **roots: object) -> LossCheck:
+        return LossCheck(self._process, partial(self._isolated, self._scan(**roots)))
 
     def _buffers_of_samples(self, indices: Indices, own: Mapping[str, Any]) -> set[str]:
         """Return the buffers in which another last sample changes only the last row."""
@@ -321,23 +355,34 @@ class TrainerAudit:
         shapes = {tuple(one.shape) for one in self._process.training.parameters.by_name.values()} - {()}
         by_object: dict[str, list[ChangedValue]] = {}
         stepped = {id(one) for one in (*self._recipe.optimizers, *self._recipe.schedules)}
-        for name, value in vars(self._trainer).items():
-            if isinstance(value, torch.optim.Optimizer) and id(value) not in stepped:
+        for name in "optimizer", "schedule":
+            if id(value := getattr(self._trainer, name, None)) not in stepped and isinstance(value, _STEPPERS):
                 self._report_replacement(f"trainer.{name}")
         for change in self._of_updates.changes():
-            if id(change.before) in stepped:
-                self._report_replacement(change.path)
-            else:
+            if id(change.before) not in stepped:
                 by_object.setdefault(change.path.partition(".")[0].partition("[")[0], []).append(change)
+            elif id(value := change.holder.read().get(change.key)) not in stepped and isinstance(value, _STEPPERS):
+                self._report_replacement(change.path)
         for name, changes in by_object.items():
-            if any(_is_training_state(change, shapes) for change in changes):
+            if _is_training_state(changes, shapes):
                 why = f"changed after a step ({changes[0].path}), and not saved: a failure would lose the change"
-                self.add_finding(name, why, "Pass it in state=")
+                self.add_finding(name, why, "Pass it in state=. If it only serves for output, wrap it in tg.scratch")
+            elif paths := self._steering_among(changes):
+                why = (
+                    f"changed after a step, and decides when the training stops, what it keeps or how it goes on "
+                    f"({listed(paths)}). It is not saved, so a failure or a resume would give a different result"
+                )
+                self.add_finding(name, why, "Pass it in state=, and keep a plain number in a dict")
             elif not all(change.path in self._said for change in changes):
                 self._ask(name, "after_step, after_eval or a hook")
 
+    def _steering_among(self, changes: Sequence[ChangedValue]) -> list[str]:
+        after_step, after_eval, hooks = self._update_functions().values()
+        return steering_among(changes, [*hooks, after_step, after_eval], self._trainer, self._of_tasks.saved_objects)
+
     def _report_replacement(self, path: str) -> None:
-        self._process.warn(
+        report = self._process.warn if self._is_finished else self._process.refuse
+        report(
             path,
             f"assigning {path} has no effect: the trainer steps the optimizers and schedules that it was created with. "
             "Change their param_groups in place, or continue with a second trainer",
@@ -378,8 +423,13 @@ def _carries_over(one: Any, other: Any) -> bool:
     return are_numbers and digest_of(one) != digest_of(other)
 
 
-def _is_training_state(change: ChangedValue, shapes: set[tuple[int, ...]]) -> bool:
-    """Return whether a change is surely more than output: that of a module, a scheduler, a generator or weights."""
-    if isinstance(change.holder, ArrayCopy) and tuple(change.before.shape) in shapes:
-        return True
-    return isinstance(change.holder, StreamPosition) or (change.holder.is_stateful and change.key != "training")
+def _is_training_state(changes: Sequence[ChangedValue], shapes: set[tuple[int, ...]]) -> bool:
+    """Return whether an object is surely more than output: a module, a scheduler, a generator or copied weights."""
+    holders = [change.holder for change in changes if change.key != "training"]
+    copied = shapes & {tuple(one.target.shape) for one in holders if isinstance(one, ArrayCopy)}
+    # One shape may agree by chance, as that of the accuracies by class does with that of the last bias.
+    return (
+        len(copied) > 1
+        or (copied == shapes and bool(shapes))
+        or any(isinstance(one, StreamPosition) or one.is_stateful for one in holders)
+    )

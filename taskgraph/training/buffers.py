@@ -107,6 +107,14 @@ def differs_only_at_end(one: Any, other: Any, length: int) -> bool:
     return bool(len(changed)) and any((changed[:, axis] == length - 1).all() for axis in axes)
 
 
+def have_common_changes(base: Any, one: Any, other: Any) -> bool:
+    """Return whether an entry differs from `base` in both other buffers, by far more than rounding explains."""
+    if not base.numel() or not base.shape == one.shape == other.shape:
+        return False
+    first, second = ((changed.cpu().double() - base.cpu().double()).abs() for changed in (one, other))
+    return bool(((first > first.max() / 10) & (second > second.max() / 10)).any())
+
+
 def advice_on_buffers(tasks: Sequence[Mapping[str, int]], of_samples: Container[str]) -> str | None:
     """Return a warning if the buffers of some tasks have different digests, other than those `of_samples`."""
     names = [name for name in tasks[0] if name not in of_samples and len({task.get(name) for task in tasks}) > 1]

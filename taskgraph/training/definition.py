@@ -26,7 +26,7 @@ from taskgraph.state.adapter import load_adapters
 from taskgraph.state.digest import checksum
 from taskgraph.training.audit import TrainerAudit
 from taskgraph.training.buffers import digests_of
-from taskgraph.training.environment import advice_on_devices, advice_on_hooks, advice_on_modes, device_use
+from taskgraph.training.environment import advice_on_devices, advice_on_modes, device_use
 from taskgraph.training.handover import Handover
 from taskgraph.training.holders import digest_of
 from taskgraph.training.learner import Learner
@@ -73,7 +73,7 @@ class TrainerDefinition(GraphDefinition):
         training.progress.settings = settings.recorded
         self._process = process
         self._saved = SavedTraining(process, trainer, is_readable=config.checkpoint is not None)
-        self._audit = TrainerAudit(process, self._saved, trainer, is_strict=bool(config.strict))
+        self._audit = TrainerAudit(process, self._saved, trainer)
         self._handover = Handover(process, self._saved)
         self._resumer = Resumer(training, self._saved, settings)
         super().__init__(trainer, self._build_learner)
@@ -112,9 +112,7 @@ class TrainerDefinition(GraphDefinition):
         self._process.tasks_cooperate = True  # a replay does not get here
         advice = conclude(communicator, device_use(self._process.training.parameters.device), advice_on_devices)
         if communicator is None or communicator.rank == 0:
-            model = self._process.recipe.model
-            advice += advice_on_modes(model) + advice_on_hooks(model, self.config.num_tasks)
-            for text in advice + self._handover.advice():
+            for text in advice + advice_on_modes(self._process.recipe.model) + self._handover.advice():
                 log.warning("%s", text)
         if (stored := self._job._stored) is not None:
             share = slice(1 if communicator is None or communicator.rank == 0 else 0)

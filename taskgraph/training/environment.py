@@ -63,18 +63,6 @@ def advice_on_devices(ranks: Sequence[DeviceUse]) -> list[str]:
     return []
 
 
-def advice_on_hooks(model: Any, tasks: int) -> list[str]:
-    """Return a warning if parameters have hooks, which would see the whole gradient in a plain loop."""
-    parameters = model.named_parameters(prefix="model")
-    names = [name for name, one in parameters if one._backward_hooks or one._post_accumulate_grad_hooks]
-    if not names or tasks == 1:
-        return []
-    return [
-        f"the hooks of {listed(names)} get the gradient of each micro-batch, not that of the batch. That is fine for a "
-        "mask or a factor. Move anything else, such as clipping, to optimizer.register_step_pre_hook"
-    ]
-
-
 def advice_on_modes(model: Any) -> list[str]:
     """Return a warning if a trained part of the model has its dropout switched off. That may be meant, or not."""
     for name, part in model.named_modules(prefix="model"):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
@@ -21,8 +21,8 @@ log = logging.getLogger(__name__)
 _COPIES = 3
 """A rank needs room for the state as it arrives and as it is joined, and should not fill its memory with these."""
 
-_without_state = WeakSet[Any]()
-"""The optimizers whose state did not fit."""
+_without_state = WeakKeyDictionary[Any, int]()
+"""The optimizers whose state did not fit, with the number of parameters that had some left."""
 _last_orders = WeakKeyDictionary[Any, object]()
 """For each trained model: its order of samples, and the weights with which it ended."""
 
@@ -77,11 +77,12 @@ class Handover:
             self._saved.adopt(())
             self._saved.load([memoryview(part) for part in parts[0].model])
         _last_orders[self._recipe.model] = self._order()
-        _without_state.difference_update(self._recipe.optimizers)
+        for optimizer in self._recipe.optimizers:
+            _without_state.pop(optimizer, None)
         if all(part.slices is not None for part in parts):
             return_to_optimizers((parts.pop().slices for _ in range(len(parts))), self._process.training.parameters)
             return
-        _without_state.update(self._recipe.optimizers)
+        _without_state.update({optimizer: len(optimizer.state) for optimizer in self._recipe.optimizers})
         if is_main:
             log.warning(
                 "optimizer.state stays empty, because a copy for every rank would not fit into memory. To continue "
@@ -89,19 +90,27 @@ class Handover:
             )
 
     def advice(self) -> list[str]:
-        """Return warnings about what this trainer takes over from an earlier one."""
-        recipe, advice = self._recipe, []
-        is_random = recipe.batches.seed is not None
-        if is_random and recipe.model in _last_orders and _last_orders[recipe.model] == self._order():
-            advice.append(
-                f"this trainer continues an earlier one with the same seed={recipe.seed}, so it repeats the same "
-                "order of samples and the same random numbers. Pass a different seed="
+        """Return a warning if this trainer repeats the samples of an earlier one."""
+        recipe = self._recipe
+        if (
+            recipe.batches.seed is None
+            or recipe.model not in _last_orders
+            or _last_orders[recipe.model] != self._order()
+        ):
+            return []
+        return [
+            f"this trainer continues an earlier one with the same seed={recipe.seed}, so it repeats the same "
+            "order of samples and the same random numbers. Pass a different seed="
+        ]
+
+    def check_optimizers(self) -> None:
+        """Refuse to begin with an optimizer that has lost its state, unless the script has loaded one since."""
+        if any(_without_state.get(optimizer) == len(optimizer.state) for optimizer in self._recipe.optimizers):
+            self._process.refuse(
+                "optimizer",
+                "the optimizer starts without the state of the earlier trainer, which did not fit into memory. Create "
+                "a new optimizer, or give the earlier trainer checkpoint= and more steps",
             )
-        if not _without_state.isdisjoint(recipe.optimizers):
-            advice.append(
-                "the optimizer starts without the state of the earlier trainer, which did not fit into memory"
-            )
-        return advice
 
     def _order(self) -> object:
         last = list(self._recipe.model.parameters())[-2:]  # these tell whether the script has reset the model

@@ -16,7 +16,8 @@ from torch.utils._pytree import tree_map_only
 _CONSTANTS = {"randn": 0.5, "normal": 0.5, "rand": 0.5, "uniform": 0.5, "exponential": 0.5, "bernoulli": 1}
 _OTHER_DRAWS = "randperm", "multinomial", "random", "poisson", "binomial", "geometric"
 """Two of these may agree by chance, so that a repetition with another seed would not reveal them."""
-_PRODUCTS = "mm", "addmm", "bmm", "convolution", "convolution_backward"
+_PRODUCTS = "mm", "addmm", "bmm", "convolution", "convolution_backward", "linear", "matmul"
+_SUMS = "sum", "mean"
 
 
 class ConstantDraws(TorchDispatchMode):  # type: ignore[misc]
@@ -26,6 +27,8 @@ class ConstantDraws(TorchDispatchMode):  # type: ignore[misc]
     ----------
     is_precise
         Whether to compute matrix products and convolutions in float64.
+    jitter
+        If set, it draws an error in the last bits of each term of a product or a sum, to show what rounding can do.
     has_16_bits
         Whether any result had half precision.
     is_incomplete
@@ -33,12 +36,15 @@ class ConstantDraws(TorchDispatchMode):  # type: ignore[misc]
     """
 
     is_precise = has_16_bits = is_incomplete = False
+    jitter: torch.Generator | None = None
 
     def __torch_dispatch__(self, op: Any, types: object, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
         name = op.overloadpacket.__name__
-        if self.is_precise and name in _PRODUCTS and args[0].dtype is torch.float32 and not kwargs:
+        if self.jitter is not None and name in (*_PRODUCTS, *_SUMS):
+            args = tree_map_only(torch.Tensor, self._jittered, args)
+        if self.is_precise and name in _PRODUCTS and args[0].is_floating_point() and not kwargs:
             result = op(*tree_map_only(torch.Tensor, torch.Tensor.double, args))
-            return tree_map_only(torch.Tensor, torch.Tensor.float, result)
+            return tree_map_only(torch.Tensor, lambda one: one.to(args[0].dtype), result)
         if name == "native_dropout":  # a GPU's fused kernel
             return args[0].clone(), torch.ones_like(args[0], dtype=torch.bool)
         result = op(*args, **kwargs or {})
@@ -51,6 +57,14 @@ class ConstantDraws(TorchDispatchMode):  # type: ignore[misc]
             bounds = [one for one in args if isinstance(one, int)]
             return result.fill_(bounds[0] if len(bounds) == 2 else 0)
         return result.fill_(_CONSTANTS[name]) if name in _CONSTANTS else result
+
+    def _jittered(self, tensor: Any) -> Any:
+        if not tensor.is_floating_point() or tensor.layout is not torch.strided:
+            return tensor
+        errors = 2 * torch.rand(tensor.shape, generator=self.jitter, device="cpu") - 1
+        # One bit may be rounded away again, but half precision has no more to spare.
+        size = torch.finfo(tensor.dtype).eps * (16 if tensor.element_size() > 2 else 1)
+        return tensor + tensor * errors.to(tensor) * size
 
 
 @contextmanager

@@ -57,6 +57,7 @@ class Learner(Task):
         self._saved.before_step(epoch)
         self._is_audited = self._id == 0 and self._audit.begin_step()
         if epoch == 0:
+            self._handover.check_optimizers()
             ctx.on_commit(self.first_step_is_safe)
         if epoch == self._training.progress.first_step:
             InputComparison(self._process, self._audit).compose(ctx)
@@ -166,7 +167,7 @@ class Learner(Task):
             batch = self._audit.load_again(batch, indices)
         mean, weight = split_weight(self._call(recipe.loss, batch), "loss")
         loss = checked_loss(mean) if weight != 0 else None
-        return loss, weight, divisors_of(loss, batch, len(indices)) if is_compared and weight is None else None
+        return loss, weight, divisors_of(mean, batch, len(indices)) if is_compared and weight is None else None
 
     def _call(self, function: Any, batch: Any) -> Any:
         self._process.output = self._process.step.contexts[self._id]
@@ -205,6 +206,7 @@ class Learner(Task):
                 scores.add(returned, number, len(indices), joins=recipe.after_eval is not None)
                 if is_audited:
                     self._audit.after_micro_batch(recipe.eval_data, indices, number)
+                    self._audit.check_metrics()
         outs[0].put(scores)
 
     def _score(self, batch: Any) -> Any:

@@ -1,7 +1,7 @@
 """Read what the user's loss function returns, and notice a loss that is not a mean over the samples.
 
-`taskgraph.training.loss_check` tests that on a few samples. The divisors cover what it cannot decide, such as a loss
-with NumPy's noise, or ignored labels that are too rare to be among its samples.
+`taskgraph.training.loss_check` tests that on a few samples. The divisors tell it where to look for ignored labels that
+are too rare to be among those. They prove nothing if the loss has other parts, which may make up for them.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from taskgraph.errors import UsageError
 
 _IGNORED_LABEL = -100
 _MEAN, _SUM = 1, 2  # how autograd stores the argument ``reduction``
-_TO_ACCEPT = "To accept the difference, pass check_loss=False"
+TO_ACCEPT = "To accept the difference, pass check_loss=False"
 
 
 def split_weight(returned: Any, source: str) -> tuple[Any, float | None]:
@@ -67,11 +67,14 @@ class Divisors(NamedTuple):
         whether it has ignored ones.
     is_sum
         Whether a term has ``reduction="sum"``, and was not divided at all.
+    is_bare
+        Whether the loss is nothing but such a sum, or a cross entropy with class weights or ignored labels.
     """
 
     of_criteria: list[float]
     of_labels: list[tuple[float, bool]]
     is_sum: bool
+    is_bare: bool = False
 
 
 def divisors_of(loss: Any, batch: Any, samples: int) -> Divisors:
@@ -86,39 +89,47 @@ def divisors_of(loss: Any, batch: Any, samples: int) -> Divisors:
         [float(node._saved_total_weight) / samples for node in criteria if node._saved_reduction == _MEAN],
         [(int(counts.sum()) / samples, not counts.all()) for counts in labels],
         any(getattr(node, "_saved_reduction", None) == _SUM for node in nodes_of(loss, through="AddBackward")),
+        _is_bare(loss.grad_fn),
     )
 
 
-def advice_on_difference(difference: float, samples: int) -> str:
-    """Return the warning for a relative difference between the gradient of some samples and that of their halves."""
-    return (
-        f"the micro-batches do not add up to the whole batch: the gradient of {samples} samples differs by up to "
-        f"{100 * difference:.1f} % from the mean of their two halves, so a plain loop with this loss would get other "
-        "gradients. If loss returns a sum, divide it by the number of samples that it gets, not by a constant, and "
-        "multiply it by batch_size to keep its scale. If it is a mean over tokens, nodes or weighted classes, return "
-        "(mean, denominator). If it relates samples to each other, as a contrastive loss does, use tasks=1 or write a "
-        f"graph. {_TO_ACCEPT}"
-    )
+def _is_bare(node: Any) -> bool:
+    if getattr(node, "_saved_reduction", None) == _MEAN and type(node).__name__.startswith("NllLoss"):
+        return bool(node._saved_total_weight != node._saved_target.numel())  # a random crop varies the size alone
+    return getattr(node, "_saved_reduction", None) == _SUM
 
 
-def advice_on_weights(tasks: Sequence[Divisors]) -> str | None:
-    """Return a warning if the losses of some tasks do not add up to the loss of their whole batch."""
-    if len(tasks) > 1 and any(task.is_sum for task in tasks):
-        return (
+class Suspicion(NamedTuple):
+    """Why the losses of two `tasks` seem not to add up, with the remedy."""
+
+    text: str
+    tasks: tuple[int, int]
+    is_bare: bool
+
+
+def suspicion_of(tasks: Mapping[int, Divisors]) -> Suspicion | None:
+    """Compare the divisors of some tasks."""
+    if len(tasks) < 2:
+        return None
+    numbers, is_bare = list(tasks), any(task.is_bare for task in tasks.values())
+    if any(task.is_sum for task in tasks.values()):
+        text = (
             "loss returns a sum (reduction='sum'), but the trainer averages the micro-batches, so the gradient is "
             f"about {len(tasks)} times smaller than in a plain loop. Divide the sum by the number of samples that loss "
-            f"gets, and multiply it by batch_size to keep its scale. {_TO_ACCEPT}"
+            f"gets, and multiply it by batch_size to keep its scale. {TO_ACCEPT}"
         )
-    columns: list[Sequence[float]] = list(zip(*(task.of_criteria for task in tasks), strict=False))
-    for labels in zip(*(task.of_labels for task in tasks), strict=False):
+        return Suspicion(text, (numbers[0], numbers[1]), is_bare)
+    columns: list[Sequence[float]] = list(zip(*(task.of_criteria for task in tasks.values()), strict=False))
+    for labels in zip(*(task.of_labels for task in tasks.values()), strict=False):
         if any(has_ignored for _, has_ignored in labels):
             columns.append([count for count, _ in labels])
     for column in columns:
-        if not math.isclose(min(column), max(column), rel_tol=0.01):
-            return (
-                f"the loss is a mean over labels, but there are {min(column):.3g} per sample in one micro-batch and "
-                f"{max(column):.3g} in another, as happens with ignored labels (-100), padding or class weights. The "
+        if not math.isclose(low := min(column), high := max(column), rel_tol=0.01):
+            text = (
+                f"the loss is a mean over labels, but there are {low:.3g} per sample in one micro-batch and "
+                f"{high:.3g} in another, as happens with ignored labels (-100), padding or class weights. The "
                 "gradient is then not that of the whole batch. Let loss return its weight too, as in 'return loss, "
-                f"(labels != -100).sum()' or 'return loss, class_weights[labels].sum()'. {_TO_ACCEPT}"
+                f"(labels != -100).sum()' or 'return loss, class_weights[labels].sum()'. {TO_ACCEPT}"
             )
+            return Suspicion(text, (numbers[column.index(low)], numbers[column.index(high)]), is_bare)
     return None

@@ -22,7 +22,7 @@ from taskgraph.training.gradients import FlatGradient, Gradients, join_sparse, t
 from taskgraph.training.heap import KeptHeap
 from taskgraph.training.layout import CHUNK_ON_CPU
 from taskgraph.training.loading import Workers, on_device
-from taskgraph.training.losses import advice_on_weights
+from taskgraph.training.losses import Suspicion, suspicion_of
 from taskgraph.training.parameters import has_hooks, is_elementwise, takes_sparse
 from taskgraph.training.sliced_step import SlicedStep, in_dtype_of
 from taskgraph.training.slices import Slices, return_to_optimizers, state_withheld
@@ -90,15 +90,17 @@ class TrainingProcess:
         runs the same code, or because the call is only a check.
     buffers_of_samples
         The buffers with a part for each sample, such as a hidden state. They are meant to differ between tasks.
-    compares_divisors
-        False if the user accepts any loss, or if a test has shown that its divisors are misleading.
+    on_suspicion
+        Is told if the divisors of the tasks' losses differ, before the step changes any weight.
+    is_strict
+        Whether `refuse` raises.
     directory
         That of the job on this host, under a launcher.
     tasks_cooperate
         False while a replay is recorded or played. What a task puts must then not depend on the others in its process.
     """
 
-    def __init__(self, training: Training, trainer: object) -> None:
+    def __init__(self, training: Training, trainer: object, *, is_strict: bool) -> None:
         self.training, self.recipe, self._trainer = training, training.recipe, trainer
         self.step = CurrentStep(-1)
         self.output: Context | None = None
@@ -111,7 +113,8 @@ class TrainingProcess:
         self._may_draw = bool(self.recipe.schedules) or not all(map(is_elementwise, self.recipe.optimizers))
         self._modes: dict[Any, bool] = {}
         self._warned: set[str] = set()
-        self.compares_divisors = self.recipe.check_loss
+        self.is_strict = is_strict
+        self.on_suspicion: Callable[[Suspicion], None] | None = None
         self.buffers_of_samples: set[str] = set()
 
     def reset(self) -> None:
@@ -142,6 +145,15 @@ class TrainingProcess:
         if subject not in self._warned and 0 in self.step.contexts:
             log.warning("%s", text)
         self._warned.add(subject)
+
+    def refuse(self, subject: str, text: str) -> None:
+        """End the job because its result would be wrong, or warn if the user has accepted that risk."""
+        if not self.is_strict:
+            self.warn(subject, text)
+        elif self.step.number > 0:
+            raise UsageError(f"{text}. To continue from a checkpoint after an edit, pass resume='changed'")
+        else:
+            raise UsageError(text)
 
     # ---- micro-batches ----
 
@@ -192,9 +204,9 @@ class TrainingProcess:
         step.totals, step.used = Totals(*numbers[: len(Totals._fields)]), numbers[len(Totals._fields) :]
         if step.totals.weighted and step.totals.unweighted:
             raise UsageError("loss returned a weight for only some micro-batches of a step: return one for all")
-        divisors = [one for one in common.get("divisors", ()) if one is not None]
-        if divisors and self.compares_divisors and (advice := advice_on_weights(divisors)):
-            self.warn("loss", advice)
+        divisors = {task: one for task, one in enumerate(common.get("divisors", ())) if one is not None}
+        if self.on_suspicion and 0 in step.contexts and (suspicion := suspicion_of(divisors)):
+            self.on_suspicion(suspicion)
         digests = [one for one in common.get("digests", ()) if one is not None]
         if digests and (advice := advice_on_buffers(digests, self.buffers_of_samples)):
             self.warn("buffers", advice)

@@ -285,7 +285,8 @@ class Scan:
         for table in module._modules, module._parameters, module._buffers:
             self._open(holders.Attributes(path, table, of_tasks), visit)
         if not isinstance(module, torch.jit.ScriptModule | torch.fx.GraphModule):
-            self._open(holders.Attributes(path, vars(module), _OF_MODULES), visit)
+            # Plain attributes are not in a module's `state_dict`. They hold temporaries, or the sums of a metric.
+            self._open(holders.Attributes(path, vars(module), _OF_MODULES), visit._replace(is_stateful=False))
 
 
 def _is_users(module: str | None) -> bool:

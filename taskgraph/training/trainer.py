@@ -90,10 +90,11 @@ class Trainer(Job):
     deterministic
         Whether to use PyTorch's deterministic kernels during `start`. Without them, the bits may differ between runs.
     check_loss
-        Whether to test, by some extra calls of `loss` in the first step, that micro-batches add up to their batch.
-        False accepts a loss for which they do not, without a warning.
+        Whether to test, by some extra calls of `loss` and `metrics`, that micro-batches add up to their batch, and to
+        refuse the job if they do not. False accepts the difference.
     name, **options
-        As for `Job`, but ``backups`` is 1 by default. Options that count epochs count steps of the optimizer.
+        As for `Job`, but ``backups`` and ``strict`` are 1 by default. Options that count epochs count steps of the
+        optimizer.
 
     Attributes
     ----------
@@ -299,5 +300,5 @@ class Trainer(Job):
         training = Training(self._recipe)
         for parameter in training.parameters.by_name.values():
             parameter.grad = None
-        self._process = TrainingProcess(training, self)
+        self._process = TrainingProcess(training, self, is_strict=bool(self.config.strict))
         return self._process

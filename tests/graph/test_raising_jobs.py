@@ -160,7 +160,7 @@ def test_a_requested_replay_spans_a_lookahead_and_a_retry(mpirun, tmp_path):
 @pytest.mark.soak
 @pytest.mark.torch
 def test_a_task_of_a_trainer_is_replayed(mpirun, tmp_path):
-    env = {"TASKGRAPH_REPLAY": "1:4-6", "TORCHINDUCTOR_CACHE_DIR": str(tmp_path)}
+    env = {"TASKGRAPH_REPLAY": "1:4-6", "TASKGRAPH_STRICT": "0", "TORCHINDUCTOR_CACHE_DIR": str(tmp_path)}
     done = mpirun.run(RELEASED / "programs/graph_trainer.py", ranks=2, env=env, cwd=tmp_path)
     assert "NOT PROTECTED" not in done.stderr
     replayed = replay(tmp_path, done.stderr)

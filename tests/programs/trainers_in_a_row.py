@@ -35,10 +35,11 @@ def after_step(trainer):
 
 
 if "unequal" in sys.argv:
-    options = {"batch_size": 8, "tasks": 2, "steps": 2}
+    options = {"batch_size": 8, "tasks": 2, "steps": 2, "strict": False}
     tg.Trainer(*make(0.01), data + RANK, loss, **options).start()
     tg.Trainer(*make(0.01), data, lambda model, x: loss(model, x + RANK), **options).start()
-    sys.exit(tg.Trainer(*make(0.01), data, lambda model, x: loss(model, x + 0 * RANK), strict=True, **options).start())
+    del options["strict"]
+    sys.exit(tg.Trainer(*make(0.01), data, lambda model, x: loss(model, x + 0 * RANK), **options).start())
 
 report("diverged", tg.Trainer(*make(1e30), data, loss, batch_size=8, tasks=3, steps=9).start())
 model, optimizer = make(0.01)

@@ -21,6 +21,8 @@ WITH_RANKS = {"sharded": 2}
 """These have a process group of PyTorch, and their samples are written by so many ranks."""
 WITH_JOURNAL = ("outputs",)
 """These run under ``taskgraph run``, which preloads the library that records what compiled code does to files."""
+WITH_SUMS = ("graph_trainer", "graph_shuffled")
+"""A trainer refuses to begin with their losses, which are sums to keep the arithmetic exact."""
 
 
 class Outcome(NamedTuple):
@@ -102,14 +104,15 @@ def write(release: str, program: str) -> dict[str, object]:
     """Write a sample with the taskgraph that Python finds, and check that the same taskgraph resumes from it."""
     with tempfile.TemporaryDirectory() as scratch:
         whole, stopped, resumed = (Path(tempfile.mkdtemp(dir=scratch)) for _ in range(3))
-        result = run(whole, program).result
+        accepted = {"TASKGRAPH_STRICT": "0"} if program in WITH_SUMS else {}
+        result = run(whole, program, (), **accepted).result
         if program == "graph":  # two runs on two ranks, so that the order of runs matters
             for step in ("3", "11"):
                 run(stopped, program, ("mpirun", *_LAUNCHER), STOP_AT=step, TASKGRAPH_RESUME="changed")
         elif program == "graph_on_disk":  # one process would leave its calls to the next run
             run(stopped, program, ("mpirun", *_LAUNCHER), STOP_AT="5")
         else:
-            run(stopped, program, STOP_AT="5")
+            run(stopped, program, (), STOP_AT="5", **accepted)
         if program in WITH_JOURNAL:  # so that the files are ahead of the checkpoint
             run(stopped, program, DIE_AT="8")
         _pack(release, program, stopped)

@@ -1,4 +1,4 @@
-"""The trainer warns exactly if its weights are not those of a plain loop, and the test changes no bit."""
+"""The trainer refuses a loss or a metric exactly if a plain loop would differ, and the test changes no bit."""
 
 import copy
 import random
@@ -7,18 +7,18 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
-from torch.nn.functional import cross_entropy, mse_loss
+from torch.nn.functional import cross_entropy, kl_div, mse_loss
 
 import taskgraph as tg
 from taskgraph.training import loss_check
 from tests.helpers.recipes import RECIPES, built, digest, trainer_of
 
 DATA = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
-WARNING = "do not add up to the whole batch"
+REFUSAL = "do not add up to the whole batch"
 
 
 def train(model, loss, data=DATA, **options):
-    options = {"batch_size": 32, "tasks": 4, "steps": 2, "strict": True, "progress": "off"} | options
+    options = {"batch_size": 32, "tasks": 4, "steps": 2, "progress": "off"} | options
     assert tg.Trainer(model, torch.optim.SGD(model.parameters(), 0.1), data, loss, **options).start() == 0
     return model
 
@@ -53,29 +53,98 @@ RIGHT = {
 
 
 @pytest.mark.parametrize("name", WRONG | RIGHT)
-def test_a_loss_gets_one_warning_exactly_if_the_plain_loop_differs(name, caplog):
+def test_a_loss_is_refused_before_any_step_exactly_if_the_plain_loop_differs(name, caplog):
     criterion, model = (WRONG | RIGHT)[name], nn.Linear(4, 4)
-    plain = copy.deepcopy(model)
+    plain, start = copy.deepcopy(model), digest(model)
     returned = criterion(plain(DATA), DATA)
     (returned[0] if isinstance(returned, tuple) else returned).backward()
     torch.optim.SGD(plain.parameters(), 0.1).step()
-    train(model, lambda model, x: criterion(model(x), x), steps=1)
+    if name in WRONG:
+        with pytest.raises(tg.UsageError, match=REFUSAL):
+            train(model, lambda model, x: criterion(model(x), x))
+        assert digest(model) == start
+    train(model, lambda model, x: criterion(model(x), x), steps=1, strict=name in RIGHT)
     assert torch.allclose(model.weight, plain.weight, atol=1e-6) == (name in RIGHT)
-    assert [WARNING in message for message in caplog.messages] == [True] * (name in WRONG)
+    assert [REFUSAL in message for message in caplog.messages] == [True] * (name in WRONG)
 
 
 @pytest.mark.parametrize("options", [{}, {"autocast": torch.bfloat16}, {"tasks": 16}])
-def test_dropout_and_batch_norm_neither_cause_nor_hide_a_warning(options, caplog):
+def test_dropout_and_batch_norm_neither_cause_nor_hide_a_refusal(options, caplog):
     model = nn.Sequential(nn.Linear(4, 9), nn.BatchNorm1d(9), nn.ReLU(), nn.Dropout(), nn.Linear(9, 4))
-    train(model, lambda model, x: squares(model, x + torch.randn_like(x)), **options)
+    train(model, lambda model, x: squares(model, x + torch.randn_like(x)), eval_data=DATA, **options)
     assert not caplog.text
-    train(model, lambda model, x: squares(model, x + torch.randn_like(x)) * len(x), **options)
-    assert WARNING in caplog.text
+    with pytest.raises(tg.UsageError, match=REFUSAL):
+        train(model, lambda model, x: squares(model, x + torch.randn_like(x)) * len(x), **options)
+
+
+def test_a_gradient_that_consists_of_rounding_errors_is_accepted():
+    student = nn.Sequential(nn.Linear(4, 9), nn.Tanh(), nn.Linear(9, 4))
+    teacher = copy.deepcopy(student)
+
+    def loss(model, x):
+        return kl_div(model(x).log_softmax(1), teacher(x).softmax(1).detach(), reduction="batchmean")
+
+    train(student, loss, batch_size=28, eval_data=DATA)
+
+
+def test_an_ignored_label_that_the_first_samples_lack_is_found_in_its_step():
+    def loss(model, x):
+        return cross_entropy(model(x), torch.where((x == DATA[13]).all(1), -100, 1)) / 2
+
+    with pytest.raises(tg.UsageError, match=r"return its weight.*resume='changed'"):
+        train(nn.Linear(4, 4), loss, batch_size=4, tasks=2, steps=8, shuffle=False)
+
+
+def hits(y, x):
+    return y.argmax(1) == x.argmax(1)
+
+
+WRONG_METRICS = {
+    "root": lambda y, x: mse_loss(y, x).sqrt(),
+    "count": lambda y, x: (y > x).sum(),
+    "largest": lambda y, x: (y - x).abs().max(),
+    "per token": per_label,
+}
+
+
+@pytest.mark.parametrize("name", WRONG_METRICS)
+def test_a_metric_that_is_no_mean_is_named_before_any_step(name):
+    def metrics(model, x):
+        return {"accuracy": hits(model(x), x).float().mean(), name: WRONG_METRICS[name](model(x), x)}
+
+    start = digest(model := nn.Linear(4, 4))
+    with pytest.raises(tg.UsageError, match=f"the metrics '{name}' of the evaluation do not add up"):
+        train(model, squares, eval_data=DATA, metrics=metrics)
+    assert digest(model) == start
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_means_and_what_after_eval_computes_from_them_are_accepted_and_keep_the_bits(dtype, caplog):
+    def metrics(model, x):
+        y = model(x)
+        means = {"accuracy": hits(y, x).to(dtype).mean(), "bias": (y - x).sign().mean(), "squares": mse_loss(y, x)}
+        return means | {"per token": RIGHT["weighted"](y, x), "guess": y.argmax(1)}
+
+    def after_eval(trainer, outputs):
+        return {"root": outputs["squares"] ** 0.5}
+
+    model = nn.Sequential(nn.Linear(4, 9), nn.BatchNorm1d(9), nn.Dropout(), nn.Linear(9, 4)).to(dtype)
+    options = {"batch_size": 21, "eval_data": DATA.to(dtype), "metrics": metrics, "after_eval": after_eval}
+    results = [train(copy.deepcopy(model), squares, DATA.to(dtype), check_loss=one, **options) for one in (True, False)]
+    assert digest(results[0].float()) == digest(results[1].float())
+    assert not caplog.text
+
+
+def test_a_count_that_is_zero_at_first_is_refused_in_the_evaluation():
+    model = nn.Linear(4, 4, bias=False)
+    nn.init.zeros_(model.weight)
+    with pytest.raises(tg.UsageError, match=r"of the evaluation do not add up.*resume='changed'"):
+        train(model, squares, eval_data=DATA, eval_every=2, metrics=lambda model, x: (model(x) * x > 0).sum())
 
 
 @pytest.mark.parametrize("options", [{"check_loss": False}, {"tasks": 1}])
 def test_the_argument_or_a_single_task_silences_it(options, caplog):
-    train(nn.Linear(4, 4), lambda model, x: per_label(model(x), x), **options)
+    train(nn.Linear(4, 4), lambda model, x: per_label(model(x), x), eval_data=DATA, **options)
     assert not caplog.text
 
 

@@ -90,7 +90,7 @@ def trained(model, optimizer, schedule, data, **options):
 
     options = {"batch_size": BATCH, "tasks": TASKS, "steps": STEPS, "clip_norm": 0.9, "progress": "off"} | options
     options.setdefault("shard_optimizer", True)
-    options["check_loss"] = False  # its calls would add to the seeds
+    options["check_loss"] = False  # the first sample of a micro-batch chooses the layers of `Network`
     trainer = tg.Trainer(model, optimizer, data, loss, schedule=schedule, strict=True, **options)
     assert trainer.start() == 0
     return model, seeds
@@ -157,7 +157,7 @@ def test_an_evaluation_joins_outputs_in_order_and_weights_its_means(capsys):
 
     model, optimizer, _, data = prepared(torch.optim.SGD)
     options = {"eval_data": torch.arange(23.0), "metrics": metrics, "after_eval": after_eval, "progress": "lines"}
-    trainer = tg.Trainer(model, optimizer, data, loss_of, batch_size=9, tasks=3, steps=1, **options)
+    trainer = tg.Trainer(model, optimizer, data, loss_of, batch_size=9, tasks=3, steps=1, check_loss=False, **options)
     assert trainer.start() == 0
     assert (trainer.metrics["eval_median"], trainer.metrics["eval_odd"]) == (11, 11)
     assert "eval_median 11, eval_odd 11" in capsys.readouterr().err
@@ -289,7 +289,7 @@ def test_ranks_with_different_data_or_another_loss_are_told(mpirun, tmp_path):
 @pytest.mark.parametrize("task", [0, 1])
 def test_the_replay_of_a_task_has_its_bits_although_the_job_ran_others_beside_it(tmp_path, task, shards):
     def trainer(**options):
-        options["shard_optimizer"] = shards
+        options |= {"shard_optimizer": shards, "check_loss": False}
         model, optimizer, _, data = prepared(torch.optim.AdamW)
         return tg.Trainer(
             model, optimizer, data, loss_of, batch_size=BATCH, tasks=TASKS, steps=4, clip_norm=1, **options

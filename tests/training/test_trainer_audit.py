@@ -3,6 +3,8 @@
 import copy
 import itertools
 import math
+import time
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -23,7 +25,7 @@ def squares(model, x):
 
 def train(model=None, loss=squares, data=DATA, **options):
     model = model or nn.Linear(3, 3)
-    options = {"batch_size": 8, "tasks": 2, "steps": 12, "strict": True, "progress": "off"} | options
+    options = {"batch_size": 8, "tasks": 2, "steps": 12, "progress": "off"} | options
     return tg.Trainer(model, torch.optim.SGD(model.parameters(), 0.05), data, loss, **options).start()
 
 
@@ -159,10 +161,18 @@ def test_an_average_that_only_a_hook_of_a_library_refers_to_is_named():
         train(model, after_step=library["attach"](torch.optim.swa_utils.AveragedModel(model), model))
 
 
-def test_a_buffer_that_follows_the_samples_of_each_task_is_named(caplog):
-    model = Layer(running_mean)
-    model.register_buffer("table", vars(model).pop("table"))
-    assert train(model, batch_size=4) == 0  # as many samples in a task as the table has rows
+def unused_mean(self, x):
+    running_mean(self, x)
+    return x
+
+
+def test_a_buffer_that_follows_the_samples_of_each_task_is_refused_if_the_gradient_depends_on_it(caplog):
+    used, unused = Layer(running_mean), Layer(unused_mean)
+    for model in used, unused:
+        model.register_buffer("table", vars(model).pop("table"))
+    with pytest.raises(tg.UsageError, match=r"statistic of earlier samples in the buffers model\.table"):
+        train(used, batch_size=4)  # as many samples in a task as the table has rows
+    assert train(unused, batch_size=4) == 0
     assert "updates the buffers model.table from its samples" in caplog.text
 
 
@@ -181,17 +191,100 @@ def test_the_state_of_a_divided_optimizer_is_refused_instead_of_looking_empty(us
         ).start()
 
 
-def test_a_hook_that_clips_the_gradient_of_a_parameter_is_named(caplog):
+def test_a_hook_that_clips_the_gradient_of_a_parameter_is_refused_and_a_mask_is_not(caplog):
     model = nn.Linear(3, 3)
-    model.bias.register_hook(lambda gradient: gradient.clamp(-1, 1))
-    assert train(model) == 0
-    assert "hooks of model.bias get the gradient of each micro-batch" in caplog.text
+    model.weight.register_hook(torch.tril)
+    assert train(model) == 0 and not caplog.text
+    model.bias.register_hook(lambda gradient: gradient.clamp(-100, 100))
+    with pytest.raises(tg.UsageError, match=r"hooks of model\.bias get the gradient of each micro-batch"):
+        train(model)
 
 
-def test_a_list_that_after_step_fills_is_a_question_and_ends_no_job(caplog):
-    history = []
-    assert train(after_step=lambda trainer: history.append(trainer.metrics["loss"])) == 0
-    assert caplog.text.count("history changes during training") == 1
+class Patience:
+    def __init__(self):
+        self.best, self.waited = None, 0
+
+    def __call__(self, loss):
+        if self.best is None or loss < self.best:
+            self.best, self.waited = loss, 0
+        else:
+            self.waited += 1
+        return self.waited > 50
+
+
+def callbacks(model):
+    """Return functions for ``after_step``, which change `kept`."""
+    kept = SimpleNamespace(patience=Patience(), losses=[], best=math.inf, last={}, calls=0, phase=0, time=0.0)
+
+    def patience(trainer):
+        if kept.patience(trainer.metrics["loss"]):
+            trainer.stop()
+
+    def plateau(trainer):
+        kept.losses.append(trainer.metrics["loss"])
+        if len(kept.losses) < 50 or kept.losses[-1] < min(kept.losses[:-1]):
+            return
+        trainer.stop()
+
+    def best_weights(trainer):
+        if trainer.metrics["loss"] < kept.best:
+            kept.best = trainer.metrics["loss"]
+            trainer.on_commit(id, model.state_dict())
+
+    def unfreezing(trainer):
+        kept.calls += 1
+        for parameter in model.parameters():
+            parameter.requires_grad = kept.calls > 0
+
+    def history(trainer):
+        kept.losses.append(trainer.metrics["loss"])
+        kept.last.update(trainer.metrics)
+        if kept.losses[-1] < 0 or kept.last["loss"] < 0:
+            trainer.stop()
+
+    def record(trainer):
+        if trainer.metrics["loss"] < kept.best:
+            kept.best = trainer.metrics["loss"]
+            trainer.log(best=kept.best)
+        if trainer.step == 100:
+            trainer.stop()
+
+    def phase(trainer):
+        if trainer.step // 5 != kept.phase:
+            kept.phase = trainer.step // 5
+            model.bias.requires_grad_(kept.phase > 0)
+
+    def timer(trainer):
+        if time.time() - kept.time > 600:
+            kept.time = time.time()
+            trainer.on_commit(id, model.state_dict())
+
+    return locals()
+
+
+@pytest.mark.parametrize("name", ["patience", "plateau", "best_weights", "unfreezing"])
+def test_a_variable_with_which_after_step_steers_the_training_must_be_in_state(name, caplog):
+    found = callbacks(model := nn.Linear(3, 3))
+    with pytest.raises(tg.UsageError, match=r"NOT PROTECTED.* kept is changed after a step.* Pass it in state="):
+        train(model, after_step=found[name])
+    assert train(model, after_step=found[name], state={"kept": found["kept"]}) == 0
+    assert not caplog.text
+
+
+@pytest.mark.parametrize("name", ["history", "record", "phase", "timer"])
+def test_any_other_variable_of_after_step_is_a_question_and_ends_no_job(name, caplog):
+    model = nn.Linear(3, 3)
+    assert train(model, after_step=callbacks(model)[name]) == 0
+    assert caplog.text.count("kept changes during training") == 1
+
+
+def test_a_change_after_the_last_step_ends_no_job():
+    best = copy.deepcopy(model := nn.Linear(3, 3))
+    assert train(model, after_step=lambda trainer: trainer.step == 12 and best.load_state_dict(model.state_dict())) == 0
+
+
+def noisy(criterion):
+    return lambda model, x: criterion(model(x + np.random.normal()), x)
 
 
 @pytest.mark.parametrize(
@@ -199,14 +292,25 @@ def test_a_list_that_after_step_fills_is_a_question_and_ends_no_job(caplog):
     [
         (lambda y, x: cross_entropy(y, torch.where(x[:, 0] > 1.5, -100, 1)), "return its weight"),
         (lambda y, x: cross_entropy(y, (x[:, 0] > 1).long(), torch.tensor([1.0, 9, 1])), "return its weight"),
-        (lambda y, x: mse_loss(y, x, reduction="sum") + y.mean(), "returns a sum"),
-        (lambda y, x: mse_loss(y, x, reduction="sum") / len(x), None),
-        (lambda y, x: cross_entropy(y, (x[:, 0] > 1).long()), None),
+        (lambda y, x: mse_loss(y, x, reduction="sum"), "returns a sum"),
     ],
 )
-def test_a_loss_that_is_no_mean_over_samples_gets_one_warning_even_if_noise_defeats_the_test(criterion, advice, caplog):
-    assert train(loss=lambda model, x: criterion(model(x + np.random.normal()), x), batch_size=7) == 0
-    assert [advice in message for message in caplog.messages] == [True] * bool(advice)
+def test_a_criterion_that_is_no_mean_over_samples_is_refused_even_if_noise_defeats_the_test(criterion, advice):
+    with pytest.raises(tg.UsageError, match=advice):
+        train(loss=noisy(criterion), batch_size=7)
+
+
+@pytest.mark.parametrize(
+    ("criterion", "warnings"),
+    [
+        (lambda y, x: mse_loss(y, x, reduction="sum") + y.mean(), 1),
+        (lambda y, x: mse_loss(y, x, reduction="sum") / len(x), 0),
+        (lambda y, x: cross_entropy(y, (x[:, 0] > 1).long()), 0),
+    ],
+)
+def test_a_noisy_loss_whose_other_parts_may_make_up_for_a_sum_is_at_most_a_question(criterion, warnings, caplog):
+    assert train(loss=noisy(criterion), batch_size=7) == 0
+    assert ["returns a sum" in message for message in caplog.messages] == [True] * warnings
 
 
 def test_a_job_without_any_gradient_fails():
@@ -274,17 +378,19 @@ def test_a_buffer_that_is_not_persistent_is_told_so():
         train(model, recurrent)
 
 
-def test_an_optimizer_that_is_replaced_after_a_step_is_named(caplog):
+@pytest.mark.parametrize("name", ["optimizer", "trainer.optimizer"])
+def test_an_optimizer_that_is_replaced_after_a_step_is_refused(name):
     model = nn.Linear(3, 3)
     optimizer = torch.optim.Adam(model.parameters())
 
     def switch(trainer):
         nonlocal optimizer
-        trainer.optimizer = optimizer = torch.optim.SGD(model.parameters())
+        optimizer = torch.optim.SGD(model.parameters())
+        if name == "trainer.optimizer":
+            trainer.optimizer = optimizer
 
-    tg.Trainer(model, optimizer, DATA, squares, batch_size=8, tasks=2, steps=2, after_step=switch).start()
-    assert "assigning optimizer has no effect" in caplog.text
-    assert "assigning trainer.optimizer has no effect" in caplog.text
+    with pytest.raises(tg.UsageError, match=f"assigning {name} has no effect"):
+        tg.Trainer(model, optimizer, DATA, squares, batch_size=8, tasks=2, steps=2, after_step=switch).start()
 
 
 def test_an_optimizer_that_needs_a_closure_is_pointed_to_steps():

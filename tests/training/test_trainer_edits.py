@@ -191,11 +191,12 @@ def test_a_second_trainer_warns_only_if_it_repeats_the_order(caplog):
     assert "same seed=1" in caplog.text
 
 
-def test_an_optimizer_that_does_not_fit_into_memory_is_named_at_the_end_and_by_the_next_trainer(caplog, monkeypatch):
+def test_an_optimizer_that_does_not_fit_into_memory_is_named_and_the_next_trainer_refuses_it(caplog, monkeypatch):
     monkeypatch.setattr(handover, "available_memory", lambda: 100)
-    assert not Script().train(None).train(None, seed=1).optimizer.state
-    assert "optimizer.state stays empty" in caplog.text
-    assert "starts without the state" in caplog.text
+    script = Script().train(None)
+    assert not script.optimizer.state and "optimizer.state stays empty" in caplog.text
+    with pytest.raises(tg.UsageError, match="starts without the state"):
+        script.train(None, seed=1)
 
 
 def test_the_gradient_is_freed_before_the_state_of_the_optimizer_is_joined(monkeypatch):
