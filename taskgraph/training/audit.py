@@ -369,10 +369,10 @@ class TrainerAudit:
                 self.add_finding(name, why, "Pass it in state=. If it only serves for output, wrap it in tg.scratch")
             elif paths := self._steering_among(changes):
                 why = (
-                    f"changed after a step, and decides when the training stops, what it keeps or how it goes on "
-                    f"({listed(paths)}). It is not saved, so a failure or a resume would give a different result"
+                    "changed after a step, and decides when the training stops, what it keeps or how it goes on. It is "
+                    "not saved, so a failure or a resume would give a different result"
                 )
-                self.add_finding(name, why, "Pass it in state=, and keep a plain number in a dict")
+                self.add_finding(listed(paths), why, "Pass its list, dict or object in state=. Keep a number in a dict")
             elif not all(change.path in self._said for change in changes):
                 self._ask(name, "after_step, after_eval or a hook")
 

@@ -148,12 +148,9 @@ class TrainingProcess:
 
     def refuse(self, subject: str, text: str) -> None:
         """End the job because its result would be wrong, or warn if the user has accepted that risk."""
-        if not self.is_strict:
-            self.warn(subject, text)
-        elif self.step.number > 0:
-            raise UsageError(f"{text}. To continue from a checkpoint after an edit, pass resume='changed'")
-        else:
+        if self.is_strict:
             raise UsageError(text)
+        self.warn(subject, text)
 
     # ---- micro-batches ----
 

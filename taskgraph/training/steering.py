@@ -4,8 +4,8 @@ No experiment can show that: a patience takes effect only after many steps, and 
 their source is followed once from top to bottom, with the real objects, and without running any of it.
 
 A variable *steers* if it accumulates or remembers a measurement, and its value from an earlier step reaches
-``trainer.stop()``, a change of a saved object, or a copy of the weights. A flag, a cache or a clock reading does not,
-since a new process can set it again. A finding ends the job, so whatever is not understood counts as harmless.
+``trainer.stop()``, a change of a saved object, or the choice of the best weights. A flag, a cache or a clock reading
+does not, since a new process can set it again. A finding ends the job, so what is not understood counts as harmless.
 """
 
 from __future__ import annotations
@@ -13,13 +13,16 @@ from __future__ import annotations
 import ast
 import inspect
 import linecache
+import re
 from collections import deque
 from collections.abc import Container, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from types import CodeType, FunctionType, MethodType
 from typing import Any, NamedTuple
+
+import torch
 
 from taskgraph.core.system.origin import is_of_program
 from taskgraph.training.holders import UNSET, ChangedValue
@@ -29,17 +32,28 @@ Place = tuple[int, Any]
 Sources = frozenset[object]
 
 _MEASURED = frozenset({"a measurement"})
-_EFFECTS = "step", "load_state_dict", "add_param_group", "update_parameters", "state_dict", "save_pretrained"
-"""The methods that change a saved object or keep its weights, besides PyTorch's methods that end with an underscore."""
+_CHANGING = "step", "load_state_dict", "add_param_group", "update_parameters"
+"""The methods that change a saved object, besides PyTorch's methods that end with an underscore."""
+_KEEPING = "state_dict", "save_pretrained"
 _MOST_CALLS = 200
 
 
 class _Value(NamedTuple):
-    """What is known of an expression: its object, the places that it is computed from, and whether it is saved."""
+    """What is known of an expression: its object, and the places that it is computed from.
+
+    Attributes
+    ----------
+    is_saved, has_saved
+        Whether it belongs to a saved object, and whether its items may, as those of ``model.parameters()`` do.
+    is_record
+        Whether it is the best or the latest measurement. Such a value passes a fixed limit in the step that sets it.
+    """
 
     object: Any = UNSET
     sources: Sources = frozenset()
     is_saved: bool = False
+    has_saved: bool = False
+    is_record: bool = False
 
 
 @dataclass
@@ -75,6 +89,7 @@ class _Flow:
     def __init__(self, changed: set[Place], trainer: object, saved: Container[int]) -> None:
         self._changed, self._trainer, self._saved = changed, trainer, saved
         self._written: dict[Place, Sources] = {}
+        self._is_record: dict[Place | None, bool] = {}
         self._calls = 0
         self.steering: set[object] = set()
         self.remembering: set[object] = set()
@@ -82,11 +97,16 @@ class _Flow:
     def call(self, callee: _Value, given: list[_Value], named: dict[Any, _Value], control: Sources) -> _Value | None:
         """Follow a call. Return None if it is not one of the user's functions."""
         function = callee.object
+        if isinstance(function, partial):
+            given = [*map(self._known, function.args), *given]
+            function = function.func
         if isinstance(method := inspect.getattr_static(type(function), "__call__", None), FunctionType):
             function = MethodType(method, function)
         if isinstance(function, MethodType):
             given = [callee._replace(object=function.__self__), *given]
             function = function.__func__
+        if isinstance(function, FunctionType):
+            function = inspect.unwrap(function)  # as from ``torch.no_grad()``
         if not isinstance(function, FunctionType) or not is_of_program(function.__globals__.get("__name__")):
             return None
         self._calls += 1
@@ -103,10 +123,14 @@ class _Flow:
                 case ast.If(test, body, orelse):
                     self._branch(self._value(test, frame).sources, body, orelse, frame)
                 case ast.For(target, items, body):
-                    self._assign(target, self._derived([self._value(items, frame)]), frame)
+                    item = self._derived([self._value(items, frame)])
+                    self._assign(target, item._replace(is_saved=item.has_saved), frame)
                     self._run(body, frame)
                 case ast.With(body=body) | ast.Try(body=body) | ast.While(body=body):
                     self._run(body, frame)
+                case ast.Assign([ast.Tuple(targets)], ast.Tuple(parts)):
+                    for target, part in zip(targets, [self._value(one, frame) for one in parts], strict=False):
+                        self._assign(target, part, frame)
                 case ast.Assign(targets, value):
                     for target in targets:
                         self._assign(target, self._value(value, frame), frame)
@@ -151,6 +175,8 @@ class _Flow:
         self._written[place] = value.sources | frame.control
         if value.sources & {place, *_MEASURED}:
             self.remembering.add(place)
+        is_record = value.is_record or value.sources & {place, *_MEASURED} == _MEASURED
+        self._is_record[place] = is_record and self._is_record.get(place, True)
 
     def _overwrite(self, container: _Value, frame: _Frame) -> None:
         self._written |= {place: frame.control for place in self._changed if place[0] == id(container.object)}
@@ -190,9 +216,15 @@ class _Flow:
                 sources = owner.sources | self._sources_of(place)
                 if isinstance(node, ast.Attribute) and node.attr == "metrics" and owner.object is self._trainer:
                     sources |= _MEASURED
-                if isinstance(node, ast.Subscript) and ast.unparse(node.slice) != "-1":  # the last item is this step's
+                if isinstance(node, ast.Subscript) and _reads_earlier_items(node.slice):
                     sources |= self._derived([owner]).sources
-                return _Value(found, sources, owner.is_saved or (id(found) in self._saved and found is not UNSET))
+                is_saved = owner.is_saved or self._known(found).is_saved
+                return _Value(found, sources, is_saved, is_record=self._is_record.get(place, False))
+            case ast.Compare(left, _, [right]):
+                sides = self._value(left, frame), self._value(right, frame)
+                if any(one.is_record and not other.sources for one, other in (sides, sides[::-1])):
+                    return _Value()
+                return _Value(sources=sides[0].sources | sides[1].sources)
             case ast.Call():
                 return self._value_of_call(node, frame)
             case ast.Lambda() | ast.ListComp() | ast.SetComp() | ast.DictComp() | ast.GeneratorExp():
@@ -206,32 +238,45 @@ class _Flow:
         named = {one.arg: self._value(one.value, frame) for one in node.keywords}
         if (result := self.call(self._value(node.func, frame), given, named, frame.control)) is not None:
             return result
-        is_method = isinstance(node.func, ast.Attribute)
-        owner, name = self._value(getattr(node.func, "value", node.func), frame), getattr(node.func, "attr", "")
-        result = self._derived([owner, *given, *named.values()])
+        owner = self._value(getattr(node.func, "value", node.func), frame)
+        name, arguments = getattr(node.func, "attr", None) or getattr(node.func, "id", ""), [*given, *named.values()]
+        result = self._derived([owner, *arguments])
+        has_model = any(one.is_saved and isinstance(one.object, torch.nn.Module) for one in arguments)
         if owner.object is self._trainer and name == "stop":
             self.steering |= frame.control
-        elif owner.is_saved and (name in _EFFECTS or name.endswith("_")):
+        elif owner.is_saved and (name in _CHANGING or name.endswith("_")):
             self.steering |= result.sources | frame.control
-        elif is_method and name in ("append", "extend"):
+        elif (has_model or (owner.is_saved and name in _KEEPING)) and frame.control >= _MEASURED:
+            self.steering |= frame.control  # a mere counter only shifts the steps at which weights are written
+        elif name in ("append", "extend"):
             self.remembering.add((id(owner.object), None))
-        elif is_method and name in ("update", "clear"):
+        elif name in ("update", "clear"):
             self._overwrite(owner, frame)
             for key, value in named.items():
                 self._write((id(owner.object), key), value, frame)
-        is_part = result.is_saved and (owner.is_saved or not is_method)  # as from `parameters()` or `zip`
-        return _Value(UNSET, result.sources | (_MEASURED if result.is_saved else frozenset()), is_part)
+        elif name in ("isnan", "isinf", "isfinite"):  # these notice a value in the step that brings it
+            return _Value()
+        sources = result.sources | (_MEASURED if result.has_saved else frozenset())
+        return result._replace(sources=sources, is_record=name in ("min", "max"))
+
+    def _known(self, value: object) -> _Value:
+        return _Value(value, is_saved=id(value) in self._saved)
 
     def _derived(self, values: Sequence[_Value]) -> _Value:
         """Return what is computed from some values, including the items of those that are lists."""
         sources = frozenset().union(*(value.sources for value in values))
         items = (self._sources_of((id(one.object), None)) for one in values if isinstance(one.object, list | deque))
-        return _Value(UNSET, sources.union(*items), any(value.is_saved for value in values))
+        return _Value(UNSET, sources.union(*items), has_saved=any(one.is_saved or one.has_saved for one in values))
 
     def _sources_of(self, place: Place | None) -> Sources:
         if place in self._written:
             return self._written[place]
         return frozenset({place} & self._changed)
+
+
+def _reads_earlier_items(index: ast.expr) -> bool:
+    """Return whether an index of a list surely reaches beyond the item that this step has appended."""
+    return isinstance(index, ast.Slice) or re.fullmatch(r"-?\d+(?<!-1)", ast.unparse(index)) is not None
 
 
 @lru_cache(256)

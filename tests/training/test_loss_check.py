@@ -91,7 +91,7 @@ def test_an_ignored_label_that_the_first_samples_lack_is_found_in_its_step():
     def loss(model, x):
         return cross_entropy(model(x), torch.where((x == DATA[13]).all(1), -100, 1)) / 2
 
-    with pytest.raises(tg.UsageError, match=r"return its weight.*resume='changed'"):
+    with pytest.raises(tg.UsageError, match="return its weight"):
         train(nn.Linear(4, 4), loss, batch_size=4, tasks=2, steps=8, shuffle=False)
 
 
@@ -138,7 +138,7 @@ def test_means_and_what_after_eval_computes_from_them_are_accepted_and_keep_the_
 def test_a_count_that_is_zero_at_first_is_refused_in_the_evaluation():
     model = nn.Linear(4, 4, bias=False)
     nn.init.zeros_(model.weight)
-    with pytest.raises(tg.UsageError, match=r"of the evaluation do not add up.*resume='changed'"):
+    with pytest.raises(tg.UsageError, match="of the evaluation do not add up"):
         train(model, squares, eval_data=DATA, eval_every=2, metrics=lambda model, x: (model(x) * x > 0).sum())
 
 

@@ -231,6 +231,7 @@ def callbacks(model):
             kept.best = trainer.metrics["loss"]
             trainer.on_commit(id, model.state_dict())
 
+    @torch.no_grad()
     def unfreezing(trainer):
         kept.calls += 1
         for parameter in model.parameters():
@@ -246,7 +247,7 @@ def callbacks(model):
         if trainer.metrics["loss"] < kept.best:
             kept.best = trainer.metrics["loss"]
             trainer.log(best=kept.best)
-        if trainer.step == 100:
+        if kept.best < 0:
             trainer.stop()
 
     def phase(trainer):
@@ -265,7 +266,7 @@ def callbacks(model):
 @pytest.mark.parametrize("name", ["patience", "plateau", "best_weights", "unfreezing"])
 def test_a_variable_with_which_after_step_steers_the_training_must_be_in_state(name, caplog):
     found = callbacks(model := nn.Linear(3, 3))
-    with pytest.raises(tg.UsageError, match=r"NOT PROTECTED.* kept is changed after a step.* Pass it in state="):
+    with pytest.raises(tg.UsageError, match=r"NOT PROTECTED.* kept\..* is changed after a step.* in state="):
         train(model, after_step=found[name])
     assert train(model, after_step=found[name], state={"kept": found["kept"]}) == 0
     assert not caplog.text
