@@ -16,7 +16,8 @@ calls to each rank's station. `messages.py` defines what flows between the proce
 
 Under plain ``python``, `inline.py` connects an executor directly to a `Bookkeeper` and a `CallRunner`.
 
-- What a call sees: `calls.py`, `pickling.py`, `memmaps.py`, `process_state.py` and `script.py`.
+- What a call sees: `calls.py`, `pickling.py`, `memmaps.py`, `process_state.py`, `script.py`, `settings.py` and
+  `lasting.py`.
 - Which recorded result may answer it: `keys.py`, `sources.py` and `records.py`.
-- Where the pool differs from the built-in `map`, and says so: `effects.py`, `settings.py` and `output_files.py`.
+- Where the pool differs from the built-in `map`, and says so: `effects.py`, `awaited.py` and `output_files.py`.
 """

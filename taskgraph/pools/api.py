@@ -9,15 +9,17 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any, TypeVar, cast
 
-from taskgraph.config import array_task, from_environment
+from taskgraph.config import from_environment
 from taskgraph.core.definition import JobDefinition
 from taskgraph.core.program_needs import ProgramNeeds
 from taskgraph.core.protocol.pulse import OwnProgress
 from taskgraph.core.system.launcher import Launched, detect
 from taskgraph.core.system.supervised import SupervisedAttempt
 from taskgraph.errors import UsageError
+from taskgraph.graph.generators import JobKey, key_of_script
 from taskgraph.graph.job import Job
 from taskgraph.option_values import FLAG, Domain, integer, seconds
+from taskgraph.pools.awaited import read_later
 from taskgraph.pools.bookkeeper import Bookkeeper
 from taskgraph.pools.calls import CallOrigin, CallSeries, digest_of
 from taskgraph.pools.definition import PoolDefinition, claim_package
@@ -27,6 +29,7 @@ from taskgraph.pools.messages import KEY_DIGEST
 from taskgraph.pools.program import PoolProgram
 from taskgraph.pools.records import RecordedResults
 from taskgraph.pools.reporter import PoolReporter
+from taskgraph.pools.settings import digests_of_libraries
 from taskgraph.pools.tasks import PoolRank, PoolTask
 from taskgraph.state import random_state, seeds
 from taskgraph.state.adapter import load_adapters
@@ -97,7 +100,8 @@ def pool(
     SystemExit
         The job has failed or was stopped. The reason was printed.
     UsageError
-        An argument is invalid.
+        An argument is invalid. Under plain ``python``, also if a call has changed a global array or drawn from a
+        shared generator, or if `main` has not read the failure of a call.
     Exception
         Under plain ``python``, any exception of `main`.
 
@@ -118,6 +122,7 @@ def pool(
     series = CallSeries(0, CallOrigin(shares_files=False))  # each host would take itself for that of the files
     packed = None if initializer is None else series.pack(initializer, initargs, {}).call
     load_adapters()
+    key = _key_of(job.config.seed if job._has_seed else None)
     generators = random_state.begin_job(seeds.is_seeded())
     program = PoolProgram(
         main=main,
@@ -129,23 +134,31 @@ def pool(
         max_tasks_per_child=max_tasks_per_child,
         retry_failed=bool(_checked("retry_failed", retry_failed, FLAG)),
         seed=job.config.seed,
-        has_seed=options.get("seed") is not None or from_environment("seed", os.environ) is not None,
-        array_task=array_task(os.environ) if job.config.array == "sweep" else "",
+        key=key,
         is_stored=job.config.checkpoint is not None,
         keeps_outdated=job.config.resume == "keep",
         is_strict=bool(job.config.strict),
         salt=digest_of(repr((job.config.seed, job.config.inputs, packed and packed.key[: KEY_DIGEST.stop]))),
-        generators=random_state.first(job.config.seed, 0),
+        read_later=read_later(),
+        library_settings={} if job.config.checkpoint is None else digests_of_libraries(),
     )
     budget = _checked("records_mb", records_mb, integer(0)) << 20
     records = RecordedResults(budget, max(job.config.num_tasks, 2), program.digest_of_result)
     books = Bookkeeper(program, records)
     try:
         run = job.run_inline if detect(os.environ) is None else job.run_on_ranks
-        return cast("_Result | None", run(program, books))
+        with seeds.kept():  # or the seeds of the calls would pass for the script's at its next job
+            return cast("_Result | None", run(program, books))
     finally:
         random_state.restore(generators)
         books.summarize()
+
+
+def _key_of(seed: int | None) -> JobKey:
+    """Return the key of a job. The option ``seed`` by itself gives the numbers that it has always given."""
+    if seed is not None and not random_state.digest_of_seeded(with_python=seeds.is_seeded()):
+        return JobKey(seed, is_entropy=False)
+    return key_of_script(seed)
 
 
 def _checked(option: str, value: object, domain: Domain) -> Any:
@@ -190,7 +203,7 @@ class _PoolJob(Job):
     def run_inline(self, program: PoolProgram, books: Bookkeeper) -> Any:
         with closing(InlineTask(program, books, has_checkpoints=self.config.checkpoint is not None)) as task:
             self._progress = lambda: OwnProgress("call", task.done)
-            self._run(PoolDefinition(self, lambda task_id: task, books.records, None))
+            self._run(PoolDefinition(self, lambda task_id: task, program, books.records, None))
         return task.result
 
     def run_on_ranks(self, program: PoolProgram, books: Bookkeeper) -> Any:
@@ -201,7 +214,7 @@ class _PoolJob(Job):
 
         with closing(PoolRank(program, books, self.config.num_tasks)) as rank:
             self._progress = progress
-            self._run(PoolDefinition(self, lambda task_id: PoolTask(rank), books.records, rank))
+            self._run(PoolDefinition(self, lambda task_id: PoolTask(rank), program, books.records, rank))
         return program.result_in(self.results[0]) if self.is_main else None
 
     def _run(self, definition: JobDefinition) -> None:

@@ -58,6 +58,11 @@ class Bookkeeper:
         self._forget_run()
         records.begin()
         records.sources, changes = sources.compare(records.sources)
+        settings = program.library_settings
+        changes += [
+            f"the script has changed {one}" for one, old in records.settings.items() if settings.get(one, old) != old
+        ]
+        records.settings = settings
         for record in records:
             if record.flags & OUTDATED and not program.keeps_outdated:
                 continue
@@ -73,8 +78,19 @@ class Bookkeeper:
         if changes and self._inherited:
             self._explain_outdated(listed(changes, "; "))
         return messages.ExecutorSetup(
-            program.salt, records.width, program.is_strict, dict(records.files), list(emptied)
+            program.salt,
+            records.width,
+            program.is_strict,
+            dict(records.files),
+            list(emptied),
+            self.seeds,
+            program.read_later,
         )
+
+    @property
+    def seeds(self) -> messages.PoolSeeds:
+        """What the random numbers follow from."""
+        return self._program.seeds(self.records.entropy)
 
     def _explain_outdated(self, changes: str) -> None:
         if self._program.keeps_outdated:
@@ -104,9 +120,9 @@ class Bookkeeper:
                 why = "in use in two versions: it was edited while the job ran, and a new process has imported it"
                 self._findings.report(Gap(f"the module {name}", why, "Run the job again, and edit a copy meanwhile"))
 
-    def answer(self, key: messages.CallKey) -> messages.CallOutcome | None:
+    def answer(self, call: messages.PackedCall) -> messages.CallOutcome | None:
         """Return the recorded outcome of a new call, or None."""
-        records = self.records
+        records, key = self.records, call.key
         is_known = key[messages.KEY_DIGEST] in self._unasked
         self._unasked.discard(key[messages.KEY_DIGEST])
         if (record := records.find(key)) is None:
@@ -114,20 +130,29 @@ class Bookkeeper:
                 self._moved.add(key[messages.KEY_DIGEST])
             self._explain_miss(key)
             return None
-        if (inputs := records.inputs_of(record)) and (path := changed_file(self._directory, inputs, records.files)):
+        effects = records.effects_of(record)
+        seed = None if effects is None else effects.seed
+        if seed is None and record.flags & SEEDED:  # from an earlier release
+            seed = self._program.seed
+        if seed not in (None, call.seed):
+            name = self._name(key)
+            self._findings.ask(f"a call of {name} differs from the recorded one in its seed", ("miss", name))
+            records.remove(record)
+            return None
+        if effects and effects.inputs and (path := changed_file(self._directory, effects.inputs, records.files)):
             name = self._name(key)
             self._findings.ask(
                 f"a call of {name} differs from the recorded one in the file {shown(path)}", ("miss", name)
             )
             records.remove(record)
             return None
-        outcome = messages.CallOutcome(key, "returned", records.read(record), is_reused=True)
+        outcome = messages.CallOutcome(key, "returned", records.read(record), effects=effects, is_reused=True)
         if record.flags & FAILED:
             kind, value, text, limits = pickle.loads(outcome.value)
             if self._program.retry_failed or (kind == "crashed" and limits != self._limits):
                 records.remove(record)
                 return None
-            outcome = messages.CallOutcome(key, kind, value, text, is_reused=True)
+            outcome = messages.CallOutcome(key, kind, value, text, effects=effects, is_reused=True)
             self._replayed += 1
         else:
             self._reused += 1
@@ -144,8 +169,8 @@ class Bookkeeper:
         if outcome.effects is not None:
             for subject, text in outcome.effects.warnings:
                 self._findings.ask(text, subject)
-            if drawn := self._drawn_from_seed(outcome):
-                self._check_seed(outcome.key, drawn)
+            if outcome.key in self._displaced and self._drawn_from_seed(outcome):
+                self._seeded.add(outcome.key)
         if outcome.kind == "returned":
             self._record(outcome, outcome.value, 0)
 
@@ -187,11 +212,12 @@ class Bookkeeper:
 
     def _record(self, outcome: messages.CallOutcome, value: bytes, flags: int) -> bool:
         effects = outcome.effects or _NO_EFFECTS
-        if effects.wrote_to_map:  # a replay would not write it
+        if effects.wrote_to_map or effects.mistake:  # a replay would not write it, or not end the job
             return False
         if effects.drew or outcome.kind == "crashed":
             flags |= BOUND | SEEDED if self._drawn_from_seed(outcome) else BOUND
-        if not self.records.add(outcome.key, value, flags, relative_to(self._directory, effects.inputs)):
+        stored = outcome.effects and effects._replace(inputs=relative_to(self._directory, effects.inputs))
+        if not self.records.add(outcome.key, value, flags, stored):
             return False
         for path in effects.files:
             if path not in self._written and (path in self.records.files or len(self.records.files) < MOST_FILES):
@@ -210,25 +236,6 @@ class Bookkeeper:
         """Return the global generators that a call has used without seeding them by itself."""
         _, seeded = self._functions.get(outcome.key[messages.KEY_TRAITS], ("", set()))
         return set((outcome.effects or _NO_EFFECTS).drew) - seeded
-
-    def _check_seed(self, key: messages.CallKey, drawn: set[str]) -> None:
-        program = self._program
-        if key in self._displaced:
-            self._seeded.add(key)
-        if program.has_seed:
-            return
-        if ignored := drawn & program.seeded_generators:
-            self._of_seeds.ask(
-                f"the program seeds {listed(sorted(ignored))}, but that has no effect on the numbers that calls of "
-                f"{self._name(key)} draw: the pool seeds each call. Pass your seed as tg.pool(..., seed=...)",
-                "no seed",
-            )
-        elif program.array_task:
-            self._of_seeds.ask(
-                f"calls of {self._name(key)} draw the same random numbers in every task of this job array. For "
-                f"independent replicates, pass the task's number, here {program.array_task}, as tg.pool(..., seed=...)",
-                "no seed",
-            )
 
     def _warn_of_taken_seeds(self) -> None:
         # Only the end of a run shows that a recorded call was skipped, and has not merely moved.

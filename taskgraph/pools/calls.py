@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pickle
 import threading
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from types import ModuleType
@@ -14,12 +14,13 @@ import xxhash
 
 from taskgraph.errors import UsageError
 from taskgraph.pools import pickling
+from taskgraph.pools.awaited import awaited
 from taskgraph.pools.keys import KeyPickler, digest_of_numbers
 from taskgraph.pools.memmaps import stands_for_file
-from taskgraph.pools.messages import POSITION, UNCOUNTED, ModuleSettings, PackedCall, ProcessChanges, Traits
+from taskgraph.pools.messages import POSITION, UNCOUNTED, PackedCall, Place, ProcessChanges, Setting, Traits, Variable
 from taskgraph.pools.parts import CallPart, links_of, objects_in, shared_data
 from taskgraph.pools.process_state import ProcessBaseline
-from taskgraph.pools.traits import combined, trait
+from taskgraph.pools.traits import combined, names_in, trait
 
 _Value = TypeVar("_Value")
 
@@ -39,6 +40,8 @@ class Submission(NamedTuple):
         The name of its function, for messages.
     classes, generators
         The classes and the random number generators that its outcome may refer to.
+    expects_copies
+        Whether a library has written the call for joblib's processes, where it gets copies of generators too.
     """
 
     call: PackedCall
@@ -46,6 +49,7 @@ class Submission(NamedTuple):
     classes: list[type]
     generators: list[Any]
     traits: Traits
+    expects_copies: bool
 
 
 @dataclass(kw_only=True)
@@ -60,8 +64,10 @@ class CallOrigin:
         See `KeyPickler`.
     keep
         Returns a blob, given its digest and a buffer that may change later.
-    reads
-        Is called with the settings that each part of a call reads from the program's modules.
+    settings
+        Returns the settings for a part of a call, given `KeyPickler.read` and `KeyPickler.words`.
+    read_later
+        The variables that the script reads after the pool.
     baseline
         The state of the process at the start of ``main``.
     shares_files
@@ -73,7 +79,8 @@ class CallOrigin:
     salt: bytes = b""
     imported: Collection[str] = ()
     keep: Callable[[int, Any], Any] = lambda digest, content: bytes(content)
-    reads: Callable[[ModuleSettings], None] = lambda settings: None
+    settings: Callable[[Iterable[Variable], Collection[str]], PackedCall] | None = None
+    read_later: frozenset[Variable] = frozenset()
     baseline: ProcessBaseline = field(default_factory=ProcessBaseline)
     shares_files: bool = True
     variable_traits: dict[bytes, Traits] = field(default_factory=dict)
@@ -119,10 +126,20 @@ class CallSeries:
     ----------
     number
         The number of the map within ``main``.
+    seed
+        See `PackedCall`.
+
+    Attributes
+    ----------
+    is_of_library
+        Whether a library submits the calls through joblib.
     """
 
-    def __init__(self, number: int = 0, origin: CallOrigin | None = None) -> None:
-        self._number, self._origin = number, origin or CallOrigin()
+    def __init__(self, number: int = 0, origin: CallOrigin | None = None, seed: int = 0) -> None:
+        self._number, self._origin, self._seed = number, origin or CallOrigin(), seed
+        self.is_of_library = False
+        self._awaited: tuple[Variable, ...] = ()
+        self._settings: dict[frozenset[Variable], PackedCall] = {}
         self._count = 0
         self._function: CallPart | None = None
         self._may_be_outdated = False
@@ -160,15 +177,22 @@ class CallSeries:
         key = POSITION.pack(self._number, self._count) + digest + origin.repetition(digest) + traits_id
         self._count += 1
 
-        blobs, definitions, generators = dict[int, Any](), [], []
+        blobs, definitions, generators, settings = dict[int, Any](), [], [], dict[Place, Setting]()
         for part in parts:
             self._move_to_blob(part)
             blobs |= part.blobs
+            if origin.settings is not None and (part.read or part is parts[0]):
+                if (read := frozenset(part.read)) not in self._settings:
+                    self._settings[read] = origin.settings(read, part.words)
+                settings |= self._settings[read].settings
+                blobs |= self._settings[read].blobs
             if part.contents is not None:
                 definitions += part.contents.definitions
                 generators += part.contents.generators
-        call = PackedCall(key, tuple([part.pickled for part in parts]), blobs, self._changes)
-        return Submission(call, name, pickling.classes_among(definitions), generators, traits)
+        pickles = tuple([part.pickled for part in parts])
+        call = PackedCall(key, pickles, blobs, self._changes, settings, self._seed, self._awaited)
+        expects_copies = self.is_of_library and not names_in(traits, "code")
+        return Submission(call, name, pickling.classes_among(definitions), generators, traits, expects_copies)
 
     def _describe_process(self) -> tuple[bytes, Traits]:
         baseline = self._origin.baseline
@@ -198,6 +222,8 @@ class CallSeries:
         self._may_be_outdated = False
         part, known = self._pickled(function), self._origin.variable_traits
         variables = self._hash(part)
+        assert part.contents is not None
+        self._awaited, self._settings = awaited(part.read, part.contents.definitions, self._origin.read_later), {}
         if part.digest not in known and len(known) < _MOST_DESCRIBED:
             known[part.digest] = frozenset(
                 trait("variable", name, self._key_pickler().digest(value))
@@ -245,7 +271,12 @@ class CallSeries:
         digest = xxhash.xxh3_128_digest(part.digest + repr(sharing).encode()) if sharing else part.digest
         linked = self._pickled(part.value, partial(pickling.LinkingPickler, links))
         return replace(
-            linked, digest=digest, traits=part.traits, places=part.places, assigns_globals=part.assigns_globals
+            part,
+            digest=digest,
+            pickled=linked.pickled,
+            blobs=linked.blobs,
+            contents=linked.contents,
+            objects=linked.objects,
         )
 
     def _pickled(self, value: object, make: Callable[..., pickling.CallPickler] = pickling.CallPickler) -> CallPart:
@@ -259,7 +290,7 @@ class CallSeries:
         part.digest = pickler.digest(part.value)
         part.traits, part.assigns_globals = frozenset(pickler.traits), pickler.assigns_globals
         part.places = pickler.places_of(part.objects)
-        self._origin.reads(pickler.settings)
+        part.read, part.words = pickler.read, pickler.words
         return pickler.variables
 
     def _key_pickler(self) -> KeyPickler:

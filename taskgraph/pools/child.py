@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from importlib import import_module
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -22,11 +23,19 @@ from taskgraph.pools.connection import MessageSocket
 from taskgraph.pools.host_blobs import HostBlobs
 from taskgraph.pools.memmaps import explain_write
 from taskgraph.pools.pickling import CallContents, classes_among
+from taskgraph.pools.places import MISSING, value_at
 from taskgraph.pools.program import call_main
 from taskgraph.pools.remote import RemoteExecutor
-from taskgraph.pools.running import CallRunner, failures_behind, outcome_of, outcome_of_error, sequential_joblib
+from taskgraph.pools.running import (
+    CallRunner,
+    failures_behind,
+    namespaces_of,
+    outcome_of,
+    outcome_of_error,
+    sequential_joblib,
+)
 from taskgraph.pools.script import ScriptDefinitions, pass_on_to_subprocesses
-from taskgraph.pools.settings import compare_with_script
+from taskgraph.pools.settings import ChildSettings
 from taskgraph.pools.sources import ImportWatch
 from taskgraph.state import seeds
 
@@ -52,7 +61,7 @@ def serve(descriptor: int) -> None:
 
 def _run_calls(
     rank: MessageSocket[messages.FromWorker, messages.CallBatch],
-    batches: Iterator[messages.CallBatch],
+    arrived: Iterator[Any],
     setup: messages.WorkerSetup,
 ) -> None:
     with suppress(OSError):  # if memory runs out, the kernel should kill a call rather than a rank
@@ -65,8 +74,11 @@ def _run_calls(
 
     with sequential_joblib():
         imports, blobs, host = ImportWatch(), BlobCache(), HostBlobs(setup.blob_directory)
-        runner = CallRunner(setup.seed, setup.initializer, is_stored=setup.is_stored)
-        for calls, expires in batches:
+        settings = ChildSettings(host.opened(setup.script))
+        if (job := next(arrived, None)) is None:
+            return
+        runner = CallRunner(job.seed, setup.initializer, is_stored=setup.is_stored, prepare=settings.apply)
+        for calls, expires in arrived:
             for call in list(map(blobs.fill, calls)):
                 outcome = _run_call(runner, host, call, begins)
                 if sources := imports.news():
@@ -96,11 +108,12 @@ def _run_main(rank: MessageSocket[messages.FromMain, messages.ToMain], setup: me
     host, contents = HostBlobs(setup.blob_directory), CallContents([], [], [])
     end: Callable[[messages.MainEnded], None] = rank.send
     try:
+        settings = ChildSettings(host.opened(setup.script))
         main, contents = unpack(host.opened(setup.call))
         setup.call.blobs.clear()
         with ScriptDefinitions(contents.definitions):
-            compare_with_script(setup.settings)
-            executor = RemoteExecutor(rank, setup, host)
+            _connect_to_modules(setup, contents)
+            executor = RemoteExecutor(rank, setup, host, settings)
             end = executor.end
             result = call_main(main, executor, setup.generators)
             message = messages.MainEnded(outcome_of(b"", result, classes_among(contents.definitions)), [])
@@ -109,3 +122,16 @@ def _run_main(rank: MessageSocket[messages.FromMain, messages.ToMain], setup: me
         message = messages.MainEnded(outcome_of_error(b"", error, ()), failures_behind(error))
     sys.stdout.flush()
     end(message)
+
+
+def _connect_to_modules(setup: messages.MainSetup, contents: CallContents) -> None:
+    """Import the modules that keys have to cover, and undo the copying of what the script has imported from them."""
+    for name in setup.modules:
+        with suppress(ImportError):  # the script may have loaded it from a path
+            import_module(name)
+    for namespace in namespaces_of(contents.definitions):
+        for name in setup.aliases.keys() & namespace.keys() if namespace.get("__name__") == "__main__" else ():
+            with suppress(ImportError):
+                import_module(setup.aliases[name][0])
+                if (value := value_at(setup.aliases[name])) is not MISSING:
+                    namespace[name] = value

@@ -22,7 +22,7 @@ from typing import Any, Generic, TypeVar
 from taskgraph.core.rank.threads.limit import thread_limit
 from taskgraph.core.system.child_process import ChildProcess, end_children
 from taskgraph.core.system.child_usage import CHILD_USAGE
-from taskgraph.pools.messages import MainSetup, WorkerSetup
+from taskgraph.pools.messages import JobSeed, MainSetup, WorkerSetup
 
 _Sent = TypeVar("_Sent")
 _Received = TypeVar("_Received")
@@ -39,7 +39,7 @@ class MessageSocket(Generic[_Sent, _Received]):
         self.is_closed = False
         self._received, self._buffer = bytearray(), memoryview(bytearray(1 << 18))
 
-    def send(self, message: _Sent | MainSetup | WorkerSetup) -> None:
+    def send(self, message: _Sent | MainSetup | WorkerSetup | JobSeed) -> None:
         """Send a message, or as much of it as fits."""
         pickled = pickle.dumps(message, 5)
         self.unsent.append(memoryview(_LENGTH.pack(len(pickled)) + pickled))

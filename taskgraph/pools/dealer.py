@@ -69,20 +69,9 @@ class Dealer:
         self._submitted, self._last_key, self._active_at = 0, b"", time.monotonic()
 
     def _start_main(self, emptied: Sequence[str] = ()) -> None:
-        program = self._program
         self._blobs.remove_orphans()
-        main, settings = program.pack_main(self._blobs.keep)
-        self._files_of_main = files_of(main.call)  # they exist as long as these objects
-        setup = messages.MainSetup(
-            argv=sys.argv,
-            blob_directory=self._blobs.directory,
-            call=main.call,
-            settings=settings,
-            has_initializer=program.initializer is not None,
-            generators=program.generators,
-            ranks=self._ranks,
-            executor=self._books.begin(emptied),
-        )
+        setup = self._program.setup_of_main(self._blobs, self._ranks, self._books.begin(emptied))
+        self._files_of_main = files_of(setup.call) + files_of(setup.script)  # they exist as long as these objects
         self.child = PoolChild(setup)
         self._starts += 1
 
@@ -125,9 +114,10 @@ class Dealer:
         self._note_started()
         now = time.monotonic()
         recalls, tick = self._schedule.recalls(), self._schedule.tick(now, now - self._active_at)
-        progress = self._submitted - len(self._open), self._submitted
+        progress, seed = (self._submitted - len(self._open), self._submitted), self._books.seeds.job
         return {
-            rank: messages.StationOrders(calls[rank], recalls[rank], copies[rank], tick, progress) for rank in reports
+            rank: messages.StationOrders(calls[rank], recalls[rank], copies[rank], tick, progress, seed)
+            for rank in reports
         }
 
     def _assign(
@@ -190,7 +180,7 @@ class Dealer:
         call = self._from_main.fill(call)
         self._submitted += 1
         self._last_key = max(self._last_key, call.key)
-        if (recorded := self._books.answer(call.key)) is not None:
+        if (recorded := self._books.answer(call)) is not None:
             return recorded
         self._open[call.key] = call
         self._schedule.add(call.key)

@@ -24,6 +24,7 @@ from taskgraph.errors import TaskgraphError, UsageError
 from taskgraph.graph.base_definition import GraphDefinition
 from taskgraph.graph.job import Job
 from taskgraph.ids import Epoch, TaskId
+from taskgraph.pools.program import PoolProgram
 from taskgraph.pools.records import RecordedResults
 from taskgraph.pools.tasks import PoolRank
 
@@ -42,11 +43,12 @@ class PoolDefinition(GraphDefinition):
         self,
         job: Job,
         build: Callable[[TaskId], object],
+        program: PoolProgram,
         records: RecordedResults,
         rank: PoolRank | None,
     ) -> None:
         super().__init__(job, build)
-        self._records, self._rank = records, rank
+        self._program, self._records, self._rank = program, records, rank
 
     def user_code(self) -> UserCode:
         """Return nothing: the keys of the recorded results tell whether they apply."""
@@ -54,12 +56,16 @@ class PoolDefinition(GraphDefinition):
 
     def agree(self, communicator: Intracomm | None) -> None:
         """Take the checkpoint with this job's command line and ``inputs=``, or else begin with a copy of another."""
+        own = self._program.key
+        self._program.key = key = conclude(communicator, None, lambda _: own)
         if (stored := self._job._stored) is not None:
             self.config = stored.number.choose(partial(conclude, communicator))
             if (kept := stored.number.kept) is not None:  # their keys tell which of its records apply
                 log.warning("job %r begins with a copy of the records of job %r", self.config.name, kept[0].job)
                 with suppress(TaskgraphError):
                     self._load(*kept)
+        # A job that resumes loads its own entropy later. A copy must not keep that of another job.
+        self._records.entropy = key.number
 
     def joined(self, ranks: JoinedRanks) -> None:
         """Tell the rank about its host."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import time
+import traceback
 from abc import abstractmethod
 from collections import OrderedDict, deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
@@ -14,15 +15,28 @@ import numpy as np
 
 from taskgraph.core.record.words import counted
 from taskgraph.errors import UsageError
+from taskgraph.graph.random_streams import seed_of
 from taskgraph.pools.adapters.multiprocessing import PoolMethods
 from taskgraph.pools.calls import CallOrigin, CallSeries, Submission
 from taskgraph.pools.effects import SPAWN
 from taskgraph.pools.futures import CallFuture, MapResults
-from taskgraph.pools.messages import KEY_TRAITS, POSITION, CallKey, CallOutcome, ExecutorSetup, PackedCall, SubmitCalls
+from taskgraph.pools.generators import OWN
+from taskgraph.pools.messages import (
+    KEY_TRAITS,
+    POSITION,
+    CallEffects,
+    CallKey,
+    CallOutcome,
+    ExecutorSetup,
+    PackedCall,
+    SubmitCalls,
+)
 from taskgraph.pools.output_files import FilesOfCalls
 from taskgraph.pools.pickling import load_result
 from taskgraph.pools.running import error_in
 from taskgraph.pools.sources import own_modules
+from taskgraph.pools.traits import names_in
+from taskgraph.state import random_state
 from taskgraph.state.gaps import GapReporter
 
 _Result = TypeVar("_Result")
@@ -42,22 +56,30 @@ class PoolExecutor(PoolMethods):
     ----------
     **origin
         Further fields of `CallOrigin`.
+
+    Attributes
+    ----------
+    mistake
+        The error that ends the job, even if ``main`` catches it.
     """
 
     def __init__(self, setup: ExecutorSetup, **origin: Any) -> None:
         super().__init__(setup.width)
-        self._origin = CallOrigin(salt=setup.salt, imported=frozenset(own_modules()), **origin)
+        self._origin = CallOrigin(
+            salt=setup.salt, imported=frozenset(own_modules()), read_later=setup.read_later, **origin
+        )
         self._numbers = itertools.count()
         self._is_shut_down = False
         self._sent_traits: set[bytes] = set()
         self._read_failures = deque[CallOutcome]()
-        self._unread_failures: dict[CallKey, str] = {}
-        """What has gone wrong in the calls whose futures ``main`` has not asked yet."""
-        self._series_seen_failing: set[int] = set()
-        self._advanced = OrderedDict[int, object]()
+        self._unread_failures: dict[CallKey, tuple[CallFuture, str]] = {}
+        """The failed calls whose futures ``main`` has not asked yet, with the names of their functions."""
+        self._series_read: set[int] = set()
+        self._advanced = OrderedDict[int, tuple[object, int]]()
         self._files = FilesOfCalls(setup)
         self.setup, self.findings = setup, GapReporter(is_strict=setup.is_strict)
         self.submitted = 0
+        self.mistake: UsageError | None = None
 
     @abstractmethod
     def start(self, submissions: Sequence[Submission]) -> list[CallFuture]:
@@ -65,6 +87,8 @@ class PoolExecutor(PoolMethods):
 
     def cancel(self, futures: list[CallFuture], *, even_if_running: bool = False) -> None:
         """Cancel those calls that have not started. With `even_if_running`, drop the outcomes of the others."""
+        for future in futures:
+            future.is_wanted = False
 
     def join(self) -> None:
         """Wait for all calls, except those that ``main`` has tried to cancel."""
@@ -76,7 +100,17 @@ class PoolExecutor(PoolMethods):
         """Begin the next map."""
         if self._is_shut_down:
             raise RuntimeError("cannot schedule new futures after shutdown")
-        return CallSeries(next(self._numbers), self._origin)
+        if self.mistake is not None:
+            raise self.mistake
+        return CallSeries(next(self._numbers), self._origin, self._seed())
+
+    def _seed(self) -> int:
+        """Return the seed of a map. If ``main`` may have seeded a generator, it follows from the state of that."""
+        seeds = self.setup.seeds
+        if not (names := seeds.of_main - {OWN}):
+            return seeds.job
+        states = [(name, state) for name, state in sorted(random_state.positions().items()) if name in names]
+        return seed_of((repr((seeds.chosen, states)),)) >> 66 if states else seeds.job
 
     def submit(self, fn: Callable[..., _Result], /, *args: Any, **kwargs: Any) -> Future[_Result]:
         """Schedule ``fn(*args, **kwargs)`` with the values that the arguments have now."""
@@ -135,22 +169,28 @@ class PoolExecutor(PoolMethods):
     def note_read(self, failure: CallOutcome) -> None:
         """Note that ``main`` has seen a failure. It counts as handled once ``main`` submits another call."""
         self._unread_failures.pop(failure.key, None)
-        self._series_seen_failing.add(_series_of(failure.key))
+        self._series_read.add(_series_of(failure.key))
         if not failure.is_reused:
             self._read_failures.append(failure)
 
-    def warn_of_unread_failures(self) -> None:
-        """Report the failures that ``main`` has ignored, as it does by a bare ``pool.map(f, items)``.
+    def raise_unread_failure(self) -> None:
+        """Raise UsageError if ``main`` has ignored a failure, as it does by a bare ``pool.map(f, items)``.
 
-        A map ends at its first exception, so its other failures do not count.
+        A map ends at its first exception, or where ``main`` leaves it, so its later failures do not count. Nor do those
+        of calls that ``main`` has tried to cancel, which might as well not have started.
         """
-        failures = sorted(self._unread_failures.copy().items())
-        if unread := [text for key, text in failures if _series_of(key) not in self._series_seen_failing]:
-            self.findings.ask(
+        unread = [
+            entry
+            for key, entry in sorted(self._unread_failures.copy().items())
+            if entry[0].is_wanted and _series_of(key) not in self._series_read
+        ]
+        if unread:
+            future, name = unread[0]
+            raise UsageError(
                 f"main has not read the failure of {counted(len(unread), 'call')}. To get such an exception, use "
-                f"list(pool.map(...)) or future.result(). The first was in {unread[0]}",
-                "unread failures",
-            )
+                "list(pool.map(...)) or future.result(). To ignore it, call future.exception(). The first was in "
+                f"{name}: {traceback.format_exception_only(future.peek())[0].rstrip()}"
+            ) from future.peek()
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _AbsentPool, ()
@@ -168,6 +208,7 @@ class PoolExecutor(PoolMethods):
     def _results(
         self, futures: deque[CallFuture], further: Iterator[Submission], deadline: float | None
     ) -> Generator[Any, None, None]:
+        self._series_read.update(_series_of(future.key) for future in itertools.islice(futures, 1))
         try:
             while futures:
                 result = futures[0].result(None if deadline is None else deadline - time.monotonic())
@@ -189,14 +230,13 @@ class PoolExecutor(PoolMethods):
 
     def _complete(self, future: CallFuture, outcome: CallOutcome, submission: Submission) -> None:
         """Set the result or the exception of a future."""
-        if outcome.effects is not None:
-            for index in outcome.effects.advanced:
-                self._note_advanced(submission.generators[index], submission.name)
+        if outcome.effects is not None and (mistake := self._mistake_in(outcome.effects, submission)):
+            self.mistake = self.mistake or UsageError(mistake)
+            future.set_exception(UsageError(mistake))
+            return
         if outcome.kind != "returned":
             future.failure = outcome
-            if future.is_wanted:
-                last_line = outcome.text.rstrip().rpartition("\n")[2]
-                self._unread_failures[outcome.key] = f"{submission.name}: {last_line}"
+            self._unread_failures[outcome.key] = future, submission.name
             future.set_exception(error_in(outcome, submission.name, submission.classes))
             return
         try:
@@ -208,17 +248,24 @@ class PoolExecutor(PoolMethods):
         else:
             future.set_result(result)
 
-    def _note_advanced(self, generator: object, name: str) -> None:
-        """Warn if an earlier call has advanced a copy of the same generator. That of a single call is its own."""
-        if id(generator) in self._advanced:
-            self.findings.ask(
-                f"a call of {name} and an earlier call each drew from a copy of the same {type(generator).__name__}, "
-                f"so the random numbers repeat. {SPAWN}",
-                name,
-            )
-        self._advanced[id(generator)] = generator
-        if len(self._advanced) > _MOST_GENERATORS:
-            self._advanced.popitem(last=False)
+    def _mistake_in(self, effects: CallEffects, submission: Submission) -> str:
+        """Return why a call ends the job, if it does. A generator that only a single call draws from is its own."""
+        if effects.mistake or not effects.advanced:
+            return effects.mistake
+        if submission.expects_copies or OWN in names_in(submission.traits, "seeds"):
+            return ""
+        for index, state, name in effects.advanced:
+            generator = submission.generators[index]
+            _, earlier = self._advanced.get(id(generator), (None, None))
+            if earlier == state or (earlier is not None and OWN not in self.setup.seeds.of_main):
+                return (
+                    f"a call of {submission.name} and an earlier call each drew from a copy of the same generator "
+                    f"{name or f'({type(generator).__name__})'}, so the random numbers repeat. {SPAWN}"
+                )
+            self._advanced[id(generator)] = generator, state
+            if len(self._advanced) > _MOST_GENERATORS:
+                self._advanced.popitem(last=False)
+        return ""
 
 
 class _AbsentPool(PoolMethods):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pickle
 import random
 from collections.abc import Iterator
+from itertools import pairwise
 from types import CodeType, FunctionType
 from typing import Any
 
@@ -12,9 +13,14 @@ import numpy as np
 
 from taskgraph.pools.adapters.identities import GENERATOR_STATES, SEEDING_FUNCTIONS
 from taskgraph.state import random_state
+from taskgraph.state.cpython.bytecode import ATTRIBUTE_LOADS, instructions_of
 from taskgraph.state.cpython.names import objects_loaded
 
 _TYPES = *random_state.GENERATOR_TYPES, np.random.SeedSequence
+_SEEDING_METHODS = frozenset({"seed", "manual_seed", "setstate", "set_state"})
+
+OWN = "own"
+"""Among the names of global generators, this stands for any generator object of the program."""
 
 
 def is_own_generator(value: object) -> bool:
@@ -46,9 +52,24 @@ def codes_within(code: CodeType) -> Iterator[CodeType]:
             yield from codes_within(constant)
 
 
+def _seeds_own(code: CodeType, variables: dict[str, Any]) -> bool:
+    if _SEEDING_METHODS.isdisjoint(code.co_names):
+        return "bit_generator" in code.co_names
+    for owner, one in pairwise(instructions_of(code)):
+        if one.opname in ATTRIBUTE_LOADS and one.argval in _SEEDING_METHODS:
+            is_called = one.opname == "LOAD_METHOD" or "NULL|self" in one.argrepr  # unlike ``options.seed``
+            is_global = owner.opname == "LOAD_GLOBAL" and is_own_generator(variables.get(owner.argval))
+            if is_global or (is_called and owner.argval not in ("random", "torch", "cuda")):
+                return True
+    return "bit_generator" in code.co_names
+
+
 def seeded_by(function: FunctionType) -> set[str]:
-    """Return the global generators whose seeding function a function refers to. Their states do not show a seed."""
-    found = set()
+    """Return the global generators whose seeding function a function refers to, and perhaps `OWN`.
+
+    Their states do not show a seed.
+    """
+    found = {OWN} if any(_seeds_own(code, function.__globals__) for code in codes_within(function.__code__)) else set()
     for value in objects_loaded(codes_within(function.__code__), function.__globals__):
         if value is random.seed or value is random.setstate:
             found.add("random")

@@ -17,6 +17,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+import xxhash
+
 from taskgraph.core.system.memory_file import memory_file
 from taskgraph.core.system.origin import own_work
 from taskgraph.pools.messages import PackedCall
@@ -141,9 +144,27 @@ class OpenBlob:
         self._descriptor = os.open(path, os.O_RDONLY)
         weakref.finalize(self, os.close, self._descriptor)
 
-    def view(self) -> mmap.mmap:
+    def view(self) -> BlobView:
         """Return a private view. Only the pages that are written to take memory."""
-        return mmap.mmap(self._descriptor, 0, access=mmap.ACCESS_COPY)
+        view = BlobView(self._descriptor, 0, access=mmap.ACCESS_COPY)
+        view.blob = self
+        return view
+
+
+class BlobView(mmap.mmap):
+    """A private view of a blob."""
+
+    blob: OpenBlob
+
+    def has_changed(self) -> bool:
+        """Return whether it differs from the blob. Reading it all would take longer than many calls do."""
+        first, count = np.frombuffer(self, np.uint8).ctypes.data // mmap.PAGESIZE, -(-len(self) // mmap.PAGESIZE)
+        # https://www.kernel.org/doc/html/latest/admin-guide/mm/pagemap.html
+        with own_work(), suppress(OSError), open("/proc/self/pagemap", "rb", buffering=0) as table:
+            kinds = np.frombuffer(os.pread(table.fileno(), 8 * count, 8 * first), np.uint64) >> 61
+            if len(kinds) == count and not kinds[kinds & 1 == 0].any():  # each page is the file's, or was never used
+                return False
+        return xxhash.xxh3_128_digest(self) != xxhash.xxh3_128_digest(self.blob.view())
 
 
 class BlobCopies:

@@ -9,6 +9,7 @@ import threading
 import time
 from bdb import BdbQuit
 from collections.abc import Sequence
+from contextvars import copy_context
 from typing import Any
 
 from greenlet import getcurrent, greenlet
@@ -37,7 +38,7 @@ class InlineExecutor(PoolExecutor):
         with sequential_joblib():
             self._imports, self._runner = (
                 ImportWatch(),
-                CallRunner(program.seed, program.initializer, is_stored=program.is_stored),
+                CallRunner(setup.seeds.job, program.initializer, is_stored=program.is_stored),
             )
         super().__init__(setup, baseline=self._runner.baseline)
         self._books, self._main, self._lock = books, getcurrent(), threading.RLock()
@@ -50,7 +51,7 @@ class InlineExecutor(PoolExecutor):
     def _compute(self, submission: Submission) -> CallFuture:
         call, future = submission.call, CallFuture(self, submission.call.key)
         self._books.note_submission(self._announce([submission], [call]))
-        if (recorded := self._books.answer(call.key)) is not None:
+        if (recorded := self._books.answer(call)) is not None:
             self._complete(future, recorded, submission)
             return future
 
@@ -84,6 +85,7 @@ class InlineTask(Task):
     def __init__(self, program: PoolProgram, books: Bookkeeper, *, has_checkpoints: bool) -> None:
         self._program, self._books = program, books
         self._main = greenlet(self._run_main)
+        self._main.gr_context = copy_context()  # it has the script's settings of NumPy and `decimal`
         self._executor: InlineExecutor | None = None
         self._failure: Exception | None = None
         self._patience_s = _SNAPSHOT_WAIT_S if has_checkpoints else 0.0
@@ -114,7 +116,8 @@ class InlineTask(Task):
 
     def _run_main(self) -> None:
         self._executor = InlineExecutor(self._program, self._books)
-        self.result = call_main(self._program.main, self._executor, self._program.generators)
+        generators = random_state.first(self._executor.setup.seeds.job, 0)
+        self.result = call_main(self._program.main, self._executor, generators)
         self.ctx.shutdown()
 
     def close(self) -> None:

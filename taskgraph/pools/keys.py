@@ -33,6 +33,7 @@ from taskgraph.core.system.volatile import is_start_time
 from taskgraph.old_paths import name_in_digests
 from taskgraph.pools.adapters.identities import CONTENTS
 from taskgraph.pools.generators import codes_within, seeded_by
+from taskgraph.pools.messages import Variable
 from taskgraph.pools.pickling import SCALARS, global_generator, is_importable, is_large_array, order_of
 from taskgraph.pools.traits import trait
 from taskgraph.state.cpython.names import globals_assigned, globals_read, modules_imported, read_by_module
@@ -106,8 +107,10 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     Attributes
     ----------
-    settings
-        The numbers and strings that the value reads from the program's modules, by module and variable.
+    read
+        The variables of the program that the value reads, including the names of its functions and classes.
+    words
+        The names and strings in its code.
     variables
         The global variables that it reads, by name.
     traits
@@ -120,13 +123,13 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
         self._hash = xxhash.xxh3_128()
         super().__init__(SimpleNamespace(write=self._hash.update), protocol=5)
         self._digest_of_array, self._imported = digest_of_array, imported
-        self._words: set[str] = set()
+        self.words: set[str] = set()
         self._strings: set[str] = set()
         self._modules: dict[str, ModuleType] = {}
         self._libraries: set[str] = set()
         self._our_modules: set[int] = set()
         self._sets: dict[int, tuple[object, list[object]]] = {}
-        self.settings: dict[tuple[str, str], object] = {}
+        self.read: dict[Variable, object] = {}
         self.variables: dict[str, object] = {}
         self.traits: set[tuple[str, str, str]] = set()
         self.assigns_globals = False
@@ -150,9 +153,9 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
     def _dump_attributes(self) -> None:
         """Add every variable of the program's modules whose name occurs in the code, as in ``helper.RATE``."""
         done: set[tuple[str, str]] = set()
-        while self._words:
-            self._modules |= {name: sys.modules[name] for name in self._words.intersection(self._imported)}
-            named = {(name, word) for name, one in self._modules.items() for word in self._words & vars(one).keys()}
+        while self.words:
+            self._modules |= {name: sys.modules[name] for name in self.words.intersection(self._imported)}
+            named = {(name, word) for name, one in self._modules.items() for word in self.words & vars(one).keys()}
             if named <= done:
                 return
             for name, word in sorted(named - done):
@@ -164,12 +167,12 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
         found: list[object] = [_version_of(name) for name in sorted(packages)]
         for name in packages - sys.stdlib_module_names:
             self.traits |= {trait("package", name), trait("version", name, _version_of(name))}
-        if not self._words.isdisjoint(("environ", "getenv")):
-            named = self._words | self._strings
+        if not self.words.isdisjoint(("environ", "getenv")):
+            named = self.words | self._strings
             variables = sorted((name, without_scratch(value)) for name, value in os.environ.items() if name in named)
             found += variables
             self.traits.update(trait("environment", *item) for item in variables)
-        if not self._words.isdisjoint(("argv", "parse_args", "parse_known_args")):
+        if not self.words.isdisjoint(("argv", "parse_args", "parse_known_args")):
             found += sys.argv[1:]
             self.traits.add(trait("command", "", sys.argv[1:]))
         return found
@@ -194,6 +197,7 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
                 self._libraries.add(value.__module__)
                 self._our_modules.add(id(value.__module__))
                 return NotImplemented
+            self.read.setdefault((value.__module__, value.__name__), value)
             return self._function(value) if cls is FunctionType else self._class(value)
         if is_large_array(value):
             return _described_by(repr(value.dtype), value.shape, order_of(value), self._digest_of_array(value))
@@ -211,7 +215,7 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def _function(self, function: FunctionType) -> Any:
         code = _analyze(function.__code__)
-        self._words |= code.words
+        self.words |= code.words
         self.traits.update(_traits_of(function))
         self.assigns_globals |= code.assigns_globals
         return _described_by(
@@ -228,8 +232,8 @@ class KeyPickler(cloudpickle.Pickler):  # type: ignore[misc]
         found = {name: namespace[name] for name in names if name in namespace}
         found |= {name: "the time" for name, one in found.items() if type(one) is float and is_start_time(one)}
         self.variables |= found
-        if (module := namespace.get("__name__", "__main__")) != "__main__" and is_of_program(module):
-            self.settings |= {(module, name): value for name, value in found.items() if type(value) in SCALARS}
+        module = namespace.get("__name__", "__main__")
+        self.read |= {(module, name): value for name, value in found.items()}
         return found
 
     def _class(self, cls: type) -> Any:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypeAlias
 
@@ -32,8 +32,35 @@ Traits: TypeAlias = frozenset[tuple[str, str, str]]
 SourceDigests: TypeAlias = dict[str, str]
 """A digest of each module or package with which results were computed; see `taskgraph.pools.sources`."""
 
-ModuleSettings: TypeAlias = Mapping[tuple[str, str], object]
-"""Numbers and strings, by the names of their module and their variable."""
+Variable: TypeAlias = tuple[str, str]
+"""The name of a module and of one of its variables. For the variable of a closure, the first is empty."""
+
+Step: TypeAlias = str | tuple[Any]
+"""The name of an attribute, or the key of an item in a tuple."""
+
+Place: TypeAlias = tuple[str, *tuple[Step, ...]]
+"""The name of a module, and the steps that lead from there to a value."""
+
+Content: TypeAlias = "int | dict[Step, Content]"
+"""The digest of the blob with a value's pickle, or else the contents of its parts."""
+
+
+class Setting(NamedTuple):
+    """The value of a place.
+
+    Attributes
+    ----------
+    is_needed
+        Whether the program assigns it, and no initializer can do so in a worker.
+    group
+        If its value shares objects with others, as a model does with its optimizer: all their places. The content is
+        then a list of their values.
+    """
+
+    digest: bytes
+    content: Content
+    is_needed: bool
+    group: tuple[Place, ...] = ()
 
 
 class ProcessChanges(NamedTuple):
@@ -54,12 +81,21 @@ class PackedCall(NamedTuple):
     blobs
         Large pickles and the contents of large arrays, by digest: bytes, or a `BlobFile`. In transit, those that the
         receiver has are None.
+    settings
+        See `taskgraph.pools.settings`.
+    seed
+        What its seed follows from, besides its position.
+    awaited
+        The variables of its function that the program reads after the call; see `taskgraph.pools.awaited`.
     """
 
     key: CallKey
     pickles: tuple[bytes | int, ...]
     blobs: dict[int, Any]
     changes: ProcessChanges | None = None
+    settings: Mapping[Place, Setting] = {}
+    seed: int = 0
+    awaited: tuple[Variable, ...] = ()
 
 
 class CallEffects(NamedTuple):
@@ -68,9 +104,9 @@ class CallEffects(NamedTuple):
     Attributes
     ----------
     drew
-        The global generators that it has used.
+        The generators that the pool has seeded for it, and that it has used.
     advanced
-        The indices of the copied generators that it has used.
+        For each copied generator that it has used: its index, a digest of its first state, and its name if it has one.
     files
         The files that it has written.
     warnings
@@ -79,14 +115,20 @@ class CallEffects(NamedTuple):
         Whether a mapped file that it shares with ``main`` has changed.
     inputs
         The fingerprints of the files that it has read, by path.
+    seed
+        `PackedCall.seed`, if its result may depend on that.
+    mistake
+        Why the job must end, or empty.
     """
 
     drew: tuple[str, ...] = ()
-    advanced: tuple[int, ...] = ()
+    advanced: Sequence[tuple[int, int, str]] = ()
     files: tuple[str, ...] = ()
     warnings: tuple[tuple[str, str], ...] = ()
     wrote_to_map: bool = False
     inputs: Mapping[str, str] = {}
+    seed: int | None = None
+    mistake: str = ""
 
 
 class CallOutcome(NamedTuple):
@@ -111,6 +153,24 @@ class CallOutcome(NamedTuple):
     is_reused: bool = False
 
 
+class PoolSeeds(NamedTuple):
+    """What the random numbers of a job follow from.
+
+    Attributes
+    ----------
+    job
+        The seed of the job.
+    chosen
+        The same if the program has chosen it, and None if it is entropy.
+    of_main
+        The generators that ``main`` has the code to seed.
+    """
+
+    job: int
+    chosen: int | None
+    of_main: frozenset[str]
+
+
 class ExecutorSetup(NamedTuple):
     """What an executor needs to know about its job.
 
@@ -124,6 +184,10 @@ class ExecutorSetup(NamedTuple):
         The files that recorded calls have written, each with the digest of one such call.
     emptied
         The files that the script has emptied before it called `taskgraph.pool`.
+    seeds
+        What the random numbers follow from.
+    read_later
+        The variables that the script reads after the pool.
     """
 
     salt: bytes
@@ -131,16 +195,32 @@ class ExecutorSetup(NamedTuple):
     is_strict: bool
     files: dict[str, str]
     emptied: list[str]
+    seeds: PoolSeeds
+    read_later: frozenset[Variable]
 
 
 class MainSetup(NamedTuple):
-    """The first message to the process of ``main``."""
+    """The first message to the process of ``main``.
+
+    Attributes
+    ----------
+    script
+        The script's settings.
+    modules
+        The program's modules that ``main`` reads, even if only a call imports them.
+    aliases
+        The script's variables that hold an object of such a module.
+    needed
+        See `Setting`.
+    """
 
     argv: list[str]
     blob_directory: Path
     call: PackedCall
-    settings: ModuleSettings
-    has_initializer: bool
+    script: PackedCall
+    modules: list[str]
+    aliases: dict[str, Place]
+    needed: frozenset[Place]
     generators: States
     ranks: int
     executor: ExecutorSetup
@@ -195,10 +275,16 @@ class WorkerSetup(NamedTuple):
 
     argv: list[str]
     blob_directory: Path
-    seed: int
+    script: PackedCall
     initializer: PackedCall | None
     is_timed: bool
     is_stored: bool
+
+
+class JobSeed(NamedTuple):
+    """The second message to a worker. Only the dealer knows the seed of a job that has resumed."""
+
+    seed: int
 
 
 class CallBatch(NamedTuple):
@@ -265,6 +351,8 @@ class StationOrders(NamedTuple):
         The blobs that the rank stores for its host, by name. None removes one.
     progress
         How many calls are done, and how many were submitted.
+    seed
+        The seed of the job.
     """
 
     calls: list[PackedCall]
@@ -272,3 +360,4 @@ class StationOrders(NamedTuple):
     copies: dict[str, bytes | None]
     tick: Tick
     progress: tuple[int, int]
+    seed: int

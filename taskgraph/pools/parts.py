@@ -10,7 +10,7 @@ import datetime
 import enum
 import numbers
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import PurePath
@@ -19,7 +19,7 @@ from typing import Any
 
 import numpy as np
 
-from taskgraph.pools.messages import Traits
+from taskgraph.pools.messages import Traits, Variable
 from taskgraph.pools.pickling import CallContents, CallPickler, is_importable
 
 _WITHOUT_IDENTITY = (
@@ -44,6 +44,8 @@ class CallPart:
         Their numbers in the pickle behind the digest. Unlike those in `objects`, they are the same in every process.
     assigns_globals
         Whether any of its functions assigns a global variable.
+    read, words
+        See `KeyPickler`.
     """
 
     value: Any
@@ -55,14 +57,17 @@ class CallPart:
     objects: Memo = field(default_factory=dict)
     places: dict[int, int] = field(default_factory=dict)
     assigns_globals: bool = False
+    read: Mapping[Variable, object] = field(default_factory=dict)
+    words: Collection[str] = ()
 
 
 def objects_in(pickler: CallPickler) -> Memo:
     """Return the objects with an identity that a pickler has copied."""
-    return {key: entry for key, entry in pickler.memo.copy().items() if _has_identity(entry[1])}
+    return {key: entry for key, entry in pickler.memo.copy().items() if has_identity(entry[1])}
 
 
-def _has_identity(value: Any) -> bool:
+def has_identity(value: Any) -> bool:
+    """Return whether a program could tell a copy of an object from the object itself."""
     if issubclass(type(value), _WITHOUT_IDENTITY):
         return False
     is_named = callable(value) and isinstance(getattr(value, "__qualname__", None), str)

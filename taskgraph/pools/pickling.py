@@ -212,6 +212,27 @@ class _PartLoader(pickle.Unpickler):
         return self.earlier[link[0]].objects[link[1]]
 
 
+class _ReferringLoader(pickle.Unpickler):
+    find: Callable[[Any], Any]
+
+    def persistent_load(self, reference: Any) -> Any:
+        return self.find(reference)
+
+
+def load_referring(digest: int, blobs: Mapping[int, Any], find: Callable[[Any], Any]) -> Any:
+    """Load the blob with a pickle from a `CallPickler`. `find` returns the object for a persistent id."""
+    loader, token = _ReferringLoader(_reader_of(blobs[digest])), _blobs.set(blobs)
+    loader.find = find
+    try:
+        return loader.load()[0]
+    finally:
+        _blobs.reset(token)
+
+
+def _reader_of(source: bytes | OpenBlob) -> Any:
+    return source.view() if isinstance(source, OpenBlob) else io.BytesIO(source)
+
+
 def load_parts(pickles: Sequence[bytes | int], blobs: Mapping[int, Any]) -> tuple[list[Any], CallContents]:
     """Return new copies of the parts of a call, and their contents."""
     function, arguments = pickles[0], pickles[-1]
@@ -236,8 +257,7 @@ def _unpickle_parts(pickles: Sequence[bytes | int], blobs: Mapping[int, Any]) ->
     token = _blobs.set(blobs)
     try:
         for pickled in pickles:
-            source = blobs[pickled] if isinstance(pickled, int) else pickled
-            loader = _PartLoader(source.view() if isinstance(source, OpenBlob) else io.BytesIO(source))
+            loader = _PartLoader(_reader_of(blobs[pickled] if isinstance(pickled, int) else pickled))
             loader.earlier, loaders = loaders, [*loaders, loader]
             value, definitions, generators, mapped = loader.load()
             if not values:

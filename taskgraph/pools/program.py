@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
+from taskgraph.graph.generators import JobKey
+from taskgraph.pools import places
 from taskgraph.pools.calls import CallOrigin, CallSeries, Submission, digest_of
 from taskgraph.pools.executor import PoolExecutor
+from taskgraph.pools.generators import OWN
+from taskgraph.pools.host_blobs import SHARED_BYTES, HostBlobs
 from taskgraph.pools.keys import KeyPickler
-from taskgraph.pools.messages import ModuleSettings, PackedCall
+from taskgraph.pools.messages import ExecutorSetup, MainSetup, PackedCall, Place, PoolSeeds, Variable, WorkerSetup
 from taskgraph.pools.pickling import load_result
 from taskgraph.pools.running import has_joblib, without_forks
+from taskgraph.pools.settings import pack_script
+from taskgraph.pools.sources import own_modules
 from taskgraph.pools.traits import names_in
 from taskgraph.state import random_state
 from taskgraph.state.adapter import load_adapters
@@ -29,18 +36,20 @@ class PoolProgram:
 
     Attributes
     ----------
-    has_seed
-        Whether the user has chosen the seed.
-    array_task
-        The job's number in an array of separate jobs, or empty.
+    seed
+        The option of that name.
+    key
+        What the option and the script's seeds amount to. The ranks agree on it.
     keeps_outdated
         Whether records stay valid when their sources change.
     is_stored
         Whether the job has checkpoints.
     salt
         A digest of what all calls depend on: the seed, the inputs and the initializer.
-    generators
-        The states of the global random number generators with which ``main`` begins.
+    read_later
+        The variables that the script reads after the pool.
+    library_settings
+        See `RecordedResults.settings`.
     """
 
     main: Callable[..., Any]
@@ -50,29 +59,77 @@ class PoolProgram:
     max_tasks_per_child: int | None
     retry_failed: bool
     seed: int
-    has_seed: bool
-    array_task: str
+    key: JobKey
     keeps_outdated: bool
     is_strict: bool
     is_stored: bool
     salt: bytes
-    generators: random_state.States
+    read_later: frozenset[Variable]
+    library_settings: dict[str, str]
 
-    def pack_main(self, keep: Callable[[int, Any], Any]) -> tuple[Submission, ModuleSettings]:
-        """Return ``main`` as a call, and the settings that it reads from modules. `CallOrigin` describes `keep`."""
-        settings: dict[tuple[str, str], object] = {}
-        return CallSeries(0, CallOrigin(keep=keep, reads=settings.update)).pack(self.main, (), {}), settings
+    def seeds(self, entropy: int | None) -> PoolSeeds:
+        """Return what the random numbers follow from, given `RecordedResults.entropy`."""
+        if entropy is None:
+            return PoolSeeds(self.seed, self.seed, self._seeded_by_main & {OWN})
+        if self.key.is_entropy:
+            return PoolSeeds(entropy, None, self._seeded_by_main)
+        return PoolSeeds(self.key.number, self.key.number, self._seeded_by_main)
+
+    def pack_main(self, keep: Callable[[int, Any], Any]) -> Submission:
+        """Return ``main`` as a call. `CallOrigin` describes `keep`."""
+        return CallSeries(0, CallOrigin(keep=keep)).pack(self.main, (), {})
+
+    def setup_of_main(self, blobs: HostBlobs, ranks: int, executor: ExecutorSetup) -> MainSetup:
+        """Return the first message to the process of ``main``."""
+        own, variables = own_modules(), places.variables_by_id()
+        read = self._reach.read
+        aliases = {
+            name: places.variable_of(one, variables) for (module, name), one in read.items() if module == "__main__"
+        }
+        needed = frozenset[Place](self._assigned & read.keys() if self.initializer is None else ())
+        return MainSetup(
+            argv=sys.argv,
+            blob_directory=blobs.directory,
+            call=self.pack_main(blobs.keep).call,
+            script=pack_script(blobs.keep, self._assigned, needed),
+            modules=[name for name in own if any(module == name for module, _ in read)],
+            aliases={name: place for name, place in aliases.items() if place is not None and place[0] in own},
+            needed=needed,
+            generators=random_state.first(executor.seeds.job, 0),
+            ranks=ranks,
+            executor=executor,
+        )
+
+    def setup_of_worker(self, blobs: HostBlobs) -> WorkerSetup:
+        """Return the first message to a worker."""
+
+        def keep(digest: int, content: Any) -> Any:
+            # Each rank would store a copy of each large table. A call brings those that it needs, once for each host.
+            if len(content) >= SHARED_BYTES and self.initializer is None:
+                raise OverflowError
+            return blobs.keep(digest, content)
+
+        script, is_timed = pack_script(keep, self._assigned, ()), self.call_timeout_s is not None
+        return WorkerSetup(sys.argv, blobs.directory, script, self.initializer, is_timed, self.is_stored)
 
     @cached_property
-    def seeded_generators(self) -> set[str]:
-        """The global generators that the script has seeded, or that ``main`` has the code to seed."""
-        pickler = KeyPickler(lambda array: 0)
+    def _assigned(self) -> set[Place]:
+        return places.assigned_places()
+
+    @cached_property
+    def _reach(self) -> KeyPickler:
+        """What ``main`` and its calls refer to."""
+        pickler = KeyPickler(lambda array: 0, own_modules())
         pickler.digest(self.main)
-        return random_state.seeded_by_script() | names_in(frozenset(pickler.traits), "seeds")
+        return pickler
+
+    @cached_property
+    def _seeded_by_main(self) -> frozenset[str]:
+        return frozenset(names_in(frozenset(self._reach.traits), "seeds"))
 
     @cached_property
     def _classes(self) -> list[type]:
-        return self.pack_main(lambda digest, content: None)[0].classes
+        return self.pack_main(lambda digest, content: None).classes
 
     def result_in(self, pickled: bytes) -> Any:
         """Return the result of ``main``, given what its process has sent."""
@@ -100,9 +157,9 @@ def call_main(main: Callable[..., Any], executor: PoolExecutor, generators: rand
         result = without_forks(main, executor)
     executor.close()
     executor.join()
-    executor.warn_of_unread_failures()
-    if executor.findings.refusal is not None:  # main may have caught it
-        raise executor.findings.refusal
+    if refusal := executor.mistake or executor.findings.refusal:  # main may have caught it
+        raise refusal
+    executor.raise_unread_failure()
     if not executor.submitted:
         log.warning(
             "main submitted no calls, so it ran in one process and nothing was recorded. Use pool.map or "

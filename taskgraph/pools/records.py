@@ -13,7 +13,7 @@ from __future__ import annotations
 import json
 import logging
 import struct
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -27,6 +27,7 @@ from taskgraph.pools.messages import (
     KEY_REPETITION,
     KEY_TRAITS,
     UNCOUNTED,
+    CallEffects,
     CallKey,
     SourceDigests,
     Traits,
@@ -45,8 +46,10 @@ OUTDATED = 8
 _REMOVED = 16
 _WITH_FILES = 32
 """The pickle is preceded by a line of JSON with the files that the call has read."""
+_WITH_DRAWS = 64
+"""That line instead has a list: those files, the call's seed, and the generators that it has advanced."""
 
-_FORMAT = 3
+_FORMAT = 4
 _ENTRY = struct.Struct(f"<{KEY_BYTES}sBIQ")
 _ENTRY_OF_FORMAT_1 = struct.Struct("<32sQ")
 _BLOCK = 64 << 10
@@ -86,6 +89,11 @@ class RecordedResults(SavedObjects):
         Descriptions of what the recorded calls depend on, such as their functions (`taskgraph.pools.traits`), by id.
     files
         See `ExecutorSetup`.
+    settings
+        Digests of the libraries' settings with which they were computed.
+    entropy
+        The seed of a job whose program has chosen none. None: an earlier release has begun the job, whose calls follow
+        ``seed=`` alone.
     run
         The number of the current run of ``main``.
     passed
@@ -103,6 +111,8 @@ class RecordedResults(SavedObjects):
         self.sources: SourceDigests = {}
         self.traits: dict[bytes, Traits] = {}
         self.files: dict[str, str] = {}
+        self.settings: dict[str, str] = {}
+        self.entropy: int | None = None
         self.result = self.passed = b""
         self.run = self._resumed_after = 0
         self.is_saved = True
@@ -145,11 +155,16 @@ class RecordedResults(SavedObjects):
 
     def read(self, record: CallRecord) -> bytes:
         """Return the pickle of a record."""
-        return self._content(record).partition(b"\n")[2] if record.flags & _WITH_FILES else self._content(record)
+        content = self._content(record)
+        return content.partition(b"\n")[2] if record.flags & (_WITH_FILES | _WITH_DRAWS) else content
 
-    def inputs_of(self, record: CallRecord) -> dict[str, str]:
-        """Return the `CallEffects.inputs` of a record."""
-        return json.loads(self._content(record).partition(b"\n")[0]) if record.flags & _WITH_FILES else {}
+    def effects_of(self, record: CallRecord) -> CallEffects | None:
+        """Return those effects of a call that decide whether its record may be used."""
+        if not record.flags & (_WITH_FILES | _WITH_DRAWS):
+            return None
+        line = json.loads(self._content(record).partition(b"\n")[0])
+        inputs, seed, advanced = line if record.flags & _WITH_DRAWS else (line, None, ())
+        return CallEffects(inputs=inputs, seed=seed, advanced=advanced)
 
     def _content(self, record: CallRecord) -> bytes:
         start = record.offset + _ENTRY.size
@@ -166,10 +181,11 @@ class RecordedResults(SavedObjects):
         self.update(record._replace(flags=_REMOVED))
         self._obsolete += _ENTRY.size + record.length
 
-    def add(self, key: CallKey, value: bytes, flags: int = 0, inputs: Mapping[str, str] | None = None) -> bool:
+    def add(self, key: CallKey, value: bytes, flags: int = 0, effects: CallEffects | None = None) -> bool:
         """Record an outcome in place of any other of its call. Return False if it exceeds the budget."""
-        if inputs:
-            value, flags = b"%s\n%s" % (json.dumps(inputs).encode(), value), flags | _WITH_FILES
+        if effects is not None and (effects.inputs or effects.advanced or effects.seed is not None):
+            line = json.dumps([effects.inputs, effects.seed, effects.advanced], separators=(",", ":"))
+            value, flags = b"%s\n%s" % (line.encode(), value), flags | _WITH_DRAWS
         for kind in BOUND, 0:
             if (offset := self._offsets.get(_identity(key, kind))) is not None:
                 self.remove(self._record(offset))
@@ -234,6 +250,8 @@ class RecordedResults(SavedObjects):
             "sources": self.sources,
             "traits": {key.hex(): list(traits) for key, traits in self.traits.items()},
             "files": self.files,
+            "settings": self.settings,
+            "entropy": self.entropy,
             "run": self.run,
             "resumed_after": self._resumed_after,
             "passed": self.passed.hex(),
@@ -249,6 +267,7 @@ class RecordedResults(SavedObjects):
             raise CheckpointTooNew(f"the pool's records have format {header['format']}: upgrade taskgraph")
         self._clear()
         self.width, self.sources, self.result = header["width"], header["sources"], bytes(parts[1])
+        self.settings, self.entropy = header.get("settings", {}), header.get("entropy")
         stored = np.frombuffer(parts[3], np.uint8)
         if header["format"] == 1:
             self._convert(stored.data[: header["used"]])

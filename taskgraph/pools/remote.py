@@ -11,6 +11,7 @@ import threading
 import traceback
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from queue import SimpleQueue
 from typing import Any, NamedTuple
 
@@ -21,7 +22,7 @@ from taskgraph.pools.connection import MessageSocket
 from taskgraph.pools.executor import PoolExecutor
 from taskgraph.pools.futures import CallFuture
 from taskgraph.pools.host_blobs import HostBlobs
-from taskgraph.pools.settings import SettingsOfCalls
+from taskgraph.pools.settings import ChildSettings
 
 _MOST_CALLS, _MOST_BYTES = 1 << 16, 256 << 20
 """A map waits while more than this is unfinished, as long as every rank has enough to do."""
@@ -52,10 +53,13 @@ class RemoteExecutor(PoolExecutor):
     """Gets calls computed by the ranks."""
 
     def __init__(
-        self, dealer: MessageSocket[messages.FromMain, messages.ToMain], setup: messages.MainSetup, host: HostBlobs
+        self,
+        dealer: MessageSocket[messages.FromMain, messages.ToMain],
+        setup: messages.MainSetup,
+        host: HostBlobs,
+        settings: ChildSettings,
     ) -> None:
-        settings = SettingsOfCalls(has_initializer=setup.has_initializer)
-        super().__init__(setup.executor, keep=self._keep, reads=settings.compare)
+        super().__init__(setup.executor, keep=self._keep, settings=partial(settings.of_call, self._keep, setup.needed))
         self._dealer, self._ranks, self._host = dealer, setup.ranks, host
         self._blobs = BlobCache()
         self._open: dict[messages.CallKey, _Open] = {}
@@ -82,8 +86,7 @@ class RemoteExecutor(PoolExecutor):
 
     def cancel(self, futures: list[CallFuture], *, even_if_running: bool = False) -> None:
         """Cancel those calls that have not started. With `even_if_running`, drop the outcomes of the others."""
-        for future in futures:
-            future.is_wanted = False
+        super().cancel(futures)
         keys = [future.key for future in futures if not future.done() and (even_if_running or not future.has_started)]
         if not even_if_running:
             self._withdraw(messages.CancelCalls(keys, even_if_running))

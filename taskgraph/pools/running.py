@@ -18,13 +18,14 @@ from typing import Any, NoReturn
 from taskgraph.errors import CallFailed
 from taskgraph.graph.random_streams import call_seeded
 from taskgraph.pools.calls import digest_of, unpack
-from taskgraph.pools.effects import EffectWatch
+from taskgraph.pools.effects import EffectWatch, drawn_since
 from taskgraph.pools.input_files import ReadFiles
 from taskgraph.pools.memmaps import explain_write
 from taskgraph.pools.messages import POSITION, CallKey, CallOutcome, PackedCall
 from taskgraph.pools.pickling import SCALARS, ResultPickler, classes_among, load_result
 from taskgraph.pools.process_state import ProcessBaseline
 from taskgraph.pools.script import ScriptDefinitions
+from taskgraph.state import random_state
 
 _TASKGRAPH = os.path.dirname(os.path.dirname(__file__)) + os.sep
 
@@ -54,7 +55,8 @@ def sequential_joblib() -> AbstractContextManager[object]:
 class CallRunner:
     """Runs the initializer, and then calls. Each call gets fresh copies, so it cannot affect later ones.
 
-    `is_stored` says whether the job has checkpoints, so that a later run may use the results.
+    `is_stored` says whether the job has checkpoints, so that a later run may use the results. `prepare` gives
+    the process the settings of a call.
 
     Attributes
     ----------
@@ -64,8 +66,16 @@ class CallRunner:
         The state of the process after the initializer.
     """
 
-    def __init__(self, seed: int, initializer: PackedCall | None, *, is_stored: bool) -> None:
-        self._seed, files = seed, ReadFiles()
+    def __init__(
+        self,
+        seed: int,
+        initializer: PackedCall | None,
+        *,
+        is_stored: bool,
+        prepare: Callable[[PackedCall], object] = id,
+    ) -> None:
+        self._seed, self._prepare, files = seed, prepare, ReadFiles()
+        self._has_drawn = False
         self._initialized: dict[str, dict[str, Any]] = {}
         self._mapped: list[tuple[Any, int]] = []  # those of the initializer, which may keep them for the calls
         self._failure: CallOutcome | None = None
@@ -81,15 +91,22 @@ class CallRunner:
         self._watch = EffectWatch(
             {name: one for each in self._initialized.values() for name, one in each.items()},
             files if is_stored else None,
+            has_drawn=self._has_drawn,
         )
 
     def _initialize(self, call: PackedCall) -> None:
         """Note the script's variables that the initializer changes. Calls get these in place of their own copies."""
         initializer, contents = unpack(call)
-        namespaces, self._mapped = _namespaces(contents.definitions), contents.mapped
+        namespaces, self._mapped = namespaces_of(contents.definitions), contents.mapped
         before = [{name: (one, digest_of(one)) for name, one in each.items()} for each in namespaces]
+
+        def initialize() -> None:
+            positions = random_state.quick_positions()
+            initializer()
+            self._has_drawn = not positions.keys().isdisjoint(drawn_since(positions))  # an import is no draw
+
         with ScriptDefinitions(contents.definitions):
-            call_seeded((self._seed, "initializer"), without_forks, initializer)
+            call_seeded((self._seed, "initializer"), without_forks, initialize)
         for namespace, old in zip(namespaces, before, strict=True):
             for name, value in namespace.items():
                 is_rebound = name not in old or value is not old[name][0]
@@ -105,16 +122,17 @@ class CallRunner:
         classes, mapped, modules, began = [], [], len(sys.modules), time.monotonic()
         try:
             self.baseline.apply(call.changes)
+            self._prepare(call)
             function, contents = unpack(call)
             classes, mapped = classes_among(contents.definitions), contents.mapped
-            namespaces = _namespaces(contents.definitions)
+            namespaces = namespaces_of(contents.definitions)
             for namespace in namespaces:
                 namespace.update(self._initialized.get(namespace.get("__name__", ""), ()))
             begins()
             # The seed must not depend on the digest, or a needless difference there would change the result.
-            seed = self._seed, *POSITION.unpack_from(call.key)
+            seed = call.seed, *POSITION.unpack_from(call.key)
             with ScriptDefinitions(contents.definitions):
-                result = call_seeded(seed, without_forks, self._watch.call, function, contents, namespaces)
+                result = call_seeded(seed, without_forks, self._watch.call, call, function, contents, namespaces)
             outcome = outcome_of(call.key, result, classes)
         except (Exception, SystemExit) as error:
             explain_write(error, [*self._mapped, *mapped])
@@ -149,7 +167,8 @@ def _exit(code: object) -> NoReturn:
     os._exit(code if isinstance(code, int) else int(code is not None))
 
 
-def _namespaces(definitions: Sequence[Any]) -> list[dict[str, Any]]:
+def namespaces_of(definitions: Sequence[Any]) -> list[dict[str, Any]]:
+    """Return the copies of the global variables that some definitions have."""
     return list({id(one.__globals__): one.__globals__ for one in definitions if type(one) is FunctionType}.values())
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import sys
 import time
 from collections import deque
 
@@ -45,6 +44,8 @@ class Station:
         self._durations = deque([math.inf], maxlen=4)
         self._deadline = math.inf
         self._served = 0
+        self._setup: messages.WorkerSetup | None = None
+        self._seed: int | None = None
         self._unreported: list[messages.CallOutcome] = []
         self._unsaved = deque[tuple[Epoch, messages.CallOutcome]]()
         self._sources: set[tuple[str, str]] = set()
@@ -91,6 +92,9 @@ class Station:
 
     def obey(self, orders: messages.StationOrders) -> None:
         """Change the queue."""
+        if self._seed is None and self.child is not None:
+            self.child.send(messages.JobSeed(orders.seed))
+        self._seed = orders.seed
         if recalled := set(orders.recalled):
             self._queue = deque(call for call in self._queue if call.key not in recalled)
         self._blobs.update_copies(orders.copies)
@@ -113,11 +117,10 @@ class Station:
 
     def _started_child(self) -> PoolChild[messages.CallBatch, messages.FromWorker]:
         if self.child is None:
-            program, is_timed = self._program, self._program.call_timeout_s is not None
-            setup = messages.WorkerSetup(
-                sys.argv, self._blobs.directory, program.seed, program.initializer, is_timed, program.is_stored
-            )
-            self.child, self._to_child, self._served = PoolChild(setup), BlobCache(), 0
+            self._setup = self._setup or self._program.setup_of_worker(self._blobs)
+            self.child, self._to_child, self._served = PoolChild(self._setup), BlobCache(), 0
+            if self._seed is not None:
+                self.child.send(messages.JobSeed(self._seed))
         return self.child
 
     def _send_batch(self, child: PoolChild[messages.CallBatch, messages.FromWorker]) -> None:

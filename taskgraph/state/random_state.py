@@ -326,12 +326,6 @@ def just_seeded() -> set[str]:
     return found
 
 
-def seeded_by_script() -> set[str]:
-    """Return the names of the generators that `begin_job` has found seeded."""
-    python, numpy, others = _seeded
-    return {name for name, state in {"random": python, "np.random": numpy, **others}.items() if state is not None}
-
-
 def seed_all(seed: int) -> None:
     """Seed all global generators with a number of 128 bits."""
     for one in _all():

@@ -71,9 +71,14 @@ def test_the_calls_of_a_pool_and_its_main_draw_the_same_in_each_run():
     def main(pool):
         return [draw(), *pool.map(lambda number: draw(), range(3)), draw()]
 
-    first = tg.pool(main)
+    def run():
+        random.seed(0)
+        np.random.seed(0)
+        return tg.pool(main)
+
+    first = run()
     assert len(set(first)) == 5
-    assert tg.pool(main) == first
+    assert run() == first
 
 
 def test_draws_can_be_undone():

@@ -52,6 +52,7 @@ def no_modules_of_other_tests():
     """Hide the hundreds of modules that pytest has collected. Each pool would check them all for edits."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("taskgraph.pools.sources.source_files", lambda modules: ())
+        patch.setattr("taskgraph.state.random_state.digest_of_seeded", lambda with_python: "")  # nor their seeds
         yield
 
 
@@ -129,7 +130,9 @@ def test_any_calls_give_the_serial_results_across_edits_and_resumes(maps, data):
 
 
 def test_the_seeds_are_those_of_the_last_release():
-    drawn = tg.pool(lambda pool: list(pool.map(lambda _: (random.randrange(1000), np.random.randint(1000)), "ab")))
+    drawn = tg.pool(
+        lambda pool: list(pool.map(lambda _: (random.randrange(1000), np.random.randint(1000)), "ab")), seed=0
+    )
     assert drawn == [(527, 506), (223, 685)]
 
 

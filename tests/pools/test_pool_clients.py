@@ -53,18 +53,20 @@ def test_imap_goes_on_after_a_timeout_and_after_an_exception(is_ordered):
     assert list(results) == [2]
 
 
-def test_failures_are_reported_if_main_has_seen_none_of_their_map(caplog):
+def test_failures_end_the_job_if_main_has_seen_none_of_their_map():
     def main(pool):
         with pytest.raises(ZeroDivisionError):
             list(pool.map(divmod, [1, 2], [0, 0]))
         with pytest.raises(ZeroDivisionError):
             Parallel(2)(delayed(divmod)(one, 0) for one in range(5))
+        next(pool.map(int, ["1", "abandoned"]))
+        pool.apply_async(int, ["handled"], error_callback=id)
+        pool.submit(int, "ignored").exception()
         pool.map(int, ["1", "x", "y"])
+        pool.apply_async(int, ["z"], callback=id)
 
-    tg.pool(main)
-    (warning,) = caplog.messages
-    assert warning.startswith("main has not read the failure of 2 calls")
-    assert warning.endswith("in int: ValueError: invalid literal for int() with base 10: 'x'")
+    with pytest.raises(tg.UsageError, match=r"main has not read the failure of 3 calls.* in int: ValueError: .*'x'"):
+        tg.pool(main)
 
 
 def test_a_callback_gets_each_result_even_if_nobody_iterates():

@@ -227,7 +227,7 @@ def test_no_result_is_reused_after_an_edit_that_may_change_it(mpirun, tmp_path, 
 
 
 @pytest.mark.soak
-def test_main_starts_again_if_its_process_crashes_and_is_told_of_a_setting_that_it_lacks(mpirun, tmp_path):
+def test_main_starts_again_if_its_process_crashes(mpirun, tmp_path):
     (tmp_path / "helper.py").write_text("K = 1\n")
     (script := tmp_path / "crash.py").write_text(
         "import taskgraph as tg, os, helper\n"
@@ -235,8 +235,8 @@ def test_main_starts_again_if_its_process_crashes_and_is_told_of_a_setting_that_
         "tg.pool(lambda pool: os._exit(sum(pool.map(abs, [helper.K, 2]))), attempts=2)\n"
     )
     done = mpirun.run(script, ranks=2, cwd=tmp_path)
-    assert done.status == 1 and "main exited with status 3 in attempt 2 of 2" in done.stderr, done
-    assert reuse_in(done.stderr) == (2, 2) and "helper.K is 10 in the script, but 1 in main" in done.stderr
+    assert done.status == 1 and "main exited with status 12 in attempt 2 of 2" in done.stderr, done
+    assert reuse_in(done.stderr) == (2, 2)
 
 
 @pytest.mark.soak
@@ -347,15 +347,81 @@ def test_a_program_that_prefers_threads_shares_its_memory_with_them():
     assert seen == {0, 1, 2}
 
 
+MODEL = """
+import threading
+UNSET, SCALE, SETTINGS, GUARDED, RULES = object(), 1, {"rate": 1}, {"lock": threading.Lock(), "size": 1}, {}
+SETTINGS["limit"], memo, ready = UNSET, {}, None
+NET = {"weights": [0], "mode": None}
+OPTIMIZER = [NET["weights"]]
+
+class Solver:
+    order = 1
+
+def patched():
+    return "original"
+
+def describe(item, settings=SETTINGS):
+    import late
+    memo[item] = item
+    values = SCALE, settings["rate"], settings["limit"] is UNSET, GUARDED["size"], Solver.order, patched()
+    return *values, RULES["double"](item), late.K, globals()["rea" + "dy"], NET["mode"], OPTIMIZER[0] is NET["weights"]
+
+def prepare():
+    global ready
+    ready = SETTINGS["rate"] > 1
+"""
+SETS_MODULES = """
+import taskgraph as tg
+import decimal, logging, sys, types, joblib, numpy as np, late, model
+from model import SETTINGS
+
+model.SCALE, SETTINGS["rate"], model.GUARDED["size"], model.Solver.order, late.K = 10, 2, 3, 4, 5
+model.patched, model.RULES["double"] = lambda: "patched", lambda item: 2 * item
+model.NET["mode"] = np.zeros(1)
+joblib.parallel.DEFAULT_THREAD_BACKEND = "sequential"
+decimal.getcontext().prec = 5
+np.seterr(over="raise")
+logging.basicConfig(level="INFO")
+LARGE = np.zeros(1 << 20)
+
+def of_libraries(_):
+    return decimal.Decimal(1) / 3, np.geterr()["over"], logging.root.level, joblib.parallel.DEFAULT_THREAD_BACKEND
+
+def main(pool):
+    results = [*pool.map(model.describe, range(3)), *pool.map(of_libraries, "a")]
+    for scale, rate in (20, 7), (10, 2):
+        model.SCALE, SETTINGS["rate"], decimal.getcontext().prec = scale, rate, rate
+        model.NET["mode"] = np.full(1, rate)
+        results += [*pool.map(model.describe, range(3)), *pool.map(of_libraries, "a")]
+    return results, list(pool.map(lambda at: LARGE[at], [0]))
+
+if "plain" in sys.argv:
+    model.prepare()
+    print(main(types.SimpleNamespace(map=map)))
+elif result := tg.pool(main, initializer=model.prepare):
+    print(result)
+tg.pool(lambda pool: list(pool.map(lambda at: LARGE.put(at, 1), [12345])))
+"""
+
+
+def test_calls_see_what_the_script_and_main_have_set_in_modules_and_may_not_change_a_global_array(mpirun, tmp_path):
+    (tmp_path / "model.py").write_text(MODEL)
+    (tmp_path / "late.py").write_text("K = 1\n")
+    (script := tmp_path / "sets.py").write_text(SETS_MODULES)
+    done = mpirun.run(script, ranks=2, cwd=tmp_path, timeout_s=150)
+    assert (done.status, done.stdout) == (1, alone(tmp_path, script, "plain").stdout), done
+    assert "its own copy of the global array LARGE" in done.stderr and "cannot be sent" not in done.stderr, done
+
+
 @pytest.mark.soak
-def test_a_setting_of_main_that_calls_lack_is_named_once(mpirun, tmp_path):
-    (tmp_path / "helper.py").write_text("K = SAME = 1\n")
-    (script := tmp_path / "sweep.py").write_text(
-        "import taskgraph as tg, helper\n"
-        "def main(pool):\n"
-        "    for helper.K in 10, 20:\n"
-        "        pool.submit(lambda: helper.K + helper.SAME)\n"
-        "tg.pool(main)\n"
+def test_a_handle_that_the_script_puts_into_a_module_needs_an_initializer(mpirun, tmp_path):
+    (tmp_path / "helper.py").write_text("log = None\n")
+    (script := tmp_path / "handle.py").write_text(
+        "import taskgraph as tg, sys, helper\n"
+        "def connect():\n    helper.log = open('log', 'a')\n"
+        "connect()\n"
+        "tg.pool(lambda pool: pool.submit(lambda: helper.log.write('x')).result(), initializer=eval(sys.argv[1]))\n"
     )
-    done = mpirun.run(script, ranks=2, cwd=tmp_path)
-    assert "taskgraph: main set helper.K to 10" in done.stderr and done.stderr.count("main set") == 1, done
+    refused, done = (mpirun.run(script, ranks=2, args=[one], cwd=tmp_path) for one in ("None", "connect"))
+    assert refused.status == 1 and "assigned helper.log a value that cannot be sent" in refused.stderr, refused
+    assert done.status == 0, done

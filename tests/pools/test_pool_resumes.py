@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import decimal
 import importlib
 import os
+import random
 import sys
 from pathlib import Path
 from textwrap import dedent
 from typing import NamedTuple
 
+import numpy as np
 import pytest
 
 import taskgraph as tg
-from taskgraph.pools import sources
+from taskgraph.pools import pickling, sources
 
 HEAD = """
 import asyncio, contextlib, functools, os, random, tempfile, numpy as np
@@ -53,6 +56,8 @@ def run(tmp_path, monkeypatch, capfd, caplog):
 
     def run(source, **options):
         script = {"__name__": "__main__"}
+        random.seed(0)  # as in a new process: a job marks the seeds that it has used
+        np.random.seed(0)
         importlib.invalidate_caches()
         exec(HEAD + dedent(source), script)
         own_main = script["main"]
@@ -64,6 +69,7 @@ def run(tmp_path, monkeypatch, capfd, caplog):
         with pytest.raises((Stopped, OSError, tg.UsageError)) as ended:
             tg.pool(main, **{"checkpoint": str(tmp_path / "saved"), "max_lost_s": 0.1, "seed": 0} | options)
         sys.modules.pop("physics", None)
+        pickling._last_function.clear()  # it may hold that module
         out, err = capfd.readouterr()
         return Run(ended.value.args[0], "".join(out.split()), err + caplog.text)
 
@@ -108,19 +114,46 @@ def test_a_skipped_item_passes_its_seed_on(run, function, warns):
 @pytest.mark.parametrize(
     ("source", "words"),
     [
-        ("rng = np.random.default_rng(0)\n" + over("ab", "lambda x: rng.random()"), "copy of the generator rng"),
-        ("main = lambda pool: list(pool.map(lambda r: r.random(), [random.Random(0)] * 2))", "the same Random"),
-        ("import physics\n" + over("ab", "lambda x: physics.rng.random()"), "the generator physics.rng"),
         ("load = functools.cache(lambda: 1)\n" + over("ab", "lambda x: load()"), "initializer="),
         ("found = {}\n" + over("ab", "lambda x: found.setdefault(x)"), "global variable found"),
         ("n = 0\ndef count(x):\n    global n\n    n += 1\n" + over("ab", "count"), "global variable n,"),
-        ("np.random.seed(1)\n" + over("ab", "draw"), "seeds np.random"),
-        ("main = lambda pool: (random.seed(1), pool.submit(random.random))", "seeds random"),
     ],
 )
-def test_a_difference_from_the_builtin_map_is_named_once(run, source, words):
-    write_module("physics.py", "import random\nrng = random.Random(0)")
-    assert run(source, seed=None, checkpoint=None).said.count(words) == 1
+def test_a_memo_that_is_lost_is_named_once_and_ends_no_job(run, source, words):
+    done = run(source, checkpoint=None)
+    assert done.said.count(words) == 1 and isinstance(done.result, list)
+
+
+def then(source, function, read):
+    """Return a program whose ``main`` catches the exceptions of two calls, reads something, and submits again."""
+    return f"""{source}
+def main(pool):
+    local = [0, 0]
+    for item in 0, 1:
+        with contextlib.suppress(Exception):
+            pool.submit({function}, item).exception()
+    return [{read}, pool.submit(abs, 0).result()]
+"""
+
+
+@pytest.mark.parametrize(
+    ("source", "words"),
+    [
+        (then("a = np.zeros(2)", "lambda i: a.put(i, 1)", "0"), "the global array a,"),
+        (then("found = {}", "lambda i: found.setdefault(i)", "found"), "the variable found,"),
+        (then("d = {'u': np.zeros(2)}", "lambda i: d['u'].put(i, 1)", "d"), "the variable d,"),
+        (then("n = 0\ndef count(i):\n    global n\n    n += 1", "count", "n"), "the variable n,"),
+        (then("", "lambda i: local.__setitem__(i, 1)", "local"), "the variable local,"),
+        (then("import physics", "lambda i: physics.log.append(i)", "physics.log"), "the variable physics.log,"),
+        (then("import physics", "lambda i: physics.rng.spawn(1)", "0"), "the generator physics.rng,"),
+        (then("rng = np.random.default_rng(0)", "lambda i: rng.random()", "0"), "the same generator rng,"),
+        (then("rng = random.Random(0)", "functools.partial(lambda r, i: r.random(), rng)", "0"), "generator (Random)"),
+    ],
+)
+def test_a_lost_change_or_a_shared_generator_ends_the_job_and_also_its_next_run(run, source, words):
+    write_module("physics.py", "import numpy as np\nlog, rng = [], np.random.default_rng(0)")
+    for _ in range(2):
+        assert words in run(source).result
 
 
 @pytest.mark.parametrize(
@@ -129,20 +162,76 @@ def test_a_difference_from_the_builtin_map_is_named_once(run, source, words):
         "main = lambda pool: list(pool.map(lambda r: r.random(), np.random.default_rng(0).spawn(3)))",
         "main = lambda pool: list(pool.map(lambda r: r.random(), [random.Random(0), random.Random(0)]))",
         "rng = np.random.default_rng(0)\n" + over("ab", "lambda x: rng is None"),
-        "np.random.seed(1)\n" + over("ab"),
+        "rng = np.random.default_rng(0)\n" + over("a", "lambda x: rng.random()"),
+        "rng = random.Random()\n" + over("ab", "lambda x: (rng.seed(x), rng.random())"),
+        "rng = random.Random()\nmain = lambda pool: [rng.seed(x) or pool.submit(rng.random).result() for x in 'ab']",
+        "a = np.zeros(2)\nmain = lambda pool: list(pool.map(lambda own: own.fill(1), [a, a]))",
+        then("a, t = np.ones(2), {'k': [1]}", "lambda i: a[i] + t['k'][0] + local[i]", "a, t, local"),
         "np.random.seed(1)\n" + over([1, 2], "lambda x: (np.random.seed(x), draw(x))"),
         "@functools.cache\ndef fib(n): return n < 2 or fib(n - 1) + fib(n - 2)\n" + over([5, 6], "fib"),
     ],
 )
 def test_a_harmless_program_gets_no_warning(run, source):
-    assert "call" not in run(source, seed=None, checkpoint=None).said
+    done = run(source, seed=None, checkpoint=None)
+    assert "call" not in done.said and isinstance(done.result, list)
 
 
-def test_the_tasks_of_a_job_array_are_told_to_differ(run, monkeypatch):
-    monkeypatch.setenv("SLURM_ARRAY_TASK_ID", "7")
-    monkeypatch.setattr("taskgraph.state.random_state.seeded_by_script", set)
-    assert "job array" in run(over("a", "draw"), seed=None, checkpoint=None).said
-    assert "job array" not in run(over("a", "draw"), seed=7, checkpoint=None).said
+def test_a_memo_that_main_fills_too_ends_no_job(run):
+    source = then("memo = {}\nsquare = lambda i: memo.setdefault(i, i * i)", "square", "square(3), len(memo)")
+    assert run(source, checkpoint=None).result == [9, 1, 0]
+
+
+def test_a_work_buffer_may_come_from_the_initializer():
+    script = {"__name__": "__main__", "np": np}
+    exec("buffer = np.zeros(2)\ndef own():\n    global buffer\n    buffer = np.zeros(2)", script)
+    exec("work = lambda x: buffer.fill(x) or buffer.sum()", script)
+    assert tg.pool(lambda pool: list(pool.map(script["work"], [1, 2])), initializer=script["own"]) == [2, 4]
+
+
+def test_a_generator_of_a_module_gives_each_call_its_own_numbers_wherever_a_job_resumes(run):
+    write_module("physics.py", "import random\nrng = random.Random(0)")
+    source = "def roll(x):\n    import physics\n    return work(x), physics.rng.random()\n"
+    whole = run(source + over("aaa", "roll"), checkpoint=None).result
+    run(source + over("a", "roll"))
+    assert run(source + over("aaa", "roll"))[:2] == (whole, "aa") and len(set(whole)) == 3
+
+
+@pytest.fixture
+def unseeded(monkeypatch):
+    """Hide the seeds that the tests give to the global generators."""
+    monkeypatch.setattr("taskgraph.state.random_state.take_seeded", lambda with_python: [])
+    monkeypatch.setattr("taskgraph.state.random_state.digest_of_seeded", lambda with_python: "")
+
+
+@pytest.mark.parametrize("where", ["{seed}\n{main}", "{main}\nrest = main\nmain = lambda pool: {seed} or rest(pool)"])
+def test_the_seed_of_the_script_or_of_main_decides_what_calls_draw(run, where):
+    def with_seed(seed, **options):
+        return run(where.format(seed=f"np.random.seed({seed})", main=over("ab", "draw")), seed=None, **options)
+
+    first, again, other = with_seed(1), with_seed(1), with_seed(2)
+    assert again[:2] == (first.result, "") and with_seed(1, checkpoint=None).result == first.result
+    assert other.computed == "ab" and not set(other.result) & set(first.result) and "in its seed" in other.said
+
+
+def test_unseeded_replicas_differ_and_each_resumes_with_its_own_numbers(run, unseeded, monkeypatch):
+    def replica(task, items):
+        monkeypatch.setenv("SLURM_ARRAY_TASK_ID", task)
+        return run(over(items, "draw"), seed=None)
+
+    first, second, again = replica("1", "a"), replica("2", "a"), replica("1", "ab")
+    assert first.result != second.result and (again.result[:1], again.computed) == (first.result, "b")
+
+
+def test_a_copy_of_the_records_does_not_repeat_the_numbers_of_an_unseeded_job(run, unseeded):
+    first, second = (run(over("a", "draw"), seed=None, inputs={"replica": one}) for one in "12")
+    assert first.result != second.result
+
+
+def test_another_setting_of_a_library_makes_the_records_outdated(run):
+    run(over("a"))
+    with decimal.localcontext(prec=5):
+        again = run("import decimal\n" + over("ab", "lambda x: work(x) + str(decimal.Decimal(1) / 3)"))
+    assert again.result[0] == "a0.33333" and "the script has changed the settings of decimal" in again.said
 
 
 SURROUNDED = """

@@ -206,6 +206,6 @@ def main(pool):
 
 if "processes" in sys.argv:  # these have no time limit, since a new interpreter may be slow to start
     tg.pool(check_processes)
-elif result := tg.pool(main, initializer=load, initargs=["large"], attempts=2, call_timeout_s=3):
+elif result := tg.pool(main, initializer=load, initargs=["large"], attempts=2, call_timeout_s=3, seed=0):
     assert result[0] == Point(2)
     print(result[1])

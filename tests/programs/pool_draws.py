@@ -25,5 +25,5 @@ def main(pool):
     return float(table.sum())
 
 
-if (result := tg.pool(main, name="draws")) is not None:
+if (result := tg.pool(main, name="draws", seed=0)) is not None:
     print(f"result {result.hex()}")

@@ -80,7 +80,9 @@ class PoolBackend(ParallelBackendBase):  # type: ignore[misc]
     def submit(self, func: Any, callback: Any) -> CallFuture:
         """Submit a batch of one call."""
         if callback.parallel.n_dispatched_tasks == 1:
-            self._maps[callback.parallel] = _Map(self._executor.new_series(), keeps_arguments(_caller_of_joblib()))
+            caller = _caller_of_joblib()
+            self._maps[callback.parallel] = _Map(self._executor.new_series(), keeps_arguments(caller))
+            self._maps[callback.parallel].series.is_of_library = not is_of_program(caller)
         current = self._maps[callback.parallel]
         ((function, arguments, keywords),) = func.items
         if not is_same_wrapper(function, current.function):  # the series packs a repeated function only once

@@ -54,10 +54,14 @@ class AsyncResult:
             if self._missing:
                 return
         try:
-            if self._callback is not None or self._error_callback is not None:
+            if self._error_callback is not None or (self._callback is not None and not self._has_failed()):
                 self._call_back()
         finally:
             self._ready.set()
+
+    def _has_failed(self) -> bool:
+        """Look without reading a failure on behalf of ``main``, which would never hear of it."""
+        return any(future.cancelled() or Future.exception(future) is not None for future in self._futures)
 
     def _call_back(self) -> None:
         try:

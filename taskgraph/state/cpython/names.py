@@ -84,6 +84,21 @@ def targets_of_import(frame: types.FrameType) -> list[tuple[str, str]]:
     return [(imported, target) for (name, imported), (_, target) in pairwise(own) if name == "IMPORT_FROM"]
 
 
+def loaded_after(code: types.CodeType, offset: int) -> Iterator[tuple[bool, str, str | None]]:
+    """Yield the global and enclosed variables that `code` loads behind an offset, unless it assigns them first.
+
+    Each item says whether the variable is global, and has its name and an attribute as `globals_read` does.
+    """
+    assigned = set()
+    for (name, argument), (then, attribute) in pairwise(_operations(code, after=offset)):
+        if name in ("STORE_GLOBAL", "STORE_NAME", "STORE_DEREF"):
+            assigned.add(argument)
+        elif name in ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF") and argument not in assigned:
+            yield name != "LOAD_DEREF", argument, attribute if then in ATTRIBUTE_LOADS else None
+        elif isinstance(argument, types.CodeType) and argument.co_name.endswith(("comp>", "<genexpr>")):
+            yield from (one for one in loaded_after(argument, -1) if one[1] not in assigned)
+
+
 def may_wait_for_lock(frame: types.FrameType) -> bool:
     """Return whether `frame` is currently entering a ``with`` block, or calling a method named `acquire`."""
     begun = list(takewhile(lambda one: one.offset <= frame.f_lasti, instructions_of(frame.f_code)))
