@@ -5,7 +5,6 @@ from __future__ import annotations
 import pickle
 import random
 from collections.abc import Iterator
-from itertools import pairwise
 from types import CodeType, FunctionType
 from typing import Any
 
@@ -13,8 +12,7 @@ import numpy as np
 
 from taskgraph.pools.adapters.identities import GENERATOR_STATES, SEEDING_FUNCTIONS
 from taskgraph.state import random_state
-from taskgraph.state.cpython.bytecode import ATTRIBUTE_LOADS, instructions_of
-from taskgraph.state.cpython.names import objects_loaded
+from taskgraph.state.cpython.names import attribute_uses, objects_loaded
 
 _TYPES = *random_state.GENERATOR_TYPES, np.random.SeedSequence
 _SEEDING_METHODS = frozenset({"seed", "manual_seed", "setstate", "set_state"})
@@ -53,15 +51,11 @@ def codes_within(code: CodeType) -> Iterator[CodeType]:
 
 
 def _seeds_own(code: CodeType, variables: dict[str, Any]) -> bool:
-    if _SEEDING_METHODS.isdisjoint(code.co_names):
-        return "bit_generator" in code.co_names
-    for owner, one in pairwise(instructions_of(code)):
-        if one.opname in ATTRIBUTE_LOADS and one.argval in _SEEDING_METHODS:
-            is_called = one.opname == "LOAD_METHOD" or "NULL|self" in one.argrepr  # unlike ``options.seed``
-            is_global = owner.opname == "LOAD_GLOBAL" and is_own_generator(variables.get(owner.argval))
-            if is_global or (is_called and owner.argval not in ("random", "torch", "cuda")):
-                return True
-    return "bit_generator" in code.co_names
+    uses = attribute_uses(code, _SEEDING_METHODS)  # neither ``options.seed`` nor ``np.random.seed(0)`` counts
+    return "bit_generator" in code.co_names or any(
+        is_own_generator(variables.get(owner)) or (is_method and owner not in ("random", "torch", "cuda"))
+        for owner, is_method in uses
+    )
 
 
 def seeded_by(function: FunctionType) -> set[str]:

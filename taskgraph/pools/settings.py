@@ -18,6 +18,8 @@ import sys
 import threading
 from collections.abc import Callable, Collection, Iterable, Mapping
 from importlib import import_module
+from pathlib import PurePath
+from tempfile import TemporaryDirectory
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
@@ -41,6 +43,8 @@ log = logging.getLogger(__name__)
 
 _Keep = Callable[[int, Any], Any]
 
+_OF_RANK = str, int, PurePath, TemporaryDirectory
+"""Such a value may name a process's own files, so a worker keeps the one that the script of its own rank has."""
 _DEEPEST = 3
 """A value that cannot be pickled is taken apart down to this level."""
 
@@ -234,7 +238,7 @@ class ChildSettings:
             digest = _digest(value)
             # The script's own change travels too: the script of the worker's rank may have made another.
             is_of_script = place in self._of_script.replaced and place[0] in self._modules
-            if digest == self._digests.get(place) and not is_of_script:
+            if digest == self._digests.get(place) and (not is_of_script or issubclass(type(value), _OF_RANK)):
                 continue
             group = self._groups.get(place, ())
             own, digests = group or (place,), [_digest(value_at(one)) for one in group] or [digest]

@@ -99,6 +99,13 @@ def loaded_after(code: types.CodeType, offset: int) -> Iterator[tuple[bool, str,
             yield from (one for one in loaded_after(argument, -1) if one[1] not in assigned)
 
 
+def attribute_uses(code: types.CodeType, names: frozenset[str]) -> Iterator[tuple[str, bool]]:
+    """For each load of one of some attributes, yield the name of its owner, and whether it is called as a method."""
+    for owner, one in pairwise([] if names.isdisjoint(code.co_names) else instructions_of(code)):
+        if one.opname in ATTRIBUTE_LOADS and one.argval in names:
+            yield str(owner.argval), one.opname == "LOAD_METHOD" or "NULL|self" in one.argrepr
+
+
 def may_wait_for_lock(frame: types.FrameType) -> bool:
     """Return whether `frame` is currently entering a ``with`` block, or calling a method named `acquire`."""
     begun = list(takewhile(lambda one: one.offset <= frame.f_lasti, instructions_of(frame.f_code)))
