@@ -31,7 +31,7 @@ class Learner(tg.Task):
         return self.w
 
 
-job = tg.Job("descent", num_tasks=8, epochs=1000, backups=1)
+job = tg.Job("descent", num_tasks=8, epochs=1000)
 job.set_task_builder(lambda task_id: Learner())
 status = job.start()
 if job.is_main:

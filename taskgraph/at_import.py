@@ -55,6 +55,6 @@ def _end_program() -> None:
     from taskgraph.core.stored.after_job import PROGRAM_END
 
     status = exit.status_of_program()
-    if not status and (instead := PROGRAM_END.status_instead_of_success()):
+    if instead := 0 if status else PROGRAM_END.status_instead_of_success():
         exit.replace_success(instead, may_relaunch=PROGRAM_END.lacks_writer)
-    PROGRAM_END.close(status)
+    PROGRAM_END.close(status, is_incomplete=bool(instead))

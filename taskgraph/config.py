@@ -11,7 +11,7 @@ from __future__ import annotations
 import difflib
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -155,8 +155,8 @@ class Config:
     protect_every: Annotated[int | Literal["auto"] | None, takes.EPOCHS, ProgramKind.GRAPH] = None
     """Epochs between snapshots; `'auto'` and `None` [adapt to their cost](graphs.md#how-often-state-is-saved)."""
     lazy_backups: Annotated[int | None, takes.FLAG, ProgramKind.GRAPH] = None
-    """Backups keep only snapshots, and run `init` when they take over. By default, this is enabled if the job uses
-    GPUs or has [a large state](large-state.md#in-memory)."""
+    """Backups keep only snapshots, and run `init` when they take over. By default, this is enabled unless you pass
+    `backups`, and then if the job uses GPUs or has [a large state](large-state.md#in-memory)."""
     retries: Annotated[int, takes.integer(0), ProgramKind.GRAPH] = 0
     """How many times to [try again](replay.md#retries) after an exception in a task."""
     replay: Annotated[str, takes.REPLAY, ProgramKind.GRAPH] = "on"
@@ -167,8 +167,8 @@ class Config:
     # Protection
     name: Annotated[str, _NAME]
     """Names the job and its checkpoints; `tg.steps` defaults to the script's name."""
-    backups: Annotated[int, takes.integer(0, 1024)] = 0
-    """Copies of each snapshot on other hosts."""
+    backups: Annotated[int | None, takes.integer(0, 1024)] = None
+    """Copies of each snapshot on other hosts. By default, a job on several hosts has one."""
     snapshots: Annotated[SnapshotPlace, takes.choice(*get_args(SnapshotPlace))] = "auto"
     """Where snapshots are kept. With `'auto'`, a graph keeps them [on disk](large-state.md#on-disk) if they do not fit
     into memory."""
@@ -192,8 +192,9 @@ class Config:
     between ranks."""
 
     # Checkpoints
-    checkpoint: Annotated[str | None, takes.LOCATION] = None
-    """A directory or URL for [checkpoints](checkpoints.md)."""
+    checkpoint: Annotated[str | None, takes.STORE] = None
+    """A directory or URL for [checkpoints](checkpoints.md), in place of a script's
+    [default folder](checkpoints.md#the-default-folder). `False`, or `off` in the environment, turns them off."""
     checkpoint_every: Annotated[int | Literal["auto"], takes.INTERVAL] = "auto"
     """The interval between checkpoints: a number of epochs or outermost steps, or a time such as `'10m'`."""
     checkpoint_every_s: Annotated[float | None, takes.seconds(0.1, 1e9)] = None
@@ -272,6 +273,8 @@ class Config:
     """Set by `taskgraph chaos`, `check` and `run`."""
     needs: ProgramNeeds = OF_RUN
     """What the program needs of the engine. This is no option: it follows from the kind of program."""
+    has_default_checkpoint: bool = False
+    """Whether the user has neither given `checkpoint` nor turned it off. A job then sets it to the default folder."""
 
     def __post_init__(self) -> None:
         for option, field in self.__dataclass_fields__.items():
@@ -305,7 +308,7 @@ class Config:
                 f"checkpoint_every={self.checkpoint_every} is not a multiple of "
                 f"protect_every={self.protect_every}: a checkpoint consists of snapshots of the state"
             )
-        if self.snapshots == "disk" and self.checkpoint is None:
+        if self.snapshots == "disk" and self.checkpoint is None and not self.has_default_checkpoint:
             raise UsageError("snapshots='disk' needs a place for them: set checkpoint= to a directory or URL")
 
     def _check_etcd(self) -> None:
@@ -327,6 +330,15 @@ class Config:
             raise UsageError(f"etcd_user={self.etcd_user!r} has no password: set {PREFIX}ETCD_PASSWORD_FILE")
         if not self.etcd and (self.etcd_user or self.etcd_ca):
             raise UsageError("etcd_user and etcd_ca apply only to your own etcd: list its endpoints in etcd=")
+
+    def backups_on(self, hosts: Iterable[object]) -> int:
+        """Return the number of backups that the job aims at, given the host of each rank."""
+        return int(len(set(hosts)) > 1) if self.backups is None else self.backups
+
+    @property
+    def given_checkpoint(self) -> str | None:
+        """The place of the checkpoints if the user has chosen one. Only there do they outlast a run that succeeds."""
+        return None if self.has_default_checkpoint else self.checkpoint
 
     @property
     def moves_tasks(self) -> bool:
@@ -386,7 +398,7 @@ class Config:
             own = {option: str(values[option]) for option in ("checkpoint", "name", "resume") if values.get(option)}
             plan = CheckPlan.decode(str(values["check"]))._replace(own_options=own)
             values |= plan.options() | {"check": plan.encode()}
-        config = cls(**values, needs=_NEEDS[kind or ProgramKind.RUN])
+        config = cls(**values, needs=_NEEDS[kind or ProgramKind.RUN], has_default_checkpoint="checkpoint" not in values)
         if config.max_lost_s is not None and config.snapshot_grid is not None:
             both = f"max_lost_s={config.max_lost_s} and protect_every={config.snapshot_grid}"
             raise UsageError(f"{both} both control when to take snapshots: set only one of them")
@@ -394,7 +406,7 @@ class Config:
 
 
 _HINTS = get_type_hints(Config, include_extras=True)
-_DECLARED = {option: hint.__metadata__ for option, hint in _HINTS.items() if option != "needs"}
+_DECLARED = {option: hint.__metadata__ for option, hint in _HINTS.items() if hasattr(hint, "__metadata__")}
 VALUES: dict[str, takes.Domain] = {option: declared[0] for option, declared in _DECLARED.items()}
 KINDS: dict[str, tuple[ProgramKind, ...]] = {
     option: declared[1:] or tuple(ProgramKind) for option, declared in _DECLARED.items()

@@ -109,6 +109,11 @@ def _interval(value: object) -> object:
     return value
 
 
+def _store(value: object) -> object:
+    is_off = value is False or (isinstance(value, str) and value.strip().lower() in ("off", "no", "false"))
+    return None if is_off else _path(value)  # "0" may be the directory of a first trial
+
+
 def _paths(value: object) -> object:
     paths = value.split(os.pathsep) if isinstance(value, str) else [value] if isinstance(value, os.PathLike) else value
     return (tuple(map(_path, paths)) or True) if isinstance(paths, list | tuple) else value
@@ -143,6 +148,7 @@ FLAG = switchable(_FLAG, 1, 0)
 TEXT = matching(".*", "a string")
 VERSION = matching(".{0,200}", "a text of up to 200 characters, or a number")._replace(convert=_version)
 LOCATION = matching(r"[^\0]{1,4096}", "a path or a URL of 1 to 4096 characters")
+STORE = LOCATION._replace(convert=_store)
 FILE = Domain("a readable file", lambda value: LOCATION.accepts(value) and os.access(value, os.R_OK))
 PATHS = switchable(Domain("False or a list of paths, such as ['results']", _are_paths, _paths), True, False)
 ENDPOINTS = Domain("'host:port,...' or a sequence of endpoints", lambda value: isinstance(value, tuple), _endpoints)

@@ -40,7 +40,7 @@ def config(**options: object) -> Config:
 
 def test_a_name_and_a_number_of_tasks_are_enough():
     made = config()
-    assert (made.name, made.num_tasks, made.backups, made.epochs, made.etcd) == ("job", 4, 0, None, ())
+    assert (made.name, made.num_tasks, made.backups, made.epochs, made.etcd) == ("job", 4, None, None, ())
 
 
 def test_a_config_does_not_change():
@@ -133,7 +133,7 @@ def test_a_misspelt_variable_is_refused_and_the_right_ones_are_named(variable):
 
 
 def test_variables_of_others_are_left_alone():
-    assert Config.from_env({"TASKGRAPHER": "1", "PATH": "/bin", "taskgraph_backups": "1"}, **NEEDED).backups == 0
+    assert Config.from_env({"TASKGRAPHER": "1", "PATH": "/bin", "taskgraph_backups": "1"}, **NEEDED).backups is None
 
 
 @pytest.mark.slow

@@ -168,12 +168,7 @@ def _warnings(request: BatchRequest, ours: set[str], *, is_named: bool) -> list[
     ]
     missing = (word for word in request.driver[:1] if word.endswith(".py") and not Path(word).exists())
     found += [f"{word} does not exist here: submit the script from the directory that contains it" for word in missing]
-    if request.checkpoint is None:
-        found.append(
-            "no --checkpoint was given: unless the driver sets checkpoint=, the job loses all its work at the time "
-            "limit"
-        )
-    elif not is_named and (stem := job_name(request.driver[:1])) != request.name:
+    if request.checkpoint is not None and not is_named and (stem := job_name(request.driver[:1])) != request.name:
         found.append(
             f"the job is called {request.name}, after its arguments. To resume the checkpoints saved under another "
             f"name, such as {stem}, pass --name"

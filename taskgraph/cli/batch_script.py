@@ -145,11 +145,15 @@ def _environment(request: BatchRequest) -> str:
         [
             *(f"module load {shlex.join(modules.split())} || exit" for modules in request.modules),
             f"export OMP_NUM_THREADS={request.threads}",
-            *(f"export TASKGRAPH_{option}={shlex.quote(str(value))}" for option, value in options.items() if value),
+            *(
+                f"export TASKGRAPH_{option}={shlex.quote(str(value))}"
+                for option, value in options.items()
+                if value is not None
+            ),
             "# A job that has finished does not run again, unless taskgraph sees a change in its code or files.",
             "# It cannot see databases, the network or subprocesses. To compute anyway, set TASKGRAPH_RESUME=auto.",
             'export TASKGRAPH_RESUME="${TASKGRAPH_RESUME:-idempotent}"',
             not checkpoint
-            and "# Without TASKGRAPH_CHECKPOINT, or checkpoint= in the driver, another run starts from the beginning.",
+            and "# That needs TASKGRAPH_CHECKPOINT, or checkpoint= in the driver: the default keeps no finished job.",
         ]
     )

@@ -22,7 +22,7 @@ from taskgraph.core.system.driver_source import driver_of
 from taskgraph.core.system.listing import matching
 from taskgraph.errors import TaskgraphError
 from taskgraph.launch.supervisor.running import ignores_hangups
-from taskgraph.loops.outputs.places import NO_CHECKPOINT_PREFIX
+from taskgraph.loops.outputs.places import has_checkpoints
 from taskgraph.loops.outputs.records import HOME
 from taskgraph.notices import say
 from taskgraph.testing.check import OutOfTime, ResumeFailed
@@ -127,7 +127,7 @@ def _has_unfinished_journal(check: CommandCheck) -> bool:
     script = "*" if driver is None or "-m" in check.program[:2] else os.path.basename(driver)[:100]
     with suppress(OSError):
         journals = (path for path in matching(Path(HOME), f"of-{script}/*") if not path.name.startswith("start-"))
-        return any(NO_CHECKPOINT_PREFIX not in path.name and not (path / "finished").exists() for path in journals)
+        return any(has_checkpoints(path.name) and not (path / "finished").exists() for path in journals)
     return False
 
 

@@ -76,9 +76,8 @@ class _Replaying:
     def before_start(self, job: Job) -> None:
         """Replay a job instead of starting it. Earlier jobs run, since the driver may need their results."""
         index, name = self.replay.index, job.config.name
-        job.config = replace(
-            job.config, checkpoint=None, snapshots="auto", resume="auto", log=None, record=None, replay="off", faults=""
-        )
+        unsaved = replace(job.config, checkpoint=None, has_default_checkpoint=False, snapshots="auto", resume="auto")
+        job.config = replace(unsaved, log=None, record=None, replay="off", faults="")
         if name in index.earlier_jobs:
             index.earlier_jobs.remove(name)
             say(f"running job {name!r} in this process first, because it precedes the job to replay")

@@ -19,6 +19,7 @@ import click
 from taskgraph.cli.driver import DriverCommand
 from taskgraph.cli.times import Seconds
 from taskgraph.config import Config, refuse_unknown
+from taskgraph.core.checkpoints.default_folder import entries
 from taskgraph.core.checkpoints.place import locate
 from taskgraph.core.checkpoints.series import note_requeue
 from taskgraph.core.protocol.ending import STOPPED_EARLY
@@ -251,8 +252,8 @@ def run(
             idempotent.note_success()
         is_unfinished = status == STOPPED_EARLY and not supervisor.was_stopped_by_user
         if requeue and is_unfinished and (allocation := launch.allocation) is not None:
-            if config is not None and config.checkpoint is not None:
-                note_requeue(config.checkpoint, "it had stopped unfinished")
+            if place := (config and config.checkpoint) or _default_entry(supervisor):
+                note_requeue(place, "it had stopped unfinished")
             _requeue(allocation.job, supervisor.broken_hosts)
     except TaskgraphError as error:
         raise click.ClickException(str(error)) from error
@@ -288,6 +289,14 @@ def _check_first(
             _requeue(launch.allocation.job, ())
         sys.exit(interrupted.status)
     return "" if result is None else result.encode()
+
+
+def _default_entry(supervisor: Supervisor) -> str:
+    """Return the entry of the default folder in which a run has saved its jobs, or an empty string."""
+    from taskgraph.core.stored.default_entry import owned_by  # imports NumPy, which other supervisors do without
+
+    running = supervisor.running
+    return str((running and owned_by(running.attempt.supervisor_id, entries("*"))) or "")
 
 
 def _has_heartbeat(config: Config) -> bool:

@@ -17,6 +17,7 @@ from taskgraph.core.definition import JobDefinition
 from taskgraph.core.protocol.faults import Draw, Fault, parse
 from taskgraph.core.snapshots.log_file import reserve_log
 from taskgraph.core.stored.after_job import PROGRAM_END
+from taskgraph.core.stored.default_entry import with_default_place
 from taskgraph.core.stored.relative_place import with_place_of_command
 from taskgraph.core.system.launcher import Launched, detect, launchers, rank_in, warn_of_lone_tasks
 from taskgraph.core.system.memory import available_memory
@@ -134,7 +135,7 @@ class BaseJob:
             if value is not None and self._kind not in KINDS[option]:
                 _warn_of_no_effect(option, self._kind)
         if options.get("checkpoint") is None:
-            self.config = with_place_of_command(self.config)
+            self.config = with_default_place(with_place_of_command(self.config))
         parse(self.config.faults)  # raises UsageError now instead of later on every rank
         self._build: Callable[[TaskId], object] | None = None
         self._named = paths_in(options.get("inputs"))

@@ -294,7 +294,7 @@ class Replicas(ReplicasBase):
         config = self._definition.config
         is_lazy = config.lazy_backups
         if is_lazy is None:
-            is_lazy = self._is_large or self._user_tasks.uses_devices()
+            is_lazy = config.backups is None or self._is_large or self._user_tasks.uses_devices()
         if not (self._generation or is_lazy):
             return False
         trace.took("lazy backup" if is_lazy else "backup that a recovery leaves unbuilt")

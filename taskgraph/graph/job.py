@@ -54,7 +54,7 @@ class Job(GraphJob):
     epochs
         Number of epochs. By default, the job runs until a task calls ``shutdown``.
     backups
-        Number of backup replicas of each task.
+        Number of backup replicas of each task. By default, a job on several hosts has one.
     placement
         With ``"buddy"``, every rank runs tasks and holds backups. With ``"dedicated"``, some ranks only hold backups.
     weights
@@ -64,7 +64,8 @@ class Job(GraphJob):
         A function ``place(task_id, num_ranks)`` that returns the rank on which a task starts. By default, placement
         follows `weights`.
     checkpoint
-        Directory or URL in which to write checkpoints, and to look for one at startup. By default, none are written.
+        Directory or URL in which to write checkpoints, and to look for one at startup. By default, a script that is
+        stopped or has run for a minute uses a folder in its directory. False turns checkpoints off.
     checkpoint_every
         Number of epochs between checkpoints, or a time such as ``"10m"``. The default, ``"auto"``, computes the
         interval from the cost of a checkpoint and `mtbf_s`.
@@ -119,7 +120,7 @@ class Job(GraphJob):
         placement: Placement | None = None,
         weights: Weights | None = None,
         place: Place | None = None,
-        checkpoint: str | os.PathLike[str] | None = None,
+        checkpoint: str | os.PathLike[str] | bool | None = None,
         checkpoint_every: int | str | timedelta | None = None,
         resume: Resuming | None = None,
         inputs: object = None,

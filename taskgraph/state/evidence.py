@@ -61,7 +61,7 @@ class JobEvidence:
         if not (config.needs.calls_engine or config.check or invocation.is_interactive()):
             self.mark = series_mark(anchored(str(config.checkpoint), os.getcwd()), _command_id())
         self._before: Mapping[str, object] | None = None
-        self._stamp = re.search(stamp_of_today(), f"{config.checkpoint}/{config.name}")
+        self._stamp = re.search(stamp_of_today(), f"{config.given_checkpoint}/{config.name}")
 
     def facts(self) -> JobFacts:
         """Describe the start of the job."""

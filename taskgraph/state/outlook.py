@@ -19,6 +19,7 @@ from enum import IntEnum, auto
 from pathlib import Path
 
 from taskgraph.config import from_environment
+from taskgraph.core.stored.default_entry import entries_of_script
 from taskgraph.core.stored.same_name import numbered
 from taskgraph.core.system.driver_source import shown_config, shows_steps
 from taskgraph.core.system.host_answers import once_on_host
@@ -28,7 +29,7 @@ from taskgraph.errors import TaskgraphError
 
 _USES_STEPS = re.compile(r"\b(tg|taskgraph)\.(steps|protect)\b|from taskgraph import .*\b(steps|protect)\b")
 _USES_OTHERS = re.compile(r"\b(tg|taskgraph)\.(run|Job)\b|from taskgraph import .*\b(run|Job)\b")
-_CHECKPOINT = re.compile(r"""\bcheckpoint=(?:["']([^"'\\]+)["']\s*[,)])?""")
+_CHECKPOINT = re.compile(r"""\bcheckpoint=(?!False)(?:["']([^"'\\]+)["']\s*[,)])?""")
 
 
 class Outlook(IntEnum):
@@ -75,7 +76,8 @@ def may_continue_graph(environ: Mapping[str, str]) -> bool:
 
 def _places(text: str, environ: Mapping[str, str]) -> list[str]:
     """Return the checkpoint locations in the source `text` and the environment. A computed one is an empty string."""
-    return [*_CHECKPOINT.findall(text), *filter(None, [from_environment("checkpoint", environ)])]
+    given = [*_CHECKPOINT.findall(text), *filter(None, [from_environment("checkpoint", environ)])]
+    return given or ["" for _ in entries_of_script()]  # only the job finds out which entry is its own
 
 
 def _is_unknown(place: str) -> bool:

@@ -80,8 +80,8 @@ def run(
     program = cast("Job", job).program()
     refuse_in_one_process(program.config.faults)
     config = program.config
-    primaries = program.place(workers_among(ranks, config.backups, config.placement)).primaries
-    layout = assign(config.num_tasks, [HERE] * ranks, config.backups, config.placement, primaries)
+    primaries = program.place(workers_among(ranks, config.backups or 0, config.placement)).primaries
+    layout = assign(config.num_tasks, [HERE] * ranks, config.backups or 0, config.placement, primaries)
     decision = initial_decision(dict.fromkeys(range(ranks), HERE), layout)
     load_adapters()  # the threads would race for them
     program.runs_in_threads()

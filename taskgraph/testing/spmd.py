@@ -97,7 +97,8 @@ class RunningJob:
         self._started = time.monotonic()
         self._process = subprocess.Popen(
             self._command,
-            env=dict(env),
+            # In the directory that all tests share, a job would continue the one that an earlier test has stopped.
+            env=dict(env) if cwd else {"TASKGRAPH_CHECKPOINT": "off", **env},
             cwd=cwd,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -267,7 +268,7 @@ def start(
     flags
         More flags for ``mpirun``.
     cwd
-        The directory to run in. The default is the current directory.
+        The directory to run in. The default is the current directory, where a job gets no default checkpoints.
     """
     home = Path(tempfile.mkdtemp(prefix="spmd-"))
     try:

@@ -60,8 +60,8 @@ def test_the_warning_does_not_end_what_is_still_starting():
 
 
 def test_a_job_that_would_begin_from_the_start_is_told_to():
-    assert "starts from the beginning" in written("driver.py")
-    assert "starts from the beginning" not in written("--checkpoint", "s3://b/c", "driver.py")
+    assert "keeps no finished job" in written("driver.py")
+    assert "keeps no finished job" not in written("--checkpoint", "s3://b/c", "driver.py")
 
 
 def test_a_loop_program_without_a_name_finds_its_checkpoints(tmp_path: Path):
@@ -152,9 +152,9 @@ def test_each_case_of_a_driver_has_a_name_of_its_own():
     assert len(set(names)) == 4 and (names[0], names[3]) == ("fit", "mine")
 
 
-def test_it_warns_of_a_missing_checkpoint_and_of_its_options_behind_the_driver():
+def test_it_warns_of_its_options_behind_the_driver():
     said = CliRunner().invoke(main, ["slurm", "script", "d.py", "--time=2h"]).stderr
-    assert "--time comes after the driver" in said and "no --checkpoint" in said
+    assert "--time comes after the driver" in said
     assert not CliRunner().invoke(main, ["slurm", "script", "--checkpoint", "/c", str(RING)]).stderr
 
 

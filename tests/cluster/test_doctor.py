@@ -66,11 +66,11 @@ def test_what_is_wrong_with_some_hosts_is_named(lab, submit):
         assert said in found
 
 
-def test_a_silent_host_a_directory_on_disk_no_checkpoints_and_a_job_that_fails_are_named(lab):
+def test_a_silent_host_a_directory_on_disk_and_a_job_that_fails_are_named(lab):
     ssh = ["--host", "n1,n2", "--prtemca", "plm_ssh_agent", lab.serve_ssh()]
     status, found = alone(lab, *ssh, TASKGRAPH_DIRECTORY=str(lab.directory), TASKGRAPH_ETCD="127.0.0.1:9")
     assert status == 1
-    for said in ["hosts warning: n2: no answer", "is not in memory", "lose all its work", "did not survive"]:
+    for said in ["hosts warning: n2: no answer", "is not in memory", "did not survive"]:
         assert said in found
 
 

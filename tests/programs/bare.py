@@ -32,7 +32,7 @@ def _run(job: Job, communicator) -> int:
     config = program.config
     size, rank = communicator.size, communicator.rank
     word = memoryview(bytearray(8)).cast("q")
-    layout = assign(config.num_tasks, ["here"] * size, config.backups, config.placement)
+    layout = assign(config.num_tasks, ["here"] * size, config.backups or 0, config.placement)
     connect = partial(open_transport, communicator, word, config.waiting, size, range(size))
     first = decision.initial_decision(dict.fromkeys(range(size), "here"), layout)
     worker = Worker(program, rank, "here", first, connect, NoSnapshots(), Control())

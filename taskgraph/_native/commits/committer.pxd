@@ -33,6 +33,7 @@ cdef class Committer:
     cdef int64_t generation
     cdef int64_t copied         # the newest boundary whose snapshots were sent to all backups; -1: unknown
     cdef readonly int64_t saving_ns, waiting_ns
+    cdef int64_t until_ns       # 0: no limit
 
     cpdef Done commit(self, uint64_t idle, uint64_t balance, int vote=*) except? _NOT_DONE
     cpdef void end(self) noexcept

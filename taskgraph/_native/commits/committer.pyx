@@ -113,6 +113,10 @@ cdef class Committer:
             self.end()              # otherwise later messages would not reach the member
         return done
 
+    def limit(self, double seconds):
+        """Leave the epochs that end after so many seconds to the member, until the next call."""
+        self.until_ns = now_ns() + <int64_t>(1e9 * seconds)
+
     cpdef void end(self) noexcept:
         """Turn the fast path off until `begin`."""
         self.fast, self.writers, self.by_task, self.copy, self.backup_writers = None, None, None, None, None
@@ -120,7 +124,7 @@ cdef class Committer:
     cdef Done try_to_commit(self, uint64_t idle, uint64_t balance, int vote) except? _NOT_DONE:
         cdef FastCommit fast = self.fast
         cdef int64_t boundary, start
-        if fast is None or not fast.may_finish(idle, balance, vote):
+        if fast is None or not fast.may_finish(idle, balance, vote) or (self.until_ns and now_ns() >= self.until_ns):
             return _NOT_DONE
         boundary = fast.next
 

@@ -25,6 +25,7 @@ from taskgraph.core.system.user_directory import filesystem_of
 from taskgraph.errors import TaskgraphError
 from taskgraph.launch.hostfile import HostOptions
 from taskgraph.launch.supervisor.launch import Launch
+from taskgraph.option_values import STORE
 from taskgraph.texts import without_login
 
 RETRIES_S = 45.0
@@ -184,7 +185,7 @@ def _find_etcd(facts: Facts, environ: Mapping[str, str]) -> None:
 def _written(facts: Facts, checkpoint: str | None, environ: Mapping[str, str]) -> Iterator[list[str]]:
     """Keep a small file at the place of the checkpoints. Yield its name and the place, if that has worked."""
     token, place = f"doctor-{secrets.token_hex(4)}", None
-    if checkpoint is not None:
+    if checkpoint is not None and STORE.read(checkpoint) is not None:
         facts.checkpoint = without_login(checkpoint)
         try:
             place = locate(checkpoint, environ)

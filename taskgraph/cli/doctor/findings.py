@@ -204,10 +204,7 @@ def _etcd(facts: Facts) -> Said:
 def _checkpoints(facts: Facts) -> Said:
     shared = "choose a location that all hosts share, such as a directory of the parallel filesystem"
     if facts.checkpoint is None:
-        yield "none"
-        yield Problem(
-            "warning", "a job would lose all its work at a time limit", "set TASKGRAPH_CHECKPOINT, or --checkpoint"
-        )
+        yield "the working directory of each job; pass --checkpoint to test a place"
     elif facts.checkpoint_problem:
         yield facts.checkpoint
         yield Problem("error", f"it cannot be written: {facts.checkpoint_problem}", "choose a writable location")

@@ -13,6 +13,7 @@ from dataclasses import replace
 from functools import partial
 
 from taskgraph.config import Config
+from taskgraph.core.checkpoints.default_folder import DEFAULT_FOLDER
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.checkpoints.store_files import user_name
 from taskgraph.core.checkpoints.time_limits import ask
@@ -230,7 +231,7 @@ class HeartbeatWriter:
         Returns
         -------
         bool
-            False if the store cannot be written to. The run may start even so, as it cannot damage anything there.
+            False if nothing was written. The run may start even so, as it cannot damage anything there.
 
         Raises
         ------
@@ -239,10 +240,19 @@ class HeartbeatWriter:
         CheckpointError
             The heartbeats of other runs cannot be read.
         """
+        DEFAULT_FOLDER.is_root, is_default = True, DEFAULT_FOLDER.has(self.store.path)
         try:
+            if is_default and not DEFAULT_FOLDER.wait_s:
+                ask(self.store, DEFAULT_FOLDER.open)
             ask(self.store, lambda: self.store.runs.write_heartbeat(self._heartbeat))
         except CheckpointError as error:
-            log.warning("NO CHECKPOINTS for now: %s", error)
+            if not is_default:
+                log.warning("NO CHECKPOINTS for now: %s", error)
+            elif why := DEFAULT_FOLDER.failed(error):
+                raise UsageError(why) from None
+            return False
+        if is_default and DEFAULT_FOLDER.wait_s:  # nobody else knows the closed entry
+            self.mark_begun()
             return False
         self._start()
         try:
@@ -290,7 +300,7 @@ class HeartbeatWriter:
 
         Idempotent. Never waits for the store.
         """
-        self._has_begun = True
+        self._has_begun = DEFAULT_FOLDER.is_root = True
         self._start()
 
     def _start(self) -> None:

@@ -29,8 +29,8 @@ class Place:
 
     Attributes
     ----------
-    fs, path
-        The filesystem, and the directory in it.
+    of_url, path
+        The filesystem of a URL, or None for a plain path; and the directory in it.
     shown
         The place for messages, without a password.
     former
@@ -38,15 +38,26 @@ class Place:
         expands no variables. Checkpoints of revision 0 lie there (`taskgraph.core.protocol.checkpoints.Manifest`).
     """
 
-    fs: Any
+    of_url: Any
     path: str
     shown: str
     former: str | None = None
 
     @property
+    def fs(self) -> Any:
+        """The filesystem. A job that never writes to its directory does without fsspec."""
+        return _or_local(self.of_url)
+
+    @property
+    def protocols(self) -> set[str]:
+        """The schemes that name the filesystem."""
+        names = "file" if self.of_url is None else self.of_url.protocol
+        return {names} if isinstance(names, str) else set(names)
+
+    @property
     def is_local(self) -> bool:
         """Whether this is a path of this machine."""
-        return "file" in self.fs.protocol
+        return "file" in self.protocols
 
     @property
     def absolute(self) -> str:
@@ -67,7 +78,7 @@ def locate(text: str, environ: Mapping[str, str]) -> Place:
     mistake = _mistake(text, environ)
     expanded = text if mistake else _VARIABLE.sub(lambda found: _value(found, environ), text)
     fs, path = _directory(expanded)
-    if mistake and not _is_directory(fs, path):
+    if mistake and not _is_directory(_or_local(fs), path):
         raise UsageError(f"checkpoint={text!r} {mistake}")
     return Place(fs, path.rstrip("/"), without_login(expanded), _former(text, fs, path))
 
@@ -105,11 +116,11 @@ def _mistake(text: str, environ: Mapping[str, str]) -> str | None:
 
 
 def _directory(text: str) -> tuple[Any, str]:
-    """Return the filesystem and the path of a text without variables."""
+    """Return the filesystem, or None for the local one, and the path of a text without variables."""
     local = _LOCAL.match(text)
     if local or not _URL.match(text):
         path = os.path.expanduser(text[local.end() if local else 0 :])
-        return _of_fsspec("/")[0], os.path.join(os.getcwd(), path.removeprefix("./"))
+        return None, os.path.join(os.getcwd(), path.removeprefix("./"))
     first, colons, rest = text.partition("::")
     is_chain = "://" not in first or any("://" in part or _is_protocol(part) for part in rest.split("::"))
     if not is_chain and first.count("/") > 2:  # the colons belong to a name, and not to an address of IPv6
@@ -125,8 +136,12 @@ def _former(text: str, fs: Any, path: str) -> str | None:
         other, former = _of_fsspec(text)
     except CheckpointError:
         return None
-    is_same_kind = type(fs) in (type(other), type(vars(other).get("fs")))  # a cache has its filesystem in `fs`
+    is_same_kind = type(_or_local(fs)) in (type(other), type(vars(other).get("fs")))  # a cache has it in `fs`
     return former.rstrip("/") if is_same_kind and former.rstrip("/") != path.rstrip("/") else None
+
+
+def _or_local(fs: Any) -> Any:
+    return _of_fsspec("/")[0] if fs is None else fs
 
 
 def _is_directory(fs: Any, path: str) -> bool:

@@ -401,6 +401,7 @@ class CheckpointRounds:
         return next_boundary(self.progress(), ahead, every)
 
     def _request(self, boundary: Epoch, *, at_once: bool = False) -> float:
+        self.catalog.store.expect_checkpoint()
         wanted = CheckpointWanted(boundary, self._term.decision.generation, at_once, self.catalog.base())
         self._term.requested.add(boundary)
         if not self._write(etcd_keys.request_checkpoint(wanted)):
@@ -491,6 +492,10 @@ class CheckpointRounds:
             return
         if self._stopping is not None:
             self._stopping.stop.has_failed = True
-        self.schedule.failed(failed and failed.boundary, why, self.catalog.newest, stops=self._stopping is not None)
+        stops = self._stopping is not None
+        if (
+            ending := self.schedule.failed(failed and failed.boundary, why, self.catalog.newest, stops=stops)
+        ) is not None:
+            self.wishes.ask_end(ending)
         self.gate.open()
         self._become(Idle())

@@ -8,7 +8,9 @@ from collections.abc import Callable
 
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.deadline import DEADLINE
+from taskgraph.core.checkpoints.default_folder import DEFAULT_FOLDER
 from taskgraph.core.protocol.checkpoints import MARGIN_S, Name, interval_s, lead_s
+from taskgraph.core.protocol.ending import Ending
 from taskgraph.ids import Epoch
 
 log = logging.getLogger(__name__)
@@ -87,7 +89,8 @@ class CheckpointSchedule:
 
     def begin(self) -> None:
         """Schedule the first checkpoint of a generation."""
-        first_s = min(FIRST_S, self._config.checkpoint_every_s or FIRST_S)
+        first_s = max(FIRST_S, DEFAULT_FOLDER.wait_s if self._config.has_default_checkpoint else 0.0)
+        first_s = min(first_s, self._config.checkpoint_every_s or first_s)
         first_s = NEVER_S if self._config.checkpoint_every_s == NEVER_S else first_s
         self.due = self._clock() + (first_s if self.cost_s is None else self._interval_s(self.cost_s))
 
@@ -119,17 +122,26 @@ class CheckpointSchedule:
             return self._config.checkpoint_every_s
         return interval_s(cost_s, self._config.mtbf_s) if self._config.checkpoint_every == "auto" else 0.0
 
-    def failed(self, boundary: Epoch | None, why: object, newest: Name | None, *, stops: bool) -> None:
+    def failed(self, boundary: Epoch | None, why: object, newest: Name | None, *, stops: bool) -> Ending | None:
         """Warn that a checkpoint was not written. Schedule the next attempt, later after each failure in a row.
 
         Parameters
         ----------
         stops
             Whether the job was told to end, and only waits for this checkpoint.
+
+        Returns
+        -------
+        Ending or None
+            The end of a job that must not go on without checkpoints.
         """
         self.failures += 1
         wait_s = min(_FIRST_WAIT_S * 2.0 ** (self.failures - 1), LIMIT_S)
-        log.warning(
+        self.due = self._clock() + wait_s
+        if self._config.has_default_checkpoint and (message := DEFAULT_FOLDER.failed(why)):
+            return Ending(status=1, message=message)
+        log.log(
+            logging.INFO if self._config.has_default_checkpoint and not stops else logging.WARNING,
             "NO CHECKPOINT of snapshot %s: %s. The job continues%s; the newest complete checkpoint is %s; the next "
             "attempt is in %.0f s",
             boundary,
@@ -138,4 +150,4 @@ class CheckpointSchedule:
             newest or "none",
             wait_s,
         )
-        self.due = self._clock() + wait_s
+        return None

@@ -19,6 +19,7 @@ import os
 from contextlib import nullcontext, suppress
 from typing import NamedTuple
 
+from taskgraph.core.checkpoints.default_folder import DEFAULT_FOLDER
 from taskgraph.core.checkpoints.place import locate
 from taskgraph.core.checkpoints.store_errors import converted_errors
 from taskgraph.core.system import slurm
@@ -34,6 +35,8 @@ class StoreMark(NamedTuple):
     def read(self) -> str:
         """Return its text, which is empty if there is no such file."""
         place = locate(self.url, os.environ)
+        if DEFAULT_FOLDER.is_missing(place.path):
+            return _held.get(self, "")
         with converted_errors(place.shown, f"read {self.name}"), suppress(FileNotFoundError, NotADirectoryError):
             place.fs.invalidate_cache()
             with suppress(PermissionError) if place.is_local else nullcontext():  # the file is another user's
@@ -46,6 +49,9 @@ class StoreMark(NamedTuple):
     def write(self, text: str) -> None:
         """Replace its text."""
         place = locate(self.url, os.environ)
+        if DEFAULT_FOLDER.hold(f"{place.path}/{self.name}", lambda: self.write(text)):
+            _held[self] = text
+            return
         if place.is_local:  # in a shared directory, it might be another user's link
             self.remove()
         with converted_errors(place.shown, f"write {self.name}"):
@@ -56,7 +62,12 @@ class StoreMark(NamedTuple):
         """Remove the file."""
         with suppress(Exception):
             place = locate(self.url, os.environ)
-            place.fs.rm_file(f"{place.path}/{self.name}")
+            if not DEFAULT_FOLDER.hold(path := f"{place.path}/{self.name}", lambda: None):
+                place.fs.rm_file(path)
+
+
+_held: dict[StoreMark, str] = {}
+"""The texts that wait for the default folder to be opened."""
 
 
 def series_mark(url: str, command: str) -> StoreMark:

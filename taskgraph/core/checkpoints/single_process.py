@@ -3,7 +3,8 @@
 Such a job has no snapshots in shared memory. So it keeps a recent copy, which it writes if an error ends the job, or if
 the next boundary after a signal takes long (`protocol.stopping`).
 
-With ``snapshots="disk"`` it keeps no copy. It waits while the thread writes its live state (`protocol.on_disk`).
+With ``snapshots="disk"``, or if the process takes more memory than is left, it keeps no copy. It waits while the
+thread writes its live state (`protocol.on_disk`).
 """
 
 from __future__ import annotations
@@ -20,13 +21,15 @@ from typing import NoReturn, TypeAlias
 
 from greenlet import getcurrent
 
+from taskgraph._native.commits.committer import Committer
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.blocks import Memory
 from taskgraph.core.checkpoints.catalog import CheckpointCatalog
+from taskgraph.core.checkpoints.default_folder import DEFAULT_FOLDER, saves_work
 from taskgraph.core.checkpoints.file import Head, describe, parts_of_file
 from taskgraph.core.checkpoints.loan import Loan, borrowed
 from taskgraph.core.checkpoints.private_copies import PrivateCopies
-from taskgraph.core.checkpoints.schedule import END_S, JOIN_S, NOT_FINAL, CheckpointSchedule
+from taskgraph.core.checkpoints.schedule import END_S, JOIN_S, NOT_FINAL, POLL_S, CheckpointSchedule
 from taskgraph.core.checkpoints.sharing import TaskFile, write_tasks
 from taskgraph.core.checkpoints.stop_signals import PENDING_STOP, StopSignals
 from taskgraph.core.checkpoints.task_files import CheckpointReader, record_callbacks
@@ -41,6 +44,7 @@ from taskgraph.core.protocol.pacing import Pace
 from taskgraph.core.replicas import Replicas
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.snapshots.snapshot_interface import NoSnapshots
+from taskgraph.core.system.memory import available_memory, private_memory
 from taskgraph.core.system.transport import Transport
 from taskgraph.core.tasks.callbacks import CallbackProgress
 from taskgraph.errors import CheckpointError
@@ -109,6 +113,10 @@ class SingleProcessCheckpoints(NoSnapshots):
         self._forced: Ending | None = None
         """The ending of a job that does not wait for another checkpoint."""
         self._is_overdue = self._is_stuck = self._is_damaged = False
+        self._committer: Committer | None = None
+        self._is_on_disk = config.snapshots == "disk"
+        self._is_short = False
+        """Whether the job has finished too early in its script to be saved."""
 
     def open(self, callbacks: CallbackProgress) -> None:
         """Begin to handle signals, and obey one that the program's last job has left."""
@@ -132,6 +140,7 @@ class SingleProcessCheckpoints(NoSnapshots):
         """See `Requests`."""
         if not self._schedule.failures and self._wait():
             self._asked_for = boundary
+            self._look_again_in(0.0)
 
     def has(self, boundary: Epoch) -> bool:
         """See `Requests`."""
@@ -181,6 +190,8 @@ class SingleProcessCheckpoints(NoSnapshots):
     def _hear(self, request: StopRequested, number: signal.Signals | None) -> None:
         """Take in a request to stop. `number` is a signal that can interrupt the main thread."""
         self._schedule.due = 0.0
+        self._look_again_in(0.0)
+        DEFAULT_FOLDER.note_stop()
         if self._stop is None:
             self._stop = self._begin_stop(request)
             self._watcher = threading.Thread(target=self._watch, args=(self._stop, number), daemon=True)
@@ -201,7 +212,7 @@ class SingleProcessCheckpoints(NoSnapshots):
 
     def _ending_within_epoch(self, stop: stopping.Stop) -> Ending | None:
         """Write the recent copy. Return the ending of the job if it must not wait for its next boundary any more."""
-        if stop.has_failed or self._last is not None or self._to_mark is not None:
+        if stop.has_failed or self._is_short or self._last is not None or self._to_mark is not None:
             return None
         # Not each boundary has a copy. So the newest checkpoint, which has the recent one, stands for the last.
         if self._locate(self._boundary) is not None and not self._write_recent():
@@ -231,8 +242,17 @@ class SingleProcessCheckpoints(NoSnapshots):
         """Restore a replica from a checkpoint. Return the epoch up to which ``committed`` had been called."""
         return self._reader.restore(checkpoint, replica)
 
-    def committer(self, transport: Transport | None, queue: Sized) -> None:
-        """Return None: only the actions of the member call `take`."""
+    def committer(self, transport: Transport | None, queue: Sized) -> Committer | None:
+        """Return an object that counts short epochs of a graph without `take`, if only the clock makes a copy due."""
+        config = self._config
+        if config.checkpoint_every == "auto" and not config.needs.saves_process and config.check is None:
+            self._committer = super().committer(transport, queue)
+            self._look_again_in(0.0)
+        return self._committer
+
+    def _look_again_in(self, seconds: float) -> None:
+        if self._committer is not None:
+            self._committer.limit(seconds)
 
     def take(self, order: do.TakeSnapshot, replicas: Replicas) -> None:
         """Copy the state if the job ends here, if a checkpoint is due, or if the last copy is old.
@@ -250,7 +270,12 @@ class SingleProcessCheckpoints(NoSnapshots):
             self._boundary = order.boundary
             self._wait_before_stop()
             self._catalog.was_shut_down = any(one.exit_status != NO_END for one in order.snapshots)
-            if self._config.snapshots == "disk":
+            if self._ends(order) and not DEFAULT_FOLDER.keeps_final_state(self._config):
+                self._recent, self._is_short = None, True
+                return
+            if self._recent is None and self._config.snapshots == "auto" and not self._is_on_disk:
+                self._is_on_disk = private_memory() > available_memory()  # a copy might not fit
+            if self._is_on_disk:
                 self._write_live(order, replicas)
                 if self._ends(order):
                     return
@@ -263,6 +288,10 @@ class SingleProcessCheckpoints(NoSnapshots):
             if (ending := self._ending(order.boundary)) is not None:
                 self._closed.set()
                 raise JobEnded(ending)
+            if (self._asked_for or 0) <= order.boundary:
+                self._look_again_in(POLL_S if self._is_on_disk else min(self._copy_due - self._clock(), POLL_S))
+            if self._stop is not None:  # a signal may have come just now
+                self._look_again_in(0.0)
 
     @property
     def _is_writing(self) -> bool:
@@ -341,7 +370,7 @@ class SingleProcessCheckpoints(NoSnapshots):
         every = self._config.checkpoint_every
         if boundary == self._asked_for or self._schedule.is_last_call(boundary):
             return True
-        limit_s = self._config.max_lost_s if self._config.snapshots == "disk" and not self._schedule.failures else None
+        limit_s = self._config.max_lost_s if self._is_on_disk and not self._schedule.failures else None
         if limit_s and self._clock() >= self._saved_at + longest_interval_s(limit_s, self._schedule.cost_s or 0.0):
             return True
         if every == "auto" or self._schedule.failures or self._stop is not None:
@@ -397,7 +426,8 @@ class SingleProcessCheckpoints(NoSnapshots):
             if self._stop is not None:
                 self._stop.has_failed = True
             self._catalog.discard(name)
-            self._schedule.failed(name.boundary, error, self._catalog.newest, stops=self._stop is not None)
+            ending = self._schedule.failed(name.boundary, error, self._catalog.newest, stops=self._stop is not None)
+            self._forced = self._forced or ending
         else:
             self._schedule.completed(began)
             if self._stop is not None:  # the signal came during the write
@@ -447,7 +477,7 @@ class SingleProcessCheckpoints(NoSnapshots):
         with self._at_boundary:
             self._closed.set()
             self._catalog.is_after_error = self._wait()  # a write that has begun is a regular one
-            if self._recent is not None and self._write_recent():
+            if self._recent is not None and saves_work(self._config) and self._write_recent():
                 log.warning("%s", stopping.saved_before_error(self._recent[0], self._locate))
 
     def settle(self) -> None:
@@ -462,7 +492,7 @@ class SingleProcessCheckpoints(NoSnapshots):
         if self._watcher is not None:  # its signal must not find the default handler
             self._watcher.join(END_S)
         with closing(self._signals):
-            if self._wait() and finished and not self._catalog.is_over:
+            if self._wait() and finished and not (self._catalog.is_over or self._is_short):
                 self._start(self._write_end)
                 self._wait()
         if finished and self._stop is not None:

@@ -33,6 +33,7 @@ from typing import Any
 
 from taskgraph.config import JOB_NAME
 from taskgraph.core.checkpoints.blocks import BLOCK, BlockIndex, Memory
+from taskgraph.core.checkpoints.default_folder import DEFAULT_FOLDER
 from taskgraph.core.checkpoints.file import Head, Reader, own_bytes, write
 from taskgraph.core.checkpoints.place import locate
 from taskgraph.core.checkpoints.store_errors import converted_errors
@@ -322,13 +323,20 @@ class CheckpointStore:
 
     # ---- writing ----
 
+    def expect_checkpoint(self) -> None:
+        """Open the default folder, if the job has its checkpoints there."""
+        if DEFAULT_FOLDER.has(self.path):
+            DEFAULT_FOLDER.open()
+
     def prepare(self, name: Name) -> None:
         """Make the directory of a checkpoint. On a local filesystem only this user can read it."""
+        self.expect_checkpoint()
         with self.files.converted_errors(f"make {name}"):
             self.files.make(f"{self.path}/{name}")
 
     def expect(self, name: Name) -> None:
         """Get ready to write files of a checkpoint. On a local filesystem the first file makes the directory."""
+        self.expect_checkpoint()
         if not self.files.is_local:
             self.prepare(name)
 
@@ -360,6 +368,8 @@ class CheckpointStore:
             total, own = own_bytes(head), own_bytes(based)
             if own <= total / 2 and total - own >= BLOCK:
                 head = based
+        if DEFAULT_FOLDER.has(self.path) and (nbytes := own_bytes(head)):
+            DEFAULT_FOLDER.require_room(nbytes)
         with self.files.converted_errors(f"write task {head.task} of {name}"):
             path = self._file(name, f"{_CHANGES if head.base else _WHOLE}{head.task}")
             is_written = self.files.put(path, lambda stream: write(stream, head, parts, is_good, now), is_long=True)
@@ -393,6 +403,8 @@ class CheckpointStore:
     def complete(self, manifest: Manifest) -> None:
         """Write the manifest, which makes the checkpoint complete."""
         directory = f"{self.path}/{manifest.name}"
+        if DEFAULT_FOLDER.has(self.path):
+            DEFAULT_FOLDER.require_room()
         with self.files.converted_errors(f"write the manifest of {manifest.name}"):
             self.files.sync(directory)  # once for the files of all tasks
             self.files.put_bytes(self._file(manifest.name, MANIFEST), manifest.encode())

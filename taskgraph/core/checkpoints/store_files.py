@@ -18,10 +18,12 @@ import shutil
 import stat
 import time
 from collections.abc import Callable, Mapping
+from functools import cached_property
 from pathlib import PurePosixPath
 from typing import Any, TypeVar
 
 from taskgraph.config import JOB_NAME
+from taskgraph.core.checkpoints.default_folder import DEFAULT_FOLDER
 from taskgraph.core.checkpoints.place import OBJECT_STORES, locate
 from taskgraph.core.checkpoints.store_errors import converted_errors, is_lasting, lacks_conditions
 from taskgraph.core.system.once import shared_logger
@@ -61,12 +63,16 @@ class StoreFiles:
         self.owner = os.geteuid()
         self._patience_s = patience_s
         self._trusting = trusting
-        self.fs, self.parent = place.fs, place.path
+        self._place, self.parent = place, place.path
         self.path = f"{self.parent}/{job}"
         self.former = None if place.former is None else f"{place.former}/{job}"
-        protocols = {self.fs.protocol} if isinstance(self.fs.protocol, str) else set(self.fs.protocol)
-        self.has_objects = bool(protocols & OBJECT_STORES)
-        self.is_local = "file" in protocols
+        self.has_objects = bool(place.protocols & OBJECT_STORES)
+        self.is_local = place.is_local
+
+    @cached_property
+    def fs(self) -> Any:
+        """The filesystem."""
+        return self._place.fs
 
     def patiently(self, access: Callable[[], T]) -> T:
         """Call a function that uses the store. Call it again for a while if the store fails in a way that may pass.
@@ -125,6 +131,8 @@ class StoreFiles:
 
     def _open_file(self, path: str) -> Any:
         """Open a local file. A pipe that another user has put there does not count, and nobody waits for it."""
+        if DEFAULT_FOLDER.is_missing(path):
+            raise FileNotFoundError(path)
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         if not stat.S_ISREG(os.fstat(descriptor).st_mode):
             os.close(descriptor)
@@ -333,7 +341,7 @@ class StoreFiles:
 
 def _local_names(directory: str) -> list[str]:
     """List a directory that other hosts are changing."""
-    for tries_left in reversed(range(_READS)):
+    for tries_left in () if DEFAULT_FOLDER.is_missing(directory) else reversed(range(_READS)):
         try:
             return os.listdir(directory)
         except NotADirectoryError:

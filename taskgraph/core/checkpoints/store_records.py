@@ -5,14 +5,16 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Callable, Container
+from functools import partial
 from typing import Any
 
+from taskgraph.core.checkpoints.default_folder import DEFAULT_FOLDER
 from taskgraph.core.checkpoints.store_files import MOST_BYTES, StoreFiles
 from taskgraph.core.protocol import typed_json
 from taskgraph.core.protocol.job_facts import FreshStart, JobNote, LatestRun
 from taskgraph.ids import TaskId
 
-_LATEST = "latest.json"
+LATEST = "latest.json"
 _VERDICT = "verdict.json"
 _RUN = re.compile(r"[0-9a-f]{16}")
 
@@ -36,9 +38,14 @@ class JobRecords:
 
     def put_note(self, origin: str, name: str, note: JobNote) -> None:
         """Store a note on a job, in place of an earlier one with this name."""
-        with self._files.converted_errors("store a note on the job"):
-            self._files.make(f"{self._path}/notes.{origin}")
-            self._files.put_bytes(f"{self._path}/notes.{origin}/{name}", typed_json.dumps(note))
+        self._put(f"notes.{origin}/{name}", typed_json.dumps(note), "store a note on the job")
+
+    def _put(self, file: str, content: bytes, doing: str) -> None:
+        path = f"{self._path}/{file}"
+        if not DEFAULT_FOLDER.hold(path, partial(self._put, file, content, doing)):
+            with self._files.converted_errors(doing):
+                self._files.make(path.rpartition("/")[0])
+                self._files.put_bytes(path, content)
 
     def keep_notes(self, origins: Container[str]) -> None:
         """Remove the notes of all other jobs."""
@@ -50,14 +57,12 @@ class JobRecords:
     def latest_run(self) -> LatestRun:
         """Return what `put_latest_run` was given last."""
         with self._files.converted_errors("read the latest run"), contextlib.suppress(ValueError, FileNotFoundError):
-            return typed_json.loads(LatestRun, self._files.read(f"{self._path}/{_LATEST}", MOST_BYTES))
+            return typed_json.loads(LatestRun, self._files.read(f"{self._path}/{LATEST}", MOST_BYTES))
         return LatestRun()
 
     def put_latest_run(self, run: LatestRun) -> None:
         """Record what the job's name stands for now."""
-        with self._files.converted_errors("record the latest run"):
-            self._files.make(self._path)
-            self._files.put_bytes(f"{self._path}/{_LATEST}", typed_json.dumps(run))
+        self._put(LATEST, typed_json.dumps(run), "record the latest run")
 
     def fresh_start(self, key: str) -> FreshStart | None:
         """Return what `put_fresh_start` was given last for a key."""
@@ -67,9 +72,7 @@ class JobRecords:
 
     def put_fresh_start(self, key: str, request: FreshStart) -> None:
         """Store a request to the next launch of the command line with a key."""
-        with self._files.converted_errors("store a note on the job"):
-            self._files.make(self._path)
-            self._files.put_bytes(f"{self._path}/afresh.{key}.json", typed_json.dumps(request))
+        self._put(f"afresh.{key}.json", typed_json.dumps(request), "store a note on the job")
 
     def check_result(self) -> str:
         """Return the text that `put_check_result` was given last; empty if there is none."""
@@ -79,9 +82,7 @@ class JobRecords:
 
     def put_check_result(self, text: str) -> None:
         """Store the result of a check of the job's program, in place of any earlier one."""
-        with self._files.converted_errors("store the result of the check"):
-            self._files.make(self._path)
-            self._files.put_bytes(f"{self._path}/{_VERDICT}", text.encode())
+        self._put(_VERDICT, text.encode(), "store the result of the check")
 
     def put_replay(self, task: TaskId, epoch: int, write: Callable[[Any], object]) -> str:
         """Store the replay that a function writes to a stream. Return its path or URL."""

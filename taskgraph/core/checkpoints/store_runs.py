@@ -13,6 +13,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from taskgraph.core.checkpoints.default_folder import DEFAULT_FOLDER
 from taskgraph.core.checkpoints.store_errors import lacks_bucket
 from taskgraph.core.checkpoints.store_files import MOST_BYTES, StoreFiles
 from taskgraph.core.protocol.single_run import Heartbeat
@@ -47,8 +48,9 @@ class RunFiles:
             if not self._files.is_local:
                 self._write_remote_heartbeat(path, content, is_first=not heartbeat.beat)
                 return
-            self._files.make(self._path)
-            self._files.overwrite(path, content)
+            if not DEFAULT_FOLDER.hold(path, lambda: self.write_heartbeat(heartbeat)):
+                self._files.make(self._path)
+                self._files.overwrite(path, content)
 
     def _write_remote_heartbeat(self, path: str, content: bytes, *, is_first: bool) -> None:
         if not self._has_written:
@@ -98,6 +100,8 @@ class RunFiles:
         the others were removed. In a directory, only the caller that removes the heartbeat lists the notes of all.
         The others remove their own, and whoever comes last removes the directory.
         """
+        if DEFAULT_FOLDER.hold(f"{self._path}/live.{run}", lambda: None):
+            return
         notes, is_first = f"{self._path}/rescue.{run}", False
         with self._files.converted_errors(f"remove live.{run}"), contextlib.suppress(FileNotFoundError):
             self._files.fs.rm_file(f"{self._path}/live.{run}")

@@ -24,6 +24,7 @@ from taskgraph.core.checkpoints import final_state
 from taskgraph.core.checkpoints.arrivals import Arrivals
 from taskgraph.core.checkpoints.blocks import PIECE_BYTES
 from taskgraph.core.checkpoints.deadline import DEADLINE
+from taskgraph.core.checkpoints.default_folder import DEFAULT_FOLDER, saves_work
 from taskgraph.core.checkpoints.heartbeat import HeartbeatWriter
 from taskgraph.core.checkpoints.live_writer import LiveWriter
 from taskgraph.core.checkpoints.rounds import CheckpointRounds, first_wanted
@@ -235,7 +236,7 @@ class CheckpointThread:
         decision, boundary = self._decision, self._rounds.gate.last
         if self._restoring is not None:
             decision, boundary = self._restoring[0], self._restoring[0].boundary
-        if decision is None or boundary is None or commit_point.end_boundary >= 0:
+        if decision is None or boundary is None or commit_point.end_boundary >= 0 or not saves_work(self._config):
             return None
         asked = etcd_keys.SaveRequested(max(boundary, commit_point.safe), decision.generation)
         if asked.boundary == 0:
@@ -315,6 +316,7 @@ class CheckpointThread:
                 self._reports.append(event)
             case etcd_keys.StopRequested():
                 self._last_stop = event
+                DEFAULT_FOLDER.note_stop()
                 self._reports.append(event)
             case etcd_keys.SettleRequested():
                 self._to_settle = event
@@ -338,13 +340,15 @@ class CheckpointThread:
             self._news.clear()
             self._signals.note_epoch(self._rounds.progress())
             try:
+                DEFAULT_FOLDER.open_if_due()
                 wait_s = self.run_once()
             except Exception:  # an error here must not end the job
                 log.exception("internal error while writing checkpoints; the job continues")
                 self._rounds.gate.open()
                 self._news.wait(0.0 if self._closing else 60.0)
         self.live.write_marks()
-        if self._finished and self._decision is not None and not self._rounds.catalog.is_over:
+        is_new = self._finished and not self._rounds.catalog.is_over
+        if is_new and self._decision is not None and DEFAULT_FOLDER.keeps_final_state(self._config):
             self._write_end(self._decision)
 
     @property

@@ -260,6 +260,7 @@ def _options(config: Config) -> dict[str, str]:
     """Return every option and every entry of `inputs` as text. Secrets are replaced by their digests."""
     values = {field.name: repr(getattr(config, field.name)) for field in fields(config)}
     del values["inputs"], values["node"]
+    values["checkpoint"] = repr(config.given_checkpoint)  # a job that never needs the default must not fail for it
     values |= {path: recorded(text) for path, text in config.inputs}
     for option in _SECRET:
         values[option] = hashlib.sha256(values[option].encode()).hexdigest()[:8]

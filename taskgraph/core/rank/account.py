@@ -45,7 +45,8 @@ def load_in(decision: Decision, config: Config) -> int:
     """
     if not decision.weights:
         return decision.layout.load
-    return -(-config.num_tasks // workers_among(len(decision.live), config.backups, config.placement))
+    workers = workers_among(len(decision.live), config.backups_on(decision.ranks_of), config.placement)
+    return -(-config.num_tasks // workers)
 
 
 def open_ledger(communicator: Intracomm, config: Config, site: Site, decision: Decision) -> tuple[Ledger, int]:
@@ -179,7 +180,7 @@ class Account:
             ranks=len(decision.live),
             hosts=list(decision.ranks_of),
             ledger=self.ledger,
-            ranks_per_worker=1 + config.backups if config.placement == "dedicated" else 1,
+            ranks_per_worker=1 + config.backups_on(self._site.hosts) if config.placement == "dedicated" else 1,
             needs=config.needs,
             has_copies=self._has_copies,
             load_after_move=self._load_after_move,

@@ -99,7 +99,7 @@ def _start(definition: JobDefinition, observer: Observer, threads: JobThreads, s
         log.warning("record=%r has no effect without a launcher: start the program with 'taskgraph run'", config.record)
     if config.retries:
         log.warning("retries=%d has no effect in one process: start several with 'taskgraph run'", config.retries)
-    layout = assign(config.num_tasks, [HERE], config.backups, config.placement)
+    layout = assign(config.num_tasks, [HERE], config.backups_on([HERE]), config.placement)
     heartbeat = open_heartbeat(config, secrets.token_hex(8), alone=True)
     with nullcontext() if heartbeat is None else closing(heartbeat):
         resume_point = threads.settle(find_resume_point_alone(config, layout, heartbeat, stored), observer.advise)

@@ -122,7 +122,7 @@ class BackgroundThreads:
         lease_s = crowds.lease_s(config.lease_s, len(site.hosts))
         self._failover = Failover(
             sidecar_id,
-            backups=config.backups,
+            backups=config.backups_on(site.hosts),
             placement=config.placement,
             needs=config.needs,
             lease_s=lease_s,

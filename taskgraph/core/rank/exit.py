@@ -35,6 +35,7 @@ from taskgraph.core.engine.worker.control import NAP_S
 from taskgraph.core.protocol.ending import status_for_launcher
 from taskgraph.core.rank.refusal import is_first_to_print, print_refusals_once
 from taskgraph.core.system.host_directory import HostDir
+from taskgraph.core.system.invocation import script
 from taskgraph.core.system.launcher import abort_hydra, detect, launchers, rank_in
 from taskgraph.core.system.mpi_files import own_segments, pmix_library, remove_own_segments
 from taskgraph.core.system.mpi_finalize import finalize_if_asked, never_finalize
@@ -159,8 +160,8 @@ class _AfterExitHandlers:
 class _Exit:
     """Decides how this process exits when its program ends.
 
-    Python does not tell exit handlers with which status the process is about to exit. So in a process that a launcher
-    has started, we record the argument of each `SystemExit`.
+    Python does not tell exit handlers with which status the process is about to exit. So in a script or a rank, we
+    record the argument of each `SystemExit`.
 
     Attributes
     ----------
@@ -188,9 +189,10 @@ class _Exit:
         self.finished: _Finished | None = None
         self.when_done: Callable[[float], None] | None = None
         self._pid = os.getpid()
-        if detect(os.environ) is not None:
+        if detect(os.environ) is not None or script():
             # Replace `sys.exit` early, because `sys.exit(main())` looks the function up before it calls `main`.
             note_exit_status()
+        if detect(os.environ) is not None:
             os._exit = _exit_told
             print_refusals_once()
             self._note_driver(None)

@@ -174,7 +174,7 @@ class RankStart:
         A checkpoint that does not match this program is refused here, before the job could write a newer one.
         """
         communicator, config, site = self.communicator, self.definition.config, self.site
-        self._placed = placed_by_user(communicator, self.definition)
+        self._placed = placed_by_user(communicator, self.definition, site)
         layout = lay_out(config, site, self._placed.primaries)
         point = find_resume_point(communicator, config, site, layout, self._inherited, self.heartbeat, self.stored)
         point = self.resume_point = self._threads.settle(point, self.observer.advise)

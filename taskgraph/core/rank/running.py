@@ -16,6 +16,7 @@ from taskgraph import trace
 from taskgraph._native.channels.channel import EpochRunner
 from taskgraph._native.epochs.gate import Gate
 from taskgraph.core.checkpoints.catalog import CheckpointCatalog
+from taskgraph.core.checkpoints.default_folder import DEFAULT_FOLDER
 from taskgraph.core.definition import JobDefinition
 from taskgraph.core.engine.host_snapshots import HostSnapshots
 from taskgraph.core.engine.site import ROOT
@@ -152,7 +153,8 @@ def _worker(
         """
         has_worked = shared.rank_status.progress(site.index) > decision.boundary
         has_others = any(rank != site.rank and not background.has_died(rank) for rank in background.decision.live)
-        has_snapshots = definition.config.backups or len(background.decision.ranks_of.get(site.host, ())) > 1
+        backups = definition.config.backups_on(site.hosts)
+        has_snapshots = backups or len(background.decision.ranks_of.get(site.host, ())) > 1
         survive = definition.config.needs.recovers_in_place and survives(os.environ) and has_others and has_snapshots
         return bool(survive) and (has_worked or site.attempt is None)
 
@@ -249,6 +251,7 @@ def _leave(start: RankStart, ending: Ending, worker: Worker, background: Backgro
             PROGRAM_END.lacks_result |= worker.has_undelivered
             exit.note_finished(ending.status, communicator, is_main=main.is_main)
 
+    DEFAULT_FOLDER.has_lost_ranks |= survived
     PROGRAM_END.end_job(ending, is_main=main is not None and main.is_main)
     trace.reached("end", ending)
     waiter.leave_job()

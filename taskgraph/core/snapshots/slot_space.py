@@ -17,7 +17,7 @@ from taskgraph.ids import TaskId
 from taskgraph.spelling import size
 
 _ELSE = (
-    "set TASKGRAPH_DIRECTORY to a local disk, pass checkpoint= and snapshots='disk', run fewer tasks on each host, or "
+    "set TASKGRAPH_DIRECTORY to a local disk, pass snapshots='disk' or backups=0, run fewer tasks on each host, or "
     "exclude data that the program can recompute (tg.scratch)"
 )
 

@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 
 from taskgraph.config import Config
+from taskgraph.core.checkpoints.default_folder import DEFAULT_FOLDER
 from taskgraph.core.checkpoints.series import StoreMark, series_repeats_mark
 from taskgraph.core.checkpoints.store import CheckpointStore
 from taskgraph.core.checkpoints.time_limits import LIST_S, ask, within
@@ -132,11 +133,12 @@ class ProgramEnd:
             return 1
         return int(self.lacks_result)
 
-    def close(self, status: int) -> None:
+    def close(self, status: int, *, is_incomplete: bool = False) -> None:
         """Close the series and print any advice, because the program ends with `status`.
 
         The program has ended normally only once the process with the results has ended. Other processes therefore leave
         the series open, unless they have an uncaught exception. An interrupted program always leaves it open.
+        `is_incomplete` says that `status_instead_of_success` has replaced its status.
         """
         if os.getpid() != self._pid:  # a forked child, or a second call
             return
@@ -152,6 +154,8 @@ class ProgramEnd:
                 within(LIST_S, partial(self._record, self.last_job, bool(error or status)), "the store did not respond")
             if (error or self._has_failed) and self.finished is not None and is_first_on_host("after the job"):
                 say(*_advice(self.finished))
+        if not (status or error or is_incomplete):
+            DEFAULT_FOLDER.end_program(is_main=self._has_results)
 
     def _record(self, last_job: Visit, has_failed: bool) -> None:
         if last_job.store.names():  # else the program has removed its checkpoints

@@ -555,6 +555,8 @@ class JobNumber:
 
     def _claim(self, number: int) -> bool:
         self._claimed, program = None, invocation.digest((self._facts.command, self._facts.sources))
+        if self._given.has_default_checkpoint:  # the whole entry belongs to this run
+            return True
         store = self._store(number)
         with suppress(TaskgraphError):  # the job will meet that error again
             if not ask(store, partial(claims.claim, store, sys.orig_argv, program)):

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import logging
 import os
+import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
 from taskgraph.core.checkpoints.catalog import ResumePoint
+from taskgraph.core.checkpoints.default_folder import DEFAULT_FOLDER, saves_work
 from taskgraph.core.checkpoints.store import CheckpointStore
+from taskgraph.core.checkpoints.store_records import LATEST
 from taskgraph.core.checkpoints.time_limits import ask
 from taskgraph.core.definition import Conclude, JobDefinition
 from taskgraph.core.protocol import typed_json
@@ -76,6 +79,9 @@ class StoredRun:
 
     def describe(self, conclude: Conclude) -> None:
         """Collect the facts of the job. All ranks call this together."""
+        if self._definition.config.has_default_checkpoint:
+            age_s = conclude(None, lambda _: time.monotonic() - DEFAULT_FOLDER.began)
+            DEFAULT_FOLDER.began = time.monotonic() - age_s
         self.number.describe(self.evidence, conclude)
 
     def begin(
@@ -169,6 +175,7 @@ class StoredRun:
         self.number.release()
         if self._store is not None:
             self.number.end(is_finished=status == 0, changed=self.evidence.effects())
+            DEFAULT_FOLDER.end_job(self._store.path, but=LATEST)
         if status == STOPPED_EARLY and self._is_first_on_root and self.evidence.has_dated_place():
             config = self.number.config
             log.warning(
@@ -177,8 +184,9 @@ class StoredRun:
                 without_login(str(config.checkpoint)),
                 config.name,
             )
-        if status == 0:
-            PROGRAM_END.finished = self.number.config
+        if status == 0 and saves_work(config := self.number.config):
+            PROGRAM_END.finished = config
+            DEFAULT_FOLDER.finished |= {config.name} if config.has_default_checkpoint else set()
 
     def _before_exit(self, tasks: Sequence[Replica], status: int) -> None:
         if self._note is not None:

@@ -47,6 +47,12 @@ def is_interactive() -> bool:
     return hasattr(sys, "ps1") or "ipykernel" in sys.modules
 
 
+def script() -> str:
+    """Return the file that this process runs as a script. It is empty in a notebook, in pytest and for ``-c``."""
+    path = getattr(sys.modules.get("__main__"), "__file__", None) or ""
+    return "" if is_interactive() or "pytest" in sys.modules or path.startswith("<") else path
+
+
 def batch_job_ids(environ: Mapping[str, str]) -> list[str]:
     """Return the ids that batch systems have given to the job around this process."""
     return [environ[name].partition(".")[0] for name in _JOB_IDS if environ.get(name)]  # PBS appends its server

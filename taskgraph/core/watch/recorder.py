@@ -116,7 +116,7 @@ class Recorder:
         self._is_closing = False
         self._live = open_live_place(sources.directory, site.attempt)
         kept = None if config.record is None else RecordPlace.at(config.record, config.name)
-        store = None if config.checkpoint is None else RecordPlace.of_job(config.checkpoint, config.name)
+        store = None if config.given_checkpoint is None else RecordPlace.of_job(config.given_checkpoint, config.name)
         is_one = kept is not None and store is not None and kept.is_same(store)
         self._outlets = [Outlet(store, self._serve, is_kept=is_one)] if store is not None else []
         self._outlets += [Outlet(kept, self._serve, is_kept=True)] if kept is not None and not is_one else []

@@ -85,7 +85,7 @@ class TaskRecorder:
         assert replay is not None
         replay.index.uses_devices = uses_devices()
         try:
-            store = CheckpointStore(self._config.checkpoint or DIRECTORY, self._config.name)
+            store = CheckpointStore(self._config.given_checkpoint or DIRECTORY, self._config.name)
             path = store.records.put_replay(replay.index.task, replay.index.first, replay.write)
         except TaskgraphError as error:
             return f"no replay was recorded: {error}"

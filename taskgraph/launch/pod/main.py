@@ -55,4 +55,5 @@ def _complete_environment() -> None:
         os.environ.setdefault(name, value)
     if os.path.isdir(_DRIVER) and _DRIVER not in (libraries := os.environ.get("LD_LIBRARY_PATH", "")).split(":"):
         os.environ["LD_LIBRARY_PATH"] = f"{libraries}:{_DRIVER}".removeprefix(":")
+    os.environ.setdefault("TASKGRAPH_CHECKPOINT", "off")  # the default folder would be lost with its pod
     os.environ[AGENT] = " ".join(map(str, Process.current()))

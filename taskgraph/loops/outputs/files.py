@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from taskgraph.config import Config
+from taskgraph.core.checkpoints.default_folder import folder, saves_work
 from taskgraph.core.checkpoints.heartbeat import may_be_running
 from taskgraph.core.checkpoints.place import locate
 from taskgraph.core.system.child_usage import CHILD_USAGE
@@ -179,7 +180,7 @@ class OutputFiles:
             self._configure(config)
 
     def _configure(self, config: Config) -> None:
-        own = [config.proof, config.directory, config.record]
+        own = [config.proof, config.directory, config.record, (config.has_default_checkpoint and str(folder())) or None]
         if config.checkpoint is not None and (store := locate(config.checkpoint, os.environ)).is_local:
             own += [store.path, f"{store.path}/{config.name}"]
             self._has_checkpoints_here = is_within(store.path, self._root)
@@ -882,10 +883,19 @@ class OutputFiles:
                     Path(self._config.proof, f"outputs.{secrets.token_hex(4)}").write_text(json.dumps(outputs))
         self.report.flush()
 
+    def discard_unless_saved(self) -> None:
+        """At the end of the program, remove the journal if no launch can resume its job."""
+        is_over = self._config is not None and not (self._config.supervised or saves_work(self._config))
+        if self._recorder is not None and self._is_first_rank and is_over:
+            with self._unrecorded():
+                self._recorder.stop()
+                self._places.clear()
+                self._places.remove_empty()
+
     def finish(self) -> None:
         """Clean up after the job has finished.
 
-        A job with checkpoints keeps its journal, because a later run may extend it by more steps.
+        A job with ``checkpoint=`` keeps its journal, because a later run may extend it by more steps.
         """
         if self._recorder is None or self._config is None:
             return
@@ -894,7 +904,7 @@ class OutputFiles:
                 self._leader.finish()
             # Cleaning up lists directories. Other ranks leave it to these two, unless they get there first.
             cleans = self._is_first_rank or self._leader is not None
-            if self._config.checkpoint is None:
+            if self._config.given_checkpoint is None:
                 self._recorder.stop()
                 if cleans := cleans or self._places.retire(self.mark.journal):
                     self._places.clear()

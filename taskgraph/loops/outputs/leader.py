@@ -126,7 +126,7 @@ class JournalLeader:
                 destroyed = self._journal.keep_destroyed(start, if_ours=True)
                 self._report.name(dict.fromkeys(destroyed, reasons.SECOND_START), self._journal)
         self._report.collect(self._journal)
-        if self._config.checkpoint is None:
+        if self._config.given_checkpoint is None:
             with suppress(OSError):
                 claims.write_shared_file_list(self._journal.directory)
 
@@ -137,7 +137,7 @@ class JournalLeader:
         journal.stash.clear_out()
         if self._config.proof is not None:  # `taskgraph chaos` would otherwise leave a stash for each run
             shutil.rmtree(journal.stash.directory, ignore_errors=True)
-        if self._config.checkpoint is None:
+        if self._config.given_checkpoint is None:
             return
         with suppress(OSError):
             journal.keep_previous(journal.logs.spans(), self._config.outputs_limit_mb << 20)

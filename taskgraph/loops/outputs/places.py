@@ -21,6 +21,7 @@ from pathlib import Path
 import xxhash
 
 from taskgraph.config import Config, from_environment, variable_of
+from taskgraph.core.checkpoints.default_folder import entries
 from taskgraph.core.system.host_answers import once_on_host
 from taskgraph.core.system.listing import matching
 from taskgraph.core.system.supervised import SupervisedAttempt
@@ -33,7 +34,7 @@ from taskgraph.state.outlook import is_worker
 ABANDONED_S = 7 * 86400
 """A job without checkpoints counts as failed once its journal has not changed for this many seconds."""
 NO_CHECKPOINT_PREFIX = "launch-"
-"""Marks the name of a journal whose job has no checkpoints. The id of the job's supervisor follows this prefix."""
+"""Marks the name of a journal whose job has no ``checkpoint=``. The id of its first launch follows this prefix."""
 _LAUNCH = "held.launch"
 """A symbolic link in a start directory. Its target text holds the supervisor's id, and one rank's host and pid."""
 OUTER = "TG_OUTER_JOURNAL"
@@ -42,6 +43,12 @@ OUTER = "TG_OUTER_JOURNAL"
 
 def _digest(*parts: object) -> str:
     return xxhash.xxh3_64_hexdigest(ascii(parts).encode())
+
+
+def has_checkpoints(journal: str) -> bool:
+    """Return whether the job of a journal may have checkpoints, given the journal's name."""
+    _, is_default, launch = journal.rpartition(NO_CHECKPOINT_PREFIX)
+    return not is_default or bool(entries(f"*-{launch.partition('.')[0]}"))
 
 
 def directory_of_check(root: str, outer: str) -> Path:
@@ -128,7 +135,7 @@ class JournalPlaces:
         same = (
             self.directory / name
             for name in journals
-            if passing in name or (f"-{self.command:x}-" in name and NO_CHECKPOINT_PREFIX not in name)
+            if passing in name or (f"-{self.command:x}-" in name and has_checkpoints(name))
         )
         return [one for one in same if os.access(one, os.W_OK) and not (one / "finished").exists()]
 
@@ -160,13 +167,13 @@ class JournalPlaces:
         """Set the name that identifies this job's journal.
 
         A job with checkpoints is identified by its name and its store. A job without checkpoints ends with its
-        ``taskgraph run``, so the supervisor's id takes the place of the store.
+        ``taskgraph run``, so the supervisor's id takes the place of the store. An entry of the default folder is
+        named after such an id too.
         """
         attempt = SupervisedAttempt.of(config.supervised)
-        store = None if config.checkpoint is None else config.checkpoint.removeprefix(f"{self._root}/")
-        self._job = (
-            f"{config.name}.{_digest(store) if store else f'{NO_CHECKPOINT_PREFIX}{attempt and attempt.supervisor_id}'}"
-        )
+        launch = config.checkpoint.rpartition("-")[2] if config.checkpoint else attempt and attempt.supervisor_id
+        store = config.given_checkpoint and config.given_checkpoint.removeprefix(f"{self._root}/")
+        self._job = f"{config.name}.{_digest(store) if store else f'{NO_CHECKPOINT_PREFIX}{launch}'}"
         self.name_start()
 
     def name_start(self) -> None:
@@ -241,9 +248,8 @@ class JournalPlaces:
         the same name and no checkpoints.
         """
         name = self._job.rpartition(".")[0]
-        failed = [
-            self.directory / one for one in self._all_journals() if one.startswith(f"{name}.{NO_CHECKPOINT_PREFIX}")
-        ]
+        of_name = (one for one in self._all_journals() if one.startswith(f"{name}.{NO_CHECKPOINT_PREFIX}"))
+        failed = [self.directory / one for one in of_name if not has_checkpoints(one)]
         for directory in (*failed, *matching(self.directory, "start-*")):
             with suppress(OSError):
                 is_old = directory.stat().st_mtime < time.time() - ABANDONED_S

@@ -257,7 +257,7 @@ def _configure(program: Program, tasks: int | None, name: str | None, options: d
     name = from_environment("name", os.environ) if name is None else name
     tasks = from_environment("num_tasks", os.environ) if tasks is None else tasks
     job = _LoopJob(name or program.name, 1 if tasks is None else tasks, **options)
-    if job.config.checkpoint is not None and name is None and job.config.check is None:
+    if job.config.given_checkpoint is not None and name is None and job.config.check is None:
         raise UsageError("checkpoint= needs name= or TASKGRAPH_NAME: the next run finds the checkpoint by that name")
     # The number of tasks depends on options that may come from the environment, and only a constructed job has read
     # those. So the job is built a second time.

@@ -189,7 +189,7 @@ class Scheduler:
     def limit_loss(self, config: Config) -> None:
         """Take boundaries as often as the option ``max_lost_s`` demands."""
         if self._loss_limit is None and config.max_lost_s is not None:
-            has_backups = config.backups > 0 and len(set(self._messenger.hosts)) > 1
+            has_backups = config.backups != 0 and len(set(self._messenger.hosts)) > 1
             self._loss_limit = LossLimit(config.max_lost_s, has_backups=has_backups)
 
     def join(self, task: Runnable, epoch: int) -> None:

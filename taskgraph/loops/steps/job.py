@@ -66,7 +66,7 @@ class StepsJob(BaseJob):
         inputs = (ARGUMENTS,) if config.checkpoint is not None and options.get("inputs") is None else config.inputs
         # A check waits for its checkpoint before the next step. With backups that would be forever, because a
         # boundary is written once it is safe, and only the next boundary tells that.
-        backups = 0 if config.check is not None else min(config.backups, ranks - 1)
+        backups = 0 if config.check is not None else config.backups and min(config.backups, ranks - 1)
         self.config = replace(config, protect_every=1, inputs=inputs, backups=backups)
         self.checkpoint_steps = None if config.checkpoint_every == "auto" else config.checkpoint_every
         if self.checkpoint_steps is not None or config.check is not None:  # the engine would count boundaries

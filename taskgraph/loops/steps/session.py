@@ -207,7 +207,7 @@ class Session:
             checkpoint_steps=self.job.checkpoint_steps,
             max_lost_s=config.max_lost_s,
             has_hosts=self._engine.has_hosts,
-            has_backups=config.backups > 0 and self._engine.has_hosts,
+            has_backups=config.backups != 0 and self._engine.has_hosts,
             is_checked=config.check is not None,
             long_step_s=large_state.LONG_STEP_S,
         )
@@ -301,6 +301,7 @@ class Session:
             with suppress(JobOver, ProgramFailed, SystemExit):
                 self._execute(actions, _Boundary())
         self.files.report.sum_up()
+        self.files.discard_unless_saved()
         self.verdict.sum_up(self.job.survival, self.verification.last_line(self.job.survival))
 
     def step(self, *, is_outermost: bool) -> NextStep:

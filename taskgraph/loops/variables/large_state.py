@@ -21,7 +21,7 @@ def is_large(state: Packed) -> bool:
 
 def claim(memory: SnapshotMemory, nbytes: int, config: Config, hosts: int, *, is_certain: bool = True) -> None:
     """Raise `UsageError` unless the host has room for the snapshots of a state."""
-    backups = min(config.backups, hosts - 1)
+    backups = _backups(config, hosts)
     if nbytes > thresholds.LARGE_STATE:
         memory.claim(nbytes, _slots(backups) * (1 + backups) + (config.checkpoint is not None), is_certain=is_certain)
 
@@ -29,7 +29,11 @@ def claim(memory: SnapshotMemory, nbytes: int, config: Config, hosts: int, *, is
 def claim_shared(memory: SharedSnapshotMemory | None, nbytes: int, config: Config, hosts: int) -> None:
     """Do the same for the state that all tasks share. The copies of other hosts need no room for it."""
     if nbytes > thresholds.LARGE_STATE and memory is not None:
-        memory.claim(nbytes, _slots(min(config.backups, hosts - 1)) + (config.checkpoint is not None))
+        memory.claim(nbytes, _slots(_backups(config, hosts)) + (config.checkpoint is not None))
+
+
+def _backups(config: Config, hosts: int) -> int:
+    return min(config.backups_on(range(hosts)), hosts - 1)
 
 
 def _slots(backups: int) -> int:

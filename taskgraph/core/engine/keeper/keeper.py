@@ -420,8 +420,8 @@ class Keeper:
         if not self._directory.over.exists():
             if RescueOrder.found_in(self._directory) is not None:
                 self._tell(f"job {self._spec.job!r} was cut short: saving its last snapshots")
-            elif not self._spec.writes_checkpoints and self._failover and self._failover.newest:  # the job had begun
-                self._tell(f"job {self._spec.job!r} was cut short. Without checkpoint=, no work is saved")
+            elif self._failover and self._failover.newest:  # the job had begun
+                self._tell(f"job {self._spec.job!r} was cut short. It has no checkpoints, so no work is saved")
             if (sweeper := read_process(self._directory.sweeper)) is not None and alive(sweeper):
                 return
             self._rescue()

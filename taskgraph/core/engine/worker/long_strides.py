@@ -45,7 +45,7 @@ class LongStrides:
     ) -> None:
         self._rank, self._transport, self._control, self._warn = rank, transport, control, warn
         self._limit_s = config.max_lost_s or math.inf
-        self._longest_s = self._limit_s / (2 if config.backups else 1) / _STRIDES_PER_SNAPSHOT
+        self._longest_s = self._limit_s / (1 if config.backups == 0 else 2) / _STRIDES_PER_SNAPSHOT
         self.first_look_s = min(self._longest_s, _BEAT_S)
         self._beaten_at = -math.inf
 

@@ -200,7 +200,7 @@ class ResultExchange:
         # As the only receiver, the main rank could also use the memory of the other ranks on its host, but no more.
         fits_main = not self._only_main and total <= limit * max(map(len, self._decision.ranks_of.values()))
         remedies = "Write them to files in exit" + (", or pass results='main'" if fits_main else "")
-        saved = ". tg.load_checkpoint reads the final state" if config.checkpoint is not None else ""
+        saved = ". tg.load_checkpoint reads the final state" if config.given_checkpoint is not None else ""
         return (
             f"job {config.name!r} has finished, but job.results is not available: the results take {size(total)} on "
             f"{where} room for only {size(max(limit, 0))}. {remedies}{saved}"

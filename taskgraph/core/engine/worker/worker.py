@@ -19,6 +19,7 @@ from taskgraph._native.channels.graph_runner import GraphRunner
 from taskgraph._native.commits.fast_commit import FastCommit
 from taskgraph._native.epochs.inbox import Inbox
 from taskgraph._native.state.interpreter import stack_of
+from taskgraph.core.checkpoints.default_folder import saves_work
 from taskgraph.core.definition import JobDefinition
 from taskgraph.core.engine.worker import census
 from taskgraph.core.engine.worker.collectives import Collectives
@@ -141,7 +142,7 @@ class Worker:
         self._messenger = RankMessenger(rank, self._runner, codec, self._transport, control.needs_boundary)
         self._messenger.is_behind = lambda: self._member.has_backups and self._member.is_behind
         ends = ChannelEnds(self._runner, self._messenger, self._collectives, self._delays)
-        records = definition.user_tasks is not None and config.checkpoint is not None and config.replay != "off"
+        records = definition.user_tasks is not None and config.given_checkpoint is not None and config.replay != "off"
         rollbacks = Rollbacks(decision, retries=0 if definition.user_tasks is None else config.retries, records=records)
         self._replicas = Replicas(
             definition,
@@ -272,7 +273,7 @@ class Worker:
         if not waiting or self._replicas.shutdowns.callback is not None:  # a callback raised the error, which says so
             return
         calls = f"the pending on_commit calls of {tasks_as_text(waiting)}, up to epoch {committed - 1},"
-        if self._definition.config.checkpoint is not None:  # a resume repeats their epochs, and would make them twice
+        if saves_work(self._definition.config):  # a resume repeats their epochs, and would make them twice
             log.warning("%s are left to the run that resumes from the checkpoint", calls)
             return
         log.warning("%s are being made now, but the launcher may end the job before they finish", calls)

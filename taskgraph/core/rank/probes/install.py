@@ -33,7 +33,8 @@ def probe(config: Config, site: Site, directory: HostDir) -> None:
     if config.proof is not None:
         proof = ProofWriter(config.proof, site.rank, site.job)
         has_main = config.needs.recovers_in_place
-        proof.write("start", hosts=site.hosts, tasks=config.num_tasks, backups=config.backups, has_main_rank=has_main)
+        backups = config.backups_on(site.hosts)
+        proof.write("start", hosts=site.hosts, tasks=config.num_tasks, backups=backups, has_main_rank=has_main)
     faults = expand(parse(config.faults), site.hosts, config.epochs)
     if site.rank == ROOT:
         _warn_of_impossible(faults, site)

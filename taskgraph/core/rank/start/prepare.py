@@ -50,10 +50,10 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
-def placed_by_user(communicator: Intracomm, definition: JobDefinition) -> Placed:
+def placed_by_user(communicator: Intracomm, definition: JobDefinition, site: Site) -> Placed:
     """Return the user's placement of the tasks. Only the root computes it, since ranks may disagree on the weights."""
     config = definition.config
-    workers = workers_among(communicator.size, config.backups, config.placement)
+    workers = workers_among(communicator.size, config.backups_on(site.hosts), config.placement)
     own = together(communicator, lambda: definition.place(workers) if communicator.rank == ROOT else None)
     placed: Placed = communicator.bcast(own, root=ROOT)
     return placed
@@ -61,7 +61,7 @@ def placed_by_user(communicator: Intracomm, definition: JobDefinition) -> Placed
 
 def lay_out(config: Config, site: Site, primaries: Sequence[Rank] = ()) -> Layout:
     """Assign tasks to ranks. Warn, on the root, if there are fewer backups than configured."""
-    layout = assign(config.num_tasks, site.hosts, config.backups, config.placement, primaries)
+    layout = assign(config.num_tasks, site.hosts, config.backups_on(site.hosts), config.placement, primaries)
     if site.rank == ROOT:
         warn_of_few_copies(config, layout)
     return layout
@@ -70,7 +70,7 @@ def lay_out(config: Config, site: Site, primaries: Sequence[Rank] = ()) -> Layou
 def warn_of_few_copies(config: Config, layout: Layout) -> None:
     """Warn if there are too few ranks for the configured number of backups."""
     fewest = layout.fewest_backups()
-    if fewest < config.backups:
+    if fewest < (config.backups or 0):
         log.warning(
             "there are too few ranks for backups=%d: at least one task has %s",
             config.backups,
@@ -158,7 +158,7 @@ def _spec(config: Config, site: Site, launch_id: str) -> KeeperSpec:
         attempt_id=site.attempt_id,
         host=site.host,
         ranks=site.local,
-        backups=config.backups,
+        backups=config.backups_on(site.hosts),
         placement=config.placement,
         needs=config.needs,
         lease_s=crowds.lease_s(config.lease_s, len(site.hosts)),

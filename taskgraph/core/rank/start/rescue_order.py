@@ -13,6 +13,7 @@ from contextlib import suppress
 
 from taskgraph.config import Config
 from taskgraph.core.checkpoints.catalog import CheckpointCatalog, ResumePoint
+from taskgraph.core.checkpoints.default_folder import DEFAULT_FOLDER
 from taskgraph.core.checkpoints.heartbeat import HeartbeatWriter
 from taskgraph.core.checkpoints.place import locate
 from taskgraph.core.checkpoints.series import why_requeued
@@ -29,10 +30,11 @@ def permit_rescue(
     config: Config, site: Site, directory: HostDir, heartbeat: HeartbeatWriter, resume_point: ResumePoint
 ) -> None:
     """Write the `RescueOrder` for this host, and record in the heartbeat which processes may carry out the rescue."""
-    assert config.checkpoint is not None
     has_others = site.machine_count > 1 or slurm.in_batch_job(os.environ)
     heartbeat.permit_rescue(read_process(directory.keeper), has_others=has_others)
-    if site.index == 0:
+
+    def leave_order() -> None:
+        assert config.checkpoint is not None
         place = locate(config.checkpoint, os.environ)
         order = RescueOrder(
             url=place.path if place.is_local else config.checkpoint,
@@ -48,6 +50,10 @@ def permit_rescue(
         )
         with suppress(OSError):  # shared memory is full; the first snapshot will report that
             order.leave_in(directory)
+
+    # By the time the default folder is opened, the first rank of the host may be dead.
+    if not DEFAULT_FOLDER.hold(f"{heartbeat.store.path}/rescue", leave_order) and site.index == 0:
+        leave_order()
 
 
 def explain_restart(config: Config) -> None:

@@ -87,7 +87,7 @@ def first_decision(
     if isinstance(found, StateLost) and not is_repeated:
         raise TaskgraphError(
             f"{found.why}, and there is no complete checkpoint: the job cannot resume after the loss of its launcher; "
-            f"to survive this, use backups={config.backups + 1} on more hosts, or "
+            f"to survive this, use backups={(1 if config.backups is None else config.backups) + 1} on more hosts, or "
             + checkpoint_advice(has_store=config.checkpoint is not None)
         )
     return found if isinstance(found, Decision) else replace(fresh, generation=first_generation(attempt))
