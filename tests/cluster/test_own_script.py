@@ -313,7 +313,7 @@ def test_with_one_variable_the_unchanged_command_survives_a_host_whose_connectio
     lab.wait_for(lambda: list(script.place.glob("*/*/manifest")), "there is a checkpoint")
     assert max(job.epochs()) < EPOCHS - 1, job.text()  # it is written because of the loss, and is not the final one
     assert (job.finish(), restarts(lab, job)) == ("COMPLETED", 0), job.text()
-    assert "launching it again" in job.text() and "may return 0" not in job.text()
+    assert "launching it again" in job.text() and "its daemon there" not in job.text()
     assert_no_work_lost(job)
     assert_nothing_left(lab, ["n1", "n3"])
 

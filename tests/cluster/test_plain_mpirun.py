@@ -41,6 +41,6 @@ def test_it_ends_if_a_daemon_dies(lab, submit):
     job = submit(PLAIN, *THREE)
     job.wait_for_line(r"^epoch 20$")
     kill(lab, "n2", pids(lab, "n2", r"^\S*prted")[0])
-    job.finish()  # Open MPI may return 0, also without waiters
+    assert job.finish() == "FAILED", job.text()
     assert "lost communication with a remote daemon" in job.text() and not job.results(), job.text()
-    assert "it ends the job and may return 0" in job.text() and "IS MISSING" in job.text().splitlines()[-1]
+    assert "it ends the job; to survive" in job.text() and "IS MISSING" in job.text().splitlines()[-1]

@@ -259,11 +259,16 @@ def returns_0_without_ranks(launched_by: Sequence[Process], environ: Mapping[str
 
     The daemons ``prte`` and ``prted`` may run others.
     """
-    return (
-        has_ulfm(environ)
-        and bool(launched_by)
-        and name(launched_by[0]).startswith(("mpirun", "mpiexec", "prterun", "ompi-prterun"))
-    )
+    return has_ulfm(environ) and _is_mpirun(launched_by)
+
+
+def returns_0_without_daemon(launched_by: Sequence[Process], environ: Mapping[str, str]) -> bool:
+    """Return True if the parent is a launcher that exits with 0 after losing a daemon."""
+    return "PRTE_LAUNCHED" in environ and environ.get("OMPI_VERSION", "5").startswith("5") and _is_mpirun(launched_by)
+
+
+def _is_mpirun(launched_by: Sequence[Process]) -> bool:
+    return bool(launched_by) and name(launched_by[0]).startswith(("mpirun", "mpiexec", "prterun", "ompi-prterun"))
 
 
 def survivable_command(ranks: int, argv: Sequence[str]) -> str:
@@ -282,8 +287,7 @@ def warn_of_lost_daemons(
 ) -> None:
     """Log a warning if Open MPI's launcher ends the job when it loses a host.
 
-    Version 5 exits at once, without regard to its ranks, so no waiter can change its status. Version 6 returns a
-    failure, and goes on if it was given ``--with-ft``.
+    Version 6 goes on if it was given ``--with-ft``.
     """
     if machines == 1 or "PRTE_LAUNCHED" not in environ or from_environment("supervised", environ):
         return
@@ -291,7 +295,7 @@ def warn_of_lost_daemons(
     supervised, prterun = _supervised_command(ranks, argv), Path(sys.executable).with_name("taskgraph-prterun")
     remedy = f"export {PRTERUN}={shlex.quote(str(prterun))} before mpirun, or " if prterun.exists() else ""
     if environ.get("OMPI_VERSION", "5").startswith("5"):
-        log.warning("%s and may return 0; to survive that, %sstart it with: %s", loses, remedy, supervised)
+        log.warning("%s; to survive that, %sstart it with: %s", loses, remedy, supervised)
     elif not has_ft_option:
         log.warning("%s; to survive that, pass --with-ft ulfm to mpirun, or start it with: %s", loses, supervised)
 

@@ -65,6 +65,8 @@ class KeeperSpec:
         Whether the job writes checkpoints, so that it can stop early.
     ends_launcher
         Whether the keeper must terminate the launcher if all ranks of this host die. It would otherwise return 0.
+    session
+        The launcher's session directory, if the launcher would return 0 after losing a daemon. Otherwise empty.
     launch_id
         An id that all jobs of one launch, or of one supervisor, share. Sweepers use it to find their directories.
     program
@@ -89,6 +91,7 @@ class KeeperSpec:
     needs: ProgramNeeds = OF_GRAPHS
     writes_checkpoints: bool = False
     ends_launcher: bool = False
+    session: str = ""
     launch_id: str = ""
     program: str = ""
 

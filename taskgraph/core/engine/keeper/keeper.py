@@ -30,6 +30,7 @@ from taskgraph.core.engine.host.keeper_spec import KeeperSpec
 from taskgraph.core.engine.host.left_snapshots import PREPARE_RESCUE_S, RescueOrder
 from taskgraph.core.engine.host.stale_runs import remove_dead_siblings, remove_left_by_launcher, remove_stale_runs
 from taskgraph.core.engine.keeper.departure_watch import DepartureWatch
+from taskgraph.core.engine.keeper.early_exit import watch_for_early_exit
 from taskgraph.core.engine.keeper.etcd_keeping import EtcdKeeping
 from taskgraph.core.engine.keeper.host_view import HostView
 from taskgraph.core.engine.keeper.key_cleanup import remove_keys
@@ -127,6 +128,8 @@ class Keeper:
             threading.Thread(target=self._prepare_rescue, name="taskgraph-rescue", daemon=True).start()
         with contextlib.suppress(OSError):  # the directory is gone or full
             write_atomically(self._directory.keeper_ready, "")
+        if self._spec.session:
+            watch_for_early_exit(self._spec.launcher[0], self._spec.session, self._has_working_ranks)
         for _ in range(_MOST_BUGS):
             try:
                 while not self._run_once():
@@ -138,6 +141,9 @@ class Keeper:
                 break
         if self._spec.etcd == "none" and self._access is not None:
             self._remove_keys(self._access)
+
+    def _has_working_ranks(self) -> bool:
+        return any(not entry.left and alive(entry.process) for entry in self._host.roster)
 
     def _run_once(self) -> bool:
         """Collect the current facts and act on each. Return True when everything is cleaned up."""

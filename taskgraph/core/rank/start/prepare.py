@@ -31,7 +31,7 @@ from taskgraph.core.rank.start.skipped_jobs import forget_if_displaced
 from taskgraph.core.snapshots.commit_record import CommitRecords
 from taskgraph.core.snapshots.slots import SlotDir
 from taskgraph.core.system.host_directory import HostDir
-from taskgraph.core.system.launcher import launchers, returns_0_without_ranks
+from taskgraph.core.system.launcher import launchers, returns_0_without_daemon, returns_0_without_ranks
 from taskgraph.core.system.mpi_files import mpi_files
 from taskgraph.core.system.origin import source_files
 from taskgraph.core.system.processes import Process
@@ -153,6 +153,7 @@ def _spec(config: Config, site: Site, launch_id: str) -> KeeperSpec:
     launched_by = launchers(Process.current())
     is_unwatched = site.attempt is None and not is_plain_launch()  # neither a supervisor nor waiters watch the ranks
     is_whole_job = len(site.local) == len(site.hosts)
+    hides_loss = site.attempt is None and site.machine_count > 1 and returns_0_without_daemon(launched_by, os.environ)
     return KeeperSpec(
         job=config.name,
         attempt_id=site.attempt_id,
@@ -169,6 +170,7 @@ def _spec(config: Config, site: Site, launch_id: str) -> KeeperSpec:
         supervised=None if site.attempt is None else site.attempt.encode(),
         writes_checkpoints=config.checkpoint is not None,
         ends_launcher=is_unwatched and is_whole_job and returns_0_without_ranks(launched_by, os.environ),
+        session=os.environ.get("PMIX_SERVER_TMPDIR", "") if hides_loss else "",
         supervisor=None if site.attempt is None else site.attempt.supervisor(),
         etcd=_etcd_part(config, site),
         several_machines=site.machine_count > 1,
