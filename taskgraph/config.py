@@ -174,9 +174,10 @@ class Config:
     into memory."""
     max_lost_s: Annotated[float | None, takes.seconds(0.1, 1e9)] = None
     """The [most work that a failure may cost](failures.md#what-a-failure-costs)."""
-    strict: Annotated[int, takes.FLAG] = 0
-    """End a [graph](graphs.md#protected-or-not), [`tg.run`](loops.md#protected-or-not) or
-    [`tg.steps`](steps.md#protected-or-not) that is not protected."""
+    strict: Annotated[int, takes.FLAG] = 1
+    """End a [graph](graphs.md#protected-or-not), [`tg.run`](loops.md#protected-or-not),
+    [`tg.steps`](steps.md#protected-or-not), a pool or a trainer that knows of lost state or a wrong result. `False`
+    accepts the risk, with a warning."""
     list_state: Annotated[int, takes.FLAG, ProgramKind.RUN] = 0
     """Print what is saved."""
     outputs: Annotated[bool | tuple[str, ...], takes.PATHS, ProgramKind.STEPS] = True

@@ -64,7 +64,7 @@ class Encoder(tg.Task):
         return self.encoder.state_dict() if self.ctx.task_id == 0 else None
 
 
-job = tg.Job("contrastive", TASKS, epochs=STEPS, strict=True)
+job = tg.Job("contrastive", TASKS, epochs=STEPS)
 job.set_task_builder(lambda task_id: Encoder())
 
 if __name__ == "__main__":

@@ -193,6 +193,9 @@ class FactSource(Protocol):
     def mappings_read(self) -> set[str]:
         """Return the real paths of the files that the driver has mapped as arrays, and that the tasks may read."""
 
+    def scratch_mappings(self) -> set[str]:
+        """Return the real paths of the files behind the arrays that the driver has passed to `taskgraph.scratch`."""
+
     def has_dated_place(self) -> bool:
         """Return whether the job's place or name has today's date, which neither its command nor its files contain."""
 

@@ -453,7 +453,7 @@ class Replicas(ReplicasBase):
         return () if self.auditor is None else self.auditor.doubts
 
     def note_unprotected(self, subject: str, why: str, remedy: str) -> None:
-        """Report state that is not protected, like the audit. Raises UsageError if the job is strict."""
+        """Report state that may not be protected, like the audit."""
         assert self.auditor is not None
         self.auditor.add_finding(subject, why, remedy)
 

@@ -10,9 +10,12 @@ import logging
 import os
 import re
 import sys
+import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, cached_property
+
+import numpy as np
 
 from taskgraph.config import Config, array_task, from_environment
 from taskgraph.core.checkpoints.place import anchored
@@ -30,8 +33,9 @@ from taskgraph.core.system.origin import is_of_program, own_work
 from taskgraph.core.system.surroundings import versions
 from taskgraph.core.system.volatile import stamp_of_today
 from taskgraph.state import random_state
-from taskgraph.state.adapter import load_adapters
+from taskgraph.state.adapter import SCRATCH_OBJECTS, load_adapters
 from taskgraph.state.attributes import dict_of
+from taskgraph.state.mapped import mapped_file
 from taskgraph.state.read_code import compiled_code, describe_code
 from taskgraph.state.read_values import ValueReader
 from taskgraph.state.step_counts import path_of
@@ -164,6 +168,12 @@ class JobEvidence:
     def mappings_read(self) -> set[str]:
         """See `FactSource`."""
         return mappings_read(self._code, ())
+
+    def scratch_mappings(self) -> set[str]:
+        """See `FactSource`."""
+        values = [one() if isinstance(one, weakref.ref) else one for one in list(SCRATCH_OBJECTS.values())]
+        found = (mapped_file(one) for one in values if isinstance(one, np.ndarray))
+        return {os.path.realpath(one[0]) for one in found if one is not None}
 
     def _state_of_driver(self) -> dict[str, object]:
         values = {name: value.exact for name, value in self._read(complete=False).values.items()}

@@ -1,7 +1,7 @@
 """Report state that a failure would lose, in the same way for every kind of program.
 
 Such state is called a *gap*. Graphs, loops and the trainer each find gaps by their own means. This module gives their
-findings the label ``NOT PROTECTED``, reports each one once, and turns them into errors in a job with ``strict=True``.
+findings the label ``NOT PROTECTED``, reports each one once, and turns them into errors unless ``strict=False``.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Gap(NamedTuple):
     remedy
         What the user can do, if possible with a line of code to paste.
     is_lossy
-        Whether a resume would give a wrong result. If not, a failure only costs work.
+        Whether a resume would give a wrong result. If not, a failure only costs work, so the gap is never an error.
     stops_resume
         Whether a resume would fail with an error, instead of continuing without this state.
     """
@@ -62,8 +62,8 @@ def labeled(finding: Gap | str) -> str:
 class GapReporter:
     """Reports the findings of one job in one process, each at most once.
 
-    A *gap* is a certain finding: it gets the label, and is an error in a strict job. A *question* is a finding that may
-    be harmless, and only causes a warning.
+    A *gap* is a certain finding: it gets the label, and is an error in a strict job unless it costs only time. A
+    *question* is a finding that may be harmless, and only causes a warning.
 
     Parameters
     ----------
@@ -100,17 +100,24 @@ class GapReporter:
         Raises
         ------
         UsageError
-            The job is strict.
+            The job is strict, and the gap is lossy.
         """
         key = key or (gap.subject if isinstance(gap, Gap) else gap)
         is_new = key not in self.gaps and len(self.gaps) < MOST_FINDINGS
         if is_new:
             self.gaps = self.gaps | {key: gap}
-        if self.is_strict and may_raise:
-            self.refusal = UsageError(f"{_LABEL} (strict=True): {gap}")
-            raise self.refusal
+        if may_raise and (isinstance(gap, str) or gap.is_lossy):
+            self.refuse(gap)
         if is_new:
             self._warn(labeled(gap), key)
+
+    def refuse(self, finding: Gap | str) -> None:
+        """Raise `UsageError` for a finding if the job is strict."""
+        if self.is_strict:
+            # A remedy may end with code to paste, which nothing must follow on its line.
+            end = "\n" if "\n" in str(finding) else ". "
+            self.refusal = UsageError(f"{labeled(finding)}{end}To accept the risk, pass strict=False")
+            raise self.refusal
 
     def ask(self, question: Gap | str, key: object) -> None:
         """Warn about something that may be harmless. Questions have a separate limit, so they never displace a gap."""

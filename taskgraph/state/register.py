@@ -334,14 +334,13 @@ def _is_placeholder(function: object) -> bool:
 
 
 def _refuse_placeholder(call: str, keyword: str) -> None:
-    """Reject a placeholder for ``make=``, and note most others for a warning.
+    """Reject a placeholder for ``make=``, and note most others as gaps.
 
     Otherwise the object would seem to be protected until the first failure showed that it is not.
     """
     why = "still the placeholder `...`"
     if keyword == "make":
         raise UsageError(f"{call}: make= is {why}: replace it with the code that returns a new object")
-    # Only warn: existing programs run with such placeholders, and are correct if the object has no state.
     if keyword != "protect":
         remedy = "Replace it with code. If the result does not depend on the object, use scratch=True"
         _placeholders.append(Gap(f"{keyword}= of {call}", why, remedy))

@@ -20,8 +20,8 @@ def with_defaults(options: dict[str, Any]) -> dict[str, Any]:
     for option in options.keys() & {*remedies, "random_streams", "results"}:
         raise UsageError(f"{option}={options[option]!r} is set by Trainer: {remedies.get(option, 'leave it out')}")
     # A slice of the optimizer belongs to one task, so only a backup lets it survive the loss of a host.
-    unset = (name for name in ("backups", "strict") if options.get(name) is None)
-    return options | {name: 1 for name in unset if from_environment(name, os.environ) is None}
+    is_unset = options.get("backups") is None and from_environment("backups", os.environ) is None
+    return options | {"backups": 1} if is_unset else options
 
 
 def check_numbers(

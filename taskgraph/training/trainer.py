@@ -93,7 +93,7 @@ class Trainer(Job):
         Whether to test, by some extra calls of `loss` and `metrics`, that micro-batches add up to their batch, and to
         refuse the job if they do not. False accepts the difference.
     name, **options
-        As for `Job`, but ``backups`` and ``strict`` are 1 by default. Options that count epochs count steps of the
+        As for `Job`, but ``backups`` is 1 by default. Options that count epochs count steps of the
         optimizer.
 
     Attributes

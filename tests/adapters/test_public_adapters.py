@@ -79,9 +79,7 @@ def test_an_adapter_says_what_it_cannot_do(tmp_path):
         for step in tg.steps(2):
             pass
     """
-    assert (
-        "taskgraph: NOT PROTECTED: the mesh is on a server. Copy it" in run(write(tmp_path, source), ranks=None).stderr
-    )
+    assert "NOT PROTECTED: the mesh is on a server. Copy it" in run(write(tmp_path, source), ranks=None).stderr
 
 
 @pytest.mark.parametrize(

@@ -77,7 +77,7 @@ def adds_in_a_function(task, epoch):
 
 @pytest.mark.parametrize("step", [adds_to_all, adds_to_its_row, reads_and_writes_back, adds_in_a_function])
 def test_an_array_on_disk_that_epochs_accumulate_into_is_named(on_disk, step):
-    with pytest.raises(tg.UsageError, match=r"strict=True\): self\.data of task 0 is an array on disk"):
+    with pytest.raises(tg.UsageError, match=r"NOT PROTECTED: self\.data of task 0 is an array on disk"):
         run(lambda task: setattr(task, "data", on_disk), step, strict=True)
 
 
@@ -124,7 +124,7 @@ def test_each_array_within_a_file_is_judged_by_itself(tmp_path):
 
     with pytest.importorskip("h5py").File(tmp_path / "data", "w") as file:
         file["latest"], file["sums"] = np.zeros((2, 2))
-        with pytest.raises(tg.UsageError, match=r"strict=True\): self\.file of task 0 is an array on disk"):
+        with pytest.raises(tg.UsageError, match=r"NOT PROTECTED: self\.file of task 0 is an array on disk"):
             run(lambda task: setattr(task, "file", file), step, strict=True)
 
 
@@ -181,21 +181,21 @@ def here(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("empty", [lambda: write("header\n"), replace_by_header, remove_and_write_header])
 def test_an_init_that_empties_a_series_is_named_and_the_content_is_kept(here, empty):
-    with pytest.raises(tg.UsageError, match=r"strict=True\): series is missing what on_commit had written") as refused:
+    with pytest.raises(tg.UsageError, match=r"NOT PROTECTED: series is missing what on_commit had written") as refused:
         run(lambda task: empty(), appends, strict=True, rehearse=1)
     kept = re.search(r"The old content is in (\S+)\. ", str(refused.value))[1]
     assert Path(kept).read_text() == "header\n0\n"
 
 
 def test_a_file_that_on_commit_never_writes_again_is_named_at_the_end(here, caplog):
-    run(lambda task: write("header\n"), writes_once, rehearse=1)
+    run(lambda task: write("header\n"), writes_once, rehearse=1, strict=False)
     assert "NOT PROTECTED: series is missing" in caplog.text
     assert [path.read_text() for path in here.glob("series.old-*")] == ["header\n0\n"]
 
 
 def test_a_file_that_is_too_large_to_keep_is_still_named(here, caplog, monkeypatch):
     monkeypatch.setattr(emptied_files, "MOST_KEPT", 3)
-    run(lambda task: write("header\n"), appends, rehearse=1)
+    run(lambda task: write("header\n"), appends, rehearse=1, strict=False)
     assert "NOT PROTECTED: series is missing" in caplog.text
     assert "old content" not in caplog.text
 

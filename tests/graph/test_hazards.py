@@ -1,6 +1,8 @@
 """Plain warnings about values that a failure, the placement or the pace of snapshots would change."""
 
 import re
+from contextlib import nullcontext, suppress
+from operator import getitem
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -10,7 +12,7 @@ import pytest
 import taskgraph as tg
 from taskgraph.graph.audit.audit import TIME_SHARE, next_look
 from taskgraph.graph.audit.driver_data import _digests_of
-from tests.helpers.graph_programs import Program, killed
+from tests.helpers.graph_programs import EPOCHS, Program, killed
 
 
 class Decaying(tg.Task):
@@ -60,6 +62,7 @@ DEFERRED = """
             ctx.on_commit(of_task, self)
             ctx.on_commit(self.of_constant)
             ctx.on_commit(self.of_argument, self.u)
+            ctx.on_commit(self.of_either, self.u)
             if epoch == 11:
                 ctx.on_commit(self.in_the_end)
 
@@ -72,10 +75,13 @@ DEFERRED = """
         def of_argument(self, u):
             return u.sum()
 
+        def of_either(self, u=None):
+            return self.u if u is None else u
+
         def in_the_end(self):
             return self.u.sum()
 
-    job = tg.Job("deferred", 1, epochs=12, protect_every=int(sys.argv[1]), strict=1, progress="off")
+    job = tg.Job("deferred", 1, epochs=12, protect_every=int(sys.argv[1]), strict=0, progress="off")
     job.set_task_builder(lambda task_id: Node())
     sys.exit(job.start())
 """
@@ -90,7 +96,47 @@ def test_a_deferred_call_is_named_if_it_reads_a_later_epoch(mpirun, every, how, 
     assert (done.status, set(re.findall(r"on_commit\((\S+)\) of task 0 reads self.u,", done.stderr))) == (0, named), (
         done
     )
-    assert done.stderr.count("which epochs change") == len(named)
+    assert done.stderr.count("NOT PROTECTED: on_commit") == len(named)
+
+
+class Reporting(tg.Task):
+    def init(self, framework):
+        self.u, self.losses, self.table, self.grid = np.zeros(4), [], np.zeros(12), None
+
+    def set_epoch(self, ctx, epoch):
+        ctx.compose(self.step)
+        ctx.on_commit(self.report, epoch)
+
+    def step(self, ins, outs):
+        self.u += 1
+        self.losses.append(0.5)
+        self.table[self.ctx.epoch], self.grid = 1, np.arange(4)
+
+
+def catches_the_error(self, epoch):
+    with suppress(tg.UsageError):
+        return self.u.sum()
+
+
+@pytest.mark.parametrize(
+    ("report", "fails"),
+    [
+        (lambda self, epoch: self.u[1:-1], True),
+        (lambda self, epoch: self.losses[-1], True),
+        (catches_the_error, True),
+        (lambda self, epoch: self.losses[epoch], False),
+        (lambda self, epoch: self.table[: epoch + 1], False),
+        (lambda self, epoch: getitem(self.losses, epoch), False),
+        (lambda self, epoch: self.grid.sum(), False),
+    ],
+)
+def test_a_late_read_ends_the_job_unless_the_value_may_be_that_of_its_epoch(report, fails):
+    report.__name__ = "report"
+    cls = type("Node", (Reporting,), {"report": report})
+    job = tg.Job("late", 2, epochs=12, protect_every=4, progress="off")
+    job.set_task_builder(lambda task_id: cls())
+    with pytest.raises(tg.UsageError, match="which epochs change") if fails else nullcontext():
+        assert tg.testing.run(job, ranks=2) == 0
 
 
 DRIVER = """
@@ -133,8 +179,15 @@ SHUFFLED = "[Path(f'data/{number}') for number in np.random.default_rng().permut
 )
 def test_data_of_the_driver_is_named_if_it_differs_between_ranks_by_accident(mpirun, line, is_named):
     done = mpirun.run(DRIVER.format(line), ranks=3)
-    named = [text.partition(", and")[0] for text in done.stderr.splitlines() if "differs" in text]
-    assert (done.status, named) == (0, ["taskgraph: DATA differs between the ranks"] * is_named), done
+    assert (done.status, "differs between" in done.stderr) == (is_named, is_named), done
+    assert ("NOT PROTECTED: DATA differs between the ranks" in done.stderr) == is_named, done
+
+
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize("value", ["np.full(50, 1 + os.getpid() * 1e-15)", "time.time() + 3600"])
+def test_data_that_rounding_or_a_clock_may_have_made_differ_is_only_a_doubt(mpirun, value):
+    done = mpirun.run(DRIVER.format(f"DATA = {value}"), ranks=2)
+    assert (done.status, "taskgraph: DATA differs between the ranks" in done.stderr) == (0, True), done
 
 
 @pytest.mark.parametrize(
@@ -186,13 +239,21 @@ def test_a_file_that_epochs_write_to_is_named_unless_it_is_scratch_or_unused(in_
     assert re.search(r"NOT PROTECTED: self.x of task 0 is an open file (?s:.*) ctx.on_commit", caplog.text)
 
 
+def test_a_gap_that_only_the_last_epoch_shows_leaves_the_job_its_result(in_own_folder, caplog):
+    members = "def exit(self): self.x.close()"
+    Program(
+        "self.x = open(f'log{self.id}', 'w')", f"return epoch == {EPOCHS - 1} and self.x.write('.')", members=members
+    ).run()
+    assert "NOT PROTECTED: self.x of task 0 is an open file" in caplog.text
+
+
 WRITES_ON_ONE_RANK = Program("self.x = open(f'log{self.id}', 'w')", "return self.id and self.x.write('loss')")
 
 
 @pytest.mark.soak
 def test_a_finding_on_one_rank_ends_a_strict_job_on_all(in_own_folder, mpirun):
     done = killed({"": WRITES_ON_ONE_RANK}, mpirun, faults="")
-    assert done.status == 1 and done.stderr.count("NOT PROTECTED (strict=True): self.x of task 1 is an open") == 1, done
+    assert done.status == 1 and done.stderr.count("NOT PROTECTED: self.x of task 1 is an open") == 1, done
 
 
 @pytest.mark.soak

@@ -79,7 +79,7 @@ def test_a_seed_for_initial_weights_or_for_an_unused_generator_is_not(in_init, c
     assert not caplog.text
 
 
-def test_a_call_of_mpi_in_an_epoch_is_named_unless_it_stays_within_the_process(mpirun):
+def test_a_call_of_mpi_in_an_epoch_is_an_error_unless_it_stays_within_the_process(mpirun):
     program = """
         import taskgraph as tg
         from mpi4py import MPI
@@ -93,14 +93,13 @@ def test_a_call_of_mpi_in_an_epoch_is_named_unless_it_stays_within_the_process(m
                 if self.ctx.epoch >= 50:
                     assert MPI.COMM_WORLD.allreduce(1) == 1
 
-        before = dict(vars(MPI.Comm))
         job = tg.Job("sums", 3, epochs=MPI.COMM_WORLD.bcast(60), progress="off")
         job.set_task_builder(lambda task_id: Summing())
-        assert job.start() == 0 and vars(MPI.Comm) == before
+        raise SystemExit(job.start())
     """
     done = mpirun.run(program, ranks=1)
-    assert done.status == 0 and done.stderr.count("of mpi4py while the graph runs") == 1, done
-    assert "calls COMM_WORLD.allreduce" in done.stderr, done
+    assert done.status == 1 and "epoch 50: NOT PROTECTED" in done.stderr, done
+    assert "calls COMM_WORLD.allreduce of mpi4py while the graph runs" in done.stderr, done
 
 
 def test_calls_of_mpi_count_from_the_task_builder_on(mpirun):
@@ -125,14 +124,14 @@ def test_calls_of_mpi_count_from_the_task_builder_on(mpirun):
                 ctx.compose(lambda ins, outs: call("epoch"))
 
         before = [dict(vars(cls)) for cls in (MPI.Comm, MPI.Intracomm)]
-        for when, function in [
+        for when, function in [  # a library that is alone in its world does not end even a strict job
             ("builder", lambda: world.bcast(1)),
             ("init", lambda: world.Ibcast(np.ones(1)).Wait()),
             ("init", lambda: pkl5.Intracomm(world).isend(1, MPI.PROC_NULL).wait()),
             ("epoch", lambda: world.scan(1)),
             ("init", lambda: MPI.COMM_SELF.bcast(1)),
         ]:
-            job = tg.Job("calls", 1, epochs=2, progress="off")
+            job = tg.Job("calls", 1, epochs=2, progress="off", strict=function.__code__.co_names[0] == "pkl5")
             job.set_task_builder(lambda task_id: Node())
             assert job.start() == 0 and [vars(cls) for cls in (MPI.Comm, MPI.Intracomm)] == before
     """

@@ -32,7 +32,7 @@ def test_ase_read_in_init_is_named_until_its_use_of_mpi_is_turned_off(mpirun, tm
     for is_parallel in True, False:
         init = f"ase.io.read('atom.xyz', parallel={is_parallel})"
         done = mpirun.run(GRAPH.format(imports="import ase.io", init=init, step="pass"), ranks=2, cwd=tmp_path)
-        assert (done.status, "through ase.parallel" in done.stderr) == (0, is_parallel), done
+        assert (done.status, "through ase.parallel" in done.stderr) == (is_parallel, is_parallel), done
 
 
 def test_cvxpy_is_not_offered_protect_which_would_refuse_its_solver(mpirun):

@@ -182,14 +182,14 @@ def test_a_repeated_step_finds_the_coefficient_that_fipy_lets_lag_behind(tmp_pat
     text = text.replace("range(2)", "range(1)")
     plain = run_plainly(script_in(tmp_path / "plain", without_taskgraph(text)), Case())
     options = {"checkpoint": "saved", "checkpoint_every": 5, "faults": "kill rank=0 step=17", "env": ENV}
-    done = run(script_in(tmp_path / "job", text), ranks=1, **options)
+    done = run(script_in(tmp_path / "job", text), ranks=1, strict=0, **options)
     assert result_in(done.stdout) != result_in(plain)
     assert "NOT PROTECTED: step 15 was repeated and gave different values for phi.value" in done.stderr
 
 
 def test_lammps_is_not_protected(tmp_path):
     need("lammps")
-    done = run(script_in(tmp_path / "job", (PROGRAMS / "lammps_melt.py").read_text()), env=ENV)
+    done = run(script_in(tmp_path / "job", (PROGRAMS / "lammps_melt.py").read_text()), env=ENV, strict=0)
     assert done.status == 0, done
     assert "NOT PROTECTED: the instance of LAMMPS" in done.stderr
     assert "tg.register" not in done.stderr  # `write_restart` would change a run with "pre no"
@@ -246,7 +246,7 @@ MESA = """
 
 def test_the_counter_of_ids_of_mesa_is_named_and_the_offered_line_saves_it(tmp_path):
     need("mesa")
-    plain = run(write(tmp_path / "plain", MESA.replace("PASTED", "")), ranks=None)
+    plain = run(write(tmp_path / "plain", MESA.replace("PASTED", "")), ranks=None, strict=0)
     assert set(re.findall(r"NOT PROTECTED: (\S+)", plain.stderr)) == {"mesa.agent.Agent._ids"}, plain
     [line] = re.findall(r"tg\.register_global.*", plain.stderr)
     assert stopped_and_resumed(write(tmp_path, MESA.replace("PASTED", line)), strict=1)[1].stdout == plain.stdout

@@ -49,6 +49,7 @@ def test_it_is_kept(servers, program, tmp_path):  # noqa: F811
     assert plain.status == 0, plain.stderr
     for boundaries in (3, 2):  # the first two epochs end before step 1
         options = {"as_rank": 0, "with_steps": True, "name": "corpus", "checkpoint": tmp_path / f"after {boundaries}"}
+        options["strict"] = int(program.stem != "containers")
         if (stopped := servers[0].run(program, tmp_path, stop_after=boundaries, **options)).status:
             break
     assert stopped.status == STOPPED_EARLY, stopped.stderr

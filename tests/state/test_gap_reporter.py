@@ -27,9 +27,22 @@ def test_a_gap_is_reported_once_with_the_label():
 def test_a_gap_ends_a_strict_job_even_if_the_program_caught_it_before():
     reporter, warnings = reporter_and_warnings(is_strict=True)
     for _ in range(2):
-        with pytest.raises(tg.UsageError, match=r"NOT PROTECTED \(strict=True\): x is lost") as raised:
+        with pytest.raises(tg.UsageError, match=r"NOT PROTECTED: x is lost") as raised:
             reporter.report(GAP)
     assert (reporter.refusal, warnings) == (raised.value, [])
+
+
+def test_the_error_names_the_way_to_accept_the_risk_apart_from_any_code_to_paste():
+    reporter, _ = reporter_and_warnings(is_strict=True)
+    for remedy, end in ("Protect it", r"it\. "), ("Write\n    tg.scratch(x)", r"\(x\)\n"):
+        with pytest.raises(tg.UsageError, match=f"{end}To accept the risk, pass strict=False"):
+            reporter.report(GAP._replace(remedy=remedy))
+
+
+def test_a_gap_that_costs_only_time_is_a_warning():
+    reporter, warnings = reporter_and_warnings(is_strict=True)
+    reporter.report(GAP._replace(is_lossy=False))
+    assert warnings == ["NOT PROTECTED: x is lost. Protect it"]
 
 
 def test_a_question_neither_ends_a_strict_job_nor_counts_as_a_gap():

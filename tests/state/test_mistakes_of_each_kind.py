@@ -85,6 +85,6 @@ def test_the_outcome_is_that_of_the_table(run, kind, name):
         assert re.search(f"UsageError: .* has (assigned|changed) {re.escape(expected.rstrip(','))}", done.stderr), done
     else:
         done = run(kind, strict=int(isinstance(expected, Gap)))
-        label = "NOT PROTECTED (strict=True):" if isinstance(expected, Gap) else "global"
+        label = "NOT PROTECTED:" if isinstance(expected, Gap) else "global"
         assert done.status == 1
         assert re.search(f"UsageError: .*{re.escape(label)} {re.escape(expected)} is ", done.stderr), done.stderr

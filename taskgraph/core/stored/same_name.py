@@ -45,7 +45,7 @@ from taskgraph.core.stored.comparison import (
 from taskgraph.core.stored.differences import Certainty, JobDifference, JobPart, Phrase, replaced
 from taskgraph.core.stored.file_notes import directory_of
 from taskgraph.core.stored.finished_run import FinishedRun
-from taskgraph.core.stored.job_files import JobFiles
+from taskgraph.core.stored.job_files import JobFiles, losses
 from taskgraph.core.stored.repeats import read_repeats
 from taskgraph.core.stored.rules import Reason, decide
 from taskgraph.core.stored.stamped_folders import link_folder
@@ -433,7 +433,10 @@ class JobNumber:
         job = replace(job, has_unseen_cause=job.has_unseen_cause or files.during.is_passed)
         if self._given.needs.calls_engine:
             return job.with_more([*self._stamps(job, files), *self._of_whole_program(store, job)])
-        if job.lost_outputs:
+        if job.lost_outputs:  # a work buffer is no output
+            lost, scratch = files.lost(is_finished=job.is_finished), self._evidence.scratch_mappings()
+            buffers = set(losses(path for path in lost if os.path.realpath(path) in scratch))
+            job = replace(job, differences=tuple(one for one in job.differences if one not in buffers))
             repeats = ask(store, partial(read_repeats, self.repeats_mark))
             is_recomputed = repeats.for_outputs.get(store.job, origin) != origin
             job = replace(job, is_cleared=job.is_cleared or repeats.is_cleared, is_recomputed=is_recomputed)

@@ -73,8 +73,8 @@ _REASONS = {
     Reason.RESTLESS_FILES: f"is not used, and the job would start afresh for the second time in a row: {{changes}}. "
     f"{_WAYS_ON}. So that the job can resume by itself, let it read a copy of its input that does not change",
     Reason.LOST_STATE: f"is not used, since {_LOST_STATE}. Then {_AFRESH}",
-    Reason.STRICT_OUTPUTS: "is not used, since {outputs}. The job is strict, so it will not go on without these files. "
-    f"Let neither the driver nor its batch script remove or empty them, and {_AFRESH}",
+    Reason.STRICT_OUTPUTS: "is not used, since {outputs}. Let neither the driver nor its batch script remove "
+    f"or empty these files, and {_AFRESH}. To go on without them, pass strict=False",
     Reason.CANNOT_EXTEND: f"is of a finished run, which resume='require' cannot continue: {_AFRESH}",
     Reason.UNCLEAR_END: "is of a run that has ended by shutdown. Its parameters are the same, but {evidence}. To go on "
     "from it, pass the new end in inputs=. To get its results, pass epochs={boundary}",

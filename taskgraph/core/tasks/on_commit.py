@@ -58,8 +58,9 @@ class CommitCalls:
     is_open
         True while an epoch is composed or computed: only then can a call be registered.
     on_new_function, before_call
-        For the audit. Both first get a key of the function. The former also gets the function and its arguments when
-        it is first registered, and the latter the epoch of each call.
+        For the audit. Both first get a key of the function. The former also gets the function and its arguments in the
+        first two epochs that register it. The latter gets the epoch of each call, and may return a function to call
+        after it.
     """
 
     def __init__(self, task: object) -> None:
@@ -69,8 +70,8 @@ class CommitCalls:
         self._functions: dict[bytes, Callable[..., object]] = {}
         self.is_open = True
         self.on_new_function: Callable[[object, Callable[..., object], tuple[Any, ...]], None] | None = None
-        self.before_call: Callable[[object, Epoch], None] | None = None
-        self._keys: set[object] = set()
+        self.before_call: Callable[[object, Epoch], Callable[[], None] | None] | None = None
+        self._known_until: dict[object, Epoch] = {}
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -89,8 +90,9 @@ class CommitCalls:
         number = first if not waiting or waiting[-1][0] < first else waiting[-1][0] + 1
         if number >> _INDEX_BITS != epoch:
             raise UsageError(f"on_commit was called more than {1 << _INDEX_BITS} times")
-        if self.on_new_function is not None and (key := _key_of(function)) not in self._keys and self.is_open:
-            self._keys.add(key)
+        known = self._known_until
+        if self.on_new_function is not None and known.get(key := _key_of(function), -1) < epoch and self.is_open:
+            known[key] = sys.maxsize if key in known else epoch
             self.on_new_function(key, function, arguments)
         is_plain = self.is_open and not keywords and _PLAIN.issuperset(map(type, arguments))
         if is_plain and (name := self._pickled_by_name(function)) is not None:
@@ -168,8 +170,7 @@ class CommitCalls:
             function, arguments, keywords = self._functions.get(data) or self._unpickled(data), call[2], {}
         else:
             function, arguments, keywords = self._unpickled(data)
-        if self.before_call is not None:
-            self.before_call(_key_of(function), number >> _INDEX_BITS)
+        after = None if self.before_call is None else self.before_call(_key_of(function), number >> _INDEX_BITS)
         try:
             function(*arguments, **keywords)
             if sys.stdout is not None:
@@ -179,6 +180,9 @@ class CommitCalls:
             if "read-only" in str(error):
                 error.add_note("It must not change the state of the task.")
             raise
+        finally:
+            if after is not None:
+                after()
         self._waiting.popleft()
         return number + 1
 

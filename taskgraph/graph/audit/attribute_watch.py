@@ -98,12 +98,15 @@ def can_watch(cls: type, name: str) -> bool:
 
 
 class AttributeWatch:
-    """Calls `on_access` for some attributes of an object, until `close`. Properties are not watched."""
+    """Calls `on_access` for some attributes of an object, until `close`. Properties are not watched.
+
+    A second watch on the same object takes the place of the first until it is closed.
+    """
 
     def __init__(self, owner: object, names: Iterable[str], on_access: OnAccess) -> None:
         self._owner, self._cls = owner, type(owner)
         self._names: set[str] = set()
-        _callbacks[id(owner)] = on_access
+        self._outer, _callbacks[id(owner)] = _callbacks.get(id(owner)), on_access
         for name in names:
             self.add(name)
 
@@ -119,6 +122,8 @@ class AttributeWatch:
     def close(self) -> None:
         """Stop watching, and leave the class as it was."""
         _callbacks.pop(id(self._owner), None)
+        if self._outer is not None:
+            _callbacks[id(self._owner)] = self._outer
         for name in list(self._names):
             self.drop(name)
 

@@ -81,12 +81,13 @@ class GraphAudit:
     ) -> None:
         self._process, self._build, self._board, self._code = process, build, board, code
         self._files = CommittedFiles(board, is_strict=bool(config.strict))
-        self._mpi_calls = MpiCalls()
+        self._mpi_calls = MpiCalls(self._on_finding)
         self._reporter = GapReporter(is_strict=bool(config.strict))
+        self._epochs, self._is_done, self._has_restored = config.epochs, False, bool(config.rehearse)
         self._primaries: Sequence[Replica] = ()
         self._replicated: list[ReplicatedObject] = []
         self._watched: dict[TaskId, tuple[Replica, LateReads, FilesOfTask]] = {}
-        self._unreported: dict[object, Gap] = {}
+        self._unreported: dict[object, Gap | str] = {}
         self._is_broken = self._is_watching = self._has_begun = False
         self._boundary, self._began, self._cost_s = 0, 0.0, 0.0
         self._driver_data: DriverData | None = None
@@ -120,10 +121,19 @@ class GraphAudit:
         )
         self._tell(gap, cls, may_raise=False)
 
+    def _on_finding(self, finding: str, key: object, is_certain: bool) -> None:
+        """Report what the program is about to do, from within its own code."""
+        if is_certain:
+            self._tell(finding, key, may_raise=True)
+        else:
+            self._reporter.ask(finding, key)
+
     def begin(self, primaries: Sequence[Replica], boundary: Epoch) -> Epoch:
         """Take note of the tasks before their first epoch in a generation. Return the epoch of the first look."""
         self.close()
         self._primaries, self._boundary = list(primaries), boundary
+        self._is_done = self._mpi_calls.is_in_exit = False
+        self._has_restored |= self._has_begun or boundary > 0
         self._replicated = list(dict.fromkeys(one for task in primaries for one in replicated_of(task.framework)))
         self._process.begin()
         self._process.check_driver()
@@ -150,7 +160,7 @@ class GraphAudit:
             counts[type(replica.task)] += 1
             if counts[type(replica.task)] <= FIRST_TASKS:
                 if replica.id not in known or known[replica.id][0] is not replica:
-                    known[replica.id] = replica, LateReads(replica), FilesOfTask(replica)
+                    known[replica.id] = replica, LateReads(replica, self._on_finding), FilesOfTask(replica)
                 self._watched[replica.id] = known[replica.id]
 
     def before_look(self) -> None:
@@ -174,6 +184,7 @@ class GraphAudit:
             and not protected.
         """
         began, epochs = time.perf_counter(), epoch + 1 - self._boundary
+        self._is_done = epoch + 1 == self._epochs
         if epochs == 1:
             self._look_at_state()
         for replica, _, _ in self._watched.values():
@@ -205,6 +216,7 @@ class GraphAudit:
 
     def last_look(self) -> None:
         """Look at the tasks after the last epoch."""
+        self._is_done = True
         self._look_at_state()
         self._process.pause()
         if not self._is_broken:
@@ -215,15 +227,15 @@ class GraphAudit:
                     self._board.wait()
                     self._look_at_hazards()
         self._report()
+        self._mpi_calls.is_in_exit = True
 
     def report(self) -> None:
         """Report what watching has found since the last look."""
         self._report()
 
     def add_finding(self, subject: str, why: str, remedy: str) -> None:
-        """Report state that the engine has found not to be protected."""
-        self._note(Gap(subject, why, remedy))
-        self._report()
+        """Report a value that differs in repeated epochs. A clock may be the cause, so this is only a question."""
+        self._reporter.ask(Gap(subject, why, remedy), subject)
 
     def close(self) -> None:
         """Stop watching the tasks."""
@@ -237,27 +249,32 @@ class GraphAudit:
             files.close()
 
     def _look_at_hazards(self) -> None:
-        found: list[tuple[object, str]] = []
-        for replica, reads, files in self._watched.values():
-            found += reads.findings()
+        for replica, _, files in self._watched.values():
             for name, gap in files.findings():
-                self._note(gap, (type(replica.task), name))
+                if self._is_done and not self._has_restored:  # no epoch has run twice, so the files are right
+                    self._tell(gap, (type(replica.task), name), may_raise=False)
+                else:
+                    self._note(gap, (type(replica.task), name))
         if self._driver_data is not None:
-            found += self._driver_data.findings()
+            for key, finding, is_certain in self._driver_data.findings():
+                if is_certain:
+                    self._unreported[key] = finding
+                else:
+                    self._reporter.ask(finding, key)
             self._driver_data.ask()
-        for key, warning in found:
-            self._reporter.ask(warning, key)
 
     def _note(self, gap: Gap, key: object = None) -> None:
         """Record a finding. It waits for `_report`, because `_harmless` would swallow the error of a strict job."""
         self._unreported.setdefault(key or gap.subject, gap)
 
     def _report(self) -> None:
+        if self._reporter.refusal is not None:  # the program may have caught it
+            raise self._reporter.refusal
         gaps, self._unreported = self._unreported | {gap.subject: gap for gap in self._files.findings()}, {}
         for key, gap in gaps.items():
             self._tell(gap, key, may_raise=True)
 
-    def _tell(self, gap: Gap, key: object, *, may_raise: bool) -> None:
+    def _tell(self, gap: Gap | str, key: object, *, may_raise: bool) -> None:
         self._reporter.report(gap, key, may_raise=may_raise)
         self.reasons = self._reporter.reasons  # compiled code reads this in each epoch of a lookahead
 

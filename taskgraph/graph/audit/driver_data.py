@@ -3,6 +3,9 @@
 Every rank runs the driver, and a task reads the variables of whichever rank runs it. With such data, the result would
 depend on the placement, and change after a failure. The rank of task 0 posts its digests on the board, and the other
 ranks compare theirs with them.
+
+A difference is certain only in sequences. A single number may be a duration or a port, and floats may be rounded
+differently on another host, unless the driver has drawn random numbers without a seed.
 """
 
 from __future__ import annotations
@@ -22,7 +25,8 @@ import numpy as np
 from taskgraph.core.definition import Board, UserCode
 from taskgraph.core.protocol.paths import differing
 from taskgraph.core.system.origin import is_of_program
-from taskgraph.graph.audit.task_digests import TaskDigests
+from taskgraph.graph.audit.task_digests import TaskDigests, numbers_of
+from taskgraph.state import seeds
 from taskgraph.state.clocks import is_name_of_time, is_reading
 from taskgraph.state.content_cache import Cache
 from taskgraph.state.contents import INTERNAL, Part
@@ -72,20 +76,20 @@ class DriverData:
             self._board.fetch([_SUBJECT])
             self._is_asked = True
 
-    def findings(self) -> Iterator[tuple[object, str]]:
-        """Yield ``(key, warning)`` for each variable that differs, once the digests have arrived."""
+    def findings(self) -> Iterator[tuple[object, str, bool]]:
+        """Yield ``(key, finding, is_certain)`` for each variable that differs, once the digests have arrived."""
         if not self._digests or not self._is_asked or (answers := self._board.answers(_SUBJECT)) is None:
             return
         self._is_asked = False
         for answer in answers[:1]:
-            digests, self._digests = self._digests, {}
-            for path in differing(digests, json.loads(answer), only_common=True):
-                warning = (
+            digests, others, self._digests = self._digests, json.loads(answer), {}
+            for path in differing(digests, others, only_common=True):
+                finding = (
                     f"{path.removeprefix('global ')} differs between the ranks, and tasks read it: the result depends "
                     "on which rank runs a task. Each rank runs the driver, so give its random numbers a seed, and sort "
-                    "what comes from a set or a directory"
+                    "what comes from a set or a directory. If the difference is harmless, pass the value to tg.scratch"
                 )
-                yield (_SUBJECT, path), warning
+                yield (_SUBJECT, path), finding, digests[path][1] != others[path][1]
 
 
 def _is_data(value: object) -> bool:
@@ -104,18 +108,19 @@ def _asks_for_rank(reached: Globals) -> bool:
     return any(isinstance(word, str) and _OWN_RANK.fullmatch(word) for word in words)
 
 
-def _digests_of(values: Mapping[str, object]) -> dict[str, int]:
-    """Return a digest of each variable, leaving out the parts that naturally differ between processes."""
+def _digests_of(values: Mapping[str, object]) -> dict[str, list[int]]:
+    """Return the digests of each variable, leaving out the parts that naturally differ between processes."""
     digests = TaskDigests(SimpleNamespace(**values), marks_internals=True)
-    return {name: _digest_of(name, parts) for name, parts in digests.with_values(Cache())}
+    has_drawn = seeds.may_have_drawn()
+    return {name: _digest_of(name, parts, has_drawn=has_drawn) for name, parts in digests.with_values(Cache())}
 
 
-def _digest_of(name: str, parts: Iterable[Part]) -> int:
-    """Return a digest of a variable. A lone string or path is left out, since it may be specific to one process.
+def _digest_of(name: str, parts: Iterable[Part], *, has_drawn: bool) -> list[int]:
+    """Return a digest of a variable, and one of only those parts in which a difference is certain.
 
-    Several strings in a sequence count as data.
+    A lone string or path is left out, since it may be specific to one process. Several in a sequence count as data.
     """
-    digests, texts, read = list[int](), list[str](), set[str]()
+    digests, exact, texts, read = list[int](), list[int](), list[str](), set[str]()
     for path, value, digest in parts:
         if _is_of_process(name + path, value) or path.rpartition("[")[0] in read:
             continue
@@ -126,7 +131,18 @@ def _digest_of(name: str, parts: Iterable[Part]) -> int:
             read.add(path)
         else:
             digests.append(digest)
-    return checksum([digests, _without_own_directory(texts)])
+            exact += [digest] if _is_exact(value, has_drawn=has_drawn) else []
+    texts = _without_own_directory(texts)
+    return [checksum([digests, texts]), checksum([exact, texts])]
+
+
+def _is_exact(value: object, *, has_drawn: bool) -> bool:
+    """Return whether neither a measurement nor rounding is likely to explain a difference in a value."""
+    if (array := numbers_of(value)) is not None:
+        return array.size > 1 and (has_drawn or array.dtype.kind not in "fc")
+    if not isinstance(value, list | tuple) or len(value) < 2:
+        return False
+    return (has_drawn and len(value) > _FEW) or all(type(item) is int for item in value)
 
 
 def _texts_in(value: object) -> list[str]:

@@ -1,7 +1,10 @@
 """Find ``on_commit`` calls that read changing state of their task. They may run several epochs after their request.
 
-That is correct as long as what they read does not change. So we find out from the bytecode what they read, and use
-digests to see whether it changes. None of the user's code is called.
+That is correct as long as what they read does not change. So we find out from the bytecode what they may read, and use
+digests to see whether it changes. If so, we watch a late call, since it may not take the branch with that read.
+
+Two cases remain in doubt. A value that has changed only once may have done so within the call's own epoch. And a
+function that picks from a history, as in ``self.losses[epoch]``, may get an entry that never changes.
 """
 
 from __future__ import annotations
@@ -10,18 +13,18 @@ import inspect
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from types import FunctionType, MethodType
+from types import FrameType, FunctionType, MethodType
 from typing import Any
 
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.system.origin import is_of_program
 from taskgraph.core.tasks.on_commit import describe
-from taskgraph.graph.audit.attribute_watch import attributes_of_task
+from taskgraph.graph.audit.attribute_watch import AttributeWatch, attributes_of_task
 from taskgraph.ids import Epoch
 from taskgraph.state.attributes import attributes_of, named
 from taskgraph.state.content_cache import Cache
 from taskgraph.state.contents import ContentReader
-from taskgraph.state.cpython.attribute_use import AttributeUse, uses_of_variable
+from taskgraph.state.cpython.attribute_use import AttributeUse, use_of, uses_of_variable
 from taskgraph.state.recipes import OF_FORM
 from taskgraph.state.roles import is_handle
 
@@ -30,41 +33,52 @@ _Labels = tuple[str, ...]
 
 
 class LateReads:
-    """Watches the deferred calls of one task."""
+    """Watches the deferred calls of one task.
 
-    def __init__(self, replica: Replica) -> None:
-        self._replica, self._task = replica, replica.task
-        self._calls: dict[object, tuple[str, dict[_Labels, int]]] = {}
+    `report` takes a finding, a key that is the same for all tasks of a class, and whether the finding is certain. It
+    may raise an error, which keeps the call from using the value.
+    """
+
+    def __init__(self, replica: Replica, report: Callable[[str, object, bool], None]) -> None:
+        self._replica, self._task, self._report = replica, replica.task, report
+        self._calls: dict[object, tuple[str, list[dict[_Labels, int]]]] = {}
+        """The name of each function, and the digests of what it reads in the first two epochs that registered it."""
         self._late_calls = Counter[object]()
-        self._found: list[tuple[object, str]] = []
         replica.calls.on_new_function, replica.calls.before_call = self._on_new_function, self._before_call
-
-    def findings(self) -> list[tuple[object, str]]:
-        """Return ``(key, warning)`` for each new finding. The key is the same for all tasks of a class."""
-        found, self._found = self._found, []
-        return found
 
     # ---- deferred calls ----
 
     def _on_new_function(self, key: object, function: Callable[..., object], arguments: Sequence[object]) -> None:
         if watched := self._watch(self._reads(function, arguments)):
-            self._calls[key] = describe(function), watched
+            self._calls.setdefault(key, (describe(function), []))[1].append(watched)
 
-    def _before_call(self, key: object, epoch: Epoch) -> None:
-        """Check what a call is about to read, if the task has since run another epoch. The intervals double."""
+    def _before_call(self, key: object, epoch: Epoch) -> Callable[[], None] | None:
+        """Watch a call if the task has since run another epoch, and return what ends that. The intervals double."""
         context = self._replica.context
         if key not in self._calls or context is None or context.epoch <= epoch:
-            return
+            return None
         self._late_calls[key] += 1
-        name, watched = self._calls[key]
-        if self._late_calls[key].bit_count() == 1 and (changed := self._changed(watched)):
-            del self._calls[key]
-            warning = (
-                f"on_commit({name}) of task {self._replica.id} reads {changed}, which epochs change: the call for "
-                f"epoch {epoch} has run after epoch {context.epoch}. Pass that value as an argument, which "
-                f"is copied at once: ctx.on_commit(function, {changed})"
+        if self._late_calls[key].bit_count() > 1:
+            return None
+        name, samples = self._calls[key]
+        now = {labels: self._digest(labels) for labels in samples[0]}
+        changed = {labels for labels, digest in now.items() if digest not in (None, samples[0][labels])}
+        again = {labels for labels in changed if len(samples) > 1 and now[labels] != samples[1].get(labels)}
+
+        def on_access(attribute: str, frame: FrameType | None) -> None:
+            use = None if frame is None else use_of(frame.f_code, frame.f_lasti, attribute)
+            if use is None or use.is_test or (labels := (f".{attribute}", *use.labels)) not in changed:
+                return
+            is_passed_on = use.call is not None and isinstance(attributes_of_task(self._task)[attribute], list | dict)
+            finding = (
+                f"on_commit({name}) of task {self._replica.id} reads self.{attribute}, which epochs change: the call "
+                f"for epoch {epoch} has run after epoch {context.epoch}. Pass that value as an argument, which "
+                f"is copied at once: ctx.on_commit(function, self.{attribute})"
             )
-            self._found.append(((type(self._task), name), warning))
+            is_certain = labels in again and not (use.has_variable_index or is_passed_on)
+            self._report(finding, (type(self._task), name), is_certain)
+
+        return AttributeWatch(self._task, {labels[0][1:] for labels in changed}, on_access).close
 
     # ---- what a function reads ----
 
@@ -94,11 +108,6 @@ class LateReads:
     def _watch(self, reads: Iterator[_Labels]) -> dict[_Labels, int]:
         """Return the digests of those values that are state."""
         return {labels: digest for labels in reads if (digest := self._digest(labels)) is not None}
-
-    def _changed(self, watched: dict[_Labels, int]) -> str:
-        """Return the name of a watched value that has changed, or an empty string."""
-        changed = (labels for labels, digest in watched.items() if self._digest(labels) != digest)
-        return next((f"self{labels[0]}" for labels in changed), "")
 
     def _digest(self, labels: _Labels) -> int | None:
         """Follow `labels` as far as possible, and return a digest of that value, or None if it is no state."""

@@ -1,6 +1,6 @@
-"""Warn if a program communicates through mpi4py in its task builder, in `init` or in an epoch.
+"""Report that a program communicates through mpi4py in its task builder, in `init` or in an epoch.
 
-The warning is printed before the call, which may never return because the ranks run different numbers of tasks.
+The report comes before the call, which may never return because the ranks run different numbers of tasks.
 """
 
 from __future__ import annotations
@@ -15,12 +15,9 @@ from types import FrameType
 from typing import Any
 
 from taskgraph.core.system.invocation import shown
-from taskgraph.core.system.once import shared_logger
 from taskgraph.core.system.origin import is_of_program
 from taskgraph.state import patches
 from taskgraph.state.patches import When
-
-log = shared_logger(__name__)
 
 _CLASSES = "Comm", "Intracomm", "Topocomm"
 _COMMUNICATES = re.compile(
@@ -35,10 +32,22 @@ _lock = threading.Lock()  # `taskgraph.testing.run` runs ranks as threads
 
 
 class MpiCalls:
-    """Watches the communicators of mpi4py for one job, until its first warning."""
+    """Watches the communicators of mpi4py for one job, until its first warning.
 
-    def __init__(self) -> None:
-        self._has_warned = False
+    Parameters
+    ----------
+    report
+        Takes a finding, its key, and whether it is certain. It may raise an error, which prevents the call.
+
+    Attributes
+    ----------
+    is_in_exit
+        Whether all epochs are done. An error would then discard results that may well be right.
+    """
+
+    def __init__(self, report: Callable[[str, object, bool], None]) -> None:
+        self._report = report
+        self._has_warned = self.is_in_exit = False
 
     def watch(self) -> None:
         """Start watching, if the program has imported mpi4py by now."""
@@ -67,20 +76,16 @@ class MpiCalls:
             return
         is_world = comm == sys.modules["mpi4py.MPI"].COMM_WORLD
         if is_world or (comm and comm.Get_size() > 1):  # a library may well work on COMM_SELF
-            self._has_warned = True
             frames = (frame for frame, _ in traceback.walk_stack(caller))
             own = next((frame for frame in frames if is_of_program(frame.f_globals.get("__name__"))), caller)
             library = "" if own is caller else f", through {caller.f_globals.get('__name__')}"
             remedy = "Turn off the library's use of MPI, or give it COMM_SELF. Between tasks, use" if library else "Use"
-            log.warning(
-                "%s, line %d, calls %s.%s of mpi4py while the graph runs%s. That connects ranks, and not tasks: the "
-                "result depends on the number of ranks, and the call may hang, or fail after a rank has died. %s a "
-                "channel, or a collective such as ctx.allreduce. To keep the MPI calls, use tg.run instead of a graph",
-                shown(own.f_code.co_filename),
-                own.f_lineno,
-                "COMM_WORLD" if is_world else "comm",
-                name,
-                library,
-                remedy,
-                extra={"subject": "MPI calls in a graph"},
+            finding = (
+                f"{shown(own.f_code.co_filename)}, line {own.f_lineno}, calls {'COMM_WORLD' if is_world else 'comm'}."
+                f"{name} of mpi4py while the graph runs{library}. That connects ranks, and not tasks: the result "
+                f"depends on the number of ranks, and the call may hang, or fail after a rank has died. {remedy} a "
+                "channel, or a collective such as ctx.allreduce. To keep the MPI calls, use tg.run instead of a graph"
             )
+            is_own_affair = bool(library) and comm.Get_size() == 1  # to a library, such a world is as good as COMM_SELF
+            self._report(finding, "MPI calls in a graph", not (is_own_affair or self.is_in_exit))
+            self._has_warned = True

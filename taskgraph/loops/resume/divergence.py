@@ -5,8 +5,8 @@ Each value that differs falls into one of three classes, and the worst class dec
 1. A difference is *rounding* if something in the process can reorder a sum, the difference is within the precision of
    the value's type, and it is small compared with what the step has changed.
 2. A difference is *doubtful* if it may have a cause other than lost state: a clock, uninitialized memory, rounding
-   errors that the step has amplified, or a cache that an object does not save. It is listed, but it neither raises an
-   alarm nor verifies the job.
+   errors that the step has amplified, entropy, the order of messages, or a cache that an object does not save. It is
+   listed, but it neither ends nor verifies the job.
 3. Any other difference means that state was lost.
 
 Equal values are evidence only if the step has computed some of them. A step counter proves nothing.
@@ -15,6 +15,7 @@ Equal values are evidence only if the step has computed some of them. A step cou
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Collection
 from enum import IntEnum
 from typing import NamedTuple
@@ -42,6 +43,11 @@ _MOST_TIMES = 8
 _MAJORITY = 4
 """If rounded arrays outnumber the different values by this factor, the latter may follow from the rounding."""
 _NAMES_OF_THREADS = ("Thread", "ThreadPool", "ThreadPoolExecutor", "as_completed", "imap_unordered", "prange")
+_NAMES_OF_CHANCE = re.compile(
+    r"urandom|SystemRandom|uuid[14]|token_(bytes|hex|urlsafe)|ANY_SOURCE|Get_source|(i?m?probe|(wait|test)(any|some))",
+    re.IGNORECASE,
+)
+"""The functions that return entropy, or whichever message comes first."""
 _SINGLE = float(np.finfo(np.float32).eps)
 
 DEVICE, THREADS, REDUCTION = "a device", "threads", "a reduction over the ranks"
@@ -80,6 +86,10 @@ class Circumstances(NamedTuple):
         The variables that each step assigns before it reads them, such as the loop variable.
     has_scratch
         Whether the program has excluded variables from the state.
+    is_left_to_chance
+        Whether the step may use entropy, or receive messages in the order of their arrival.
+    pid
+        The id of the process of the second run.
     """
 
     reads_clocks: bool = False
@@ -89,6 +99,8 @@ class Circumstances(NamedTuple):
     excused: Collection[str] = ()
     temporaries: Collection[str] = ()
     has_scratch: bool = False
+    is_left_to_chance: bool = False
+    pid: int | None = None
 
     @classmethod
     def of_code(cls, names: Collection[str], temporaries: Collection[str], *, has_scratch: bool) -> Circumstances:
@@ -99,6 +111,7 @@ class Circumstances(NamedTuple):
             rounding_cause=THREADS if any(name in names for name in _NAMES_OF_THREADS) else "",
             temporaries=temporaries,
             has_scratch=has_scratch,
+            is_left_to_chance=any(map(_NAMES_OF_CHANCE.fullmatch, names)),
         )
 
 
@@ -113,7 +126,8 @@ def compare(before: Excerpts, first: Excerpts, second: Excerpts, given: Circumst
     # A value that only the first run has changed was restored as a copy, and has lost its link to a compiled object.
     frozen = (path for path, one in first.items() if one.has_changed and not second.get(path, one).has_changed)
     found |= {path: Agreement.DIFFERENT for path in frozen if not matches(path, given.excused)}
-    found |= {path: min(one, Agreement.DOUBTFUL) for path, one in found.items() if first[path].is_internal}
+    excusable = [path for path in found if given.is_left_to_chance or first[path].is_internal]
+    found |= {path: min(found[path], Agreement.DOUBTFUL) for path in excusable}
     worst = max(found.values(), default=Agreement.SAME)
     if worst is Agreement.SAME and not _has_computed(before, first, second, given):
         return StepComparison(Agreement.UNKNOWN)
@@ -174,6 +188,8 @@ def _classify_unseen(path: str, excerpt: Excerpt, given: Circumstances) -> Agree
 def _may_be_measured(first: Excerpt, second: Excerpt, given: Circumstances) -> bool:
     """Return whether a value other than an array may come from a clock, or from something else outside the state."""
     if not (first.numbers or second.numbers) or first.is_of_library:  # a string, or a library's own bookkeeping
+        return True
+    if second.numbers and given.pid in second.values:
         return True
     if not given.reads_clocks:
         return False

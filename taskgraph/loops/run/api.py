@@ -198,7 +198,7 @@ def run(
     SystemExit
         The job failed. The reason was printed.
     UsageError
-        `function` is not a function, does not take `args`, or an option is invalid; or a strict job is not protected.
+        `function` is not a function, does not take `args`, or an option is invalid; or the job knows of lost state.
 
     Examples
     --------
@@ -227,7 +227,8 @@ def run(
     if 0 in job.made and job.made[0].has_begun and not any(task.has_looped for task in job.made.values()):
         program.reporter.report(
             f"{program.name} ended without a loop over comm.steps, so it was not protected: a failure or a time limit "
-            "would have cost all its work. Write `for step in comm.steps(n)` instead of `range(n)`"
+            "would have cost all its work. Write `for step in comm.steps(n)` instead of `range(n)`",
+            may_raise=False,
         )
     return job.made[0].result if 0 in job.made else None
 

@@ -237,7 +237,7 @@ class Runner:
             dumps(self.result)
         except Exception as error:
             lost = f"the result of task {self.id} will be lost if this process dies"
-            self._program.reporter.report(f"{lost}, as it cannot be copied: {error}")
+            self._program.reporter.report(f"{lost}, as it cannot be copied: {error}", may_raise=False)
             return False
         return True
 
@@ -338,7 +338,7 @@ class Runner:
             if not self._has_warned_of_state:
                 price = "end the job" if self._program.lost else "cost all steps since then"
                 unsaved = f"task {self.id} cannot be saved from step {self.count.step} on"
-                self._program.reporter.report(f"{unsaved}, and a failure would {price}: {state}")
+                self._program.reporter.report(f"{unsaved}, and a failure would {price}: {state}", may_raise=False)
             self._has_warned_of_state = True
             return False
         if self._is_watched:
@@ -497,7 +497,7 @@ class Runner:
         return self._replay.transcript is not None and self._replay.transcript.is_open
 
     def _transcribe(self, event: Callable[[Transcript, T], str | None], value: T) -> None:
-        """Add an event to the transcript, if one is open. Warn if the event differs from the first run of this step.
+        """Add an event to the transcript, if one is open. Report if the event differs from the first run of this step.
 
         Messages inside a call of `once`, such as those of a collective, are ignored, because they depend on which ranks
         run the tasks.
@@ -507,7 +507,9 @@ class Runner:
             return
         began = time.monotonic()
         if difference := event(transcript, value):
-            self._program.warn_of_difference(f"task {self.id} {difference}{self._where()}")
+            variables = {} if (frame := self._frame()) is None else frame.f_locals
+            values = [value] if event is Transcript.send else [variables.get(name) for name in transcript.names]
+            self._program.report_difference(f"task {self.id} {difference}{self._where()}", values)
         if not self._is_transcribed:
             self._update_modes()
         self._scheduler.add_cost(time.monotonic() - began)

@@ -173,6 +173,7 @@ class TaskSteps(StepIterator):
                 None if outer is None else outer._state,
             )
             outside = self._state.outside
+            self._program.functions |= outside.functions
             look_for_ranks(outside.functions, outside.assigned, self._program.private)
             # Capture the state, so that an object that cannot be saved is refused before the first step. A replay after
             # a failure skips this, since it restores the state from a mark.

@@ -73,6 +73,8 @@ class Transcript:
     ----------
     is_open
         Whether the transcript still accepts events.
+    names
+        The variables in which `step` has last found a difference.
     """
 
     def __init__(self) -> None:
@@ -80,6 +82,7 @@ class Transcript:
         self._at = 0
         self._variables: dict[int, Variables] = {}
         self.is_open = True
+        self.names: list[str] = []
 
     @property
     def has_more(self) -> bool:
@@ -105,7 +108,7 @@ class Transcript:
         """Note the start of a step. If `stop_before_step` recorded the variables at this point, compare them."""
         difference = self._note(TranscriptEntry(TranscriptEvent.STEP))
         before = self._variables.pop(self._at, None)
-        names = differing(before, variables(), only_common=True) if before else []
+        names = self.names = differing(before, variables(), only_common=True) if before else []
         if not names:
             return difference
         self._end_here()

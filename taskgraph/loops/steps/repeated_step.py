@@ -6,12 +6,9 @@ resumes from this boundary finds the note, and compares when it has made that st
 
 from __future__ import annotations
 
-import ctypes
 import itertools
 import marshal
 import os
-import re
-import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -30,20 +27,17 @@ from taskgraph.loops.resume.divergence import (
     compare,
     rests_on_samples,
 )
+from taskgraph.loops.resume.threads import may_compute_in_threads
 from taskgraph.loops.steps.meetings import Meetings
 from taskgraph.loops.steps.verification import Verification
+from taskgraph.state import seeds
 from taskgraph.state.excerpts import Excerpt, Excerpts
 from taskgraph.state.gaps import labeled
 
 NOTES = 4
 """The number of notes that a rank keeps. With backups, a job may resume from a boundary before the last one."""
 
-_ADVICE = (
-    "They depend on state that is not saved, unless the step uses random numbers without a seed, or receives messages "
-    "in a varying order. 'taskgraph check' helps to find that state"
-)
-_OPENMP = re.compile(r"/\S*/lib[gi]?omp[-.\d]\S*$", re.MULTILINE)
-_THREAD_COUNTS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMBA_NUM_THREADS")
+_ADVICE = "They depend on state that is not saved. 'taskgraph check' helps to find that state"
 
 
 class StepNotes:
@@ -104,6 +98,7 @@ class RepeatedStep:
         self._first: Excerpts = {}
         self._before: Excerpts = {}
         self._spent_s = self._first_s = self._began = 0.0
+        self._unseeded = 0
 
     def keep_beside(self, snapshots: Path) -> None:
         """Take notes, given the directory of the snapshots."""
@@ -139,7 +134,7 @@ class RepeatedStep:
         (self._first, self._first_s), self._began = note or ({}, 0.0), time.monotonic()
         (has_note,) = self._meetings.meet("at the notes", note is not None)
         if has_note:
-            self._before = restored()
+            self._before, self._unseeded = restored(), seeds.requests_for_entropy()
         return bool(has_note)
 
     def compare(self, step: str, excerpts: Excerpts, given: Circumstances) -> str | None:
@@ -148,6 +143,9 @@ class RepeatedStep:
         cause = _rounding_cause(excerpts, verification.config.num_tasks) or given.rounding_cause
         longest_s = max(self._first_s, time.monotonic() - self._began)
         given = given._replace(rounding_cause=cause, longest_s=longest_s, excused=verification.excused)
+        has_drawn = seeds.requests_for_entropy() > self._unseeded
+        (is_left_to_chance,) = meetings.meet("at the repeated step", has_drawn or given.is_left_to_chance)
+        given = given._replace(is_left_to_chance=bool(is_left_to_chance), pid=os.getpid())
         own = compare(self._before, self._first, excerpts, given)
         self._before = self._first = {}
         (is_sampled,) = meetings.meet("after the repeated step", rests_on_samples(own, excerpts))
@@ -169,7 +167,8 @@ class RepeatedStep:
             case Agreement.DOUBTFUL:
                 self._warn(
                     f"{step} was repeated and gave different values for {names}. The cause may be a clock, a cache, "
-                    "uninitialized memory or amplified rounding errors, but state may also have been lost"
+                    "uninitialized memory, amplified rounding errors, random numbers without a seed or the order of "
+                    "messages, but state may also have been lost"
                 )
                 verification.doubted(step, own.paths if own.agreement is Agreement.DOUBTFUL else ())
             case Agreement.DIFFERENT:
@@ -182,29 +181,6 @@ def _rounding_cause(excerpts: Excerpts, ranks: int) -> str:
     """Return what can reorder a sum in this process, or an empty string."""
     if any(excerpt.is_on_device for excerpt in excerpts.values()):
         return DEVICE
-    if _may_compute_in_threads():
+    if may_compute_in_threads():
         return THREADS
     return REDUCTION if ranks > 1 else ""
-
-
-def _may_compute_in_threads() -> bool:
-    """Return whether the program or its libraries may use several threads.
-
-    BLAS and OpenMP start one thread for each CPU that the process may use, unless a variable says otherwise. Counting
-    the threads of the process would not do, because MPI and gRPC have some of their own.
-    """
-    counts = [os.environ[name].strip() for name in _THREAD_COUNTS if name in os.environ]
-    has_pool = any(count != "1" for count in counts) if counts else len(os.sched_getaffinity(0)) > 1
-    others = (thread for thread in threading.enumerate() if thread is not threading.current_thread())
-    has_workers = any(not thread.daemon and not thread.name.startswith("taskgraph") for thread in others)
-    return has_pool or has_workers or _openmp_threads() > 1
-
-
-def _openmp_threads() -> int:
-    """Return the size of the largest OpenMP pool in this process. A library may have set it, whatever the CPUs are."""
-    sizes = [1]
-    with own_work(), suppress(OSError):
-        for path in set(_OPENMP.findall(Path("/proc/self/maps").read_text(encoding="utf-8", errors="replace"))):
-            with suppress(OSError, AttributeError):
-                sizes.append(ctypes.CDLL(path, os.RTLD_NOLOAD).omp_get_max_threads())
-    return max(sizes)

@@ -226,6 +226,7 @@ class Session:
     def begin_loop(self, place: str, nbytes: int) -> int:
         """Wait for all ranks at the start of a loop. Return the size of the largest of their states."""
         self._react(self.member.loop_begins(place, nbytes))
+        self.verdict.enforce()
         self._wrap_handlers()
         return self.member.tally.nbytes
 
@@ -236,10 +237,13 @@ class Session:
     def end_stride(self, place: str, stride: Stride, step: NextStep, take: Callable[[], Mark]) -> None:
         """Report that a loop has made the steps of a stride, and has more."""
         self._react(self.member.stride_ends(place, stride, step, self._observe()), take)
+        self.verdict.enforce()
 
     def end_loop(self, place: str, step: NextStep, take: Callable[[], Mark]) -> Mark | None:
         """Report that a loop has made all its steps. Return its mark if that was saved, and is still current."""
-        return self._react(self.member.loop_ends(place, step, self._observe()), take)
+        saved = self._react(self.member.loop_ends(place, step, self._observe()), take)
+        self.verdict.enforce(is_done=True)
+        return saved
 
     def arrive(self, excerpts: Callable[[], Excerpts], unseen: Callable[[], Unseen]) -> bool:
         """Report that the program has reached the step of the saved state. Return whether that step is compared."""
@@ -271,7 +275,8 @@ class Session:
             say("; ".join(news))
         self._react(actions)
 
-        self.verdict.resumed((*saved.lost, *((*saved.gaps, *self.verdict.lossy) if has_worked else ())))
+        gaps = (*saved.gaps, *self.verdict.lossy) if has_worked else ()
+        self.verdict.resumed((*saved.lost, *gaps), has_worked=has_worked)
         if self._checked is not None:
             self._checked.begin()
         with self._in_engine():
@@ -291,6 +296,7 @@ class Session:
         """Report that the program has ended, and say whether its job was protected."""
         if self._engine.epoch < 0 or os.getpid() != self._pid:
             return
+        refusal = None
         if not self.is_over:
             actions = self.member.program_ends(
                 status_of_program(),
@@ -298,11 +304,16 @@ class Session:
                 has_left=self.handlers.has_left,
                 is_refused=self.other_ranks is not None and self.other_ranks.has_refused,
             )
-            with suppress(JobOver, ProgramFailed, SystemExit):
-                self._execute(actions, _Boundary())
+            try:
+                with suppress(JobOver, ProgramFailed, SystemExit):
+                    self._execute(actions, _Boundary())
+            except UsageError as error:  # a job of one process raises it, and Python ignores errors at its exit
+                say(refusal := str(error))
         self.files.report.sum_up()
         self.files.discard_unless_saved()
         self.verdict.sum_up(self.job.survival, self.verification.last_line(self.job.survival))
+        if refusal is not None:
+            exit_without_mpi(1)
 
     def step(self, *, is_outermost: bool) -> NextStep:
         """Return the step that comes next, for an event of a loop."""
@@ -314,7 +325,8 @@ class Session:
         self._wrap_handlers()
         return LocalView(
             now=time.monotonic(),
-            is_asked=engine.ctx.messenger.needs_boundary(),
+            # Without a snapshot that records the loss, running the command again would hide it.
+            is_asked=engine.ctx.messenger.needs_boundary() or self.verdict.must_fail,
             awaits_memory=any(memory and memory.is_coming for memory in (engine.memory, engine.shared_memory)),
             heard=do.Heard.NOTHING if self.saved is not None else handlers.take_heard(),
             is_paused=handlers.is_paused,
@@ -466,6 +478,7 @@ class Session:
                 boundary.state = self.state.current._replace(files=files.contents())
             case do.Finish():
                 assert boundary.state is not None
+                engine.call(partial(self.verdict.enforce, is_done=True))
                 self._take_last_boundary(boundary.state)
             case _:
                 assert_never(action)

@@ -222,7 +222,9 @@ class StepsMember:
 
     def met(self, tally: do.StepsVote) -> list[do.StepsAction]:
         """Take the tally of the meeting that the last `Meet` has asked for."""
-        actions: list[do.StepsAction] = [do.ShareGaps()] if tally.has_new_gaps else []
+        # At the end of a loop all steps may be done, and their result must not be thrown away.
+        is_late = self._is_end and self.phase in (StepsPhase.PROPOSING, StepsPhase.SAVING)
+        actions: list[do.StepsAction] = [do.ShareGaps(may_raise=not is_late)] if tally.has_new_gaps else []
         match self.phase:
             case StepsPhase.ENTERING:
                 self.tally = tally
@@ -236,7 +238,6 @@ class StepsMember:
                 return actions + self._decide_commit(tally)
             case StepsPhase.FINISHING:
                 self.phase = StepsPhase.OVER
-                # All steps are done, so a gap found this late does not fail even a strict job.
                 return [do.ShareGaps(may_raise=False), do.Finish()] if tally.has_new_gaps else [do.Finish()]
         raise AssertionError(f"a tally in the phase {self.phase.name}")
 

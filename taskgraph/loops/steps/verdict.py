@@ -15,6 +15,8 @@ from taskgraph.state.gaps import GAPS, MOST_FINDINGS, Gap, GapReporter, labeled
 
 log = logging.getLogger(__name__)
 
+_START_AGAIN = "Save that state with tg.register or tg.register_global, and start again with resume='never'"
+
 
 class Protection:
     """What a job knows of its gaps.
@@ -35,6 +37,7 @@ class Protection:
         self._reporter = GapReporter(is_strict=is_strict, warn=lambda text, key: self.warn(text))
         self.lost: tuple[str, ...] = ()
         self._warnings: list[str] = []
+        self._has_restored = False
 
     @property
     def gaps(self) -> dict[str, Gap]:
@@ -51,19 +54,36 @@ class Protection:
         """The subjects that a snapshot lacks."""
         return tuple(one.subject for one in self.gaps.values() if one.is_lossy)
 
+    @property
+    def must_fail(self) -> bool:
+        """Whether the job is strict, and has resumed without some state."""
+        return self._reporter.is_strict and bool(self.lost)
+
     def share(self, *, may_raise: bool = True) -> None:
         """Tell each other the news. All ranks call this.
 
         Raises
         ------
         UsageError
-            There is a gap, and the job is strict.
+            There is a lossy gap, and the job is strict.
         """
         rank = self._meetings.rank
         while (first := -self._meetings.meet("at a gap", -rank if self.has_news else -math.inf)[0]) < math.inf:
             own = [one for one in GAPS.values() if one.subject not in self.gaps][: MOST_FINDINGS - len(self.gaps)]
             for fields in json.loads(self._meetings.broadcast(json.dumps(own), int(first))):
                 self._reporter.report(Gap(*fields), may_raise=may_raise)
+
+    def enforce(self, *, is_done: bool = False) -> None:
+        """Raise `UsageError` if a strict job must not go on. All ranks call this.
+
+        `is_done` says that no step may follow. A gap is then harmless, unless a restore has gone without it.
+        """
+        if self._reporter.refusal is not None:  # the program may have caught it
+            raise self._reporter.refusal
+        for why in self._why_wrong():
+            self._reporter.refuse(f"{why}. {_START_AGAIN}")
+        for subject in self.lossy if self._has_restored or not is_done else ():
+            self._reporter.refuse(self.gaps[subject])
 
     def saved(self) -> None:
         """Note that a boundary has succeeded. All ranks call this."""
@@ -73,14 +93,15 @@ class Protection:
             self._reporter.gaps = {subject: self.gaps[subject] for subject in self.lossy}
             self._say(["the job is being saved again"])
 
-    def resumed(self, lost: Iterable[str]) -> None:
-        """Note what the state lacks that the job has resumed from."""
-        self.lost = tuple(dict.fromkeys(lost))[:MOST_FINDINGS]
+    def resumed(self, lost: Iterable[str], *, has_worked: bool) -> None:
+        """Note what the state lacks that the job has resumed from. Raises UsageError if a strict job lacks any."""
+        self.lost, self._has_restored = tuple(dict.fromkeys(lost))[:MOST_FINDINGS], has_worked
+        self.enforce(is_done=True)
         self.warn(*map(labeled, self._why_wrong()))
         self.log_warnings()
 
     def differed(self, names: str) -> None:
-        """Note that a repeated step has given other values. It may have other causes, so a strict job goes on too."""
+        """Note that a repeated step has given other values. The next snapshot records that, for later resumes."""
         self.lost = tuple(dict.fromkeys((*self.lost, f"whatever has changed {names}")))[:MOST_FINDINGS]
 
     def warn(self, *texts: str) -> None:

@@ -71,6 +71,8 @@ class AttributeUse(NamedTuple):
         item or loads an attribute of one.
     is_test
         True if the code only tests whether the value is None.
+    has_variable_index
+        True if a variable selects elements of that part, as in ``self.history[epoch]``.
     """
 
     labels: tuple[str, ...] = ()
@@ -80,6 +82,7 @@ class AttributeUse(NamedTuple):
     updates: bool = False
     is_entered: bool = False
     is_test: bool = False
+    has_variable_index: bool = False
 
 
 ASSIGNMENT = AttributeUse(overwrites=True)
@@ -163,11 +166,12 @@ def _use_at(code: CodeType, instructions: Sequence[dis.Instruction], at: int) ->
     if after[0].endswith("_NONE") or (after == ["LOAD_CONST", "IS_OP"] and instructions[at + 1].argval is None):
         return AttributeUse(is_test=True)
     labels: list[str] = []
-    is_exact = True
+    is_exact, has_variable_index = True, False
     while (user := _user_of(instructions, at)) is not None:
         instruction, before = instructions[user], instructions[user - 1]
         if _is_subscript(instruction):
             is_exact = is_exact and before.opname == "LOAD_CONST" and isinstance(before.argval, int | str)
+            has_variable_index |= any(one.opname in _VARIABLES for one in instructions[at + 1 : user])
             label = f"[{before.argval!r}]"
         elif instruction.opname in (*ATTRIBUTE_LOADS, "STORE_ATTR"):
             if instruction.argval in _METADATA:
@@ -194,7 +198,8 @@ def _use_at(code: CodeType, instructions: Sequence[dis.Instruction], at: int) ->
     is_target = instructions[at + 1].opname != "STORE_FAST"
     updates = is_target and user is not None and instructions[user].argrepr in _UPDATES
     overwrites = _is_out_argument(following, code)
-    return AttributeUse(tuple(labels), overwrites, call=call, updates=updates, is_entered=is_entered)
+    use = AttributeUse(tuple(labels), overwrites, call=call, updates=updates, is_entered=is_entered)
+    return use._replace(has_variable_index=has_variable_index)
 
 
 def _may_overwrite(instructions: Sequence[dis.Instruction], at: int) -> bool:

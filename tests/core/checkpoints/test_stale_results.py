@@ -526,9 +526,10 @@ def test_a_job_computes_again_for_lost_files_only_once_and_the_last_line_names_t
     study.path.with_name("stop1").unlink()
     (tmp_path / "log1").unlink()
     if strict:
-        assert study(TASKGRAPH_STRICT=1) == ([], []) and study.status == 1 and "log1 is missing" in study.said
+        assert study() == ([], []) and study.status == 1 and "log1 is missing" in study.said
     else:
-        assert study() == RETURNED and "MISSING" in (last := study.said.splitlines()[-1]) and "log1" in last
+        assert study(TASKGRAPH_STRICT=0) == RETURNED
+        assert "MISSING" in (last := study.said.splitlines()[-1]) and "log1" in last
         assert study() == ([1], [4, 8]) and "MISSING" not in study.said
 
 
@@ -546,9 +547,9 @@ def test_without_a_batch_system_a_script_that_only_repeats_itself_fails_too(stud
     statuses, between = [], study.path.with_name("between")
     for _ in range(2):
         between.touch()
-        study(TASKGRAPH_RESUME=resume)
+        study(TASKGRAPH_RESUME=resume, TASKGRAPH_STRICT=0)
         between.unlink()
-        statuses.append(study.stopped(1, TASKGRAPH_RESUME=resume))
+        statuses.append(study.stopped(1, TASKGRAPH_RESUME=resume, TASKGRAPH_STRICT=0))
     assert statuses == [75, 1] and "has come no further" in study.said
     if remedy:
         assert f"TASKGRAPH_RESUME={remedy}" in study.said
@@ -569,12 +570,13 @@ def test_a_requeued_shell_loop_without_idempotent_is_told_to_set_it(study):
 
 def test_requeues_end_once_they_only_repeat_finished_jobs(study):
     study.write(step=FRAMES, before="shutil.rmtree('results'); os.mkdir('results')")
-    statuses = [study.stopped(2 - restart % 2, SLURM_JOB_ID=7, SLURM_RESTART_COUNT=restart) for restart in range(2)]
-    study(SLURM_JOB_ID=7, SLURM_RESTART_COUNT=2)  # this finishes the second job, which is progress
+    job = {"SLURM_JOB_ID": 7, "TASKGRAPH_STRICT": 0}
+    statuses = [study.stopped(2 - restart % 2, **job, SLURM_RESTART_COUNT=restart) for restart in range(2)]
+    study(**job, SLURM_RESTART_COUNT=2)  # this finishes the second job, which is progress
     for restart in (3, 5):
-        statuses.append(study.stopped(1, SLURM_JOB_ID=7, SLURM_RESTART_COUNT=restart))
+        statuses.append(study.stopped(1, **job, SLURM_RESTART_COUNT=restart))
         said = study.said
-        study(SLURM_JOB_ID=7, SLURM_RESTART_COUNT=restart + 1)
+        study(**job, SLURM_RESTART_COUNT=restart + 1)
     assert statuses == [75, 75, 75, 1]
     assert "must not be requeued" in said and "results/1-0.npy is missing" in said
 

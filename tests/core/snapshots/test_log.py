@@ -173,7 +173,8 @@ def extend(path, monkeypatch):
     monkeypatch.setattr(log, "TASK_ROWS", 0)
 
     def extend(epochs, log=path):
-        run(log, epochs, checkpoint=path.parent / "saved")
+        # The tests edit the log in the process of the job, as a driver that empties it would.
+        run(log, epochs, checkpoint=path.parent / "saved", strict=False)
 
     extend(8)
     return extend

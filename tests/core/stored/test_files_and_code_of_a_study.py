@@ -125,7 +125,8 @@ job.start()
 print("result", job.results[1])""",
     )
     assert study.stopped(1) == 75
-    assert (study(), study.status) == (([], [4]), 1) and "'r+'" in study.said
+    assert (study(), study.status) == (([], []), 1) and "strict=False" in study.said
+    assert (study(TASKGRAPH_STRICT=0), study.status) == (([], [4]), 1) and "'r+'" in study.said
     assert (study(), study.status) == (([1], [4, 4]), 0)
 
 

@@ -141,7 +141,9 @@ LARGE = """
 
 @pytest.mark.soak
 def test_a_job_whose_temporary_files_exceed_a_snapshot_is_not_protected(tmp_path):
-    first, second = stopped_and_resumed(write(tmp_path / "job", LARGE.format(where="")), env={"TMPDIR": str(tmp_path)})
+    first, second = stopped_and_resumed(
+        write(tmp_path / "job", LARGE.format(where="")), env={"TMPDIR": str(tmp_path)}, strict=0
+    )
     assert "NOT PROTECTED: temporary data is too large" in first.stderr and "dir='.'" in first.stderr, first
     assert second.stderr.endswith("the result may be wrong\n"), second
 

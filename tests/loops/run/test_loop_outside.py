@@ -210,7 +210,7 @@ def draws_contours(comm):
 
 
 def test_a_program_is_warned_of_objects_whose_changes_nobody_would_notice(caplog):
-    tg.run(draws_contours, tasks=2, progress="off")
+    tg.run(draws_contours, tasks=2, progress="off", strict=False)
     (line,) = [record.message for record in caplog.records]
     assert line.startswith("NOT PROTECTED: global CONTOURS (SerialContourGenerator) cannot be copied.")
 
@@ -226,7 +226,7 @@ def test_and_of_such_objects_that_a_cached_function_returns(caplog):
             contours().lines(0.5)
             time.sleep(0.02)
 
-    tg.run(program, tasks=2, progress="off")
+    tg.run(program, tasks=2, progress="off", strict=False)
     assert caplog.text.count("global contours(...) (SerialContourGenerator) cannot be copied.") == 1
 
 

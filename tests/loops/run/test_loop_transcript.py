@@ -137,6 +137,28 @@ def test_of_tasks_that_send_nothing_the_variable_is_named(mpirun, tmp_path):
     assert warnings and all("has a different value in total in line" in line for line in warnings)
 
 
+HIDDEN_GENERATOR = """
+    import ctypes, os, time
+    import taskgraph as tg
+
+    def program(comm):
+        total = 0
+        for step in comm.steps(12):
+            time.sleep(0.03)
+            total += comm.allreduce(ctypes.CDLL(None).rand(){})
+
+    tg.run(program, tasks=3, progress="off", faults="kill rank=1 step=5")
+"""
+
+
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize(("more", "fails"), [("", True), (" + time.time()", False)])
+def test_a_difference_ends_the_job_unless_a_clock_may_explain_it(mpirun, more, fails):
+    done = mpirun.run(HIDDEN_GENERATOR.format(more), ranks=3, ulfm=True)
+    assert WARNING in done.stderr and ("pass strict=False" in done.stderr) == fails, done
+    assert ("1 failure survived" in done.stderr) != fails, done
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("name", ["any_source", "border_of_halo", "addresses"])
 def test_what_no_run_defines_is_no_difference(mpirun, tmp_path, name):

@@ -1,4 +1,4 @@
-"""With ``strict=1``, a ``tg.run`` that is not protected ends with an error in place of a warning."""
+"""A ``tg.run`` that would lose state ends with an error, and one that would lose only time gets a warning."""
 
 from __future__ import annotations
 
@@ -6,7 +6,9 @@ import re
 import socket
 from contextlib import suppress
 
+import numpy as np
 import pytest
+from contourpy import contour_generator
 
 import taskgraph as tg
 
@@ -33,9 +35,17 @@ def keeps_a_socket(comm):
     return len(kept)
 
 
+CONTOURS = contour_generator(z=np.eye(4))
+
+
+def uses_a_hidden_state(comm):
+    for _ in comm.steps(2):
+        CONTOURS.lines(0.5)
+
+
 def catches_the_error(comm):
     with suppress(tg.UsageError):
-        keeps_a_socket(comm)
+        uses_a_hidden_state(comm)
 
 
 @pytest.mark.slow
@@ -45,14 +55,19 @@ def catches_the_error(comm):
         (has_no_loop, "without a loop over comm.steps"),
         (returns_a_socket, "the result of task 0 will be lost"),
         (keeps_a_socket, "task 0 cannot be saved from step 4"),
-        (catches_the_error, "task 0 cannot be saved from step 4"),
     ],
 )
-def test_a_warning_becomes_an_error(program, reason, caplog):
+def test_a_finding_that_costs_only_time_is_a_warning(program, reason, caplog):
     tg.run(program, **OPTIONS)
     assert re.search(f"NOT PROTECTED: .*{reason}", caplog.text)
-    with pytest.raises(tg.UsageError, match=rf"NOT PROTECTED \(strict=True\): .*{reason}"):
-        tg.run(program, strict=1, **OPTIONS)
+
+
+@pytest.mark.parametrize("program", [uses_a_hidden_state, catches_the_error])
+def test_lost_state_is_an_error_unless_the_risk_is_accepted(program, caplog):
+    with pytest.raises(tg.UsageError, match=r"NOT PROTECTED: global CONTOURS .* pass strict=False"):
+        tg.run(program, **OPTIONS)
+    tg.run(program, strict=False, **OPTIONS)
+    assert re.search("NOT PROTECTED: global CONTOURS", caplog.text)
 
 
 def test_a_protected_job_finishes():
@@ -62,4 +77,4 @@ def test_a_protected_job_finishes():
             total += step
         return total
 
-    assert tg.run(add, strict=1, **OPTIONS) == 6
+    assert tg.run(add, **OPTIONS) == 6

@@ -142,7 +142,7 @@ def test_what_a_resume_would_refuse_is_named_once_steps_have_made_or_changed_it(
                 made[0].append(1)
             stop_at(4, step)
     """
-    first, second = stopped_and_resumed(script_in(tmp_path, source), env=ENV, status=1)
+    first, second = stopped_and_resumed(script_in(tmp_path, source), env=ENV, status=1, strict=0)
     gaps = gaps_in(first)
     assert gaps.keys() == {"changed", "made[0]", "made[1]"}, first
     assert "lib.Typed that its pickle does not restore: AttributeError" in gaps["made[0]"]
@@ -222,7 +222,7 @@ def test_the_counters_of_a_library_are_named_and_its_caches_and_statistics_are_n
         for step in tg.steps(5):
             world.advance(), world.agent.identify(), world.agent.draw(), world.agent.record(), world.agent.work(step)
     """
-    done = run(script_in(tmp_path, source), ranks=None, env=ENV)
+    done = run(script_in(tmp_path, source), ranks=None, env=ENV, strict=0)
     assert gaps_in(done).keys() == {"lib.Agent.made", "lib.Agent.ids", "lib._random", "lib._history"}, done
 
 
@@ -238,7 +238,7 @@ def test_a_counter_is_mended_by_the_offered_line_or_any_registration_and_excused
             stop_at(3, step)
         say(ids)
     """
-    plain = run(script_in(tmp_path / "plain", source.replace("PASTED", "")), ranks=None, env=ENV)
+    plain = run(script_in(tmp_path / "plain", source.replace("PASTED", "")), ranks=None, env=ENV, strict=0)
     [line] = re.findall(r"tg\.register_global.*", plain.stderr)
     _, second = stopped_and_resumed(script_in(tmp_path, source.replace("PASTED", line)), env=ENV, strict=1)
     assert second.stdout == plain.stdout

@@ -115,11 +115,11 @@ WITH_A_LOG = """
 @pytest.mark.soak
 def test_unprotected_state_is_logged_and_the_log_is_still_rolled_back(tmp_path):
     script, log = write(tmp_path, WITH_A_LOG), tmp_path / "job.log"
-    failed = run(script, ranks=None, checkpoint="saved")
+    failed = run(script, ranks=None, checkpoint="saved", strict=0)
     assert log.read_text().count("WARNING NOT PROTECTED: solver is") == 1
     assert "tg.register" in log.read_text() and "tg.register" not in failed.stderr
 
-    done = run(script, ranks=None, checkpoint="saved")
+    done = run(script, ranks=None, checkpoint="saved", strict=0)
     assert re.findall(r"ERROR step (\d)", log.read_text()) == list("012345")
     assert "WARNING NOT PROTECTED: the job has resumed without the state of solver" in log.read_text()
     assert done.stderr.endswith("the result may be wrong\n") and "may differ" not in done.stderr, done

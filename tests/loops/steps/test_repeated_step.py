@@ -50,7 +50,7 @@ def test_a_step_with_all_its_state_gives_the_same_values(tmp_path):
 
 @pytest.mark.soak
 def test_the_comparison_alone_names_lost_momentum_at_once_and_in_the_last_line(tmp_path):
-    done = run(with_library(tmp_path, SELDOM + WITHOUT_CLOSURES + MOMENTUM), env=ENV, strict=1)
+    done = run(with_library(tmp_path, SELDOM + WITHOUT_CLOSURES + MOMENTUM), env=ENV, strict=0)
     at_once, last = verdicts(done)
     assert "1 failure survived" in done.stderr
     assert at_once.startswith("NOT PROTECTED: step 4 was repeated and gave different values for weights. ")
@@ -71,9 +71,11 @@ def test_the_comparison_alone_names_lost_momentum_at_once_and_in_the_last_line(t
             r"verified: .* differs only by rounding in u, ",
         ),
         ("u = [[step + 0.5] for _ in range(200)]", r"verified: .* same values \(some values were only sampled\)\. "),
+        ("u += np.random.default_rng().random()", r"not verified, and in doubt: "),
+        ("total = os.getpid()", r"not verified, and in doubt: "),
         ("total += 1", r"not verified: step 4 was repeated, but changed no numbers"),
     ],
-    ids=["a hidden generator", "a timer", "rounding", "a sample", "a counter"],
+    ids=["a hidden generator", "a timer", "rounding", "a sample", "entropy", "a pid", "a counter"],
 )
 def test_lost_state_is_told_from_times_and_rounding(tmp_path, step, said):
     source = f"""
@@ -85,7 +87,23 @@ def test_lost_state_is_told_from_times_and_rounding(tmp_path, step, said):
         {step}
     say(total, u)
     """
-    assert re.match(said, verdicts(run(write(tmp_path, SELDOM + source)))[-1])
+    done = run(write(tmp_path, SELDOM + source), strict=int("NOT PROTECTED" not in said))
+    assert re.match(said, verdicts(done)[-1])
+
+
+def test_a_step_that_differs_ends_the_job_and_so_does_the_same_command_again(tmp_path):
+    source = """
+    import ctypes
+    libc, total = ctypes.CDLL(None), 0
+    for step in tg.steps(8):
+        step == 6 and die_once(rank=0)
+        total += libc.rand()
+    say(total)
+    """
+    for _ in range(2):
+        done = run(write(tmp_path, SELDOM + source), ranks=1, checkpoint="saved")
+        assert (done.status, done.stdout) == (1, ""), done
+        assert re.search(r"UsageError: .* whatever has changed total: .* strict=False", done.stderr), done
 
 
 @pytest.mark.soak

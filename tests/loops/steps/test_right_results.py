@@ -45,7 +45,9 @@ def test_a_generator_goes_on_where_it_was(tmp_path, items, last):
 
 
 def test_one_that_cannot_be_saved_is_drawn_again_and_other_items_are_noticed(tmp_path):
-    _, second = stopped_and_resumed(adaptive(tmp_path, "solver.times(40)", "import select; held = select.poll()"))
+    _, second = stopped_and_resumed(
+        adaptive(tmp_path, "solver.times(40)", "import select; held = select.poll()"), strict=0
+    )
     assert "their generator was run again for the first 3" in second.stderr
     assert "item 3 differs from the first run's" in second.stderr
     assert second.stderr.endswith("the result may be wrong\n")

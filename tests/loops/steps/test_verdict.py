@@ -50,7 +50,7 @@ PLANS = """
 
 @pytest.mark.soak
 def test_an_opaque_object_is_named_at_once_at_the_stop_and_in_the_last_line_of_the_resume(tmp_path):
-    first, second = stopped_and_resumed(write(tmp_path, OPAQUE.replace("BEFORE", "")))
+    first, second = stopped_and_resumed(write(tmp_path, OPAQUE.replace("BEFORE", "")), strict=0)
     named = "taskgraph: NOT PROTECTED: solver is an object of class __main__.Solver with memory in compiled code"
     assert first.stderr.startswith(named), first
     assert first.stderr.splitlines()[-1].startswith(named)
@@ -67,15 +67,54 @@ def test_the_line_to_paste_mends_it(tmp_path):
 
 def test_the_gap_of_one_rank_ends_a_strict_job_before_its_first_step(tmp_path):
     source = OPAQUE.replace("BEFORE", "solver = solver if comm.rank else 1").replace("stop_at(3, step)", "say(step)")
-    done = run(write(tmp_path, source), strict="yes")
+    done = run(write(tmp_path, source))
     assert (done.status, done.stdout) == (1, ""), done
-    assert "NOT PROTECTED (strict=True): solver is" in done.stderr
+    assert "NOT PROTECTED: solver is" in done.stderr
+
+
+def test_a_resume_without_some_state_fails_before_its_first_step(tmp_path):
+    script = write(tmp_path, LATE.replace("WHEN", "0").replace("AFTER", ""))
+    assert run(script, ranks=None, checkpoint="saved", strict=0, env={"JOB_STOPS": ""}).status == 75
+    done = run(script, ranks=None, checkpoint="saved")
+    assert (done.status, done.stdout) == (1, "caught\n"), done
+    assert re.search("resumed without the state of the mesh: .* strict=False", done.stderr), done
+
+
+LATE = """
+    try:
+        for step in tg.steps(4):
+            stop_at(1, step)
+            if step == WHEN:
+                tg.adapters.not_protected("the mesh", "on a server", "Copy it")
+    except tg.UsageError:
+        say("caught")
+    AFTER
+"""
+
+
+@pytest.mark.soak_except(0, 1)
+@pytest.mark.parametrize(
+    ("when", "after", "status", "printed"),
+    [
+        (3, "say('done')", 0, "done\n"),
+        (1, "", 1, "caught\n"),
+        (3, "for step in tg.steps(2): say(step)", 1, ""),
+    ],
+)
+def test_a_gap_ends_the_job_only_if_steps_remain(tmp_path, when, after, status, printed):
+    done = run(write(tmp_path, LATE.replace("WHEN", str(when)).replace("AFTER", after)))
+    assert (done.status, done.stdout, "NOT PROTECTED: the mesh" in done.stderr) == (status, printed, True), done
+
+
+@pytest.mark.soak
+def test_or_if_the_job_has_restored_its_state(tmp_path):
+    stopped_and_resumed(write(tmp_path, LATE.replace("WHEN", "3").replace("AFTER", "")), status=1)
 
 
 @pytest.mark.soak
 def test_top_shows_it(tmp_path):
     source = OPAQUE.replace("BEFORE", "").replace("stop_at(3, step)", "time.sleep(1.5), say('at', step)")
-    with start(write(tmp_path, source), name=f"gap{tmp_path.parent.name}") as job:
+    with start(write(tmp_path, source), name=f"gap{tmp_path.parent.name}", strict=0) as job:
         job.wait_for_line("^at 2", LIMIT_S)
         command = [sys.executable, "-m", "taskgraph", "top", "--once", f"gap{tmp_path.parent.name}"]
         shown = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout
@@ -126,7 +165,9 @@ def test_a_state_that_its_class_cannot_take_is_found_before_the_first_step_and_n
             stop_at(3, step)
             field.sum += 1
     """
-    first, second = stopped_and_resumed(write(tmp_path, source), env={"PYTHONPATH": "site-packages"}, status=1)
+    first, second = stopped_and_resumed(
+        write(tmp_path, source), env={"PYTHONPATH": "site-packages"}, status=1, strict=0
+    )
     assert first.stderr.startswith("taskgraph: NOT PROTECTED: field is an object of class mesh.Field that its pickle")
     assert "field is an object of class mesh.Field that taskgraph cannot restore: TypeError" in second.stderr
 
@@ -160,7 +201,7 @@ def test_a_pointer_is_a_gap_unless_it_points_into_the_state(tmp_path, target, is
             sim.x[0] = u[0] + 1
     """
     done = run(write(tmp_path, source), ranks=None)
-    assert (done.status, "NOT PROTECTED: sim is" in done.stderr) == (0, is_named), done
+    assert (done.status, "NOT PROTECTED: sim is" in done.stderr) == (is_named, is_named), done
 
 
 WITH_PICKLES = """
@@ -192,7 +233,7 @@ def test_a_pickle_does_not_vouch_for_a_handle_or_for_a_view_into_its_object(tmp_
         for step in tg.steps(2):
             say(bool(space), bool(data), view, other)
     """
-    done = run(write(tmp_path, source), ranks=None, env={"PYTHONPATH": "site-packages"})
+    done = run(write(tmp_path, source), ranks=None, env={"PYTHONPATH": "site-packages"}, strict=0)
     assert done.stdout == "True True [0. 0.] [0.]\n" * 2
     assert "NOT PROTECTED: space is an object of class physics.Space" in done.stderr
     assert "NOT PROTECTED: view is a view of the memory of data" in done.stderr

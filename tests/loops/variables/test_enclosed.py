@@ -110,7 +110,7 @@ def test_a_closure_that_cannot_be_saved_is_named_once_steps_change_it(tmp_path, 
             if step == 3:
                 {call}
     """
-    done = run(with_library(tmp_path, source), ranks=None, env=ENV)
+    done = run(with_library(tmp_path, source), ranks=None, env=ENV, strict=0)
     assert done.status == 0, done
     assert f"step 3\ntaskgraph: NOT PROTECTED: {said}" in done.stderr
 
@@ -134,7 +134,7 @@ def test_data_that_an_adapter_leaves_out_is_named_before_any_failure_if_steps_ch
             return trainer, tg.scratch(data)
         Trainer.train(*prepare())
     """
-    said = run(write(tmp_path, source), ranks=None).stderr
+    said = run(write(tmp_path, source), ranks=None, strict=0).stderr
     assert {line.split()[3] for line in said.splitlines()} == {"Data.rows"}, said
 
 
