@@ -270,6 +270,7 @@ def epochs_in_hdf5(path):
 def test_a_driver_that_empties_a_file_on_a_resume_is_named(tmp_path, monkeypatch, driver, append, read):
     (tmp_path / "probes.py").write_text(PROGRAM.format(driver=driver, append=append, init="pass"))
     monkeypatch.setenv("TASKGRAPH_CHECKPOINT", "saved")
+    monkeypatch.setenv("TASKGRAPH_STRICT", "0")
     first, second = (
         subprocess.run(
             [sys.executable, "probes.py", "1", epochs], cwd=tmp_path, capture_output=True, text=True, timeout=120
@@ -285,7 +286,7 @@ def test_a_driver_that_empties_a_file_on_a_resume_is_named(tmp_path, monkeypatch
 def test_no_row_is_lost_when_an_heir_empties_a_file(mpirun, tmp_path):
     init = "open(f'series{framework.task_id}', 'w').close()"
     program = PROGRAM.format(driver=f"os.chdir({str(tmp_path)!r}); sys.argv[1:] = 3, 60", append=APPEND, init=init)
-    env = {"TASKGRAPH_FAULTS": "kill rank=1 epoch=30"}
+    env = {"TASKGRAPH_FAULTS": "kill rank=1 epoch=30", "TASKGRAPH_STRICT": "0"}
     done = mpirun.run(program, ranks=3, ulfm=True, env=env)
     assert done.status == 0, done
     assert list(tmp_path.glob("*.old-*")), done

@@ -202,7 +202,7 @@ def test_without_the_preloaded_library_an_open_hdf5_file_is_a_gap(tmp_path):
             file[str(step)] = step
         say(*GAPS.values())
     """
-    done = run(write(tmp_path, source), ranks=None, checkpoint="saved")
+    done = run(write(tmp_path, source), ranks=None, checkpoint="saved", strict=0)
     assert "results.h5 is open across steps in a library whose writes are not recorded" in done.stdout, done
 
 

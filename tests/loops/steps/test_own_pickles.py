@@ -93,7 +93,7 @@ def test_what_changes_while_its_saved_form_does_not_is_named_and_caches_are_not(
             for tank in (reset, remade, own, complete, lazy):
                 tank.fill()
     """
-    gaps = gaps_in(run(script_in(tmp_path, source), ranks=None, env=ENV))
+    gaps = gaps_in(run(script_in(tmp_path, source), ranks=None, env=ENV, strict=0))
     assert gaps.keys() == {"reset", "remade", "own", "restless"}
     assert "whose pickle stays the same while steps change reset.levels" in gaps["reset"]
     assert "whose pickling changes restless.num_fills" in gaps["restless"]
@@ -105,7 +105,7 @@ def test_the_arrays_of_a_library_are_named_by_the_first_snapshot_and_its_tables_
     for step in tg.steps(5):
         train(step)
     """
-    done = run(script_in(tmp_path, SELDOM + source), ranks=None, env=ENV)
+    done = run(script_in(tmp_path, SELDOM + source), ranks=None, env=ENV, strict=0)
     assert gaps_in(done).keys() == {"lib._weights", "lib._sum"}, done
 
 
