@@ -162,7 +162,7 @@ def main():
     with tempfile.TemporaryDirectory() as directory:
         loop = compiled(directory)
     comm = MPI.COMM_WORLD.Dup()
-    job = tg.Job("channel", 2, epochs=len(epochs), progress="off", waiting="spin")
+    job = tg.Job("channel", 2, epochs=len(epochs), progress="off", waiting="spin", strict=False)  # it calls MPI
     job.set_task_builder(lambda task_id: Player(comm, loop, epochs))
     return job.start()
 

@@ -147,7 +147,8 @@ def main():
     comm = MPI.COMM_WORLD.Dup()
     status = 0
     for what, _, block, work_s, how in RUNS:
-        job = tg.Job("epoch", RANKS, epochs=options.blocks * block + 1, progress="off", **how)
+        # The epochs call MPI on purpose, for the comparison.
+        job = tg.Job("epoch", RANKS, epochs=options.blocks * block + 1, progress="off", strict=False, **how)
         details = (comm, what, block, work_s, bool(how))
         job.set_task_builder(lambda task_id, details=details: Node(*details))
         job.add_topology(tg.topology.Tree(fanout=2))

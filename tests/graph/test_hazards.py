@@ -96,7 +96,7 @@ def test_a_deferred_call_is_named_if_it_reads_a_later_epoch(mpirun, every, how, 
     assert (done.status, set(re.findall(r"on_commit\((\S+)\) of task 0 reads self.u,", done.stderr))) == (0, named), (
         done
     )
-    assert done.stderr.count("NOT PROTECTED: on_commit") == len(named)
+    assert done.stderr.count("which epochs change") == len(named)
 
 
 class Reporting(tg.Task):

@@ -273,7 +273,7 @@ def test_an_mpi_call_of_the_programs_own_that_a_death_breaks_is_named_as_that(mp
                     os.kill(os.getpid(), signal.SIGKILL)
                 MPI.COMM_WORLD.allreduce(1)
 
-        job = tg.Job("sums", 3, epochs=10, progress="off")
+        job = tg.Job("sums", 3, epochs=10, progress="off", strict=False)
         job.set_task_builder(lambda task_id: Summing())
         sys.exit(job.start())
     """

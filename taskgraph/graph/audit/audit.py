@@ -12,13 +12,14 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 from taskgraph.core.definition import Board, UserCode
 from taskgraph.core.snapshots.replica import Replica
 from taskgraph.core.system.once import shared_logger
 from taskgraph.core.tasks.processor import refuse_if_suspending
+from taskgraph.errors import UsageError
 from taskgraph.graph.attributes.process import ProcessState
 from taskgraph.graph.audit.committed_files import CommittedFiles
 from taskgraph.graph.audit.disk_arrays import FilesOfTask
@@ -87,7 +88,7 @@ class GraphAudit:
         self._primaries: Sequence[Replica] = ()
         self._replicated: list[ReplicatedObject] = []
         self._watched: dict[TaskId, tuple[Replica, LateReads, FilesOfTask]] = {}
-        self._unreported: dict[object, Gap | str] = {}
+        self._unreported: dict[object, Gap] = {}
         self._is_broken = self._is_watching = self._has_begun = False
         self._boundary, self._began, self._cost_s = 0, 0.0, 0.0
         self._driver_data: DriverData | None = None
@@ -122,11 +123,10 @@ class GraphAudit:
         self._tell(gap, cls, may_raise=False)
 
     def _on_finding(self, finding: str, key: object, is_certain: bool) -> None:
-        """Report what the program is about to do, from within its own code."""
+        """Report what makes the result wrong even without a failure. It is no gap, so it prevents no retry or move."""
         if is_certain:
-            self._tell(finding, key, may_raise=True)
-        else:
-            self._reporter.ask(finding, key)
+            self._reporter.refuse(finding)
+        self._reporter.ask(finding, key)
 
     def begin(self, primaries: Sequence[Replica], boundary: Epoch) -> Epoch:
         """Take note of the tasks before their first epoch in a generation. Return the epoch of the first look."""
@@ -256,11 +256,9 @@ class GraphAudit:
                 else:
                     self._note(gap, (type(replica.task), name))
         if self._driver_data is not None:
-            for key, finding, is_certain in self._driver_data.findings():
-                if is_certain:
-                    self._unreported[key] = finding
-                else:
-                    self._reporter.ask(finding, key)
+            with suppress(UsageError):  # `_report` raises it again, outside of `_harmless`
+                for key, finding, is_certain in self._driver_data.findings():
+                    self._on_finding(finding, key, is_certain)
             self._driver_data.ask()
 
     def _note(self, gap: Gap, key: object = None) -> None:
@@ -274,7 +272,7 @@ class GraphAudit:
         for key, gap in gaps.items():
             self._tell(gap, key, may_raise=True)
 
-    def _tell(self, gap: Gap | str, key: object, *, may_raise: bool) -> None:
+    def _tell(self, gap: Gap, key: object, *, may_raise: bool) -> None:
         self._reporter.report(gap, key, may_raise=may_raise)
         self.reasons = self._reporter.reasons  # compiled code reads this in each epoch of a lookahead
 

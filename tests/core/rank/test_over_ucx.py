@@ -41,7 +41,7 @@ class Counter(tg.Task):
     def exit(self):
         return int(self.total[0])
 
-job = tg.Job("count", num_tasks=4, epochs=10, {options})
+job = tg.Job("count", num_tasks=4, epochs=10, strict=False, {options})  # some epochs call MPI
 job.set_task_builder(lambda task_id: Counter())
 status = job.start()
 if job.is_main and not status:
