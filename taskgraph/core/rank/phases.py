@@ -115,11 +115,12 @@ class RankStart:
         facts = (stored and stored.number.facts) or self.definition.evidence().facts()
         now = {f"the code of {name} has changed": one.digest for name, one in facts.code.items()}
         now |= {f"{name} had another value": facts.values[name].stable for name in facts.values.keys() - facts.unread}
-        if changed and config.resume != "changed" and (found := differing(last, now, only_common=True)):
+        if changed and config.resume != "changed" and (found := differing(attempt.last_facts(), now, only_common=True)):
             from taskgraph.core.stored.wording import restarted  # few launches need this module
 
             raise UsageError(f"job {config.name!r} {restarted(listed(found, '; '), has_store=stored is not None)}")
-        attempt.runs_files(files | now)
+        attempt.runs_files(files)
+        attempt.runs_facts(now)
 
     @contextmanager
     def enter_host(self, until_keeper: ExitStack) -> Iterator[None]:

@@ -139,6 +139,14 @@ class SupervisedAttempt:
         """Return what `runs_files` has recorded last. Only the machine of the supervisor knows it."""
         return dict(json.loads(next(iter(self._notes("sources")), "{}")))
 
+    def runs_facts(self, digests: Mapping[str, str]) -> None:
+        """Record the digests of the code and the values that the tasks reach."""
+        self._write("facts", json.dumps(digests))
+
+    def last_facts(self) -> dict[str, str]:
+        """Return what `runs_facts` has recorded last."""
+        return dict(json.loads(next(iter(self._notes("facts")), "{}")))
+
     def resumed(self, boundary: Epoch, why: str) -> None:
         """Record at which boundary this attempt resumed, and why there."""
         self._write("resumed", json.dumps([boundary, why]))
