@@ -16,6 +16,7 @@ import pytest
 
 import taskgraph as tg
 from taskgraph.pools import pickling, sources
+from taskgraph.state.adapter import libraries, load_adapters
 
 HEAD = """
 import asyncio, contextlib, functools, os, random, tempfile, numpy as np
@@ -53,6 +54,9 @@ def run(tmp_path, monkeypatch, capfd, caplog):
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
     own_modules = sources.own_modules  # other tests leave modules behind whose files are gone
     monkeypatch.setattr(sources, "own_modules", lambda: {k: v for k, v in own_modules().items() if k == "physics"})
+    load_adapters()
+    for generators in libraries.generators.values():  # or an earlier test's seed of PyTorch would be the script's
+        monkeypatch.setattr(type(generators), "is_seeded", lambda self: False)
 
     def run(source, **options):
         script = {"__name__": "__main__"}
