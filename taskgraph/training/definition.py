@@ -10,6 +10,8 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakKeyDictionary
 
+from torch.utils.data import Subset
+
 from taskgraph.core.checkpoints.beginning import TaskDifferences
 from taskgraph.core.definition import Audit, Encoded, JoinedRanks, ReplayRecorder, UserCode
 from taskgraph.core.engine.site import conclude
@@ -102,6 +104,11 @@ class TrainerDefinition(GraphDefinition):
         recipe = self._process.recipe
         roots = vars(recipe) | {"batches": repr(replace(recipe.batches, sampler=None)), "the model": type(recipe.model)}
         roots = {name: one for name, one in roots.items() if name not in _NO_DIFFERENCE}
+        for name in "data", "eval_data":
+            # A library's object is compared as a whole, with all options of the script that the dataset in it holds.
+            while type(subset := roots[name]) is Subset:
+                roots |= {name: "a Subset", f"{name}.indices": subset.indices, f"{name}.dataset": subset.dataset}
+                name += ".dataset"
         # As with any namespace, its attributes count only if the code mentions them.
         roots["the trainer"] = SimpleNamespace(steps=recipe.steps)
         restored = [*recipe.saved_objects().values(), *recipe.model.parameters()]

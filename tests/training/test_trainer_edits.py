@@ -1,5 +1,6 @@
 """`resume="changed"` does what a plain loop would with that edit, and the trials of a sweep stay apart."""
 
+import linecache
 import os
 import re
 import signal
@@ -307,8 +308,11 @@ def first_step_of_program(folder, **edits):
     """Run `TRIAL` as a new program, such as a sweep that has skipped its finished trials."""
     new_program(edits)
     script = {"__name__": "__main__", "made": tg.scratch([])}
-    with mock.patch.dict(os.environ, SLURM_TMPDIR=f"/scratch/{os.urandom(4).hex()}"):
-        exec(TRIAL.format(**FIRST_TRIAL | edits, folder=str(folder), checkpoint=str(folder)), script)
+    source, name = TRIAL.format(**FIRST_TRIAL | edits, folder=str(folder), checkpoint=str(folder)), "trial.py"
+    # Only the source shows that no library gets the options.
+    lines = mock.patch.dict(linecache.cache, {name: (len(source), None, source.splitlines(True), name)})
+    with lines, mock.patch.dict(os.environ, SLURM_TMPDIR=f"/scratch/{os.urandom(4).hex()}"):
+        exec(compile(source, name, "exec"), script)
     return script["made"][0]
 
 
