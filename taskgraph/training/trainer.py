@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, SupportsFloat
 
 from taskgraph.core.definition import JobDefinition
 from taskgraph.core.protocol.pulse import OwnProgress
+from taskgraph.core.stored.after_job import PROGRAM_END
 from taskgraph.core.system.launcher import Launched
 from taskgraph.core.system.origin import add_package_of
 from taskgraph.core.watch.console.reporter import Reporter
@@ -236,7 +237,7 @@ class Trainer(Job):
                 status = super().start()
         except Diverged as error:
             log.error("job %r failed: %s", self.config.name, error)
-            return 1
+            return PROGRAM_END.noted(self.config.name, 1)
         finally:
             self._is_running = False
             if self._process is not None:

@@ -14,6 +14,7 @@ from torch.nn.functional import cross_entropy, mse_loss
 
 import taskgraph as tg
 from taskgraph.training.environment import DeviceUse, advice_on_devices
+from tests.helpers.pooled import alone
 
 DATA = torch.linspace(-1, 2, 96).view(32, 3)
 NOISE = np.random.default_rng(0)
@@ -334,6 +335,22 @@ def test_weights_that_become_nan_end_the_job_and_reach_no_checkpoint(tmp_path, c
     assert train(loss=loss, shuffle=False, checkpoint=tmp_path, checkpoint_every=1, shard_optimizer=shards) == 1
     assert "step 4 makes model.bias NaN" in caplog.text
     assert tg.load_checkpoint(tmp_path)[0]["training.model"]["weight"].isfinite().all()
+
+
+DIVERGING = """
+import torch, taskgraph as tg
+model = torch.nn.Linear(2, 1)
+optimizer, loss = torch.optim.SGD(model.parameters(), 1e30), lambda model, x: model(x).square().mean()
+status = tg.Trainer(model, optimizer, torch.ones(4, 2), loss, batch_size=2, tasks=1, steps=9).start()
+"""
+
+
+@pytest.mark.soak_except(0)
+@pytest.mark.parametrize(("after", "status"), [("", 1), ("if status: print('skipped')", 0)])
+def test_a_script_that_ignores_a_diverged_training_fails(tmp_path, after, status):
+    (tmp_path / "train.py").write_text(DIVERGING + after)
+    done = alone(tmp_path, "train.py")
+    assert done.returncode == status and "NaN" in done.stderr, done
 
 
 @pytest.mark.parametrize("wanted", [True, False])
