@@ -381,11 +381,13 @@ model.NET["mode"] = np.zeros(1)
 joblib.parallel.DEFAULT_THREAD_BACKEND = "sequential"
 decimal.getcontext().prec = 5
 np.seterr(over="raise")
+np.set_printoptions(precision=2)
 logging.basicConfig(level="INFO")
 LARGE = np.zeros(1 << 20)
 
 def of_libraries(_):
-    return decimal.Decimal(1) / 3, np.geterr()["over"], logging.root.level, joblib.parallel.DEFAULT_THREAD_BACKEND
+    of_numpy = np.geterr()["over"], str(np.ones(1) / 3)
+    return decimal.Decimal(1) / 3, of_numpy, logging.root.level, joblib.parallel.DEFAULT_THREAD_BACKEND
 
 def main(pool):
     results = [*pool.map(model.describe, range(3)), *pool.map(of_libraries, "a")]

@@ -95,12 +95,18 @@ def _set_logging(module: Any, name: str, value: Any) -> None:
         logging.root.addHandler(handler)
 
 
+_PRINTING = "numpy._core.arrayprint"
+
 LIBRARY_SETTINGS = {
     "decimal": LibrarySettings(_of_decimal, lambda _, name, value: setattr(decimal.getcontext(), name, value)),
     "jax": LibrarySettings(_of_jax, lambda jax, name, value: jax.config.update(name, value)),
     "logging": LibrarySettings(_of_logging, _set_logging),
     "matplotlib": LibrarySettings(_of_matplotlib, lambda module, name, value: module.rcParams.update({name: value})),
     "numpy": LibrarySettings(lambda np: np.geterr(), lambda np, name, value: np.seterr(**{name: value})),
+    _PRINTING: LibrarySettings(
+        lambda one: one.get_printoptions(),
+        lambda one, name, value: one.set_printoptions(**one.get_printoptions() | {name: value}),
+    ),
     "pandas": LibrarySettings(_of_pandas, lambda pandas, name, value: pandas.set_option(name, value)),
     "sklearn": LibrarySettings(lambda one: one.get_config(), lambda one, name, value: one.set_config(**{name: value})),
     "sys": LibrarySettings(
@@ -110,5 +116,5 @@ LIBRARY_SETTINGS = {
 }
 """By the name of the module."""
 
-WITHOUT_EFFECT = "logging", "matplotlib", "sys"
+WITHOUT_EFFECT = "logging", "matplotlib", "sys", _PRINTING
 """A change of these modules' settings does not make recorded results outdated."""
