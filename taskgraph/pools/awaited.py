@@ -20,14 +20,20 @@ from taskgraph.state.cpython.names import loaded_after
 
 
 @lru_cache(1024)
-def _loaded_after(code: CodeType, offset: int) -> frozenset[tuple[bool, str, str | None]]:
-    return frozenset(one for one in loaded_after(code, offset) if one[2] != "clear")
+def _loaded_after(code: CodeType, offset: int) -> frozenset[tuple[bool, str, str]]:
+    return frozenset(one for one in loaded_after(code, offset) if one[2] != ".clear")
+
+
+def name_in(path: str) -> str:
+    """Return the name of a variable from `read_later` without its part."""
+    return path.partition("[")[0].partition(".")[0]
 
 
 def read_later() -> frozenset[Variable]:
     """Return the variables that the program's running functions read in their remaining code.
 
-    Of the functions that this code leads to, only the names are included.
+    A name ends with the part that is read, as from `loaded_after`. Of the functions that this code leads to, only the
+    names are included.
     """
     found: set[Variable] = set()
     values = []
@@ -35,13 +41,13 @@ def read_later() -> frozenset[Variable]:
     while frame is not None:
         module = frame.f_globals.get("__name__", "")
         if not str(module).startswith("taskgraph.") and is_of_program(module):
-            for is_global, name, attribute in _loaded_after(frame.f_code, frame.f_lasti):
+            for is_global, name, part in _loaded_after(frame.f_code, frame.f_lasti):
                 value = frame.f_globals.get(name) if is_global else None
-                if type(value) is ModuleType and attribute is not None:
-                    found.add((value.__name__, attribute))
-                    values.append(vars(value).get(attribute))
+                if type(value) is ModuleType and part:
+                    found.add((value.__name__, part[1:]))
+                    values.append(vars(value).get(part[1:]))
                 else:
-                    found.add((module if is_global else "", name))
+                    found.add((module if is_global else "", name + part))
                     values.append(value)
         frame = frame.f_back
     return frozenset(found).union((one.__module__, one.__name__) for one in _functions_from(values))
@@ -75,7 +81,11 @@ def awaited(
     if all(callable(value) or type(value) is ModuleType for value in variables.values()):
         return ()
     variables |= {("", one.__name__): one for one in definitions if type(one) is FunctionType}
-    later = {key: variables[key] for key in variables.keys() & (read_later() | of_script)}
+    later = {
+        (module, name): variables[key]
+        for module, name in read_later() | of_script
+        if (key := (module, name_in(name))) in variables
+    }
     if any(type(one) is FunctionType and is_of_program(one.__module__) for one in later.values()):  # it may fill them
         return ()
     return tuple(key for key, value in later.items() if not callable(value) and type(value) is not ModuleType)

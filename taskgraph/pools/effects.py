@@ -9,8 +9,10 @@ from __future__ import annotations
 import math
 import os
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import islice
 from operator import is_
 from types import SimpleNamespace
 from typing import Any
@@ -19,7 +21,7 @@ import numpy as np
 import xxhash
 
 from taskgraph.core.system.origin import is_of_program
-from taskgraph.pools.awaited import cells_of
+from taskgraph.pools.awaited import cells_of, name_in
 from taskgraph.pools.calls import name_of
 from taskgraph.pools.generators import codes_within, is_own_generator, state_of
 from taskgraph.pools.host_blobs import BlobView
@@ -130,7 +132,8 @@ class EffectWatch:
         self, call: PackedCall, contents: CallContents, namespaces: Sequence[dict[str, Any]]
     ) -> Iterator[_Check]:
         copies = {one.get("__name__"): one for one in namespaces}
-        for module, name in call.awaited:
+        for module, path in call.awaited:
+            name = name_in(path)
             read: Callable[[], Mapping[str, Any]]
             if not module:
                 read = partial(lambda: dict(cells_of(contents.definitions)))
@@ -145,7 +148,7 @@ class EffectWatch:
                 continue  # `PoolExecutor` judges copies, and `LastingGenerators` seeds the others
             label = f"the variable {name}" if is_copy else f"the variable {module}.{name}"
             yield "awaited", label, partial(lambda read, name, old: read().get(name) is not old, read, name, value)
-            yield "awaited", label, _watch(value, 2, math.inf if is_copy else _MOST_BYTES)
+            yield "awaited", label, _watch_part(value, path.removeprefix(name), math.inf if is_copy else _MOST_BYTES)
 
     def _losses(
         self, contents: CallContents, variables: Sequence[tuple[dict[str, Any], str, Any, int | None]]
@@ -164,6 +167,23 @@ class EffectWatch:
             if name not in self._warned:
                 self._warned.add(name)
                 yield name, _WARNINGS[kind].format(function=function, name=name)
+
+
+def _watch_part(value: Any, part: str, most_bytes: float) -> Callable[[], bool]:
+    """Watch only the part that is read later: a call may set one option, and the program then print another."""
+    key = part[1:]
+    if part[:1] == "[" and issubclass(type(value), dict):
+        has_changed = _watch(old := value.get(key), 1, most_bytes)
+        return lambda: not _is_same(value.get(key), old) or has_changed()
+    if part[:1] == "." and key in (attributes := _own_attributes(value)):
+        return _watch(SimpleNamespace(**{key: attributes[key]}), 1, most_bytes)
+    return _watch(value, 2, most_bytes)
+
+
+def _own_attributes(value: object) -> dict[str, Any]:
+    """Return no attributes of a library's object, which may fill caches of its own."""
+    is_own = type(value) is SimpleNamespace or is_of_program(type(value).__module__)
+    return getattr(value, "__dict__", {}) if is_own else {}
 
 
 def _watch(value: Any, depth: int = 0, most_bytes: float = math.inf) -> Callable[[], bool]:
@@ -186,9 +206,7 @@ def _watch(value: Any, depth: int = 0, most_bytes: float = math.inf) -> Callable
     if issubclass(cls, set):
         return partial(set(value).__ne__, value)
     if not issubclass(cls, list | dict):
-        # A library's object may fill caches of its own. Nor can the attributes of any object be told from a cache.
-        is_own = cls is SimpleNamespace or is_of_program(cls.__module__)
-        attributes = getattr(value, "__dict__", {}) if is_own and depth else {}
+        attributes = _own_attributes(value) if depth else {}  # only its public arrays can be told from a cache
         parts = [
             _watch(one, 0, most_bytes)
             for name, one in attributes.items()
@@ -200,10 +218,17 @@ def _watch(value: Any, depth: int = 0, most_bytes: float = math.inf) -> Callable
     parts = [_watch(one, depth - 1, most_bytes) for one in old] if depth and len(old) <= _MOST_PARTS else []
 
     def has_changed() -> bool:
-        is_same = len(items) == len(old) and (all(map(is_, items, old)) or all(map(_is_same, items, old)))
-        return not is_same or any(part() for part in parts)
+        is_same = len(items) >= len(old) and (all(map(is_, items, old)) or all(map(_is_same, items, old)))
+        added = islice(items, len(old), None) if len(items) > len(old) else ()
+        return not is_same or not all(_is_default(value, one) for one in added) or any(part() for part in parts)
 
     return has_changed
+
+
+def _is_default(container: object, item: object) -> bool:
+    """Return whether a mere lookup may have added an item."""
+    is_empty = type(item) in (*_CONTAINERS, int, float) and not item
+    return is_empty and isinstance(container, defaultdict) and container.default_factory is type(item)
 
 
 def _is_same(one: object, other: object) -> bool:

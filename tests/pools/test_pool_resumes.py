@@ -19,7 +19,7 @@ from taskgraph.pools import pickling, sources
 from taskgraph.state.adapter import libraries, load_adapters
 
 HEAD = """
-import asyncio, contextlib, functools, os, random, tempfile, numpy as np
+import asyncio, collections, contextlib, functools, os, random, tempfile, numpy as np
 from pathlib import Path
 
 def work(item):
@@ -140,12 +140,19 @@ def main(pool):
 """
 
 
+SOLVER = "import types\nsolver = types.SimpleNamespace(grid=np.ones(2), u=np.zeros(2))"
+
+
 @pytest.mark.parametrize(
     ("source", "words"),
     [
         (then("a = np.zeros(2)", "lambda i: a.put(i, 1)", "0"), "the global array a,"),
         (then("found = {}", "lambda i: found.setdefault(i)", "found"), "the variable found,"),
         (then("d = {'u': np.zeros(2)}", "lambda i: d['u'].put(i, 1)", "d"), "the variable d,"),
+        (then("d = {'u': 0}", "lambda i: d.update(u=1)", "d['u']"), "the variable d,"),
+        (then("d = {'u': []}", "lambda i: d['u'].append(i)", "d['u']"), "the variable d,"),
+        (then("d = collections.defaultdict(list)", "lambda i: d[i].append(i)", "d"), "the variable d,"),
+        (then(SOLVER, "lambda i: solver.u.fill(i)", "solver.u"), "the variable solver,"),
         (then("n = 0\ndef count(i):\n    global n\n    n += 1", "count", "n"), "the variable n,"),
         (then("", "lambda i: local.__setitem__(i, 1)", "local"), "the variable local,"),
         (then("import physics", "lambda i: physics.log.append(i)", "physics.log"), "the variable physics.log,"),
@@ -171,6 +178,8 @@ def test_a_lost_change_or_a_shared_generator_ends_the_job_and_also_its_next_run(
         "rng = random.Random()\nmain = lambda pool: [rng.seed(x) or pool.submit(rng.random).result() for x in 'ab']",
         "a = np.zeros(2)\nmain = lambda pool: list(pool.map(lambda own: own.fill(1), [a, a]))",
         then("a, t = np.ones(2), {'k': [1]}", "lambda i: a[i] + t['k'][0] + local[i]", "a, t, local"),
+        then(SOLVER, "lambda i: solver.u.fill(i)", "solver.grid"),
+        then("options = {'rate': 2, 'folder': 'a'}", "lambda i: options.update(rate=i)", "options['folder']"),
         "np.random.seed(1)\n" + over([1, 2], "lambda x: (np.random.seed(x), draw(x))"),
         "@functools.cache\ndef fib(n): return n < 2 or fib(n - 1) + fib(n - 2)\n" + over([5, 6], "fib"),
     ],
@@ -183,6 +192,11 @@ def test_a_harmless_program_gets_no_warning(run, source):
 def test_a_memo_that_main_fills_too_ends_no_job(run):
     source = then("memo = {}\nsquare = lambda i: memo.setdefault(i, i * i)", "square", "square(3), len(memo)")
     assert run(source, checkpoint=None).result == [9, 1, 0]
+
+
+def test_a_lookup_in_a_defaultdict_ends_no_job(run):
+    source = then("links = collections.defaultdict(list, {0: [1]})", "lambda i: len(links[i])", "links[0]")
+    assert run(source, checkpoint=None).result[0] == [1]
 
 
 def test_a_work_buffer_may_come_from_the_initializer():

@@ -84,17 +84,19 @@ def targets_of_import(frame: types.FrameType) -> list[tuple[str, str]]:
     return [(imported, target) for (name, imported), (_, target) in pairwise(own) if name == "IMPORT_FROM"]
 
 
-def loaded_after(code: types.CodeType, offset: int) -> Iterator[tuple[bool, str, str | None]]:
+def loaded_after(code: types.CodeType, offset: int) -> Iterator[tuple[bool, str, str]]:
     """Yield the global and enclosed variables that `code` loads behind an offset, unless it assigns them first.
 
-    Each item says whether the variable is global, and has its name and an attribute as `globals_read` does.
+    Each item says whether the variable is global, and has its name and the part that is used: ".b" for ``a.b``, "[b"
+    for ``a["b"]``, or else nothing.
     """
-    assigned = set()
-    for (name, argument), (then, attribute) in pairwise(_operations(code, after=offset)):
+    assigned, operations = set(), [*_operations(code, after=offset), ("", None)]
+    for (name, argument), (then, part), (last, _) in zip(operations, operations[1:], operations[2:], strict=False):
         if name in ("STORE_GLOBAL", "STORE_NAME", "STORE_DEREF"):
             assigned.add(argument)
         elif name in ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF") and argument not in assigned:
-            yield name != "LOAD_DEREF", argument, attribute if then in ATTRIBUTE_LOADS else None
+            is_item = then == "LOAD_CONST" and type(part) is str and last.startswith(("BINARY_", "STORE_SUBSCR"))
+            yield name != "LOAD_DEREF", argument, f"[{part}" if is_item else f".{part}" * (then in ATTRIBUTE_LOADS)
         elif isinstance(argument, types.CodeType) and argument.co_name.endswith(("comp>", "<genexpr>")):
             yield from (one for one in loaded_after(argument, -1) if one[1] not in assigned)
 
